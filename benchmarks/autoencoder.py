@@ -28,18 +28,19 @@ from numpy.typing import NDArray
 from PIL import Image, ImageOps
 from torch import Tensor
 
-from demo_t2v.data.sprites import draw_pose, render_background
-from demo_t2v.data.worlds import World
-from demo_t2v.data.worlds.drawing import draw_clip as draw_figure
-from demo_t2v.data.worlds.toys import background as scenery
 from demo_t2v.evaluation.measurement import measure
-from demo_t2v.evaluation.sprites.benchmark import real_clip
-from demo_t2v.evaluation.sprites.prompts import list_prompts
-from demo_t2v.evaluation.sprites.score import Subject, accuracies
-from demo_t2v.evaluation.sprites.scoring import sprite_score
+from demo_t2v.evaluation.synthetic.benchmark import real_clip
+from demo_t2v.evaluation.synthetic.prompts import list_prompts
+from demo_t2v.evaluation.synthetic.score import Subject, accuracies
+from demo_t2v.evaluation.synthetic.scoring import sprite_score
 from demo_t2v.evaluation.videos import VideoSource
-from demo_t2v.model_files.model_folder import BUILT_IN
+from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.models.autoencoder import to_pixels
+from demo_t2v.synthetic import World
+from demo_t2v.synthetic.sprites.renderer import render_background
+from demo_t2v.synthetic.sprites.sampling import draw_pose
+from demo_t2v.synthetic.toys.renderer import background as scenery
+from demo_t2v.synthetic.toys.sampling import draw_clip as draw_figure
 
 FRAMES = 256
 CONTRAST = 0.08 * 255

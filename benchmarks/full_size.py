@@ -25,15 +25,15 @@ from diffusers import ModelMixin
 from timing import publish, synchronize
 from transformers import CLIPTextConfig, CLIPTextModel
 
-from demo_t2v.checkpoints.memory import plan_for
-from demo_t2v.checkpoints.original.importer import modelscope_scheduler
-from demo_t2v.checkpoints.original.key_maps import modelscope_autoencoder
-from demo_t2v.checkpoints.original.openclip import clip_tokenizer
-from demo_t2v.checkpoints.resolve import resolve
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.devices import peak_memory
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
+from demo_t2v.model_zoo.convert.importer import modelscope_scheduler
+from demo_t2v.model_zoo.convert.key_maps import modelscope_autoencoder
+from demo_t2v.model_zoo.convert.openclip import clip_tokenizer
+from demo_t2v.model_zoo.memory import plan_for
+from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
 

@@ -18,13 +18,13 @@ from functools import partial
 
 from timing import environment, in_turn, ratio
 
-from demo_t2v.checkpoints.resolve import resolve
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.errors import UserError
-from demo_t2v.evaluation.sprites.benchmark import evaluate
-from demo_t2v.evaluation.sprites.score import accuracies
+from demo_t2v.evaluation.synthetic.benchmark import evaluate
+from demo_t2v.evaluation.synthetic.score import accuracies
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
+from demo_t2v.model_zoo.resolve import resolve
 
 VARIANTS = (
     "scheduler=ddim num_inference_steps=50 guidance_interval=0-1",

@@ -24,22 +24,23 @@ from functools import cache
 import numpy as np
 from numpy.typing import NDArray
 
-from demo_t2v.checkpoints.resolve import resolve
 from demo_t2v.config import InferenceConfig
-from demo_t2v.data.sprites import BACKGROUNDS, MOTIONS, SPEEDS, THINGS, caption, trajectory
 from demo_t2v.diffusion.windows import split_windows
-from demo_t2v.evaluation.sprites.classification import (
+from demo_t2v.evaluation.statistics import Proportion
+from demo_t2v.evaluation.synthetic.speed import ACROSS
+from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.runner import Runner
+from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.synthetic.sprites.background import read_scene
+from demo_t2v.synthetic.sprites.captions import caption
+from demo_t2v.synthetic.sprites.classifier import (
     MAX_DEVIATION,
     MIN_SHARE,
     TOLERANCE,
     classify_video,
 )
-from demo_t2v.evaluation.sprites.matching import find_things
-from demo_t2v.evaluation.sprites.scene import read_scene
-from demo_t2v.evaluation.sprites.speed import ACROSS
-from demo_t2v.evaluation.statistics import Proportion
-from demo_t2v.inference.jobs import make_jobs
-from demo_t2v.inference.runner import Runner
+from demo_t2v.synthetic.sprites.renderer import BACKGROUNDS, MOTIONS, SPEEDS, THINGS, trajectory
+from demo_t2v.synthetic.sprites.tracker import find_things
 
 Frames = NDArray[np.uint8]
 """(F, H, W, 3) RGB."""

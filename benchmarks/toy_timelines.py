@@ -14,15 +14,15 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from demo_t2v.checkpoints.resolve import resolve
 from demo_t2v.config import InferenceConfig
-from demo_t2v.data.worlds.captions import Writer
-from demo_t2v.data.worlds.drawing import FIRST, LAST, draw_direction, draw_scene
-from demo_t2v.data.worlds.toys import FIGURES, Act
-from demo_t2v.evaluation.sprites.toy_acts import ToyClassification, classify_toys
 from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
+from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.synthetic.toys.captions import Writer
+from demo_t2v.synthetic.toys.classifier import ToyClassification, classify_toys
+from demo_t2v.synthetic.toys.renderer import FIGURES, Act
+from demo_t2v.synthetic.toys.sampling import FIRST, LAST, draw_direction, draw_scene
 
 CHANGE = 8
 """The first frame of the second action."""

@@ -17,11 +17,11 @@ from pathlib import Path
 
 import torch
 
-from demo_t2v.checkpoints.resolve import resolve
 from demo_t2v.cli.terminal import one_line_errors
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.errors import UserError
-from demo_t2v.inference.jobs import read_prompts
+from demo_t2v.inference.prompt_files import read_prompts
+from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.training.config import AnyTraining, find_models
 from demo_t2v.training.requirements import check_requirements
 

@@ -33,12 +33,12 @@ import torch
 import yaml
 from diffusers import AutoencoderKL
 
-from demo_t2v.checkpoints.resolve import load_pipeline
 from demo_t2v.config import ConfigError, load
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.messages import quieten_libraries
-from demo_t2v.data.worlds import World
-from demo_t2v.evaluation.sprites.prompts import HELD_OUT, TRAINED
+from demo_t2v.evaluation.synthetic.prompts import HELD_OUT, TRAINED
+from demo_t2v.model_zoo.resolve import load_pipeline
+from demo_t2v.synthetic import World
 from demo_t2v.training.config import AnyTraining, TrainConfig
 from demo_t2v.training.data.feature_cache import prepare
 from demo_t2v.training.distributed.base import TrainingStopped

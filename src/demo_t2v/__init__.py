@@ -1,5 +1,5 @@
 """Text to video with decomposed content and motion (DEMO, arXiv 2410.24219)."""
 
-from demo_t2v.core.moved import find_moved_modules
+from demo_t2v._compat import finder as _finder
 
-find_moved_modules()
+_finder.install()

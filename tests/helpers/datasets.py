@@ -9,9 +9,9 @@ from diffusers import AutoencoderKL
 from transformers import CLIPConfig, CLIPModel, CLIPTextModel
 
 from demo_t2v.data.clips import VideoClips
-from demo_t2v.data.shards import write_shards
-from demo_t2v.data.sprite_dataset import write_sprite_dataset
-from demo_t2v.data.sprites import draw_clip
+from demo_t2v.data.clips.shards import write_shards
+from demo_t2v.synthetic.sprites.export import write_sprite_dataset
+from demo_t2v.synthetic.sprites.sampling import draw_clip
 from demo_t2v.training.tasks.clip import train_tokenizer
 from helpers.stages import AUTOENCODER, CLIP, DENOISER, load
 
@@ -22,7 +22,7 @@ LATENTS = ("model.motion=false", "encode_text=false")
 OWN = '''
 import numpy as np
 from demo_t2v.data.clips import CaptionedClip
-from demo_t2v.data.sprites import draw_clip
+from demo_t2v.synthetic.sprites.sampling import draw_clip
 
 
 class Rows:

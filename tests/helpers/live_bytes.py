@@ -1,6 +1,6 @@
 """Counts the bytes of tensors on torch's meta device, within a test.
 
-`scripts/gpu_memory.py` counts whole programs, in processes of their own.
+`scripts/gpu/memory.py` counts whole programs, in processes of their own.
 """
 
 import weakref

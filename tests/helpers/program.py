@@ -12,7 +12,7 @@ ROOT = Path(__file__).parents[2]
 PYTHON = f"{os.environ['FORK_SERVER']}/python"
 """Starts in a tenth of a second; `fork_server` says how it differs from `sys.executable`."""
 COMMAND = (PYTHON, "-m", "demo_t2v")
-ON_GPU = (PYTHON, f"{ROOT}/scripts/pretended_gpu.py")
+ON_GPU = (PYTHON, f"{ROOT}/scripts/gpu/fake_gpu.py")
 """The program on a pretended GPU."""
 TIMEOUT = 1200  # seconds; only a program that hangs takes longer
 ENVIRONMENT = os.environ | {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "COLUMNS": "100"}

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 from transformers import CLIPConfig, CLIPModel
 
-from demo_t2v.checkpoints.original.key_maps import AUTOENCODER_PREFIX, denoiser_to_original
-from demo_t2v.checkpoints.original.openclip import to_openclip
+from demo_t2v.model_zoo.convert.key_maps import AUTOENCODER_PREFIX, denoiser_to_original
+from demo_t2v.model_zoo.convert.openclip import to_openclip
 from demo_t2v.models.unet import DemoUNet
 from helpers.golden import manifest
 

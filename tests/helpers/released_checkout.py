@@ -6,7 +6,7 @@ from typing import Any
 
 import yaml
 
-from demo_t2v.data.sprite_dataset import write_sprite_dataset
+from demo_t2v.synthetic.sprites.export import write_sprite_dataset
 from helpers.published_layout import BASE, DEMO, Files, write_published
 from helpers.published_layout import NEGATIVE_PROMPT as NEGATIVE
 

@@ -3,7 +3,7 @@
 from diffusers import AutoencoderKL, DDIMScheduler
 from transformers import CLIPTextConfig, CLIPTextModel
 
-from demo_t2v.checkpoints.original.importer import modelscope_scheduler
+from demo_t2v.model_zoo.convert.importer import modelscope_scheduler
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.tasks.clip import train_tokenizer
 from helpers.tiny_networks import CAPTIONS, shake, tiny_unet

@@ -19,7 +19,7 @@ from transformers import (
     UMT5EncoderModel,
 )
 
-from demo_t2v.model_files.model_folder import BUILT_IN
+from demo_t2v.loaders.model_folder import BUILT_IN
 
 
 def _texts() -> dict[str, Any]:

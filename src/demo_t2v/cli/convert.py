@@ -9,10 +9,10 @@ from typing import Annotated
 
 import typer
 
-from demo_t2v.checkpoints.hub_download import download
-from demo_t2v.checkpoints.resolve import HUB_ID, is_published, resolve
 from demo_t2v.core.atomic_io import check_new_folder
 from demo_t2v.core.errors import UserError
+from demo_t2v.model_zoo.hub_download import download
+from demo_t2v.model_zoo.resolve import HUB_ID, is_published, resolve
 
 
 class Precision(StrEnum):
@@ -71,22 +71,22 @@ def convert(
     check_new_folder(out)  # before anything is downloaded or read
     if for_servers:
         model = resolve(str(source)).folder
-        from demo_t2v.checkpoints.server_folder import write_server_folder
+        from demo_t2v.model_zoo.server_folder import write_server_folder
 
         write_server_folder(model, out)
     elif published:
-        from demo_t2v.checkpoints.original.exporter import export
+        from demo_t2v.model_zoo.convert.exporter import export
 
         export(source, out, clip, base)
     elif is_adapter(source):
-        from demo_t2v.checkpoints.original.adapters import export_adapter
+        from demo_t2v.model_zoo.convert.lora_export import export_adapter
 
         if start_motion:
             raise UserError(f"--start-motion: is for a base model, and {source} is an adapter")
         export_adapter(source, out, dtype.value if dtype else None)
     else:
-        from demo_t2v.checkpoints.original.importer import check_convertible
-        from demo_t2v.checkpoints.original.importer import convert as convert_files
+        from demo_t2v.model_zoo.convert.importer import check_convertible
+        from demo_t2v.model_zoo.convert.importer import convert as convert_files
 
         name = str(source)
         if HUB_ID.fullmatch(name) and not source.exists() and not is_published(name):

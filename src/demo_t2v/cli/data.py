@@ -33,7 +33,7 @@ def sprites(
 
     Existing videos are not written again.
     """
-    from demo_t2v.data.sprite_dataset import write_sprite_dataset
+    from demo_t2v.synthetic.sprites.export import write_sprite_dataset
 
     options = given(seed=seed, resolution=resolution, frames=frames, fps=fps)
     with progress("clips", clips) as bar:
@@ -56,7 +56,7 @@ def shards(
 ) -> None:
     """Copy videos and captions into WebDataset tar files, in a random order."""
     from demo_t2v.data.clips import VideoClips
-    from demo_t2v.data.shards import write_shards
+    from demo_t2v.data.clips.shards import write_shards
 
     columns = given(path_column=path_column, caption_column=caption_column)
     source = VideoClips(csv, videos, **columns, **given(max_bad_share=max_bad_share))

@@ -10,16 +10,16 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 from rich.table import Table
 
-from demo_t2v.checkpoints.resolve import resolve
 from demo_t2v.cli.options import check_picture, given_options, takes_options
 from demo_t2v.cli.terminal import print_tables, progress
 from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.config.inference import inference_options, video_settings
 from demo_t2v.core.atomic_io import atomic_write, check_writable
 from demo_t2v.evaluation.errors import naming
+from demo_t2v.model_zoo.resolve import resolve
 
 if TYPE_CHECKING:
-    from demo_t2v.evaluation.sprites.disentanglement import Distances, Variant
+    from demo_t2v.evaluation.synthetic.disentanglement import Distances, Variant
 
 _SET: Final = ("motion", "motion_prompt")
 """Options that the grid sets."""
@@ -64,7 +64,7 @@ def disentanglement(
     configs = {config.model: config} | {text: _load(text, given) for text in variant or ()}
     models = {name: resolve(each.model, demo_only=True) for name, each in configs.items()}
 
-    from demo_t2v.evaluation.sprites.disentanglement import (
+    from demo_t2v.evaluation.synthetic.disentanglement import (
         HANDLES,
         Variant,
         both_right_chart,
@@ -72,7 +72,7 @@ def disentanglement(
         measure_disentanglement,
         save_variants,
     )
-    from demo_t2v.evaluation.sprites.scoring import complete_to_score
+    from demo_t2v.evaluation.synthetic.scoring import complete_to_score
     from demo_t2v.inference.runner import Runner
 
     complete = {}

@@ -37,9 +37,9 @@ def download(
 
     Prints the files. `--model Ryan-PR/DEMO`, or the base model's repository, then loads them.
     """
-    from demo_t2v.checkpoints.original.download import HUB_FILES, licences
-    from demo_t2v.checkpoints.original.download import download as download_files
-    from demo_t2v.checkpoints.original.folder_download import download_to
+    from demo_t2v.model_zoo.convert.download import HUB_FILES, licences
+    from demo_t2v.model_zoo.convert.download import download as download_files
+    from demo_t2v.model_zoo.convert.folder_download import download_to
 
     files: dict[str, tuple[str, ...]] = {}
     for model in models or [PublishedModel.demo]:

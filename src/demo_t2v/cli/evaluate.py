@@ -19,14 +19,14 @@ from demo_t2v.cli.vbench import vbench
 from demo_t2v.config import load
 from demo_t2v.config.inference import schema_options
 from demo_t2v.core.atomic_io import check_writable
-from demo_t2v.data.worlds import World
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.protocol import Networks
-from demo_t2v.inference.jobs import read_prompts
+from demo_t2v.inference.prompt_files import read_prompts
+from demo_t2v.synthetic import World
 
 if TYPE_CHECKING:
-    from demo_t2v.evaluation.sprites.prompts import SpritePrompt
-    from demo_t2v.evaluation.sprites.score import Report
+    from demo_t2v.evaluation.synthetic.prompts import SpritePrompt
+    from demo_t2v.evaluation.synthetic.score import Report
 
 _NETWORKS: Final = schema_options(Networks)
 evaluate = typer.Typer(
@@ -77,9 +77,9 @@ def sprites(
     ] = None,
 ) -> None:
     """Count the videos that show the requested thing and motion."""
-    from demo_t2v.evaluation.sprites.benchmark import prompts_of
-    from demo_t2v.evaluation.sprites.prompts import write_prompts as write
-    from demo_t2v.evaluation.sprites.score import save_report, tables
+    from demo_t2v.evaluation.synthetic.benchmark import prompts_of
+    from demo_t2v.evaluation.synthetic.prompts import write_prompts as write
+    from demo_t2v.evaluation.synthetic.score import save_report, tables
 
     for file in (out, write_prompts):
         if file is not None:
@@ -103,7 +103,7 @@ def sprites(
 
 
 def _score_folder(folder: Path, prompts: Sequence[SpritePrompt], processes: int) -> Report:
-    from demo_t2v.evaluation.sprites.scoring import score_folder
+    from demo_t2v.evaluation.synthetic.scoring import score_folder
 
     with progress("videos", len(prompts)) as bar:
         report = score_folder(folder, prompts, processes=processes, on_video=bar.advance)
@@ -118,7 +118,7 @@ def _score_folder(folder: Path, prompts: Sequence[SpritePrompt], processes: int)
 
 
 def _score_model(model: str, world: World, base: str | None, trained: int, held_out: int) -> Report:
-    from demo_t2v.evaluation.sprites.benchmark import evaluate as run
+    from demo_t2v.evaluation.synthetic.benchmark import evaluate as run
 
     if base is None and world == "sprites":
         base = "sprites-base"

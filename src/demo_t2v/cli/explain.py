@@ -9,7 +9,6 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from demo_t2v.checkpoints.resolve import resolve
 from demo_t2v.cli.options import check_picture, given_options, takes_options
 from demo_t2v.cli.terminal import progress
 from demo_t2v.config import InferenceConfig, load
@@ -18,6 +17,7 @@ from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
 from demo_t2v.inference.jobs import check_prompt, make_jobs
 from demo_t2v.inference.workload import check_speed
+from demo_t2v.model_zoo.resolve import resolve
 
 _FIXED: Final = {"height", "width", "format", "cache"}
 

@@ -9,14 +9,14 @@ from typing import Annotated, Any
 import typer
 from rich.table import Table
 
-from demo_t2v.checkpoints.memory import peak, plans, read_networks, readable_size, requested
-from demo_t2v.checkpoints.model import Model
-from demo_t2v.checkpoints.resolve import resolve
 from demo_t2v.cli.options import given_options, takes_options
 from demo_t2v.cli.terminal import print_tables
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.devices import name_and_memory, resolve_device
+from demo_t2v.model_zoo.memory import peak, plans, read_networks, readable_size, requested
+from demo_t2v.model_zoo.model import Model
+from demo_t2v.model_zoo.resolve import resolve
 
 
 @takes_options(

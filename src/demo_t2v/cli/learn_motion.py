@@ -8,12 +8,12 @@ from typing import Annotated, Any
 
 import typer
 
-from demo_t2v.checkpoints.fingerprint import cache
-from demo_t2v.checkpoints.resolve import resolve
 from demo_t2v.cli.options import given, given_options, takes_options
 from demo_t2v.cli.terminal import only_reports_on_stdout, progress
 from demo_t2v.conditioning.motion_words import check_name
 from demo_t2v.config import InferenceConfig, load
+from demo_t2v.model_zoo.fingerprint import cache
+from demo_t2v.model_zoo.resolve import resolve
 
 
 @takes_options("model", "seed")

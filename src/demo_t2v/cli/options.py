@@ -16,9 +16,7 @@ from demo_t2v.config.inference import inference_options
 from demo_t2v.config.yaml_text import UnquotedScalar
 from demo_t2v.core.atomic_io import check_writable
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.moved import renamed
 
-__getattr__ = renamed(__name__, "cli.flag_names")
 ConfigFile = Annotated[
     Path | None, typer.Option("--config", "--cfg", metavar="FILE", help="YAML file.")
 ]

@@ -14,7 +14,6 @@ from typing import Any, Final
 
 import typer
 
-from demo_t2v.checkpoints.memory import readable_size
 from demo_t2v.cli.terminal import Bar, progress
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.devices import peak_memory, resolve_device
@@ -24,6 +23,7 @@ from demo_t2v.inference.jobs import (
     describe,
 )
 from demo_t2v.inference.workload import Observer, Summary, Workload
+from demo_t2v.model_zoo.memory import readable_size
 
 _VIDEOS: Final = (".mp4", ".webm", ".gif", ".mov")
 _log = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ from rich.table import Table
 from demo_t2v.cli.options import check_picture
 from demo_t2v.cli.terminal import print_tables, progress
 from demo_t2v.core.atomic_io import atomic_write, check_writable
-from demo_t2v.model_files.model_folder import BUILT_IN
+from demo_t2v.loaders.model_folder import BUILT_IN
 
 if TYPE_CHECKING:
     from demo_t2v.evaluation.sensitivity import Sensitivity

@@ -24,9 +24,7 @@ from demo_t2v.core.devices import as_device_error
 from demo_t2v.core.errors import Stopped, UserError
 from demo_t2v.core.launch import rank
 from demo_t2v.core.messages import printable
-from demo_t2v.core.moved import renamed
 
-__getattr__ = renamed(__name__)
 ERROR_PREFIX: Final = "demo-t2v: "
 _SHOWN: Final = 3
 """Warnings of one kind that are shown; the others are counted."""

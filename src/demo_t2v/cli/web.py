@@ -9,12 +9,12 @@ from typing import Annotated, Any
 
 import typer
 
-from demo_t2v.checkpoints.resolve import resolve
 from demo_t2v.cli.options import given_options, takes_options
 from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.extras import install_command
 from demo_t2v.core.hub import check_certificates
+from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.web.proxies import without_proxies
 
 
@@ -48,11 +48,11 @@ def web(
     # Downloads come before the slow imports, and use the proxies of the environment.
     _ = resolve(config.model, device=config.device, dtype=config.dtype).defaults
     if config.lora:
-        from demo_t2v.model_files.lora import adapter_file
+        from demo_t2v.loaders.lora import adapter_file
 
         adapter_file(config.lora)
     if config.motion_word:
-        from demo_t2v.conditioning.motion_word_files import word_file
+        from demo_t2v.loaders.motion_token_files import word_file
 
         for source in config.motion_word:
             word_file(source)

@@ -3,7 +3,7 @@
 As in textual inversion (arXiv 2208.01618), a word is a few learned vectors at the input of a frozen
 text encoder. Only DEMO's motion encoder (arXiv 2410.24219) reads them, so the word says how a thing
 moves, and the content prompt says what it is. `training.motion_words` learns the vectors, and
-`motion_word_files` reads and writes them.
+`loaders.motion_token_files` reads and writes them.
 """
 
 from __future__ import annotations
@@ -14,12 +14,10 @@ from typing import TYPE_CHECKING, Final
 
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import quoted
-from demo_t2v.core.moved import renamed
 
 if TYPE_CHECKING:
     from demo_t2v.conditioning.timeline import MotionPrompt
 
-__getattr__ = renamed(__name__, "conditioning.motion_word_files", "conditioning.motion_word_mixin")
 WEIGHT_NAME: Final = "motion_word.safetensors"
 """The file's name in a folder or a hub repository."""
 MAX_NAME: Final = 64

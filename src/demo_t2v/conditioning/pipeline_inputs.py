@@ -9,10 +9,7 @@ from typing import Any
 
 from demo_t2v.conditioning.motion_text import MotionPrompts, split_motion_prompts
 from demo_t2v.core.messages import suggest
-from demo_t2v.core.moved import renamed
 from demo_t2v.models.text import TextStates
-
-__getattr__ = renamed(__name__)
 
 
 def as_list(prompt: str | Sequence[str]) -> list[str]:

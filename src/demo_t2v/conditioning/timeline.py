@@ -15,14 +15,11 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from demo_t2v.conditioning.blend import Blend, MotionPromptError, parse_blend
-from demo_t2v.core.moved import renamed
 
 if TYPE_CHECKING:
     from torch import Tensor
 
     from demo_t2v.models.text import TextConditioner, TextStates
-
-__getattr__ = renamed(__name__)
 
 
 @dataclass(frozen=True)

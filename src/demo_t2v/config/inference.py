@@ -28,9 +28,7 @@ from demo_t2v.config.values import (
     parse_size,
 )
 from demo_t2v.config.yaml_text import OptionalPath, PathOrName, none_if_off
-from demo_t2v.core.moved import renamed
 
-__getattr__ = renamed(__name__, "config.values")
 _log = logging.getLogger(__name__)
 
 LONGEST: Final = 10_000
@@ -365,7 +363,7 @@ class InferenceConfig(Strict):
 class CompleteConfig(InferenceConfig):
     """The options of a run, of which none is left to the model's defaults.
 
-    `checkpoints.model.Model.complete` makes it. The fields are those of `InferenceConfig`. A
+    `model_zoo.model.Model.complete` makes it. The fields are those of `InferenceConfig`. A
     `flow_shift` of None is that of the model's own scheduler.
     """
 

@@ -12,9 +12,6 @@ from pydantic import BeforeValidator
 from pydantic_core import PydanticCustomError
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.moved import renamed
-
-__getattr__ = renamed(__name__, "config.yaml_parser")
 
 
 class ConfigError(UserError):

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from demo_t2v.core.moved import renamed
-
-__getattr__ = renamed(__name__, "core.build_tools")
 _RECOMPILE_LIMIT: Final = 64
 """Largest number of compiled versions of a block. Each width, side and size of a batch needs
 one."""

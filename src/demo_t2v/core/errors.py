@@ -13,6 +13,10 @@ class UserError(ValueError):
         return " ".join(super().__str__().splitlines())  # a quoted text may have several
 
 
+class EvaluationError(UserError):
+    """A model, video, report or card that cannot be scored, read or written."""
+
+
 class Stopped(Exception):  # noqa: N818 - often on request
     """Work that ended early. `code` is the program's exit code; an empty message is not printed."""
 

@@ -13,14 +13,14 @@ from typing import Final
 from PIL import Image
 
 from demo_t2v.core.launch import rank
-from demo_t2v.data.decoding import holds_video
-from demo_t2v.data.endings import PICTURES as PICTURES
-from demo_t2v.data.endings import TABLES, Kind
-from demo_t2v.data.endings import VIDEOS as VIDEOS
-from demo_t2v.data.endings import has_usual_ending as has_usual_ending
-from demo_t2v.data.endings import kind_by_ending as kind_by_ending
-from demo_t2v.data.endings import without_ending as without_ending
-from demo_t2v.data.pictures import is_read_by_pillow
+from demo_t2v.data.file_types import PICTURES as PICTURES
+from demo_t2v.data.file_types import TABLES, Kind
+from demo_t2v.data.file_types import VIDEOS as VIDEOS
+from demo_t2v.data.file_types import has_usual_ending as has_usual_ending
+from demo_t2v.data.file_types import kind_by_ending as kind_by_ending
+from demo_t2v.data.file_types import without_ending as without_ending
+from demo_t2v.data.video.decoding import holds_video
+from demo_t2v.data.video.images import is_read_by_pillow
 
 _TEXTS: Final = TABLES | {
     ".caption",

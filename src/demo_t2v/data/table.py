@@ -14,12 +14,10 @@ from typing import Any, BinaryIO, Final, NamedTuple, TextIO
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import rank
 from demo_t2v.core.messages import quoted
-from demo_t2v.core.moved import renamed
 from demo_t2v.core.text_files import open_text, unfenced
-from demo_t2v.data.endings import TABLES as TABLES
+from demo_t2v.data.file_types import TABLES as TABLES
 from demo_t2v.data.table_formats import as_rows, read_json, read_parquet, read_workbook, read_yaml
 
-__getattr__ = renamed(__name__)
 _SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
 _WORKBOOK: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 _JSON: Final = re.compile(r'\s*[\[{]\s*["\'\[{\]}]')

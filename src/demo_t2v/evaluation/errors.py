@@ -7,11 +7,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from demo_t2v.core.atomic_io import reason
+from demo_t2v.core.errors import EvaluationError as EvaluationError
 from demo_t2v.core.errors import UserError
-
-
-class EvaluationError(UserError):
-    """A model, video, report or card that cannot be scored, read or written."""
 
 
 class TooFewVideosError(EvaluationError):

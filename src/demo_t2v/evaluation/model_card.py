@@ -15,17 +15,17 @@ from typing import Any, Final
 import yaml
 from huggingface_hub import EvalResult, ModelCardData
 
-from demo_t2v.checkpoints.fingerprint import fingerprint
-from demo_t2v.checkpoints.memory import read_networks
-from demo_t2v.checkpoints.model import Model
-from demo_t2v.checkpoints.resolve import HUB_ID
 from demo_t2v.config import load
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.evaluation.errors import EvaluationError
-from demo_t2v.evaluation.sprites.score import PAIRS, Report, accuracies, read_report
 from demo_t2v.evaluation.statistics import Proportion
+from demo_t2v.evaluation.synthetic.score import PAIRS, Report, accuracies, read_report
 from demo_t2v.evaluation.templates import render
 from demo_t2v.inference.manifest import read_manifest, settings_of
+from demo_t2v.model_zoo.fingerprint import fingerprint
+from demo_t2v.model_zoo.memory import read_networks
+from demo_t2v.model_zoo.model import Model
+from demo_t2v.model_zoo.resolve import HUB_ID
 from demo_t2v.training.config import AnyTraining
 from demo_t2v.visualization.grids import contact_sheet
 

@@ -11,7 +11,6 @@ from typing import Any, Final, Self
 
 import numpy as np
 
-from demo_t2v.checkpoints.resolve import resolve
 from demo_t2v.conditioning.motion_text import log_once
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import video_settings
@@ -23,13 +22,15 @@ from demo_t2v.evaluation.measurement import check_videos, measure
 from demo_t2v.evaluation.metrics.metric import Metric
 from demo_t2v.evaluation.protocol import EvaluationProtocol
 from demo_t2v.evaluation.results import MetricResult, Results, read_results, save_results
-from demo_t2v.evaluation.sprites.prompts import list_prompts
-from demo_t2v.evaluation.sprites.scoring import sprite_score
+from demo_t2v.evaluation.synthetic.prompts import list_prompts
+from demo_t2v.evaluation.synthetic.scoring import sprite_score
 from demo_t2v.evaluation.videos import VideoSource, list_videos
-from demo_t2v.inference.jobs import PromptRow, make_jobs, read_prompts
+from demo_t2v.inference.jobs import PromptRow, make_jobs
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.inference.outputs import slug
+from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.inference.workload import Workload
+from demo_t2v.model_zoo.resolve import resolve
 
 RESIZING: Final = "short side scaled by area averaging, centre cropped"
 """How `Sampling` changes the size, for results."""

@@ -19,19 +19,19 @@ from torch import Tensor
 from torch.nn.functional import cosine_similarity
 from transformers import CLIPTextModel
 
-from demo_t2v.checkpoints.memory import DENOISING
-from demo_t2v.checkpoints.resolve import resolve, resolve_component
 from demo_t2v.core.atomic_io import digest
 from demo_t2v.core.messages import quieten_libraries
 from demo_t2v.evaluation.results import package_versions, write_json
 from demo_t2v.evaluation.statistics import Estimate, estimate_mean
 from demo_t2v.evaluation.word_lists import WordLists
-from demo_t2v.model_files.model_folder import (
+from demo_t2v.loaders.model_folder import (
     TEXT_ENCODER,
     component_folder,
     load_network,
     network_files,
 )
+from demo_t2v.model_zoo.memory import DENOISING
+from demo_t2v.model_zoo.resolve import resolve, resolve_component
 from demo_t2v.models.text import TextConditioner
 from demo_t2v.training.data.features import load_tokenizer
 

@@ -16,11 +16,9 @@ from typing import Any, Final, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from demo_t2v.core.moved import renamed
 from demo_t2v.evaluation.errors import TooFewVideosError
 from demo_t2v.evaluation.measured_video import MeasuredVideo
 
-__getattr__ = renamed(__name__, "evaluation.paired_tests")
 ALPHA: Final = 0.05
 """Risk of a false difference, and that an interval does not hold the true value."""
 _NORMAL: Final = 1.959964  # 97.5 % quantile of the normal distribution

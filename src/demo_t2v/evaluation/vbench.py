@@ -22,16 +22,12 @@ from pydantic import TypeAdapter
 
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.messages import quoted
-from demo_t2v.core.moved import renamed
 from demo_t2v.evaluation.errors import EvaluationError, reading
 from demo_t2v.evaluation.results import read_json, write_json
 from demo_t2v.evaluation.templates import render
 from demo_t2v.evaluation.videos import VideoSource, check_frames
 from demo_t2v.inference.manifest import MANIFEST, read_manifest
 
-__path__: list[str] = []
-"""It was a package; programs can import its earlier modules (`core.moved`)."""
-__getattr__ = renamed(__name__, "evaluation.vbench_results")
 VERSION: Final = "0.1.5"
 """The version of VBench whose names and files these are."""
 FLICKERING: Final = "temporal_flickering"

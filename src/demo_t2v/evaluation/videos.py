@@ -13,9 +13,9 @@ from typing import Any, Final
 import numpy as np
 
 from demo_t2v.core.atomic_io import digest
+from demo_t2v.data.clips.whole_clips import Frames, read_clip
 from demo_t2v.data.folder import VIDEOS, kind, list_files, log_unused
 from demo_t2v.data.video import Sampling, VideoError
-from demo_t2v.data.whole_clips import Frames, read_clip
 from demo_t2v.evaluation.errors import EvaluationError, reading
 from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.inference.grid import is_sheet

@@ -11,7 +11,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.core.messages import log_once
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.manifest import open_manifest
-from demo_t2v.model_files.model_folder import BUILT_IN
+from demo_t2v.loaders.model_folder import BUILT_IN
 
 _OTHER: Final = "sprites"
 

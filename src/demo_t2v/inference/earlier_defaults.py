@@ -6,12 +6,12 @@ shift of the model's scheduler, and for some models other steps and guidance.
 
 from __future__ import annotations
 
-from demo_t2v.checkpoints.model import Model
-from demo_t2v.checkpoints.published_settings import diffusers_defaults
+from demo_t2v.backbones.specs import diffusers_defaults
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import CompleteConfig
 from demo_t2v.core.messages import log_once
 from demo_t2v.inference.outputs import OutputFolder
+from demo_t2v.model_zoo.model import Model
 
 FLOW_SHIFT = "flow_shift"
 """The option that the settings of earlier videos lack."""

@@ -16,14 +16,12 @@ from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import LONGEST, MOST_VIDEOS
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import quoted
-from demo_t2v.core.moved import gathered
-from demo_t2v.data.endings import TABLES
+from demo_t2v.data.file_types import TABLES
 
 if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
-__getattr__ = gathered(__name__, "inference.prompt_files")
 STANDARD_INPUT: Final = Path("-")
 FILES: Final = (*sorted(TABLES), ".md", ".txt")
 """Endings of files of prompts. A prompt does not end so."""

@@ -45,7 +45,6 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.core.file_names import short_hash
 from demo_t2v.core.file_names import slug as slug
 from demo_t2v.core.messages import quoted
-from demo_t2v.core.moved import renamed
 from demo_t2v.inference.jobs import Job, motion_text
 from demo_t2v.inference.manifest import (
     MANIFEST,
@@ -58,7 +57,6 @@ if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
-__getattr__ = renamed(__name__)
 _ID_LENGTH: Final = 40
 _SLUG_LENGTH: Final = 60
 _log = logging.getLogger(__name__)
@@ -267,7 +265,9 @@ class OutputFolder:
 
         Raises UserError.
         """
-        from demo_t2v.data.writing import check_format  # FFmpeg loads slowly, and only to write
+        from demo_t2v.data.video.writing import (
+            check_format,  # FFmpeg loads slowly, and only to write
+        )
 
         check_format(
             self.settings["format"],
@@ -303,7 +303,7 @@ class OutputFolder:
         If another command has made a file of the job's name since `missing`, the video gets a
         further name, which is then in `names`.
         """
-        from demo_t2v.data.writing import write_video
+        from demo_t2v.data.video.writing import write_video
 
         file = self.file(job)
         make_folder(self.path)  # a command that failed may have removed it

@@ -10,13 +10,13 @@ from math import sqrt
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from demo_t2v.checkpoints.model import Model
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import CompleteConfig
 from demo_t2v.core.atomic_io import digest, reason
 from demo_t2v.core.launch import rank
 from demo_t2v.core.messages import log_once, quoted
 from demo_t2v.inference.jobs import Job
+from demo_t2v.model_zoo.model import Model
 
 if TYPE_CHECKING:
     from PIL.Image import Image
@@ -80,7 +80,7 @@ def read_pictures(jobs: Sequence[Job], height: int, width: int) -> list[Image]:
 def _open(file: str) -> Image:
     """A picture as it is shown. Raises ConfigError."""
     from demo_t2v.data.errors import VideoError
-    from demo_t2v.data.pictures import read_picture  # FFmpeg loads slowly
+    from demo_t2v.data.video.images import read_picture  # FFmpeg loads slowly
 
     try:
         return read_picture(Path(file))

@@ -11,7 +11,6 @@ import torch
 from einops import rearrange
 from numpy.typing import NDArray
 
-from demo_t2v.checkpoints.model import model_of
 from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import CompleteConfig
@@ -21,6 +20,7 @@ from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.diffusion.schedulers import make_flow_scheduler, make_scheduler, set_timesteps
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.prompt_embeds import prompt_arguments
+from demo_t2v.model_zoo.model import model_of
 from demo_t2v.pipeline import DemoPipeline
 
 

@@ -100,7 +100,7 @@ def _word_names(sources: Sequence[str]) -> list[str]:
     """The names of motion words. Raises MotionWordError for other files."""
     if not sources:
         return []
-    from demo_t2v.conditioning.motion_word_files import MotionWord  # few videos need one
+    from demo_t2v.loaders.motion_token_files import MotionWord  # few videos need one
 
     return [MotionWord.read(source).name for source in sources]
 
@@ -117,7 +117,7 @@ def _motion_prompt(
     if calibration is None:
         raise SpeedError(
             f"speed: {config.model} has no speed calibration ({FILE}); leave speed out, or measure "
-            "one by scripts/calibrate_speed.py"
+            "one by scripts/assets/calibrate_speed.py"
         )
     knob = calibration.knob(job.speed, min(config.height, config.width), config.fps)
     return calibration.words.steer(_plain(job.prompt if motion is None else motion), knob)

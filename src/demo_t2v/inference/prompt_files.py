@@ -19,7 +19,7 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import rank, world_size
 from demo_t2v.core.messages import quoted
 from demo_t2v.data.table import Row, Table, TableColumn
-from demo_t2v.data.video_paths import find_video
+from demo_t2v.data.video.paths import find_video
 from demo_t2v.inference.jobs import STANDARD_INPUT, PromptRow, check_prompt, check_text
 
 COLUMNS: Final = (

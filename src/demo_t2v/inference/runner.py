@@ -22,8 +22,6 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from demo_t2v.checkpoints.memory import DENOISING, TEXT, Plan
-from demo_t2v.checkpoints.model import Model, model_of
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import CompleteConfig
 from demo_t2v.core.devices import as_device_error, free_memory, name_and_memory, resolve_device
@@ -48,6 +46,8 @@ from demo_t2v.inference.pipeline_calls import (
 )
 from demo_t2v.inference.pipeline_calls import set_sampler as set_sampler
 from demo_t2v.inference.prompt_embeds import PromptEmbeds, encode_prompts, prompt_arguments
+from demo_t2v.model_zoo.memory import DENOISING, TEXT, Plan
+from demo_t2v.model_zoo.model import Model, model_of
 from demo_t2v.pipeline import DemoPipeline
 
 PENDING: Final = 2

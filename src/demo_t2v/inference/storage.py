@@ -16,11 +16,9 @@ import fsspec
 
 from demo_t2v.core.atomic_io import FRAMES, digest, locked
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.moved import renamed
 from demo_t2v.inference.manifest import MANIFEST
 from demo_t2v.inference.outputs import OutputFolder
 
-__getattr__ = renamed(__name__, "inference.folders")
 INTERVAL: Final = 60.0
 """Seconds from one copy of the manifest to the next."""
 

@@ -15,9 +15,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
-from demo_t2v.checkpoints.memory import limit_to_device, plan_for
-from demo_t2v.checkpoints.model import Model
-from demo_t2v.checkpoints.resolve import resolve
 from demo_t2v.conditioning.speed import FILE as SPEED_FILE
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import CompleteConfig, video_settings
@@ -31,6 +28,9 @@ from demo_t2v.inference.folders import open_folder
 from demo_t2v.inference.jobs import Failure, Job, Outcome, Video, batches_of_one_size, describe
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.prompt_embeds import check_motion
+from demo_t2v.model_zoo.memory import limit_to_device, plan_for
+from demo_t2v.model_zoo.model import Model
+from demo_t2v.model_zoo.resolve import resolve
 
 if TYPE_CHECKING:
     from demo_t2v.inference.runner import Runner
@@ -272,13 +272,13 @@ def _settings(config: InferenceConfig, model: Model) -> dict[str, Any]:
     if config.speed is not None:  # the model's fingerprint does not cover the calibration
         settings["speed_calibration"] = digest(model.components / SPEED_FILE)[:16]
     if config.motion_word:
-        from demo_t2v.conditioning.motion_word_files import word_file  # few videos need one
+        from demo_t2v.loaders.motion_token_files import word_file  # few videos need one
 
         hashes = [digest(word_file(source))[:16] for source in config.motion_word]
         settings["motion_word_hash"] = " ".join(hashes)
     if config.lora is None:
         return settings
-    from demo_t2v.model_files.lora import adapter_file  # diffusers loads slowly
+    from demo_t2v.loaders.lora import adapter_file  # diffusers loads slowly
 
     return settings | {"lora_hash": digest(adapter_file(config.lora))[:16]}
 
@@ -305,7 +305,9 @@ def check_speed(jobs: Sequence[Job]) -> None:
     distances = [(speed, text) for speed, text in asked if re.search("px|s$", speed)]
     if not distances:
         return
-    from demo_t2v.data.sprites import MOTIONS  # loads slowly; the models with speeds know these
+    from demo_t2v.synthetic.sprites.renderer import (
+        MOTIONS,  # loads slowly; the models with speeds know these
+    )
 
     def has(text: str, motions: Sequence[str]) -> bool:
         words = "|".join(re.escape(words) for motion in motions for words in MOTIONS[motion])

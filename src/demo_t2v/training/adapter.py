@@ -9,21 +9,19 @@ from typing import Any, Final
 
 import yaml
 
-from demo_t2v.checkpoints.resolve import resolve
 from demo_t2v.config import ConfigError, load
 from demo_t2v.core.atomic_io import atomic_write, make_folder
 from demo_t2v.core.devices import name_and_memory, process_device, trains_on_cpu
 from demo_t2v.core.launch import world_size
-from demo_t2v.core.moved import renamed
-from demo_t2v.data.captions import find_video
-from demo_t2v.data.video_clips import VideoClips
-from demo_t2v.model_files.model_folder import BUILT_IN
+from demo_t2v.data.clips.captions import find_video
+from demo_t2v.data.clips.video_clips import VideoClips
+from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.training.config import AnyTraining, Lora, find_models
 from demo_t2v.training.data.feature_cache import cached_videos
 from demo_t2v.training.data.videos import split_videos
 from demo_t2v.training.networks import check_config
 
-__getattr__ = renamed(__name__)
 RUNS: Final = Path("runs")
 LEAST_STEPS: Final = 100
 SAVED: Final = 50
@@ -36,7 +34,7 @@ GPU_SETTINGS: Final[dict[int, dict[str, Any]]] = {
     24: {"batch_size": 4},
     80: {"batch_size": 16},
 }
-"""For the published model, by the GPU's memory in GB; counted by `scripts/gpu_memory.py`."""
+"""For the published model, by the GPU's memory in GB; counted by `scripts/gpu/memory.py`."""
 
 
 def adapter_config(

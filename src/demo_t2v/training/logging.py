@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from demo_t2v.config import ConfigError, read_json
 from demo_t2v.core.extras import install_command
-from demo_t2v.core.moved import renamed
 from demo_t2v.training.config import AnyTraining, DenoiserTraining
 from demo_t2v.training.sample_videos import PREVIEW_FPS, Preview, SampleVideos
 from demo_t2v.training.task import Task
@@ -23,7 +22,6 @@ from demo_t2v.training.task import Task
 if TYPE_CHECKING:
     from torch.utils.tensorboard import SummaryWriter
 
-__getattr__ = renamed(__name__, "training.sample_videos")
 _log = logging.getLogger(__name__)
 
 
@@ -157,7 +155,7 @@ class WeightsAndBiases:
         self._run.log(figures, step=self._step)
 
     def show(self, step: int, video: Preview) -> None:
-        from demo_t2v.data.writing import gif_bytes
+        from demo_t2v.data.video.writing import gif_bytes
 
         gif = self._module.Video(io.BytesIO(gif_bytes(video.frames, PREVIEW_FPS)), format="gif")
         name = video.name
@@ -191,7 +189,7 @@ def show_previews(writer: SummaryWriter, previews: Sequence[Preview], step: int,
     # torch's `add_video` silently does nothing without moviepy.
     from tensorboard.compat.proto.summary_pb2 import Summary
 
-    from demo_t2v.data.writing import gif_bytes
+    from demo_t2v.data.video.writing import gif_bytes
 
     for preview in previews:
         height, width = preview.frames.shape[1:3]

@@ -13,8 +13,6 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from demo_t2v.checkpoints.model import Model
-from demo_t2v.conditioning.motion_word_files import MotionWord, null_state
 from demo_t2v.conditioning.motion_words import (
     WEIGHT_NAME,
     MotionWordError,
@@ -26,10 +24,12 @@ from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.devices import process_device, trains_on_cpu
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import world_size
-from demo_t2v.data.whole_clips import read_whole_clip
+from demo_t2v.data.clips.whole_clips import read_whole_clip
 from demo_t2v.diffusion.noise import shifted_timesteps
 from demo_t2v.diffusion.schedulers import make_scheduler
+from demo_t2v.loaders.motion_token_files import MotionWord, null_state
 from demo_t2v.losses.objective import DenoiserBatch, DenoiserOutput, Objective
+from demo_t2v.model_zoo.model import Model
 from demo_t2v.models.autoencoder import encode_clips
 from demo_t2v.models.text import TextConditioner
 from demo_t2v.pipeline import DemoPipeline

@@ -12,7 +12,7 @@ from transformers import CLIPTextModel
 from demo_t2v.config import ConfigError, read_json
 from demo_t2v.core.atomic_io import describe_broken_link
 from demo_t2v.core.launch import world_size
-from demo_t2v.model_files.model_folder import (
+from demo_t2v.loaders.model_folder import (
     AUTOENCODER,
     TEXT_ENCODER,
     ModelError,
@@ -105,7 +105,7 @@ def _check_adapted_network(config: DenoiserTraining) -> None:
     if config.lora is None or config.base is None:
         return
     if config.lora.pretrained is not None:
-        from demo_t2v.model_files.lora_files import adapter_file  # few trainings have an adapter
+        from demo_t2v.loaders.lora_files import adapter_file  # few trainings have an adapter
 
         adapter_file(config.lora.pretrained)
     base = {"motion": True, "temporal": True} | DemoUNet.load_config(config.base / "unet")

@@ -11,8 +11,8 @@ from torch import nn
 from transformers import CLIPTextModel
 
 from demo_t2v.config import ConfigError
-from demo_t2v.model_files.lora import add_lora
-from demo_t2v.model_files.lora_files import WEIGHT_NAME, read_adapter
+from demo_t2v.loaders.lora import add_lora
+from demo_t2v.loaders.lora_files import WEIGHT_NAME, read_adapter
 from demo_t2v.models.lora_targets import LoraTarget, lora_layers
 from demo_t2v.models.state_dicts import StateDictError, check_state_dict, select_component
 from demo_t2v.models.unet import DemoUNet

@@ -147,7 +147,7 @@ class SampleVideos:
             yield from make_previews(pipeline, self._config.preview_prompts, self._config.seed)
 
     def _write(self, preview: Preview, step: int) -> None:
-        from demo_t2v.data.writing import write_video
+        from demo_t2v.data.video.writing import write_video
 
         prompt, _, kind = preview.name.rpartition("/")
         folder = self._config.log_dir / "samples"

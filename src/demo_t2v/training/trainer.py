@@ -30,7 +30,7 @@ from demo_t2v.core.atomic_io import (
 )
 from demo_t2v.core.devices import peak_memory
 from demo_t2v.core.weight_files import has_same_weights
-from demo_t2v.model_files.model_folder import WEIGHT_NAME
+from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.training.averaged_weights import averaged_weights
 from demo_t2v.training.checkpointing import (
     Checkpoints,

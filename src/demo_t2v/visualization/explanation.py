@@ -17,18 +17,18 @@ from numpy.typing import NDArray
 from PIL import Image
 from torch import Tensor
 
-from demo_t2v.checkpoints.model import Model
 from demo_t2v.config import ConfigError
 from demo_t2v.config.inference import CompleteConfig
-from demo_t2v.data import whole_clips
+from demo_t2v.data.clips import whole_clips
+from demo_t2v.data.clips.whole_clips import Frames, spread_indices
 from demo_t2v.data.video import Sampling
-from demo_t2v.data.whole_clips import Frames, spread_indices
 from demo_t2v.diffusion.guidance import ContentMotionGuidance, Denoiser
 from demo_t2v.diffusion.noise import NoiseProcess
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.prompt_embeds import check_motion, prompt_arguments
 from demo_t2v.inference.runner import OnProgress, Runner
-from demo_t2v.model_files.model_folder import ModelError
+from demo_t2v.loaders.model_folder import ModelError
+from demo_t2v.model_zoo.model import Model
 from demo_t2v.models.autoencoder import encode_clips
 from demo_t2v.visualization.frame_overlays import enlarged, flow_row, heat_row
 from demo_t2v.visualization.grids import labelled_grid

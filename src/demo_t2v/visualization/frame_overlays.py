@@ -14,8 +14,8 @@ from einops import rearrange
 from numpy.typing import NDArray
 from PIL import Image, ImageDraw
 
+from demo_t2v.data.clips.whole_clips import Frames, spread_indices
 from demo_t2v.data.video import gif_bytes
-from demo_t2v.data.whole_clips import Frames, spread_indices
 from demo_t2v.losses.optical_flow import lucas_kanade, video_flow
 from demo_t2v.visualization.grids import COLUMNS, image_grid
 

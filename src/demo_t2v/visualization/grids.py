@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image, ImageDraw, ImageFont
 
-from demo_t2v.data.whole_clips import Frames, read_frames, spread_indices
+from demo_t2v.data.clips.whole_clips import Frames, read_frames, spread_indices
 
 COLUMNS: Final = 6
 """Frames in a row of a contact sheet."""

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.data.whole_clips import spread_indices
+from demo_t2v.data.clips.whole_clips import spread_indices
 from demo_t2v.training.config import DenoiserTraining, ShardsDataset
 from demo_t2v.training.data.sources import epoch_seed, open_source
 from demo_t2v.visualization.grids import CAPTION, frame_cells, labelled_grid

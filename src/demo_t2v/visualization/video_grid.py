@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 from PIL import Image, ImageOps
 
 from demo_t2v.core.atomic_io import FRAMES, atomic_write
+from demo_t2v.data.clips.whole_clips import StoredFrames
 from demo_t2v.data.video import FrameSequence, write_video
-from demo_t2v.data.whole_clips import StoredFrames
 from demo_t2v.inference.grid import Grid, sheet_file
 from demo_t2v.inference.jobs import Job, split_batches
 from demo_t2v.inference.outputs import OutputFolder

@@ -1,4 +1,7 @@
-"""The example videos that the page opens with. `scripts/example_videos.py` makes their files."""
+"""The example videos that the page opens with.
+
+`scripts/assets/example_videos.py` makes their files.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from typing import Final
 from demo_t2v.conditioning.vocabulary import Vocabulary, tokens
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.outputs import slug
-from demo_t2v.model_files.model_folder import BUILT_IN
+from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.web.request import GenerationRequest, Limits, Tab
 
 EXAMPLES_FOLDER: Final = BUILT_IN["sprites"].parent / "examples"

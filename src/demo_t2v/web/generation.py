@@ -14,10 +14,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from demo_t2v.checkpoints.model import model_of
 from demo_t2v.config import InferenceConfig
+from demo_t2v.data.clips.whole_clips import StoredFrames
 from demo_t2v.data.video import write_video
-from demo_t2v.data.whole_clips import StoredFrames
 from demo_t2v.diffusion.guidance import ContentMotionGuidance
 from demo_t2v.diffusion.windows import average_windows, split_windows
 from demo_t2v.inference.grid import Grid
@@ -25,6 +24,7 @@ from demo_t2v.inference.jobs import Job, make_jobs, split_batches
 from demo_t2v.inference.outputs import OutputFolder, file_name
 from demo_t2v.inference.pipeline_calls import set_sampler, step_tensors
 from demo_t2v.inference.runner import CancelledError, Runner, Step
+from demo_t2v.model_zoo.model import model_of
 from demo_t2v.visualization.frame_overlays import draw_attention, draw_flow, gif_data_uri
 from demo_t2v.visualization.video_grid import write_sheet
 from demo_t2v.web.history import GenerationResult, VideoFiles

@@ -12,7 +12,7 @@ from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import inference_options, label
 from demo_t2v.core.messages import printable_html
-from demo_t2v.model_files.model_folder import BUILT_IN
+from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.web.examples import Example, example_grid, example_prompts, example_videos
 from demo_t2v.web.fields import Bound, Choice, NoiseLevels, Picture
 from demo_t2v.web.history import HISTORY_LENGTH, VideoFiles

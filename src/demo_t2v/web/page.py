@@ -15,7 +15,6 @@ from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.conditioning.motion_text import read_motion
 from demo_t2v.conditioning.motion_words import plain_text
 from demo_t2v.core.messages import printable_html
-from demo_t2v.core.moved import renamed
 from demo_t2v.web.examples import Example, surprise
 from demo_t2v.web.generation import StepUpdate
 from demo_t2v.web.history import GenerationResult, VideoFiles
@@ -25,7 +24,6 @@ from demo_t2v.web.session import GenerationSession, error_message
 from demo_t2v.web.timeline_editor import AT_ONCE
 from demo_t2v.web.visitor import Update, Visitors
 
-__getattr__ = renamed(__name__)
 # Videos pause during a generation, since playing them slows it down.
 _PAUSE_VIDEOS: Final = """(...inputs) => {
     showResult(true);

@@ -11,7 +11,6 @@ from functools import reduce
 from pathlib import Path
 from typing import Any, Final, Literal, get_args
 
-from demo_t2v.checkpoints.model import Model, model_of
 from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.conditioning.motion_text import log_once, read_motion
 from demo_t2v.conditioning.speed import SpeedCalibration
@@ -25,9 +24,10 @@ from demo_t2v.config.inference import (
     label,
 )
 from demo_t2v.core.messages import printable
-from demo_t2v.data.pictures import read_picture
+from demo_t2v.data.video.images import read_picture
 from demo_t2v.inference.grid import Grid
 from demo_t2v.inference.pictures import fitted_size
+from demo_t2v.model_zoo.model import Model, model_of
 from demo_t2v.web.fields import (
     RANDOM_SEED,
     Bound,

@@ -13,11 +13,11 @@ from typing import Any
 
 from gradio import Blocks
 
-from demo_t2v.checkpoints.model import model_of
-from demo_t2v.checkpoints.resolve import resolve
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.inference.pipeline_calls import set_sampler
 from demo_t2v.inference.runner import Runner
+from demo_t2v.model_zoo.model import model_of
+from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.web.page import build_page
 from demo_t2v.web.proxies import without_proxies
 from demo_t2v.web.session import GenerateFunction, GenerationSession

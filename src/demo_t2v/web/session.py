@@ -20,7 +20,7 @@ from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.core.devices import as_device_error, free_memory
 from demo_t2v.inference.runner import CancelledError, out_of_memory
-from demo_t2v.model_files.model_folder import first_line
+from demo_t2v.loaders.model_folder import first_line
 from demo_t2v.web.fields import RequestError
 from demo_t2v.web.generation import Generation, StepUpdate
 from demo_t2v.web.history import GenerationResult

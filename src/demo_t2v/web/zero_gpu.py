@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from demo_t2v.checkpoints.memory import read_networks
-from demo_t2v.checkpoints.model import Model
 from demo_t2v.config import InferenceConfig
 from demo_t2v.diffusion.guidance import make_guidance
+from demo_t2v.model_zoo.memory import read_networks
+from demo_t2v.model_zoo.model import Model
 from demo_t2v.web.request import GenerationRequest
 
 _START: Final = 15.0

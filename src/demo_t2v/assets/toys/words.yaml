@@ -1,4 +1,4 @@
-# The words of the captions of the world `toys`. What a clip shows is in `data/worlds/toys.py`.
+# The words of the captions of the world `toys`. What a clip shows is in `synthetic/toys/renderer.py`.
 # The first name of a figure is the plainest one. The words come from counts over public prompts.
 figures:
   man: [man, boy, guy, gentleman, father, dad, old man, young man]

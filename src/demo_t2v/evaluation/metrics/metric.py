@@ -7,14 +7,12 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Self
 
-from demo_t2v.core.moved import renamed
 from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.evaluation.statistics import Estimate, mean
 
 if TYPE_CHECKING:
     from demo_t2v.evaluation.networks.network import FeatureNetwork
 
-__getattr__ = renamed(__name__)
 Better = Literal["higher", "lower", ""]
 """Which values of a metric are better; empty where neither is."""
 

@@ -16,7 +16,7 @@ from torch.nn import functional as F
 
 from demo_t2v.core.atomic_io import digest
 from demo_t2v.core.devices import process_device
-from demo_t2v.data.whole_clips import Frames
+from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError
 from demo_t2v.evaluation.networks.network import FeatureNetwork, Features
 from demo_t2v.evaluation.videos import VideoClip

@@ -11,7 +11,7 @@ import torch
 from demo_t2v.core.atomic_io import digest
 from demo_t2v.core.devices import process_device
 from demo_t2v.core.weight_files import find_weight_file
-from demo_t2v.data.whole_clips import Frames
+from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, reading
 from demo_t2v.evaluation.networks.network import FeatureNetwork, Features
 

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from demo_t2v.core.atomic_io import digest
 from demo_t2v.core.devices import process_device
 from demo_t2v.core.extras import install_command
-from demo_t2v.data.whole_clips import Frames
+from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, reading
 from demo_t2v.evaluation.networks.network import FeatureNetwork, Features
 

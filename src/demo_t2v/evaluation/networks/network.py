@@ -19,16 +19,16 @@ from torch import Tensor
 from torch.nn import functional as F
 from transformers import AutoImageProcessor
 
-from demo_t2v.checkpoints.readers import read_object
-from demo_t2v.checkpoints.resolve import HUB_ID, resolve_component
 from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import atomic_write, digest, make_folder, reason
 from demo_t2v.core.devices import process_device
 from demo_t2v.core.messages import quieten_libraries
-from demo_t2v.data.whole_clips import Frames, spread_indices
+from demo_t2v.data.clips.whole_clips import Frames, spread_indices
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, naming
 from demo_t2v.evaluation.videos import VideoClip
-from demo_t2v.model_files.model_folder import ModelError, first_line, load_network, network_files
+from demo_t2v.loaders.model_folder import ModelError, first_line, load_network, network_files
+from demo_t2v.model_zoo.readers import read_object
+from demo_t2v.model_zoo.resolve import HUB_ID, resolve_component
 
 Features = NDArray[np.float32]
 """Feature vectors (N, D), one for each frame or one for the whole video."""

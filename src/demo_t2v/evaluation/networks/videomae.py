@@ -9,15 +9,15 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from demo_t2v.checkpoints.readers import read_object
-from demo_t2v.checkpoints.resolve import resolve_component
 from demo_t2v.core.atomic_io import digest
 from demo_t2v.core.devices import process_device
 from demo_t2v.core.messages import quieten_libraries
-from demo_t2v.data.whole_clips import Frames
+from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError
 from demo_t2v.evaluation.networks.network import FeatureNetwork, Features
-from demo_t2v.model_files.model_folder import ModelError, load_network, network_files
+from demo_t2v.loaders.model_folder import ModelError, load_network, network_files
+from demo_t2v.model_zoo.readers import read_object
+from demo_t2v.model_zoo.resolve import resolve_component
 
 WEIGHTS: Final = (
     "a VideoMAE model of transformers, such as MCG-NJU/videomae-base-finetuned-ssv2 "

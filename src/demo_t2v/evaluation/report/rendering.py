@@ -12,8 +12,8 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any, Final
 
+from demo_t2v.data.clips.whole_clips import spread_indices
 from demo_t2v.data.video import VideoError
-from demo_t2v.data.whole_clips import spread_indices
 from demo_t2v.evaluation.charts import ticks
 from demo_t2v.evaluation.report.comparable import facts
 from demo_t2v.evaluation.report.sections import Section, pair_videos

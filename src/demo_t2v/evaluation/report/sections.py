@@ -17,8 +17,13 @@ from demo_t2v.evaluation.metrics.metric import Better
 from demo_t2v.evaluation.paired_tests import PairedTest, PairedValues, paired_tests
 from demo_t2v.evaluation.report.comparable import unite
 from demo_t2v.evaluation.results import MetricResult, Results, by_metric, read_results
-from demo_t2v.evaluation.sprites.score import BENCHMARK_VERSION, REAL_CLIPS, is_report, read_report
 from demo_t2v.evaluation.statistics import Estimate
+from demo_t2v.evaluation.synthetic.score import (
+    BENCHMARK_VERSION,
+    REAL_CLIPS,
+    is_report,
+    read_report,
+)
 
 PAPER: Final = Path(__file__).parents[2] / "assets" / "published" / "demo.yaml"
 """The tables of DEMO (arXiv 2410.24219)."""

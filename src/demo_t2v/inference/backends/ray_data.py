@@ -17,9 +17,6 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from demo_t2v.checkpoints.memory import limit_to_device, plan_for
-from demo_t2v.checkpoints.original.files import PublishedFiles
-from demo_t2v.checkpoints.resolve import is_published, resolve
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.extras import install_command
@@ -29,7 +26,10 @@ from demo_t2v.inference.folders import open_folder
 from demo_t2v.inference.jobs import Job, Outcome, batches_of_one_size
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.runner import Runner
-from demo_t2v.model_files.model_folder import BUILT_IN
+from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.model_zoo.convert.files import PublishedFiles
+from demo_t2v.model_zoo.memory import limit_to_device, plan_for
+from demo_t2v.model_zoo.resolve import is_published, resolve
 
 
 class Worker:

@@ -13,11 +13,10 @@ from typing import Annotated, Final
 
 from pydantic import Field
 
-from demo_t2v.checkpoints.readers import HUB_ID, is_published
 from demo_t2v.core.devices import trains_on_cpu
 from demo_t2v.core.launch import is_launched, rank
-from demo_t2v.core.moved import renamed
-from demo_t2v.model_files.model_folder import AUTOENCODER, BUILT_IN, TEXT_ENCODER, check_component
+from demo_t2v.loaders.model_folder import AUTOENCODER, BUILT_IN, TEXT_ENCODER, check_component
+from demo_t2v.model_zoo.readers import HUB_ID, is_published
 from demo_t2v.training.config.base import TrainConfig
 from demo_t2v.training.config.datasets import (
     AnyDataset,
@@ -44,7 +43,6 @@ from demo_t2v.training.config.encoders import (
     WorldTraining,
 )
 
-__getattr__ = renamed(__name__)
 __all__ = [
     "AnyDataset",
     "AnyTraining",
@@ -114,7 +112,7 @@ def find_models(config: AnyTraining) -> AnyTraining:
         or not (base / "model_index.json").is_file()
     ):
         return found
-    from demo_t2v.checkpoints.model import read_defaults
+    from demo_t2v.model_zoo.model import read_defaults
 
     return found.model_copy(update={"resolution": read_defaults(base).side})
 
@@ -124,13 +122,13 @@ def _find(name: str, kinds: Sequence[str]) -> Path:
     path = Path(name)
     # As in Python, a folder with networks goes before the built-in model of its name.
     if is_published(name) or (name in BUILT_IN and not any(path.rglob("config.json"))):
-        from demo_t2v.checkpoints.resolve import resolve
+        from demo_t2v.model_zoo.resolve import resolve
 
         return resolve(name, to_train=True).folder
     if path.exists() or not HUB_ID.fullmatch(name):
         return path  # `check_config` says what it lacks
-    from demo_t2v.checkpoints.hub_download import download
-    from demo_t2v.checkpoints.model import check_kind
+    from demo_t2v.model_zoo.hub_download import download
+    from demo_t2v.model_zoo.model import check_kind
 
     checks = {"model_index.json": partial(check_kind, name, demo_only=True)}
     if kinds:

@@ -9,7 +9,7 @@ from pydantic import AfterValidator, Discriminator, Field, Tag
 
 from demo_t2v.config import Strict
 from demo_t2v.config.yaml_text import AnyKeys, ExpandedPath
-from demo_t2v.data.sprites import MOTIONS, THINGS
+from demo_t2v.synthetic.sprites.renderer import MOTIONS, THINGS
 
 
 def _check_names(emphasis: dict[str, int]) -> dict[str, int]:
@@ -21,7 +21,7 @@ def _check_names(emphasis: dict[str, int]) -> dict[str, int]:
 
 
 def _check_figures(names: tuple[str, ...]) -> tuple[str, ...]:
-    from demo_t2v.data.worlds.toys import FIGURES  # for this world alone
+    from demo_t2v.synthetic.toys.renderer import FIGURES  # for this world alone
 
     for name in names:
         if name not in FIGURES:

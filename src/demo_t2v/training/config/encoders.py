@@ -8,11 +8,8 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, Field, ValidationInfo
 
 from demo_t2v.config.yaml_text import ExpandedPath, OptionalPath
-from demo_t2v.core.moved import renamed
-from demo_t2v.data.worlds import World
+from demo_t2v.synthetic import World
 from demo_t2v.training.config.base import TrainConfig
-
-__getattr__ = renamed(__name__)
 
 
 class WorldTraining(TrainConfig):

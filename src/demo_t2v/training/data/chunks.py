@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from demo_t2v.data.bad_videos import BadVideos
-from demo_t2v.data.clip_source import CaptionedClip, ClipSource
-from demo_t2v.data.shards import shard_files
-from demo_t2v.data.video_clips import VideoClips
+from demo_t2v.data.clips.bad_videos import BadVideos
+from demo_t2v.data.clips.shards import shard_files
+from demo_t2v.data.clips.source import CaptionedClip, ClipSource
+from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.training.config import (
     CustomDataset,
     DenoiserTraining,

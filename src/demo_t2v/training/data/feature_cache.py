@@ -25,7 +25,7 @@ from torch import Tensor
 from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import atomic_write, make_folder
 from demo_t2v.core.launch import local_rank
-from demo_t2v.data.clip_source import CaptionedClip
+from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.folder import first_few
 from demo_t2v.training.config import AnyTraining, DenoiserTraining

@@ -21,15 +21,14 @@ from transformers import CLIPConfig, CLIPModel, CLIPTextConfig, CLIPTextModel, C
 from demo_t2v.config import ConfigError, read_json
 from demo_t2v.core.atomic_io import digest
 from demo_t2v.core.devices import process_device
-from demo_t2v.core.moved import renamed
-from demo_t2v.data.clip_source import CaptionedClip
+from demo_t2v.data.clips.source import CaptionedClip
+from demo_t2v.loaders.model_folder import check_tokenizer, component_folder, load_network
 from demo_t2v.losses.optical_flow import (
     FlowEstimator,
     Raft,
     clip_flow,
     lucas_kanade,
 )
-from demo_t2v.model_files.model_folder import check_tokenizer, component_folder, load_network
 from demo_t2v.models.autoencoder import encode_clips
 from demo_t2v.models.text import penultimate_states, token_ids
 from demo_t2v.models.tokenizer import OpenCLIPTokenizer
@@ -39,7 +38,6 @@ from demo_t2v.training.networks import denoiser_multiple, has_motion_branch
 FLOW_SIDE: Final = 32
 """Largest side of a flow in pixels; the text-motion loss compares it with small attention maps."""
 
-__getattr__ = renamed(__name__, "models.autoencoder")
 Compute = Callable[[CaptionedClip], Tensor]
 _DTYPES: Final = {torch.int64: torch.int32, torch.uint8: torch.uint8}
 
@@ -141,7 +139,7 @@ def _has_drawn_latents(config: DenoiserTraining) -> bool:
     drawn = {each.type == "toys" and each.small_pictures for each in config.datasets}
     if drawn == {False}:
         return False
-    from demo_t2v.data.worlds.small_pictures import CHANNELS  # for this world alone
+    from demo_t2v.synthetic.toys.latents import CHANNELS  # for this world alone
 
     channels = latent_shape(config)[0]
     if len(drawn) > 1:

@@ -11,11 +11,11 @@ from typing import Final
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.launch import rank
-from demo_t2v.data.buckets import Measures
-from demo_t2v.data.clip_source import ClipSource
-from demo_t2v.data.endings import kind_by_ending
+from demo_t2v.data.clips.buckets import Measures
+from demo_t2v.data.clips.source import ClipSource
+from demo_t2v.data.clips.video_clips import MEASURED, VideoClips
+from demo_t2v.data.file_types import kind_by_ending
 from demo_t2v.data.folder import first_few
-from demo_t2v.data.video_clips import MEASURED, VideoClips
 from demo_t2v.training.data.chunks import Chunks, SourceChunks
 
 _log = logging.getLogger(__name__)

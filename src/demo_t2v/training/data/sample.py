@@ -9,7 +9,7 @@ from typing import Any, Protocol
 import numpy as np
 from torch import Tensor
 
-from demo_t2v.data.clip_source import CaptionedClip
+from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.training.data.features import FeatureExtractor
 
 

@@ -11,9 +11,8 @@ from typing import Any, NamedTuple
 from demo_t2v.config import ConfigError
 from demo_t2v.core.devices import process_device
 from demo_t2v.core.launch import rank
-from demo_t2v.core.moved import renamed
-from demo_t2v.data.clip_source import ClipSource
-from demo_t2v.data.sampling import Shape
+from demo_t2v.data.clips.source import ClipSource
+from demo_t2v.data.video.sampling import Shape
 from demo_t2v.training.config import (
     DenoiserTraining,
     FolderDataset,
@@ -32,7 +31,6 @@ from demo_t2v.training.data.sample import extract
 from demo_t2v.training.data.sample import sample_seed as sample_seed
 from demo_t2v.training.data.sources import epoch_seed, open_source
 
-__getattr__ = renamed(__name__, "training.data.stream")
 _log = logging.getLogger(__name__)
 
 

@@ -7,9 +7,9 @@ from typing import Any
 
 from demo_t2v.config import ConfigError
 from demo_t2v.core.launch import rank, world_size
-from demo_t2v.data.clip_source import CaptionedClip
+from demo_t2v.data.clips.shards import ShardedClips
+from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.errors import ClipError
-from demo_t2v.data.shards import ShardedClips
 from demo_t2v.training.config import DenoiserTraining, ShardsDataset
 from demo_t2v.training.data.features import FeatureExtractor
 from demo_t2v.training.data.sample import Sample, extract

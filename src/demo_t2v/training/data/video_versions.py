@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from demo_t2v.core.atomic_io import digest
-from demo_t2v.data.video_clips import VideoClips
-from demo_t2v.data.video_paths import find_video
+from demo_t2v.data.clips.video_clips import VideoClips
+from demo_t2v.data.video.paths import find_video
 from demo_t2v.training.data.chunks import CAPTIONS, PATHS, Chunks, SourceChunks
 
 

@@ -8,10 +8,10 @@ import zlib
 from pathlib import Path
 from typing import Any, Final
 
-from demo_t2v.data.bad_videos import BadVideos
-from demo_t2v.data.pieces import Pieces
-from demo_t2v.data.shards import ShardedClips
-from demo_t2v.data.video_clips import VideoClips
+from demo_t2v.data.clips.bad_videos import BadVideos
+from demo_t2v.data.clips.segments import Pieces
+from demo_t2v.data.clips.shards import ShardedClips
+from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.training.config import (
     DenoiserTraining,
     FileDataset,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import torch
 
-from demo_t2v.core.moved import renamed
 from demo_t2v.training.config import (
     AnyTraining,
     AutoencoderTraining,
@@ -18,7 +17,6 @@ from demo_t2v.training.networks import check_config
 from demo_t2v.training.task import Task
 
 __all__ = ["make_task"]
-__getattr__ = renamed(__name__)
 
 
 def make_task(config: AnyTraining) -> Task:

@@ -11,9 +11,9 @@ from diffusers import AutoencoderKL
 from torch import Tensor
 from torch.nn import functional as F
 
-from demo_t2v.data.worlds import World
-from demo_t2v.data.worlds.world import DrawnClip, draw_clip
 from demo_t2v.models.autoencoder import to_pixels
+from demo_t2v.synthetic import World
+from demo_t2v.synthetic.dataset import DrawnClip, draw_clip
 from demo_t2v.training.config import AutoencoderTraining, TrainConfig
 from demo_t2v.training.data.samples import sample_seed
 from demo_t2v.training.networks import build, check_crop

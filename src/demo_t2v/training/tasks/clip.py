@@ -12,7 +12,7 @@ from transformers import CLIPConfig, CLIPModel, CLIPTextModel, CLIPTokenizer
 
 from demo_t2v.config import ConfigError
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
-from demo_t2v.model_files.model_folder import component_folder
+from demo_t2v.loaders.model_folder import component_folder
 from demo_t2v.models.tokenizer import clip_vocabulary
 from demo_t2v.training.config import ClipTraining, MotionEncoderTraining
 from demo_t2v.training.data.features import load_tokenizer

@@ -11,10 +11,10 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from demo_t2v.checkpoints.resolve import load_pipeline
-from demo_t2v.data.worlds.drawing import draw_clip
-from demo_t2v.data.worlds.toys import background
+from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.models.autoencoder import encode_clips, to_pixels
+from demo_t2v.synthetic.toys.renderer import background
+from demo_t2v.synthetic.toys.sampling import draw_clip
 from demo_t2v.training.config import DecoderTraining
 from demo_t2v.training.data.samples import sample_seed
 from demo_t2v.training.networks import check_crop

@@ -11,14 +11,14 @@ import torch
 from torch import Tensor, nn
 
 from demo_t2v.config import ConfigError
-from demo_t2v.data.sprites import motion_phrase
 from demo_t2v.diffusion.noise import offset_noise, shifted_timesteps
+from demo_t2v.loaders.model_folder import component_folder
 from demo_t2v.losses.objective import DenoiserBatch, DenoiserOutput, Objective
 from demo_t2v.losses.optical_flow import lucas_kanade
-from demo_t2v.model_files.model_folder import component_folder
 from demo_t2v.models.autoencoder import encode_clips
 from demo_t2v.models.text import TextConditioner, TextStates, penultimate_states
 from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.synthetic.sprites.captions import motion_phrase
 from demo_t2v.training.config import DenoiserTraining
 from demo_t2v.training.data.features import (
     flow_estimator,

@@ -7,7 +7,6 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from demo_t2v.checkpoints.adapted import save_adapted
 from demo_t2v.config import ConfigError
 from demo_t2v.diffusion.distillation import (
     clean_target,
@@ -19,9 +18,10 @@ from demo_t2v.diffusion.distillation import (
 from demo_t2v.diffusion.guidance import Denoiser, make_guidance
 from demo_t2v.diffusion.noise import NoiseProcess
 from demo_t2v.diffusion.schedulers import make_scheduler
+from demo_t2v.loaders.lora import add_lora
 from demo_t2v.losses.motion import video_motion
 from demo_t2v.losses.objective import DenoiserBatch
-from demo_t2v.model_files.lora import add_lora
+from demo_t2v.model_zoo.adapted import save_adapted
 from demo_t2v.models.text import TextStates
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTraining, Distillation

@@ -18,10 +18,10 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from demo_t2v.config import ConfigError
-from demo_t2v.data.worlds.small_pictures import CHANNELS
-from demo_t2v.data.worlds.world import FramePair, draw_pair
-from demo_t2v.model_files.model_folder import component_folder, load_network
+from demo_t2v.loaders.model_folder import component_folder, load_network
 from demo_t2v.models.autoencoder import to_pixels
+from demo_t2v.synthetic.dataset import FramePair, draw_pair
+from demo_t2v.synthetic.toys.latents import CHANNELS
 from demo_t2v.training.config import LargerAutoencoderTraining
 from demo_t2v.training.networks import build, check_crop
 from demo_t2v.training.task import SimpleTask

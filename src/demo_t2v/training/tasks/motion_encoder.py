@@ -12,9 +12,9 @@ from torch.nn import functional as F
 from transformers import CLIPTextConfig, CLIPTextModel
 
 from demo_t2v.config import ConfigError
-from demo_t2v.data.worlds.world import DrawnClip, draw_clip
-from demo_t2v.model_files.model_folder import component_folder
+from demo_t2v.loaders.model_folder import component_folder
 from demo_t2v.models.text import TextConditioner, penultimate_states
+from demo_t2v.synthetic.dataset import DrawnClip, draw_clip
 from demo_t2v.training.config import MotionEncoderTraining
 from demo_t2v.training.data.features import load_tokenizer
 from demo_t2v.training.networks import build
@@ -89,8 +89,8 @@ class MotionEncoderTask(SimpleTask):
 
 def _scenes(clips: list[DrawnClip], side: int) -> Tensor:
     """The scenes of clips of the world `toys` without their figures: (B, 3*H*W) in [-1, 1]."""
-    from demo_t2v.data.worlds.drawing import ToyClip
-    from demo_t2v.data.worlds.toys import background
+    from demo_t2v.synthetic.toys.renderer import background
+    from demo_t2v.synthetic.toys.sampling import ToyClip
 
     scenes = [background(c.scene, c.night, side) for c in clips if isinstance(c, ToyClip)]
     pixels = torch.from_numpy(np.stack(scenes)).permute(0, 3, 1, 2) / 127.5 - 1

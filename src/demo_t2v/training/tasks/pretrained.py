@@ -14,8 +14,8 @@ from transformers import CLIPTextConfig, CLIPTextModel
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import ConfigError, read_json
 from demo_t2v.config.inference import ALL_NOISE_LEVELS
-from demo_t2v.data.captions import read_captions
-from demo_t2v.model_files.model_folder import (
+from demo_t2v.data.clips.captions import read_captions
+from demo_t2v.loaders.model_folder import (
     BUILT_IN,
     component_folder,
     init_arguments,
@@ -106,7 +106,7 @@ def null_text(config: DenoiserTraining) -> str:
     """
     base_text = ""
     if config.base and (config.base / "model_index.json").is_file():
-        from demo_t2v.checkpoints.model import read_negative_prompt  # for a base alone
+        from demo_t2v.model_zoo.model import read_negative_prompt  # for a base alone
 
         base_text = read_negative_prompt(config.base)
     text = config.negative_prompt
@@ -171,7 +171,8 @@ def seen_words(config: DenoiserTraining) -> Vocabulary | None:
 
 def _toy_vocabulary(datasets: Sequence[ToysDataset]) -> Vocabulary:
     """The words about the figures that these data sets show."""
-    from demo_t2v.data.worlds import captions, toys  # for this world alone
+    from demo_t2v.synthetic.toys import captions  # for this world alone
+    from demo_t2v.synthetic.toys import renderer as toys
 
     shown = {name for dataset in datasets for name in dataset.figures or toys.FIGURES}
     figures = [name for name in toys.FIGURES if name in shown]

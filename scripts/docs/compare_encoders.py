@@ -1,0 +1,267 @@
+"""Compare text encoders on equal networks: one that learns from clips, or DEMO's two.
+
+    python scripts/docs/compare_encoders.py --device cuda
+    python scripts/docs/compare_encoders.py --out runs/try --steps 4 --seeds 1
+
+A small network learns from nothing how 16 things go left, right, up and down. All networks have
+the same layers and take the same steps on the same clips. One text encoder learns from clips
+before, so that it tells motions apart; of things it says what the encoder of `sprites-base` does:
+
+- `one encoder`: all transformers read this encoder, which is trained on.
+- `two encoders`: only the motion transformers read it, and the content transformers read the frozen
+  encoder of `sprites-base`.
+- `two encoders, text-motion loss`: the same with this loss of the paper (arXiv 2410.24219, eq. 10).
+- `two encoders, all losses`: with the video-motion loss and the regularization, too.
+
+The table has the mean over the seeds with a 95 % interval. `motion` and `thing` are the videos in
+which these are those of the prompt. For `other motion` and `same thing`, the motion prompt is the
+caption of another clip: its motion should come, and the thing of the prompt should stay. One in
+five pairs of thing and motion is never trained. The same command continues where an earlier one
+ended.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import product
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from demo_t2v.config import load
+from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.messages import quieten_libraries
+from demo_t2v.data.clips import CaptionedClip
+from demo_t2v.data.video import Sampling
+from demo_t2v.evaluation.statistics import estimate_mean
+from demo_t2v.losses.objective import DenoiserBatch
+from demo_t2v.models.text import penultimate_states
+from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.synthetic.sprites.captions import caption
+from demo_t2v.synthetic.sprites.classifier import classify_video
+from demo_t2v.synthetic.sprites.renderer import render, trajectory
+from demo_t2v.synthetic.sprites.sampling import held_out
+from demo_t2v.training.config import (
+    AnyTraining,
+    DenoiserTraining,
+    MotionEncoderTraining,
+    find_models,
+)
+from demo_t2v.training.data.feature_cache import prepare
+from demo_t2v.training.tasks import make_task
+from demo_t2v.training.tasks.denoiser import DenoiserTask
+from demo_t2v.training.tasks.motion_encoder import MotionEncoderTask
+from demo_t2v.training.tasks.pretrained import load_encoder
+from demo_t2v.training.trainer import train
+
+CONFIGS: Final = Path(__file__).parents[2] / "configs" / "sprites"
+BASE: Final = "sprites-base"
+THREADS: Final = os.cpu_count()
+THINGS: Final = (
+    *("car", "rocket", "balloon", "fish", "bus", "airplane", "sailboat", "banana"),
+    *("carrot", "strawberry", "tree", "umbrella", "duck", "frog", "whale", "ghost"),
+)
+MOTIONS: Final = ("left", "right", "up", "down")
+PLACE: Final = "in the sky"
+WORDINGS: Final = 5
+"""Captions of each pair of thing and motion."""
+NETWORK: Final = {
+    "block_out_channels": [64],
+    "attention": [True],
+    "attention_head_dim": 32,
+    "layers_per_block": 1,
+    "num_input_heads": 2,
+    "norm_num_groups": 8,
+    "dropout": 0.0,
+    "frame_embedding": True,
+    "patch_size": 2,
+}
+LOSSES: Final = ("video_motion_weight", "text_motion_weight", "regularization_weight")
+NETWORKS: Final[Mapping[str, Sequence[str]]] = {
+    "one encoder": (),
+    "two encoders": (),
+    "two encoders, text-motion loss": ("text_motion_weight",),
+    "two encoders, all losses": LOSSES,
+}
+"""Those of the LOSSES that have a weight of 0.1; the others have none."""
+FIGURES: Final = ("motion", "thing", "other motion", "same thing")
+
+
+class FewClips:
+    """The clips of all pairs that are trained. A motion always has the same path."""
+
+    def __init__(self, sampling: Sampling) -> None:
+        self.sampling = sampling
+        pairs = [pair for pair in product(THINGS, MOTIONS) if not held_out(*pair)]
+        self.cases = [(*pair, wording) for pair in pairs for wording in range(WORDINGS)]
+
+    def __len__(self) -> int:
+        return len(self.cases)
+
+    def clip(self, index: int, seed: int) -> CaptionedClip:  # noqa: ARG002
+        """Clip `index`; `seed` is not used."""
+        thing, motion, wording = self.cases[index]
+        path = trajectory(motion, "", np.random.default_rng(0), self.sampling.frames)
+        frames = render(thing, PLACE, path, self.sampling.resolution)
+        words = caption(thing, motion, "", PLACE, np.random.default_rng(index))
+        return CaptionedClip(frames, words, f"{thing} {motion} {wording}")
+
+
+class EncoderOfClips(MotionEncoderTask):
+    """The training of the base's text encoder on clips. What it says of things stays the same."""
+
+    def __init__(self, config: MotionEncoderTraining) -> None:
+        super().__init__(config)
+        self.before = load_encoder(config.clip / "content_encoder").requires_grad_(False)
+        self.encoder.load_state_dict(self.before.state_dict())
+
+    def loss(self, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, dict[str, float]]:
+        """The squared errors of the predicted pixels and of the changed states."""
+        error, figures = super().loss(batch)
+        states, before = (
+            penultimate_states(each, batch[0]) for each in (self.encoder, self.before)
+        )
+        return error + F.mse_loss(states, before), figures
+
+
+class OneEncoder(DenoiserTask):
+    """The training of a network with a single text encoder, for content and motion."""
+
+    def content_states(self, batch: DenoiserBatch) -> Tensor:
+        """The trained encoder's states (B, L, D) of the content prompts."""
+        assert self.condition.motion_encoder is not None
+        return penultimate_states(self.condition.motion_encoder, batch.content_ids)
+
+    def pipeline(self) -> DemoPipeline:
+        """A pipeline that reads both prompts with the trained encoder."""
+        pipeline = super().pipeline()
+        pipeline.register_modules(content_encoder=pipeline.motion_encoder)
+        return pipeline
+
+
+def train_encoders(out: Path, steps: int) -> None:
+    """The encoder of clips, and the image tower that the regularization needs beside the base's."""
+    keys = {"num_steps": steps, "batch_size": 64, "decay_steps": steps // 2, "threads": THREADS}
+    if not (out / "motion-encoder" / "final").exists():
+        own = {"clip": BASE, "lr": 1e-3, "log_dir": out / "motion-encoder"}
+        config = find_models(load(AnyTraining, CONFIGS / "motion-encoder.yaml", (), keys | own))
+        show("encoder of clips", train(EncoderOfClips(config), config))
+    if not (out / "clip" / "final").exists():
+        own = {"text": BASE, "log_dir": out / "clip"}
+        config = find_models(load(AnyTraining, CONFIGS / "clip.yaml", (), keys | own))
+        show("image tower", train(make_task(config), config))
+
+
+def train_network(name: str, seed: int, folder: Path, out: Path, steps: int) -> DemoPipeline:
+    """Train one network; returns its pipeline."""
+    config = find_models(
+        DenoiserTraining(
+            task="denoiser",
+            autoencoder=BASE,
+            clip=out / "clip" / "final",
+            pretrained_motion_encoder=out / "motion-encoder" / "final",
+            train_dataset={"type": "custom", "class": "compare_encoders:FewClips"},
+            latents=out / "features",
+            resolution=128,
+            num_frames=8,
+            model=NETWORK,
+            beta_end=0.02,
+            optimizer="muon",
+            lr=2e-3,
+            motion_lr=1e-3,
+            lr_schedule="constant",
+            weight_decay=0,
+            warmup_steps=50,
+            decay_steps=steps * 3 // 10,
+            ema_decay=0.99,
+            num_steps=steps,
+            batch_size=8,
+            num_inference_steps=8,
+            guidance_scale=2,
+            threads=THREADS,
+            log_dir=folder,
+            seed=seed,
+            tensorboard=None,
+            **{loss: 0.1 * (loss in NETWORKS[name]) for loss in LOSSES},
+        )
+    )
+    prepare(config)
+    torch.manual_seed(seed)
+    task = (OneEncoder if name == "one encoder" else DenoiserTask)(config)
+    show(f"{name}, seed {seed}", train(task, config))
+    return task.pipeline()
+
+
+def show(name: str, lines: Iterable[Mapping[str, float]]) -> None:
+    """Print the log lines of a training."""
+    for line in lines:
+        print(f"{name}: step {line['step']}, loss {line['loss']:.4f}", flush=True)
+
+
+def measure(pipeline: DemoPipeline) -> dict[str, float]:
+    """The percentages of right videos, by FIGURES."""
+    pipeline.set_progress_bar_config(disable=True)
+    cases = list(product(THINGS, MOTIONS))
+    texts = [caption(*case, "", PLACE) for case in cases]
+    right = dict.fromkeys(FIGURES, 0)
+    shift = len(MOTIONS) + 1  # the next thing, with the next motion
+    for number, (thing, motion) in enumerate(cases):
+        other = (number + shift) % len(cases)
+        seeds = [torch.Generator().manual_seed(number) for _ in range(2)]
+        videos = pipeline(
+            [texts[number]] * 2, motion_prompt=[texts[number], texts[other]], generator=seeds
+        ).frames
+        own, swapped = (classify_video((video * 255).round().astype(np.uint8)) for video in videos)
+        found = (own.motion == motion, own.thing == thing)
+        found += (swapped.motion == cases[other][1], swapped.thing == thing)
+        for figure, is_right in zip(FIGURES, found, strict=True):
+            right[figure] += is_right
+    return {figure: 100 * count / len(cases) for figure, count in right.items()}
+
+
+def mean_and_interval(values: Sequence[float]) -> str:
+    """The mean over the seeds, with its interval."""
+    mean = estimate_mean(np.array(values))
+    if mean.interval is None:
+        return f"{mean.value:.0f} %"
+    low, high = mean.interval
+    return f"{mean.value:.0f} % ({max(0.0, low):.0f} to {min(100.0, high):.0f})"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument("--out", type=Path, default=Path("runs/encoders"))
+    parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu")
+    parser.add_argument("--steps", type=int, default=1000, help="of each network")
+    parser.add_argument("--seeds", type=int, default=3)
+    args = parser.parse_args()
+    if args.device == "cpu":
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""
+    quieten_libraries()
+    train_encoders(args.out, min(500, args.steps))
+    found: dict[str, list[dict[str, float]]] = {name: [] for name in NETWORKS}
+    for seed, name in product(range(args.seeds), NETWORKS):
+        folder = args.out / f"{name.replace(', ', '-').replace(' ', '-')}-{seed}"
+        file = folder / "figures.json"
+        if not file.exists():
+            figures = measure(train_network(name, seed, folder, args.out, args.steps))
+            with atomic_write(file) as partial:
+                partial.write_text(json.dumps(figures), encoding="utf-8")
+        found[name].append(json.loads(file.read_text(encoding="utf-8")))
+    print(f"| network | {' | '.join(FIGURES)} |\n|---|{'---|' * len(FIGURES)}")
+    for name, rows in found.items():
+        cells = [mean_and_interval([row[figure] for row in rows]) for figure in FIGURES]
+        print(f"| {name} | {' | '.join(cells)} |")
+
+
+if __name__ == "__main__":
+    main()

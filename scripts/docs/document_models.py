@@ -1,0 +1,305 @@
+"""Measure the built-in models, and make the tables and pictures of the documents from them.
+
+    python scripts/docs/document_models.py                 everything
+    python scripts/docs/document_models.py score-tables    from the scores that ship with the models
+    python scripts/docs/document_models.py scores page     these parts
+
+The parts are, in this order:
+
+    speed            the calibration of `--speed`, in the model's folder
+    scores           the scores that ship with the models: 324 videos by each
+    score-tables     their tables in docs/sprites.md
+    metrics          the table of metrics in docs/evaluation.md: 324 videos by each DEMO, real clips
+    examples         the web page's example videos
+    animations       docs/motion.webp, timeline.webp, handles.webp and toys.webp
+    explanation      docs/explain.webp
+    sensitivity      the table in docs/evaluation.md, and its chart
+    disentanglement  the table in docs/evaluation.md, its chart and the grids
+    page             docs/web.png, by Debian's chromium
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from PIL import Image
+
+from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.data.video import write_video
+from demo_t2v.evaluation.results import Results, read_results
+from demo_t2v.evaluation.statistics import Proportion
+from demo_t2v.evaluation.synthetic.benchmark import evaluate, real_clip
+from demo_t2v.evaluation.synthetic.disentanglement import HANDLES
+from demo_t2v.evaluation.synthetic.prompts import list_prompts
+from demo_t2v.evaluation.synthetic.score import PAIRS, Report, accuracies, read_report, save_report
+from demo_t2v.loaders.model_folder import BUILT_IN
+
+SCORES = {
+    "sprites": "score.json",
+    "sprites-fast": "score-fast.json",
+    "sprites-base": "score-base.json",
+}
+"""Files beside the models."""
+SCRIPTS = Path(__file__).parents[1]
+DOCS = SCRIPTS.parent / "docs"
+CRITERIA = ("motion", "content", "both")
+VARIANTS = (
+    "model=sprites-base",
+    "model=sprites-fast",
+    "motion_strength=1.5",
+    "motion_guidance_scale=4",
+    "motion_guidance_scale=4 guidance_order=motion",
+    "content_guidance_scale=4",
+    "bypass_guidance_scale=0.5",
+    "speed=1.4x",
+)
+"""Options with which the disentanglement is measured, beside the defaults."""
+
+
+def speed() -> None:
+    run(SCRIPTS / "assets/calibrate_speed.py", "sprites", "--across", 8, "--others", 8)
+
+
+def scores() -> None:
+    for model in SCORES:
+        save_report(evaluate(model), score_file(model))
+
+
+def write_score_tables() -> None:
+    reports = [read_report(score_file(model)) for model in SCORES]
+    replace_block(DOCS / "sprites.md", "score tables", score_tables(reports))
+
+
+def metrics() -> None:
+    evaluate_command = "-m", "demo_t2v", "evaluate"
+    with tempfile.TemporaryDirectory() as folder:
+        models = "sprites", "sprites-fast"  # the others read no motion prompts
+        files = {name: Path(folder) / f"{name}.json" for name in ("real clips", *models)}
+        clips = Path(folder) / "clips"
+        clips.mkdir()
+        for prompt in list_prompts():
+            write_video(real_clip(prompt, 16, 128), clips / f"{prompt.id}.mp4", 8, "mp4")
+        run(*evaluate_command, "videos", clips, "--out", files["real clips"])
+        for model in models:
+            out = Path(folder) / model
+            run(*evaluate_command, "sprites.yaml", "--model", model, "--out", out)
+            next(out.glob("*.json")).rename(files[model])
+        results = {name: read_results(file) for name, file in files.items()}
+    replace_block(DOCS / "evaluation.md", "metrics table", metrics_table(results))
+
+
+def examples() -> None:
+    run(SCRIPTS / "assets/example_videos.py")
+
+
+def animations() -> None:
+    for name, *options in (("motion",), ("timeline", "--timelines"), ("handles", "--handles")):
+        run(SCRIPTS / "docs/motion_pictures.py", DOCS / f"{name}.webp", *options)
+    toys = "--figures", "--model", "toys"
+    run(SCRIPTS / "docs/motion_pictures.py", DOCS / "toys.webp", *toys)
+
+
+def explanation() -> None:
+    with tempfile.TemporaryDirectory() as folder:
+        picture = Path(folder) / "explanation.png"
+        prompts = "a frog moves to the left in the sky", "--against", "a frog falls in the sky"
+        run("-m", "demo_t2v", "explain", *prompts, "--out", picture)
+        save_webp(picture, DOCS / "explain.webp")
+
+
+def sensitivity() -> None:
+    with tempfile.TemporaryDirectory() as folder:
+        file = Path(folder) / "sensitivity.json"
+        files = "--out", file, "--plot", DOCS / "sensitivity.png"
+        run("-m", "demo_t2v", "evaluate", "sensitivity", *files)
+        report = json.loads(file.read_text(encoding="utf-8"))
+    replace_block(DOCS / "evaluation.md", "sensitivity table", sensitivity_table(report))
+
+
+def disentanglement() -> None:
+    command = "-m", "demo_t2v", "evaluate", "disentanglement"
+    with tempfile.TemporaryDirectory() as folder:
+        grids, file = Path(folder) / "grids.png", Path(folder) / "disentanglement.json"
+        run(*command, "--grid", grids)
+        save_webp(grids, DOCS / "disentanglement.webp")
+        variants = [word for variant in VARIANTS for word in ("--variant", variant)]
+        chart = DOCS / "disentanglement_variants.png"
+        run(*command, *variants, "--out", file, "--plot", chart)
+        report = json.loads(file.read_text(encoding="utf-8"))
+    table = disentanglement_table(report["variants"])
+    replace_block(DOCS / "evaluation.md", "disentanglement table", table)
+
+
+def page() -> None:
+    from playwright.sync_api import sync_playwright
+
+    command = [sys.executable, "-m", "demo_t2v", "web", "--port", "0"]
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server,
+        sync_playwright() as playwright,
+    ):
+        picture = Path(folder) / "page.png"
+        assert server.stdout is not None
+        address = server.stdout.readline().split()[0]
+        browser = playwright.chromium.launch(
+            executable_path=shutil.which("chromium"), args=["--no-sandbox", "--disable-gpu"]
+        )
+        visit = browser.new_page(viewport={"width": 1280, "height": 880})
+        visit.goto(address)
+        visit.get_by_role("button", name="a dog runs", exact=True).click()
+        visit.get_by_text("Its settings are loaded").wait_for()
+        visit.get_by_role("button", name="Generate", exact=True).click()
+        visit.get_by_text("1 video in").wait_for()
+        visit.evaluate("scrollTo(0, 0)")
+        visit.wait_for_timeout(2000)  # scrolled, and the video is there
+        half = "video => { video.pause(); video.currentTime = video.duration / 2; }"
+        visit.locator("#result video").evaluate(half)
+        visit.wait_for_timeout(500)
+        visit.screenshot(path=picture)
+        browser.close()
+        server.terminate()
+        Image.open(picture).convert("RGB").save(DOCS / "web.png", optimize=True)
+
+
+PARTS = {
+    "speed": speed,
+    "scores": scores,
+    "score-tables": write_score_tables,
+    "metrics": metrics,
+    "examples": examples,
+    "animations": animations,
+    "explanation": explanation,
+    "sensitivity": sensitivity,
+    "disentanglement": disentanglement,
+    "page": page,
+}
+
+
+def run(*words: Path | str | int) -> None:
+    """Run Python with these words behind it."""
+    subprocess.run([sys.executable, *map(str, words)], check=True)
+
+
+def save_webp(picture: Path, target: Path) -> None:
+    """Convert a picture to WebP."""
+    Image.open(picture).convert("RGB").save(target, quality=80, method=6)
+
+
+def score_file(model: str) -> Path:
+    """The score that ships with a built-in model."""
+    return BUILT_IN[model].parent / SCORES[model]
+
+
+def block(name: str) -> re.Pattern[str]:
+    """What stands in a page between the comments of this name."""
+    return re.compile(rf"(?<=<!-- {name} -->\n).*?(?=<!-- end of {name} -->)", re.DOTALL)
+
+
+def replace_block(page: Path, name: str, text: str) -> None:
+    """Replace what stands in a page between the comments of this name."""
+    whole, count = block(name).subn(lambda _: text, page.read_text(encoding="utf-8"))
+    if count != 1:
+        raise SystemExit(f"{page}: has no comments '{name}'")
+    with atomic_write(page) as partial:
+        partial.write_text(whole, encoding="utf-8")
+    print(f"wrote {page}: {name}", flush=True)
+
+
+def score_tables(reports: Iterable[Report]) -> str:
+    """Tables in Markdown of all models: right videos with 95 % intervals, and by motion."""
+    heads, pairs, motions = ["motion"], [], {}
+    for model in (report.subjects[0] for report in reports):
+        name = f"`{model.name}`"
+        heads += [name, "seen instead"]
+        for kind, held_out in PAIRS.items():
+            videos = model.subset(held_out)
+            right = accuracies(videos)
+            shares = (percent(right[criterion]) for criterion in CRITERIA)
+            pairs.append((name, kind, str(len(videos)), *shares))
+        for motion, (share, others) in model.per_motion().items():
+            seen = ", ".join(f"{other} {count}" for other, count in others.most_common(3))
+            motions.setdefault(motion, [motion]).extend((f"{share.right} of {share.count}", seen))
+    by_pairs = table(("model", "pairs", "videos", *CRITERIA), pairs)
+    return f"\n{by_pairs}\n\n{table(heads, motions.values())}\n\n"
+
+
+def metrics_table(results: Mapping[str, Results]) -> str:
+    """Table in Markdown: the figures of all metrics that were computed, with 95 % intervals."""
+    rows: dict[str, list[str]] = {}
+    for column, each in enumerate(results.values(), start=1):
+        for metric in each.metrics:
+            if metric.figure is not None:
+                row = rows.setdefault(metric.name, [metric.name, *[""] * len(results)])
+                row[column] = shown(metric.figure.value, metric.figure.interval, 3)
+    return f"\n{table(('metric', *results), rows.values())}\n\n"
+
+
+def sensitivity_table(report: Mapping[str, Any]) -> str:
+    """Table in Markdown: 1 - cosine of both encoders with 95 % intervals, by part of speech."""
+    lists = report["word_lists"]
+    rows: dict[str, list[str]] = {}
+    for each in report["sensitivities"]:
+        kind, part, figure = each["describes"], each["part"], each["cosine"]
+        row = rows.setdefault(part, [f"{part} ({kind})", str(len(lists[kind][part]))])
+        row.append(shown(figure["value"], figure["interval"], 2))
+    heads = "part of speech", "words", "content encoder", "motion encoder"
+    return f"\n{table(heads, rows.values())}\n\n"
+
+
+def shown(value: float, interval: Sequence[float] | None, digits: int) -> str:
+    """A value with its interval, if it has one, as `0.25 (0.2 to 0.3)`."""
+    if interval is None:
+        return f"{value:.{digits}g}"
+    low, high = interval
+    return f"{value:.{digits}g} ({low:.{digits}g} to {high:.{digits}g})"
+
+
+def disentanglement_table(variants: Iterable[Mapping[str, Any]]) -> str:
+    """Table in Markdown: videos with both right in each way, and ratios of one prompt's grid."""
+    rows = []
+    for variant in variants:
+        grids = {grid["handle"]: grid for grid in variant["grids"]}
+        counts = [grids[way]["right"]["both"]["right"] if way in grids else "" for way in HANDLES]
+        ratios = [grids[HANDLES[0]][f"{name} distance"]["ratio"] for name in ("colour", "track")]
+        name = variant["variant"].removeprefix("model=")
+        rows.append((f"`{name}`", *map(str, counts), *(f"{ratio:.2g}" for ratio in ratios)))
+    return f"\n{table(('', *HANDLES, 'colours', 'tracks'), rows)}\n\n"
+
+
+def percent(share: Proportion) -> str:
+    """The share of right videos with its interval, as `86 % (80 to 90)`."""
+    low, high = (100 * end for end in share.interval)
+    return f"{100 * share.right / share.count:.0f} % ({low:.0f} to {high:.0f})"
+
+
+def table(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """A table in Markdown."""
+    return "\n".join(f"| {' | '.join(row)} |" for row in (heads, ["---"] * len(heads), *rows))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument("parts", nargs="*", metavar="PART", help="default: all of them")
+    wanted = parser.parse_args().parts
+    if unknown := set(wanted) - PARTS.keys():
+        parser.error(f"{', '.join(sorted(unknown))}: must be of {', '.join(PARTS)}")
+    for name, part in PARTS.items():
+        if name in wanted or not wanted:
+            print(f"{name} ...", flush=True)
+            part()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,239 @@
+"""Draw the README's animations: videos of several prompts side by side.
+
+python scripts/docs/motion_pictures.py docs/motion.webp               without and with motion branch
+python scripts/docs/motion_pictures.py --timelines docs/timeline.webp one prompt, a motion timeline
+python scripts/docs/motion_pictures.py --handles docs/handles.webp    swap, timeline and speed
+python scripts/docs/motion_pictures.py --figures docs/toys.webp --model toys
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from PIL import Image, ImageDraw, ImageFont
+
+from demo_t2v.inference.runner import to_bytes
+from demo_t2v.model_zoo.resolve import load_pipeline
+from demo_t2v.pipeline import DemoPipeline
+
+PROMPTS: Final = (
+    "a rocket moves up quickly at night",
+    "a car moves to the left quickly on the sand",
+    "a frog bounces on the sand",
+    "a balloon grows in the sky",
+    "a cactus circles in the sky",
+    "a bell swings in the snow",
+    "a mushroom falls at night",
+    "a butterfly shakes quickly on the grass",
+)
+TIMELINES: Final = (
+    ("a frog", "in the sky", ("moves to the left", "moves up")),
+    ("a rocket", "at night", ("moves up", "moves to the right")),
+    ("a car", "on the sand", ("moves to the right", "moves to the left")),
+    ("a fish", "in the sky", ("moves down", "moves to the left")),
+)
+"""Thing, background, and the motions of the first and the second half."""
+TIMELINE_CAPTIONS: Final = [
+    [f"{thing} {motion}" for motion in motions] for thing, _, motions in TIMELINES
+]
+SWAPPED: Final = (
+    ("a frog", "in the sky"),
+    ("a rocket", "at night"),
+    ("a mushroom", "on the sand"),
+)
+"""Things and their backgrounds, each with all of SWAPPED_MOTIONS."""
+SWAPPED_MOTIONS: Final = ("a pear moves left", "a pear grows")
+SPEEDS: Final = (("a car moves to the left on the sand", "px"), ("a bell bounces at night", "x"))
+FIGURES: Final = (
+    ("a dog runs", "in the park"),
+    ("a woman dances", "on the beach"),
+    ("an eagle flies", "in the sky"),
+    ("a rocket takes off", "in space"),
+    ("a cat jumps", "in the snow"),
+    ("a man waves", "in the city"),
+    ("an elephant walks", "in the jungle"),
+    ("a shark swims to the left", "in the sea"),
+    ("a horse comes nearer", "in the field"),
+    ("a car drives to the left", "in the desert"),
+    ("a rabbit jumps", "in the garden"),
+    ("a butterfly lands", "on the grass"),
+    ("a tiger runs to the left", "in the forest"),
+    ("a penguin dances", "on the ice"),
+    ("a ufo lands", "on a farm at night"),
+    ("a train drives", "through the snow"),
+    ("a person waves", "in the room"),
+    ("a dragon flies", "over the dunes"),
+    ("a dinosaur walks", "in the desert"),
+    ("an airplane flies", "above the clouds"),
+    ("a ghost floats", "in the house at night"),
+    ("a fish swims", "in the ocean"),
+    ("a truck turns around", "on the road"),
+    ("a bird flies", "in the sky at night"),
+)
+"""Each figure of the world `toys` with what it does, and where."""
+COLUMNS: Final = 4
+GAP: Final = 6  # pixels, as the heights of caption and title
+CAPTION_HEIGHT: Final = 34
+TITLE_HEIGHT: Final = 22
+FPS: Final = 8
+
+
+@dataclass(frozen=True)
+class Panel:
+    """Videos (B, F, H, W, 3) in `columns`, row by row.
+
+    Titles stand above equal parts of the columns, captions below equal numbers of videos.
+    """
+
+    titles: Sequence[str]
+    columns: int
+    videos: NDArray[np.uint8]
+    captions: Sequence[Sequence[str]]
+    """The texts of a caption are shown one after another, each for an equal part of the frames."""
+
+
+def make_videos(
+    pipeline: DemoPipeline, prompts: Sequence[str], **options: Any
+) -> NDArray[np.uint8]:
+    """One video for each prompt, with the same noise in every call: (B, F, H, W, 3)."""
+    generators = [torch.Generator().manual_seed(seed) for seed in range(len(prompts))]
+    return to_bytes(pipeline(list(prompts), generator=generators, **options).frames)
+
+
+def draw_pairs(
+    titles: Sequence[str], videos: Sequence[NDArray[np.uint8]], captions: Sequence[Sequence[str]]
+) -> list[Panel]:
+    """Two videos of each prompt side by side: a panel for each column of pairs."""
+    pairs = np.stack(videos, axis=1)  # (B, 2, F, H, W, 3)
+    count = min(COLUMNS, len(pairs))
+    return [
+        Panel(titles, 2, np.concatenate(pairs[column::count]), captions[column::count])
+        for column in range(count)
+    ]
+
+
+def motion_branch(pipeline: DemoPipeline) -> list[Panel]:
+    """Without the motion branch, and with it."""
+    videos = [make_videos(pipeline, PROMPTS, motion_strength=strength) for strength in (0.0, 1.0)]
+    titles = ("without motion branch", "with motion branch")
+    return draw_pairs(titles, videos, [[prompt] for prompt in PROMPTS])
+
+
+def on_timelines(pipeline: DemoPipeline) -> NDArray[np.uint8]:
+    """The videos of TIMELINES."""
+    half = pipeline.unet.config.sample_frames // 2
+    entries = [
+        [(0, f"{thing} {first} {where}"), (half, f"{thing} {second} {where}")]
+        for thing, where, (first, second) in TIMELINES
+    ]
+    content = [f"{thing} {where}" for thing, where, _ in TIMELINES]
+    return make_videos(pipeline, content, motion_prompt=entries)
+
+
+def timelines(pipeline: DemoPipeline) -> list[Panel]:
+    """Both motions in one prompt, and on a motion timeline."""
+    together = [f"{thing} {a}, then {b}, {where}" for thing, where, (a, b) in TIMELINES]
+    videos = [make_videos(pipeline, together), on_timelines(pipeline)]
+    return draw_pairs(("one prompt", "motion timeline"), videos, TIMELINE_CAPTIONS)
+
+
+def handles(pipeline: DemoPipeline) -> list[Panel]:
+    """The motion of another prompt, timelines and speeds."""
+    cells = [(thing, motion) for motion in SWAPPED_MOTIONS for thing in SWAPPED]
+    swapped = make_videos(
+        pipeline,
+        [" ".join(thing) for thing, _ in cells],
+        motion_prompt=[f"{motion} in the snow" for _, motion in cells],
+    )
+    captions = [[f"{thing}\nas {motion}"] for (thing, _), motion in cells]
+    title = "content of one prompt, motion of another"
+    return [
+        Panel([title], len(SWAPPED), swapped, captions),
+        Panel(["motion timeline"], 2, on_timelines(pipeline), TIMELINE_CAPTIONS),
+        speeds(pipeline),
+    ]
+
+
+def figures(pipeline: DemoPipeline) -> list[Panel]:
+    """A video of each figure."""
+    videos = make_videos(pipeline, [" ".join(parts) for parts in FIGURES])
+    return [Panel([""], 6, videos, [["\n".join(parts)] for parts in FIGURES])]
+
+
+def speeds(pipeline: DemoPipeline) -> Panel:
+    """Each prompt of SPEEDS at the lowest and the highest speed of the calibration."""
+    calibration = pipeline.speed_calibration
+    assert calibration is not None
+    side = pipeline.unet.config.sample_size * pipeline.vae_scale_factor
+    scales = {"px": calibration.sides_per_frame, "x": calibration.factors}
+    prompts, motions, captions = [], [], []
+    for prompt, unit in SPEEDS:
+        for end, inwards in ((0, math.ceil), (-1, math.floor)):  # speeds outside are refused
+            number = scales[unit][end] * (side if unit == "px" else 1)
+            value = f"{inwards(10 * number) / 10}{unit}"
+            knob = calibration.knob(value, side=side, fps=FPS)
+            prompts.append(prompt)
+            motions.append(calibration.words.steer(prompt, knob))
+            captions.append([f"{' '.join(prompt.split()[:2])}\n--speed {value}"])
+    return Panel(["speed"], 2, make_videos(pipeline, prompts, motion_prompt=motions), captions)
+
+
+def draw(panels: Sequence[Panel], frame: int) -> Image.Image:
+    """One frame of the panels, side by side."""
+    frames, side = panels[0].videos.shape[1:3]
+    width, height = side + GAP, side + CAPTION_HEIGHT + GAP
+    rows = max(-(-len(panel.videos) // panel.columns) for panel in panels)
+    columns = sum(panel.columns for panel in panels)
+    size = (columns * width + 3 * GAP * len(panels), TITLE_HEIGHT + rows * height)
+    picture = Image.new("RGB", size, "white")
+    pen, font = ImageDraw.Draw(picture), ImageFont.load_default(12)
+    left = GAP
+    for panel in panels:
+        span = panel.columns * width / len(panel.titles)
+        for number, title in enumerate(panel.titles):
+            pen.text((left + (number + 0.5) * span - GAP / 2, 4), title, "black", font, anchor="ma")
+        for number, video in enumerate(panel.videos):
+            row, column = divmod(number, panel.columns)
+            place = left + column * width, TITLE_HEIGHT + row * height
+            picture.paste(Image.fromarray(video[frame]), place)
+        span = len(panel.videos) // len(panel.captions)
+        for number, texts in enumerate(panel.captions):
+            row, column = divmod(number * span, panel.columns)
+            middle = left + (column + span / 2) * width - GAP / 2
+            text = texts[frame * len(texts) // frames]
+            place = middle, TITLE_HEIGHT + row * height + side + 4
+            pen.text(place, text, "black", font, anchor="ma", align="center")
+        left += panel.columns * width + 3 * GAP
+    return picture
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument("file", type=Path)
+    parser.add_argument("--model", default="sprites")
+    kinds = parser.add_mutually_exclusive_group()
+    for kind in (timelines, handles, figures):
+        flag = f"--{kind.__name__}"
+        kinds.add_argument(flag, dest="kind", action="store_const", const=kind)
+    parser.set_defaults(kind=motion_branch)
+    args = parser.parse_args()
+    pipeline = load_pipeline(args.model, "cpu")
+    panels = args.kind(pipeline)
+    first, *others = [draw(panels, number) for number in range(panels[0].videos.shape[1])]
+    options = {"duration": 1000 // FPS, "loop": 0, "quality": 80, "method": 6}
+    first.save(args.file, save_all=True, append_images=others, **options)
+    print(f"wrote {args.file}: {args.file.stat().st_size / 2**20:.2f} MiB")
+
+
+if __name__ == "__main__":
+    main()

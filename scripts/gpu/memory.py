@@ -1,0 +1,131 @@
+"""Counts the memory that a GPU needs, without one, and compares it with what is planned.
+
+    python scripts/gpu/memory.py                 # videos of all models at their published sizes
+    python scripts/gpu/memory.py "Wan 2.1 14B"   # of one, or of a model's folder
+    python scripts/gpu/memory.py training        # an adapter of DEMO, by `train --clips`
+
+`fake_gpu` says what is counted. The planned memory is printed without its fixed reserve.
+`training` prints the memory of the GPU in its place.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import json
+import os
+import tempfile
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+import torch
+from PIL import Image
+from transformers import CLIPTextConfig, CLIPTextModel, initialization
+
+from demo_t2v.cli.train import train
+from demo_t2v.config import InferenceConfig
+from demo_t2v.data.video import write_video
+from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.runner import Runner
+from demo_t2v.loaders import pipeline_folder
+from demo_t2v.model_zoo.memory import RESERVE, peak, plans, read_networks, requested
+from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.models.unet import DemoUNet
+from demo_t2v.training.adapter import GPU_SETTINGS
+from demo_t2v.training.distributed import model_weights
+from demo_t2v.training.tasks import denoiser
+from fake_gpu import KIND, gpu, install
+from official_sizes import MODELS, save
+
+TRAINING: Final = "training"
+
+
+def count_videos(folder: Path, size: Mapping[str, int]) -> Iterator[dict[str, Any]]:
+    """Bytes for a video: planned and counted, by plan. `size` has a height and a width, or none."""
+    model, image = resolve(str(folder)), None
+    if model.needs_image:
+        Image.new("RGB", (64, 64)).save(image := str(folder / "start.png"))
+    given = InferenceConfig(model=str(folder), num_inference_steps=2, image=image, **size)
+    config, jobs = model.complete(given), make_jobs([("1", "a dog runs")], 1, 0, given)
+    networks, request = read_networks(folder), requested(model, config, 1)
+    for plan in plans(config.decode_chunk_size, KIND, networks):
+        gpu.reset_peak_memory_stats()
+        runner = Runner.load(model, config, plan, jobs)
+        if plan.offload == "model" and "transformer_2" in networks:
+            # Without numbers all timesteps are 0, and the first transformer does not take its turn.
+            runner.pipeline.register_modules(transformer=None)
+            runner.pipeline.enable_model_cpu_offload(device=KIND)
+        done = runner.denoise(jobs)
+        runner.decode(done.latents)
+        planned = peak(networks, request, plan, KIND) - RESERVE["gpu"]
+        yield {"case": str(plan), "planned": planned, "counted": gpu.max_memory_allocated()}
+        del runner, done
+        gc.collect()
+
+
+def made_on_gpu(network: Any, *sizes: Any) -> Any:
+    """A network in float32, which needs more memory than a small GPU has, and than many a CPU."""
+    gpu.total_memory = 1 << 40
+    with torch.device(KIND):
+        return network(*sizes)
+
+
+def store_frozen_weights(*args: Any) -> None:
+    """What a training does before the networks move to the GPU: only then the count begins."""
+    model_weights.store_frozen_weights(*args)
+    gpu.reset_peak_memory_stats()
+
+
+def count_training(folder: Path) -> Iterator[dict[str, Any]]:
+    """Bytes for a step of an adapter of the model in `folder`, by the size of a GPU."""
+    write_video(np.zeros((16, 256, 256, 3), np.uint8), folder / "clip.mp4", 8, "mp4")
+    os.chdir(folder)
+    denoiser.store_frozen_weights = store_frozen_weights
+    towers = CLIPTextConfig.from_pretrained(folder / "motion_encoder")
+    denoiser.make_denoiser = lambda *_: made_on_gpu(DemoUNet)
+    denoiser.load_motion_encoder = lambda _: made_on_gpu(CLIPTextModel, towers)
+    for size, settings in GPU_SETTINGS.items():
+        clips = folder / f"clips-{size}"
+        clips.mkdir()
+        for number in range(settings["batch_size"]):
+            (clips / f"{number}.mp4").symlink_to(folder / "clip.mp4")
+            (clips / f"{number}.txt").write_text("a dog runs", encoding="utf-8")
+        gpu.total_memory = memory = size * 10**9
+        keys = ["num_steps=1", "tensorboard=off", "preview_prompts=[]"]
+        train(keys, clips=clips, name=f"on-{size}", model=str(folder))
+        case = ", ".join(f"{key}: {json.dumps(value)}" for key, value in settings.items())
+        yield {"case": case, "planned": memory, "counted": gpu.max_memory_allocated()}
+        gc.collect()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument("models", nargs="*", default=[*MODELS])
+    parser.add_argument("--size", metavar="HEIGHTxWIDTH", help="default: the model's own")
+    parser.add_argument("--json", action="store_true", help="a JSON object a line, in bytes")
+    args = parser.parse_args()
+    sides = map(int, args.size.split("x")) if args.size else ()
+    size = dict(zip(("height", "width"), sides, strict=bool(args.size)))
+    install(numbers=False, total_memory=1 << 40)
+    # The files of published sizes have no numbers to check, and none are drawn for them.
+    pipeline_folder.check_weights = lambda *_: None
+    initialization.TORCH_INIT_FUNCTIONS["normal_"] = lambda tensor, *_, **__: tensor
+    for name in args.models:
+        with tempfile.TemporaryDirectory() as place:
+            folder = Path(name)
+            if name in (*MODELS, TRAINING):
+                folder = Path(place)
+                save("DEMO" if name == TRAINING else name, folder)
+            rows = count_training(folder) if name == TRAINING else count_videos(folder, size)
+            for row in rows:
+                planned, counted = (row[key] / 2**30 for key in ("planned", "counted"))
+                line = f"| {name} | {row['case']} | {planned:.1f} GiB | {counted:.1f} GiB |"
+                print(json.dumps({"model": name, **row}) if args.json else line, flush=True)
+
+
+if __name__ == "__main__":
+    main()

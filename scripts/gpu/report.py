@@ -1,0 +1,120 @@
+"""The report of `scripts/gpu/run.sh` as text, from the files of its work folder.
+
+    python scripts/gpu/report.py WORK
+
+It uses only Python's standard library. Missing files are left out.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+VIDEO_STEPS = 50
+"""Denoising steps of the published recipe."""
+
+
+def read(file: Path) -> Any:
+    """The content of a JSON file; None if it is missing or incomplete."""
+    try:
+        return json.loads(file.read_text(encoding="utf-8"))
+    except (OSError, ValueError):
+        return None
+
+
+def lines(work: Path) -> Iterator[str]:
+    machine = read(work / "environment.json") or {}
+    yield ", ".join(
+        f"{k} {machine[k]}" for k in ("gpu", "cores", "python", "torch") if k in machine
+    )
+    for missing in machine.get("missing", ()):
+        yield f"missing: {missing}"
+    yield "\npart                  seconds  ended"
+    parts = work / "parts.tsv"
+    for line in parts.read_text(encoding="utf-8").splitlines() if parts.exists() else ():
+        name, seconds, ended = line.split("\t")
+        yield f"{name:20} {seconds:>8}  {ended}"
+    yield from stages(work)
+    yield from full_size(work)
+    yield from denoiser(work)
+    yield from score(work)
+
+
+def stages(work: Path) -> Iterator[str]:
+    """The pace of each stage, and the last line of its log."""
+    pace, plan = read(work / "run" / "pace.json") or {}, read(work / "run" / "plan.json") or {}
+    if pace:
+        heads = "s a step   clips/s  waits for data   GiB     steps  last step    loss"
+        yield f"\n{'stage':16}  {heads}"
+    for name, figures in pace.items():
+        steps = plan.get(name, ["num_steps=-"])[0].partition("=")[2]
+        line, metrics = {"step": "-"}, work / "run" / name / "metrics.jsonl"
+        if metrics.exists() and metrics.read_text(encoding="utf-8").strip():
+            line = json.loads(metrics.read_text(encoding="utf-8").splitlines()[-1])
+        yield (
+            f"{name:16} {figures['seconds_per_step']:>9.4f} {figures['clips_per_second']:>9.0f} "
+            f"{figures['data_wait']:>15.0%} {figures['memory']:>5.1f} {steps:>9} "
+            f"{line['step']:>10} {line.get('loss', math.nan):>7.4g}"
+        )
+
+
+def full_size(work: Path) -> Iterator[str]:
+    """The measurements at the published size."""
+    files = sorted(work.glob("full_size-*.json"))
+    if files:
+        yield (
+            f"\nfull size             s a step   s a video of {VIDEO_STEPS} steps  GiB of tensors"
+            "  GiB of the device"
+        )
+    for file in files:
+        found = read(file) or {}
+        if "jobs" in found:  # of training
+            for job in found["jobs"]:
+                name = file.stem.removeprefix("full_size-")
+                yield f"{name:20} {job['seconds_per_step']:>9.4f} {'':23} {job['memory']:>15.1f}"
+        elif found:
+            step, decoding = found["median_seconds_a_step"], found["seconds_to_decode"]
+            video = (VIDEO_STEPS * step + decoding) / found["arguments"]["batch"]
+            yield (
+                f"{file.stem.removeprefix('full_size-'):20} {step:>9.4f} {video:>23.2f} "
+                f"{found['peak_gib']:>15.2f} {found.get('used_of_the_device_gib', ''):>18}"
+            )
+
+
+def denoiser(work: Path) -> Iterator[str]:
+    """One forward pass, beside what the machine reaches, and the operators that take its time."""
+    found = read(work / "denoiser.json")
+    if found:
+        yield "\nforward pass              s  of the ceiling  s/FLOP by that of diffusers"
+        for name, figures in found["variants"].items():
+            ratio = figures["ratio_of_seconds_per_flop"]["median"]
+            yield (
+                f"{name:18} {figures['seconds']['median']:>8.4f} "
+                f"{figures['share_of_ceiling']:>15.0%} {ratio:>28.2f}"
+            )
+        shares = (f"{name} {share:.0%}" for name, share in found["shares"].items())
+        yield f"time by operator: {', '.join(shares)}"
+
+
+def score(work: Path) -> Iterator[str]:
+    """The fraction of correct videos."""
+    found = read(work / "run" / "score.json")
+    for subject in found["subjects"] if found else ():
+        for held_out in (False, True):
+            videos = [v for v in subject["videos"] if v["held_out"] == held_out]
+            right = {
+                kind: sum(v[kind] == v[f"seen_{kind}"] for v in videos)
+                for kind in ("motion", "thing")
+            }
+            if videos:
+                pairs = "held out" if held_out else "trained"
+                figures = ", ".join(f"{kind} {n / len(videos):.1%}" for kind, n in right.items())
+                yield f"\n{subject['role']}, {pairs} pairs: {figures} of {len(videos)} videos"
+
+
+if __name__ == "__main__":
+    print("\n".join(lines(Path(sys.argv[1]))))

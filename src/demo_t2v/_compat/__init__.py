@@ -1,0 +1,1 @@
+"""Backward compatibility: import aliases, and shims that only older programs use."""

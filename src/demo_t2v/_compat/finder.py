@@ -1,0 +1,136 @@
+"""The import finder that applies the alias table, without warnings."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from importlib import import_module
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import find_spec
+from types import ModuleType
+from typing import Any, Final
+
+from demo_t2v._compat.aliases import FALLBACKS, MODULES, NAMES
+
+_PREFIX: Final = "demo_t2v."
+_ALIAS_PARENTS: Final = {path.rpartition(".")[0] for path in MODULES}
+_PATCHED: Final = {path.rpartition(".")[0] for path in NAMES} | set(FALLBACKS) | _ALIAS_PARENTS
+"""Modules that need a `__getattr__` hook or a `__path__` for their aliases."""
+
+
+def install() -> None:
+    """Enable the aliases. Calling this function again has no effect."""
+    if not any(isinstance(finder, AliasFinder) for finder in sys.meta_path):
+        # It must precede the path finder, which would load a second copy of each submodule of an
+        # aliased package under the old name.
+        sys.meta_path.insert(0, AliasFinder())
+
+
+class AliasFinder(MetaPathFinder):
+    """Resolves old module paths, and attaches hooks for old names to current modules."""
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if not fullname.startswith(_PREFIX):
+            return None
+        module = fullname.removeprefix(_PREFIX)
+        alias = _resolve_module(module)
+        if isinstance(alias, str):
+            exists = find_spec(_PREFIX + alias) is not None
+            return ModuleSpec(fullname, _AliasLoader(_PREFIX + alias)) if exists else None
+        if alias is not None:
+            return ModuleSpec(fullname, _SplitLoader(alias), is_package=module in _ALIAS_PARENTS)
+        if module not in _PATCHED:
+            return None
+        spec = PathFinder.find_spec(fullname, path, target)
+        if spec is not None and spec.loader is not None:
+            spec.loader = _PatchingLoader(spec.loader)
+        return spec
+
+
+def alias_getattr(module_name: str, *fallbacks: str) -> Callable[[str], Any]:
+    """Build a module `__getattr__` that looks a name up in `NAMES`, then in `fallbacks`."""
+
+    def lookup(name: str) -> Any:
+        if target := NAMES.get(f"{module_name.removeprefix(_PREFIX)}.{name}"):
+            module, _, new_name = target.rpartition(".")
+            return getattr(import_module(_PREFIX + module), new_name)
+        # The import system probes for dunder names and submodules. Neither should load a fallback.
+        if not name.startswith("__") and not _is_submodule(module_name, name):
+            for fallback in fallbacks:
+                candidate = import_module(_PREFIX + fallback)
+                if hasattr(candidate, name):
+                    return getattr(candidate, name)
+        raise AttributeError(f"module {module_name!r} has no attribute {name!r}")
+
+    return lookup
+
+
+def _is_submodule(package: str, name: str) -> bool:
+    path = getattr(sys.modules.get(package), "__path__", None)
+    return bool(path) and PathFinder.find_spec(f"{package}.{name}", path) is not None
+
+
+def _resolve_module(module: str) -> str | tuple[str, ...] | None:
+    """Return the target of a module's own row, or else of its nearest aliased package."""
+    if module in MODULES:
+        return MODULES[module]
+    package, _, child = module.rpartition(".")
+    target = _resolve_module(package) if package else None
+    return f"{target}.{child}" if isinstance(target, str) else None
+
+
+class _AliasLoader(Loader):
+    """Loads an old path as the current module object."""
+
+    def __init__(self, target: str) -> None:
+        self._target = target
+
+    def exec_module(self, module: ModuleType) -> None:
+        # The import system returns this entry. Returning the target from `create_module` instead
+        # would overwrite the target's `__spec__`.
+        sys.modules[module.__name__] = import_module(self._target)
+
+
+class _SplitLoader(Loader):
+    """Loads a module that was split as an empty module that forwards attribute lookups."""
+
+    def __init__(self, parts: tuple[str, ...]) -> None:
+        self._parts = parts
+
+    def exec_module(self, module: ModuleType) -> None:
+        vars(module)["__getattr__"] = alias_getattr(module.__name__, *self._parts)
+
+
+class _PatchingLoader(Loader):
+    """Runs a module with its regular loader, then adds what the module's aliases need."""
+
+    def __init__(self, loader: Loader) -> None:
+        self._loader = loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)  # `get_code`, `get_source` and so on
+
+    def exec_module(self, module: ModuleType) -> None:
+        module.__loader__ = self._loader
+        if module.__spec__ is not None:
+            module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+
+        path, namespace = module.__name__.removeprefix(_PREFIX), vars(module)
+        if path in _ALIAS_PARENTS:
+            namespace.setdefault("__path__", [])  # only a package can have submodules
+        lookup_alias = alias_getattr(module.__name__, *FALLBACKS.get(path, ()))
+        lookup_first = namespace.get("__getattr__")
+
+        def lookup(name: str) -> Any:
+            if lookup_first is not None:
+                try:
+                    return lookup_first(name)
+                except AttributeError:
+                    pass
+            return lookup_alias(name)
+
+        namespace["__getattr__"] = lookup

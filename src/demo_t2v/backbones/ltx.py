@@ -1,0 +1,171 @@
+"""LTX-Video pipelines with motion prompts."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import wraps
+from typing import Any, cast
+
+import torch
+from diffusers import FlowMatchEulerDiscreteScheduler
+from diffusers.pipelines.ltx.pipeline_ltx import LTXPipeline
+from diffusers.pipelines.ltx.pipeline_ltx_condition import LTXConditionPipeline
+from diffusers.pipelines.ltx.pipeline_ltx_image2video import LTXImageToVideoPipeline
+from diffusers.pipelines.ltx.pipeline_output import LTXPipelineOutput
+from diffusers.utils.torch_utils import randn_tensor
+from torch import Tensor
+
+from demo_t2v.backbones.guided_transformer import GuidedTransformer, TextInputs
+from demo_t2v.backbones.motion_prompts import MotionPromptMixin, with_motion_prompts
+from demo_t2v.conditioning.pipeline_inputs import (
+    as_list,
+)
+
+
+class _LTXMixin(MotionPromptMixin):
+    """What all pipelines of LTX-Video have in common."""
+
+    vae: Any
+    vae_temporal_compression_ratio: int
+
+    @property
+    def frames_per_latent(self) -> int:
+        return int(self.vae_temporal_compression_ratio)
+
+    def count_latents(self, num_frames: int) -> int:
+        return (num_frames - 1) // self.frames_per_latent + 1
+
+    def encode_texts(self, texts: list[str], length: int) -> TextInputs:
+        states, mask, *_ = self.encode_prompt(  # type: ignore[attr-defined]
+            texts, do_classifier_free_guidance=False, max_sequence_length=length
+        )
+        return {"encoder_hidden_states": states, "encoder_attention_mask": mask}
+
+    def decode(self, latents: Tensor, given: Mapping[str, Any]) -> Any:
+        """The output of a call for its latents (B, C, F, h, w), which are normalized.
+
+        diffusers draws the decoder's noise by one generator on the device, and has an autoencoder
+        in the precision of the transformer. This takes several generators and those of the CPU, as
+        all other calls of diffusers do, and any precision.
+        """
+        vae, pipeline = self.vae, cast(Any, self)
+        latents = pipeline._denormalize_latents(
+            latents, vae.latents_mean, vae.latents_std, vae.config.scaling_factor
+        ).to(self.transformers["transformer"].dtype)
+        timestep = None
+        if vae.config.timestep_conditioning:
+            timestep = latents.new_tensor(given["decode_timestep"]).expand(len(latents))
+            scale = given["decode_noise_scale"]
+            scale = timestep if scale is None else latents.new_tensor(scale).expand(len(latents))
+            noise = randn_tensor(latents.shape, given["generator"], latents.device, latents.dtype)
+            latents = torch.lerp(latents, noise, scale[:, None, None, None, None])
+        video = vae.decode(latents.to(vae.dtype), timestep, return_dict=False)[0]
+        video = pipeline.video_processor.postprocess_video(video, given["output_type"])
+        self.maybe_free_model_hooks()
+        return LTXPipelineOutput(video) if given["return_dict"] else (video,)
+
+
+@wraps(LTXImageToVideoPipeline.__call__)
+def _call_ltx(self: LTXImageToVideoMotionPipeline, **given: Any) -> Any:
+    """diffusers' call with another decoding."""
+    call = LTXImageToVideoPipeline.__call__
+    bound = inspect.signature(call).bind(self, **given)
+    bound.apply_defaults()
+    given = bound.arguments
+    if given["output_type"] == "latent" or not self.vae.config.timestep_conditioning:
+        return call(**given)
+    (latents,) = call(**given | {"output_type": "latent", "return_dict": False})
+    shape = (
+        self.count_latents(given["num_frames"]),
+        *(given[side] // self.vae_spatial_compression_ratio for side in ("height", "width")),
+    )
+    patches = self.transformer_spatial_patch_size, self.transformer_temporal_patch_size
+    return self.decode(self._unpack_latents(latents, *shape, *patches), given)
+
+
+class LTXImageToVideoMotionPipeline(_LTXMixin, LTXImageToVideoPipeline):  # type: ignore[misc]
+    """diffusers' `LTXImageToVideoPipeline` (LTX-Video) with motion prompts."""
+
+    diffusers_class = "LTXPipeline"  # one folder serves both
+    __call__ = with_motion_prompts(_call_ltx)
+
+    def prepare_latents(self, image: Tensor | None = None, *sizes: Any) -> Any:
+        """As in diffusers, for an autoencoder with a precision of its own."""
+        return super().prepare_latents(None if image is None else image.to(self.vae.dtype), *sizes)
+
+
+@wraps(LTXPipeline.__call__)
+def _call_ltx_text(self: LTXMotionPipeline, **given: Any) -> Any:
+    """diffusers' call, which has the decoder's timestep and noise for one video of each prompt."""
+    call = LTXPipeline.__call__
+    bound = inspect.signature(call).bind(self, **given)
+    bound.apply_defaults()
+    given = bound.arguments
+    prompts = given["prompt_embeds"] if given["prompt"] is None else as_list(given["prompt"])
+    copies = given["num_videos_per_prompt"] or 1
+    for name in ("decode_timestep", "decode_noise_scale") if copies > 1 else ():
+        if isinstance(given[name], float | int):
+            given[name] = [given[name]] * len(prompts) * copies
+    return call(**given)
+
+
+class LTXMotionPipeline(_LTXMixin, LTXPipeline):  # type: ignore[misc]
+    """diffusers' `LTXPipeline` (LTX-Video, text to video) with motion prompts."""
+
+    diffusers_class = "LTXPipeline"
+    picture_class = LTXImageToVideoMotionPipeline
+    __call__ = with_motion_prompts(_call_ltx_text)
+
+
+@contextmanager
+def _without_advice() -> Iterator[None]:
+    """Within the block, the scheduler has no advice for the pipeline of diffusers that calls it."""
+    log = logging.getLogger(FlowMatchEulerDiscreteScheduler.__module__)
+
+    def is_other(record: logging.LogRecord) -> bool:
+        return "`timesteps` were passed without `sigmas`" not in record.getMessage()
+
+    log.addFilter(is_other)
+    try:
+        yield
+    finally:
+        log.removeFilter(is_other)
+
+
+@wraps(LTXConditionPipeline.__call__)
+def _call_ltx_condition(self: LTXConditionMotionPipeline, **given: Any) -> Any:
+    """diffusers' call with another decoding, and with a picture for each video."""
+    call = LTXConditionPipeline.__call__
+    bound = inspect.signature(call).bind(self, **given)
+    bound.apply_defaults()
+    given = bound.arguments
+    conditions, indices = (
+        value if isinstance(value, list) else [value]
+        for value in (given["conditions"], given["frame_index"])
+    )
+    indices = [getattr(condition, "frame_index", 0) for condition in conditions] + indices
+    if isinstance(self.transformer, GuidedTransformer) and any(indices):
+        # Their tokens stand before those of the latent frames, which read texts of their own.
+        raise ValueError("frame_index: must be 0 with a motion_prompt or a guider")
+    if isinstance(given["image"], list):
+        given["image"] = [given["image"]]  # one condition with a picture for each video
+    # This call gives the timesteps, which a scheduler with a shift for each size refuses.
+    with _without_advice(), self.scheduled(use_dynamic_shifting=False, shift_terminal=None):
+        if given["output_type"] == "latent":
+            return call(**given)
+        (latents,) = call(**given | {"output_type": "latent", "return_dict": False})
+    return self.decode(latents, given)
+
+
+class LTXConditionMotionPipeline(_LTXMixin, LTXConditionPipeline):  # type: ignore[misc]
+    """diffusers' `LTXConditionPipeline` (LTX-Video from 0.9.7 on) with motion prompts.
+
+    A list as `image` has a picture for each prompt. `conditions` are those of diffusers; with a
+    motion prompt they are at frame 0.
+    """
+
+    diffusers_class = "LTXConditionPipeline"
+    __call__ = with_motion_prompts(_call_ltx_condition)

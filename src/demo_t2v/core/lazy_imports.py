@@ -1,0 +1,24 @@
+"""Lazy exports for packages whose submodules load heavy dependencies."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from importlib import import_module
+from typing import Any
+
+
+def lazy_exports(package: str, exports: Mapping[str, Collection[str]]) -> Callable[[str], Any]:
+    """Build a package `__getattr__` that imports each exported name on first use.
+
+    Args:
+        package: The `__name__` of the package.
+        exports: The exported names, by the full name of the module that defines them.
+    """
+
+    def lookup(name: str) -> Any:
+        for module, names in exports.items():
+            if name in names:
+                return getattr(import_module(module), name)
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+
+    return lookup

@@ -1,0 +1,25 @@
+"""Sources of captioned clips. Each is loaded when it is used."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from demo_t2v.core.lazy_imports import lazy_exports
+
+if TYPE_CHECKING:
+    from demo_t2v.data.clips.bad_videos import BadVideos as BadVideos
+    from demo_t2v.data.clips.source import CaptionedClip as CaptionedClip
+    from demo_t2v.data.clips.source import ClipItems as ClipItems
+    from demo_t2v.data.clips.source import ClipSource as ClipSource
+    from demo_t2v.data.clips.video_clips import VideoClips as VideoClips
+    from demo_t2v.data.errors import ClipError as ClipError
+
+__getattr__ = lazy_exports(
+    __name__,
+    {
+        "demo_t2v.data.clips.bad_videos": ("BadVideos",),
+        "demo_t2v.data.clips.source": ("CaptionedClip", "ClipItems", "ClipSource"),
+        "demo_t2v.data.errors": ("ClipError",),
+        "demo_t2v.data.clips.video_clips": ("VideoClips",),
+    },
+)

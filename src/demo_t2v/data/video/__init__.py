@@ -1,0 +1,45 @@
+"""Reading and writing of videos. Each is loaded when it is used."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from demo_t2v.core.lazy_imports import lazy_exports
+
+if TYPE_CHECKING:
+    from demo_t2v.data.errors import VideoError as VideoError
+    from demo_t2v.data.video.reading import decode_frames as decode_frames
+    from demo_t2v.data.video.reading import measure as measure
+    from demo_t2v.data.video.reading import measure_length as measure_length
+    from demo_t2v.data.video.reading import read_video as read_video
+    from demo_t2v.data.video.reading import sample_clip as sample_clip
+    from demo_t2v.data.video.reading import sample_video as sample_video
+    from demo_t2v.data.video.sampling import Sampling as Sampling
+    from demo_t2v.data.video.writing import Format as Format
+    from demo_t2v.data.video.writing import FrameSequence as FrameSequence
+    from demo_t2v.data.video.writing import check_format as check_format
+    from demo_t2v.data.video.writing import gif_bytes as gif_bytes
+    from demo_t2v.data.video.writing import write_video as write_video
+
+__getattr__ = lazy_exports(
+    __name__,
+    {
+        "demo_t2v.data.errors": ("VideoError",),
+        "demo_t2v.data.video.reading": (
+            "decode_frames",
+            "measure",
+            "measure_length",
+            "read_video",
+            "sample_clip",
+            "sample_video",
+        ),
+        "demo_t2v.data.video.sampling": ("Sampling",),
+        "demo_t2v.data.video.writing": (
+            "Format",
+            "FrameSequence",
+            "check_format",
+            "gif_bytes",
+            "write_video",
+        ),
+    },
+)

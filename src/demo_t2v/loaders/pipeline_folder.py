@@ -1,0 +1,279 @@
+"""How a pipeline is read from its folder, and saved so that plain diffusers can load it."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Mapping, Set
+from importlib import import_module
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Self
+
+import torch
+from diffusers import DDIMScheduler
+from diffusers.loaders import peft
+from diffusers.pipelines.pipeline_loading_utils import LOADABLE_CLASSES
+from safetensors import safe_open
+
+from demo_t2v.conditioning.speed import SpeedCalibration
+from demo_t2v.conditioning.vocabulary import Vocabulary
+from demo_t2v.core.atomic_io import make_readable, path_exists
+from demo_t2v.loaders.model_folder import (
+    BUILT_IN,
+    DTYPE,
+    EXTRA_FILES,
+    HUB_OPTIONS,
+    MODEL_FILES,
+    OLD_DIFFUSERS,
+    OWN_CLASSES,
+    ModelError,
+    adapted_defaults,
+    base_folder,
+    check_files,
+    check_missing,
+    components,
+    files_to_load,
+    first_line,
+    has_weights,
+    only_variant,
+    weight_files,
+)
+
+if TYPE_CHECKING:
+    from demo_t2v.core.hub import Repository
+
+_IMPORT: Final = '''"""{name} for diffusers' from_pretrained with trust_remote_code=True."""
+
+try:
+    from {module} import {source}
+except ModuleNotFoundError as error:
+    if error.name != "demo_t2v":
+        raise
+    message = "this model needs the package demo-t2v; install it from {repository}, not from PyPI"
+    raise ModuleNotFoundError(message) from error
+
+__all__ = ["{name}"]
+'''
+
+
+class DownloadMixin:
+    """A pipeline whose `from_pretrained` gets a repository of the hub by `core.hub`.
+
+    Other than by diffusers' own `download`, a mirror without lists of files is enough, and a model
+    in the cache needs no network.
+    """
+
+    @classmethod
+    def download(cls, pretrained_model_name: str | Path, **options: Any) -> str:
+        """Download a model, with its speed calibration and its vocabulary; returns its folder.
+
+        Of the `options` of diffusers `cache_dir`, `force_download`, `local_files_only`, `revision`,
+        `token` and `variant` count, and components, which are then left out. Without a network
+        the model is the one in the cache. Raises ModelError, ConnectionError.
+        """
+        from demo_t2v.core.hub import RepositoryError, download
+
+        def choose(repository: Repository) -> list[str]:
+            patterns = (*MODEL_FILES, "*/*.bin", *EXTRA_FILES)
+            files = files_to_load(repository.files, patterns, options.get("variant"))
+            return [file for file in files if file.partition("/")[0] not in options]
+
+        given = {key: options[key] for key in HUB_OPTIONS if options.get(key) is not None}
+        try:
+            folder = download(
+                str(pretrained_model_name),
+                choose,
+                lambda folder: has_weights(folder, options.keys()),
+                EXTRA_FILES,
+                **given,
+            )
+        except RepositoryError as error:
+            raise ModelError(str(error)) from None
+        return str(folder)
+
+
+class FolderMixin(DownloadMixin):
+    """A pipeline that loads complete folders only, and saves them for `DiffusionPipeline` too.
+
+    A saved folder has small Python files that import the pipeline's class and those of
+    `OWN_CLASSES`. `DiffusionPipeline.from_pretrained` runs them with `trust_remote_code=True`; the
+    pipeline's own `from_pretrained` runs no file of the folder.
+    """
+
+    speed_calibration: SpeedCalibration | None = None
+    """The speeds of the model's videos, if they were measured."""
+    vocabulary: Vocabulary | None = None
+    """The words that the model saw in training, if they are few."""
+
+    @classmethod
+    def from_pretrained(cls, pretrained_model_name_or_path: str | Path, **options: Any) -> Self:
+        """Load a model as in diffusers, or a built-in model by its name, such as `sprites`.
+
+        A folder of this name with a model goes first. Weights of a single variant (`fp16`) need no
+        `variant`. A folder with an adapter (`base_folder`) gives its base model with the adapter
+        added to the weights. Raises ModelError if files or weights of a component are missing.
+        """
+        name = pretrained_model_name_or_path
+        # Without a precision, transformers would take that of the files, and diffusers float32.
+        given = [options.pop(key, None) for key in ("dtype", "torch_dtype")]
+        options[DTYPE] = given[0] or given[1] or torch.float32
+        diffusers_class: Any = cls  # the mixin's type lacks the methods of DiffusionPipeline
+        folder = Path(name)
+        if not (folder / "model_index.json").exists():
+            folder = BUILT_IN.get(str(name), folder)
+        if not folder.is_dir():
+            if path_exists(folder):
+                raise ModelError(f"{name}: is no folder of a model")
+            folder = Path(diffusers_class.download(name, **options))
+        index = diffusers_class.load_config(folder)
+        if (base := base_folder(folder, index)) is not None:
+            adapted = cls.from_pretrained(base, **options)
+            _adapt(adapted, folder, index, options.keys())
+            return adapted
+        check_files(folder, index, options.keys())
+        options = {"variant": only_variant(folder), **options}
+        pipeline: Any = super().from_pretrained(folder, **options)  # type: ignore[misc]
+        pipeline.register_to_config(_name_or_path=str(name))
+        if not options.keys() & {"device_map", "quantization_config"}:  # these change the tensors
+            for component, network in pipeline.components.items():
+                if component not in options and hasattr(network, "state_dict"):
+                    check_weights(folder / component, network, options["variant"])
+        loaded: Self = pipeline
+        loaded.speed_calibration = SpeedCalibration.read(folder)
+        loaded.vocabulary = Vocabulary.read(folder)
+        return loaded
+
+    def save_pretrained(self, save_directory: str | Path, *args: Any, **options: Any) -> None:
+        """Save the model as in diffusers, with its speed calibration and its vocabulary."""
+        pipeline: Any = self  # the mixin's type lacks the components
+        tokenizer = getattr(pipeline.tokenizer, "backend_tokenizer", None)
+        if tokenizer is not None:  # its file would have the settings of the last call
+            tokenizer.no_truncation()
+            tokenizer.no_padding()
+        super().save_pretrained(str(save_directory), *args, **options)  # type: ignore[misc]
+        make_readable(Path(save_directory).glob("*/*.safetensors"))
+
+    @classmethod
+    def _dict_from_json_file(cls, json_file: str | Path, **options: Any) -> dict[str, Any]:
+        """The index, naming this package's modules instead of the folder's Python files."""
+        index: dict[str, Any] = super()._dict_from_json_file(  # type: ignore[misc]
+            json_file, **options
+        )
+        if isinstance(index.get("_class_name"), list):
+            index["_class_name"] = index["_class_name"][-1]
+        for name, _, kind in components(index):
+            if kind in OWN_CLASSES:
+                index[name] = [OWN_CLASSES[kind], kind]
+        return index
+
+    def save_config(self, save_directory: str | Path, **options: Any) -> None:
+        """As in diffusers, with the `EXTRA_FILES` and `write_imports`."""
+        super().save_config(save_directory, **options)  # type: ignore[misc]
+        folder = Path(save_directory)
+        write_imports(folder)
+        for name in EXTRA_FILES:
+            (folder / name).unlink(missing_ok=True)
+        for extra in (self.speed_calibration, self.vocabulary):
+            if extra is not None:
+                extra.write(folder)
+
+
+def write_imports(folder: Path) -> None:
+    """Let `DiffusionPipeline` find the classes of this package that a saved model has.
+
+    Each gets a small Python file that imports it, and the index names that file.
+    """
+    file = folder / "model_index.json"
+    index = json.loads(file.read_text(encoding="utf-8"))
+    own = [(name, kind) for name, _, kind in components(index) if kind in OWN_CLASSES]
+    for name, kind in own:
+        write_import(folder / name / f"demo_{name}.py", OWN_CLASSES[kind], kind)
+        index[name] = [f"demo_{name}", kind]
+    source = "DemoVideoPipeline as DemoPipeline"
+    write_import(folder / "pipeline.py", "demo_t2v.pipeline", "DemoPipeline", source)
+    index["_class_name"] = ["pipeline", "DemoPipeline"]
+    file.write_text(json.dumps(index, indent=2, sort_keys=True) + "\n", encoding="utf-8")
+
+
+def write_import(file: Path, module: str, name: str, source: str | None = None) -> None:
+    """Write a Python file with one class of a module, there called `source` (default: the same)."""
+    file.parent.mkdir(parents=True, exist_ok=True)
+    from demo_t2v.core.extras import repository  # for saved models only
+
+    text = _IMPORT.format(name=name, module=module, source=source or name, repository=repository())
+    file.write_text(text, encoding="utf-8")
+
+
+def _adapt(pipeline: Any, folder: Path, index: Mapping[str, Any], given: Set[str]) -> None:
+    """Give the pipeline of a base model what an adapted folder changes, except `given` arguments.
+
+    Raises UserError.
+    """
+    defaults = adapted_defaults(folder, index)
+    try:
+        scheduler = DDIMScheduler.from_pretrained(folder / "scheduler")
+    except (OSError, ValueError) as error:
+        raise ModelError(f"{folder / 'scheduler'}: cannot be read ({first_line(error)})") from None
+    if "unet" not in given:
+        from demo_t2v.loaders.lora import merge_lora
+
+        merge_lora(pipeline.unet, folder / "unet", "unet")
+    if "scheduler" not in given:
+        pipeline.register_modules(scheduler=scheduler)
+    pipeline.register_to_config(**{key: defaults[key] for key in defaults.keys() - given})
+
+
+def check_components(unet: Any, tokenizer: Any, content_encoder: Any, motion_encoder: Any) -> None:
+    """Raise ModelError for components that do not fit each other; a component may be None."""
+    if content_encoder is None:
+        return
+    if unet is not None and unet.config.motion and motion_encoder is None:
+        raise ModelError("motion_encoder: is missing; the denoiser has motion transformers")
+    tokens, expected = len(tokenizer), content_encoder.config.vocab_size
+    if tokens != expected:
+        raise ModelError(
+            f"tokenizer: has {tokens} tokens, and the content encoder {expected}; "
+            "files of the tokenizer are missing or another model's"
+        )
+
+
+def check_weights(folder: Path, network: Any, variant: str | None = None) -> None:
+    """Raise ModelError unless every weight of a loaded network comes from a file and is finite.
+
+    The libraries draw missing weights at random, with a warning at most.
+    """
+    stored = _stored(folder, variant)
+    weights = network.state_dict()
+    check_missing(folder, [name for name in weights if name not in stored])
+    damaged = [name for name, weight in weights.items() if not weight.isfinite().all()]
+    if damaged:
+        raise ModelError(
+            f"{folder}: {damaged[0]} has numbers that are not finite; the weights are "
+            "damaged, or too large for float16: try --dtype float32"
+        )
+
+
+def _stored(folder: Path, variant: str | None) -> set[str]:
+    """The names of the tensors in the files that a network of this variant is loaded from."""
+    stored: set[str] = set()
+    for file in weight_files(folder, variant):
+        if file.suffix == ".bin":
+            stored |= set(torch.load(file, map_location="meta", weights_only=True, mmap=True))
+        else:
+            with safe_open(file, "pt") as tensors:
+                stored |= set(tensors.keys())
+    return {name.removeprefix("text_model.") for name in stored}
+
+
+def register_classes() -> None:
+    """Let diffusers load and save `OWN_CLASSES` from this package, like transformers' classes.
+
+    Modular Diffusers looks for them by the names that `write_imports` gives to their files.
+    """
+    for component, (name, module) in zip(
+        ("unet", "scheduler", "tokenizer"), OWN_CLASSES.items(), strict=True
+    ):
+        LOADABLE_CLASSES[module] = {name: ["save_pretrained", "from_pretrained"]}
+        sys.modules[f"demo_{component}"] = import_module(module)
+    if OLD_DIFFUSERS:  # it scales the adapters of its own networks only
+        peft._SET_ADAPTER_SCALE_FN_MAPPING["DemoUNet"] = lambda _, weights: weights

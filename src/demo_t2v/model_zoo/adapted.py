@@ -1,0 +1,46 @@
+"""Adapted models (`demo_t2v.loaders.model_folder.base_folder`): saves and completes them."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import torch
+
+from demo_t2v.core.atomic_io import atomic_write, make_folder
+from demo_t2v.core.messages import quieten_libraries
+from demo_t2v.loaders.model_folder import BASE_KEY, DEFAULT_KEYS
+from demo_t2v.model_zoo.fingerprint import FINGERPRINT, cached_folder
+from demo_t2v.model_zoo.model import Model
+from demo_t2v.pipeline import DemoPipeline
+
+
+def save_adapted(pipeline: DemoPipeline, folder: Path, base: Path) -> None:
+    """Save the adapter of a pipeline's denoiser, its scheduler and its defaults.
+
+    `base` is the folder of the model that the adapter was trained on.
+    """
+    make_folder(folder)
+    pipeline.save_lora_weights(folder / "unet")
+    pipeline.scheduler.save_pretrained(folder / "scheduler")
+    index = {"_class_name": type(pipeline).__name__, BASE_KEY: str(base)}
+    index |= {key: pipeline.config[key] for key in DEFAULT_KEYS}
+    text = json.dumps(index, indent=2, sort_keys=True) + "\n"
+    (folder / "model_index.json").write_text(text, encoding="utf-8")
+
+
+def complete_folder(model: Model) -> Path:
+    """The folder of an adapted model with all its weights, written once, in the cache.
+
+    A training reads the networks from there. Raises UserError.
+    """
+
+    def write(complete: Path) -> None:
+        pipeline = DemoPipeline.from_pretrained(model.folder, dtype=torch.float32)
+        with atomic_write(complete) as partial:
+            pipeline.save_pretrained(partial)
+            # The files differ between machines: by rounding, paths and versions.
+            (partial / FINGERPRINT).write_text(model.fingerprint, encoding="utf-8")
+
+    quieten_libraries()
+    return cached_folder(model.fingerprint, write)

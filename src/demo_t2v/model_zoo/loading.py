@@ -1,0 +1,100 @@
+"""Reads a pipeline from its folder, and puts it where it runs. Imports all libraries."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from diffusers.utils import is_accelerate_available
+
+from demo_t2v.core.devices import SHARED_MEMORY, check_dtype
+from demo_t2v.core.messages import quieten_libraries
+from demo_t2v.loaders.model_folder import (
+    DTYPE,
+    ModelError,
+    first_line,
+    motion_class,
+    only_variant,
+    weight_files,
+)
+from demo_t2v.pipeline import DemoPipeline
+
+
+def load_folder(
+    folder: Path,
+    base: Path | None,
+    kind: str,
+    device: str,
+    precision: str,
+    offload: str,
+    without: Sequence[str],
+) -> Any:
+    """The pipeline of a folder on the CPU, without some of its components.
+
+    `base` is that of an adapted model, and `kind` the class that its index names. Raises UserError
+    for a model that cannot be read, and for a device that cannot run it so.
+    """
+    if offload != "none":
+        _check_offload(offload, device)
+    check_dtype(device, precision)
+    quieten_libraries()
+    variant = only_variant(base or folder)
+    _check_safetensors(base or folder, variant, without)
+    pipeline_class: Any = DemoPipeline
+    dtype: Any = getattr(torch, precision)
+    if base:  # its adapter is added before the weights are rounded
+        dtype = {"default": dtype, "unet": torch.float32}
+    if kind != "DemoPipeline":
+        from demo_t2v import motion_pipelines  # diffusers' pipelines load slowly
+
+        pipeline_class = getattr(motion_pipelines, motion_class(kind))
+        # As the models' authors do: the autoencoder loses detail in half precision.
+        dtype = {"default": dtype, "vae": torch.float32}
+    options = {DTYPE: dtype, "variant": variant, **dict.fromkeys(without)}
+    try:
+        pipeline = pipeline_class.from_pretrained(
+            folder, low_cpu_mem_usage=is_accelerate_available(), **options
+        )
+    except ModelError:
+        raise
+    except (OSError, ValueError, KeyError, TypeError, AttributeError, RuntimeError) as error:
+        raise ModelError(f"{folder}: cannot be loaded ({first_line(error)})") from error
+    if base and pipeline.unet is not None:
+        torch.nn.Module.to(pipeline.unet, getattr(torch, precision))  # diffusers' own warns
+    pipeline.set_progress_bar_config(disable=True)
+    return pipeline
+
+
+def place(pipeline: Any, device: str, offload: str) -> None:
+    """Move a pipeline to a device, or let its parts move there when they are needed."""
+    # By number: of a bare kind, diffusers would take the first device for every process.
+    if offload == "none":
+        pipeline.to(device)
+    elif offload == "model":
+        pipeline.enable_model_cpu_offload(device=torch.device(device))
+    else:
+        pipeline.enable_sequential_cpu_offload(device=torch.device(device))
+
+
+def _check_offload(offload: str, device: str) -> None:
+    """Raise ModelError where nothing can be offloaded."""
+    kind = device.partition(":")[0]
+    if kind in SHARED_MEMORY:
+        raise ModelError(
+            f"offload {offload}: needs a GPU with memory of its own; on {kind} use none"
+        )
+    if not is_accelerate_available():
+        raise ModelError(f"offload {offload}: needs accelerate; run `pip install accelerate`")
+
+
+def _check_safetensors(folder: Path, variant: str | None, without: Sequence[str]) -> None:
+    """Raise ModelError for weights in pickle files, which no fingerprint covers."""
+    for part in (part for part in folder.glob("*/") if part.name not in without):
+        files = weight_files(part, variant)
+        if files and files[0].suffix == ".bin":
+            raise ModelError(
+                f"{files[0]}: only safetensors are read; DemoPipeline.from_pretrained(FOLDER)"
+                ".save_pretrained(NEW_FOLDER) in Python writes them"
+            )

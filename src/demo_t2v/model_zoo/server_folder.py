@@ -1,0 +1,107 @@
+"""A second folder of a model, for servers that read the pipeline's class as a plain text.
+
+SGLang and vLLM-Omni look this text up. `DiffusionPipeline` alone needs the list [file, class] of a
+saved folder, and finds `pipeline.py` by it.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import shutil
+from pathlib import Path
+from typing import Final
+
+import torch
+
+from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.errors import UserError
+from demo_t2v.core.messages import quieten_libraries
+from demo_t2v.loaders.model_folder import (
+    EXTRA_FILES,
+    base_folder,
+    class_name,
+    components,
+    motion_class,
+    only_variant,
+    weight_files,
+)
+from demo_t2v.loaders.pipeline_folder import write_import, write_imports
+from demo_t2v.model_zoo.model import DIFFUSERS_MODELS
+from demo_t2v.model_zoo.readers import read_object
+from demo_t2v.pipeline import DemoPipeline
+
+_log = logging.getLogger(__name__)
+_TEXTS: Final = ("*.json", "*.txt", "*.model")
+
+
+def write_server_folder(model: Path, folder: Path) -> None:
+    """Write the folder of a model that SGLang and vLLM-Omni load.
+
+    The weights are hard links to those of `model`, or copies where links cannot be made, and have
+    no variant in their names, since SGLang asks for none. An adapted model has weights of its own
+    there. Raises UserError if `folder` exists or lies in `model`.
+    """
+    if folder.resolve().is_relative_to(model.resolve()):
+        raise UserError(f"{folder}: lies in the folder of the model; name one outside of it")
+    index = read_object(model / "model_index.json")
+    variant = only_variant(model)
+    copied = 0
+    with atomic_write(folder, new_folder=True) as partial:
+        for name, _, _ in components(index):
+            (partial / name).mkdir()
+            copied += _write_component(model / name, partial / name, variant)
+        for name in ("model_index.json", *EXTRA_FILES):
+            if (model / name).is_file():
+                shutil.copyfile(model / name, partial / name)
+        if base_folder(model, index):
+            quieten_libraries()
+            DemoPipeline.from_pretrained(model, dtype=torch.float32).save_pretrained(partial)
+        _write_class(partial, class_name(index))
+    if copied:
+        _log.warning(
+            "%s: has copies of the weights, %.1f MB, since links to %s cannot be made there",
+            folder,
+            copied / 1e6,
+            model,
+        )
+
+
+def _write_component(source: Path, target: Path, variant: str | None) -> int:
+    """Write a component's files; returns the size in bytes of the weights that are copied."""
+    copied = 0
+    weights = weight_files(source, variant)
+    suffix = f".{variant}" if variant else ""
+    for file in weights:
+        copied += _link(file, target / file.name.replace(suffix, "", 1))
+    for file in (file for pattern in _TEXTS for file in source.glob(pattern)):
+        text = file.read_bytes()
+        if ".index." in file.name:  # the list of the weights' files
+            if not weights or weights[0].name.encode() not in text:
+                continue
+            text = text.replace(suffix.encode(), b"")
+        (target / file.name.replace(suffix, "", 1)).write_bytes(text)
+    return copied
+
+
+def _link(source: Path, target: Path) -> int:
+    """Link a file, or copy it where that fails; returns the number of bytes that are copied."""
+    try:
+        os.link(source.resolve(), target)  # a file of the hub's cache is a link itself
+    except OSError:
+        shutil.copyfile(source, target)
+        return target.stat().st_size
+    return 0
+
+
+def _write_class(folder: Path, kind: str) -> None:
+    """Write `pipeline.py`, and its class as a text into the index."""
+    if kind in DIFFUSERS_MODELS:
+        kind = motion_class(kind)
+        write_import(folder / "pipeline.py", "demo_t2v.motion_pipelines", kind)
+    else:
+        write_imports(folder)
+    file = folder / "model_index.json"
+    index = read_object(file) | {"_class_name": kind}
+    file.write_text(json.dumps(index, indent=2, sort_keys=True) + "\n", encoding="utf-8")

@@ -1,0 +1,68 @@
+"""Background estimation for videos of the sprites dataset."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from demo_t2v.synthetic.scene import Floats, Scene, read_pixels
+from demo_t2v.synthetic.sprites.renderer import BACKGROUNDS, render_background
+
+_TOLERANCE: Final = 40 / 255
+
+
+class SpriteScene(Scene):
+    """A scene whose background is one of the gradients of the sprites dataset."""
+
+    @cached_property
+    def backdrop(self) -> Floats:
+        """The background behind a figure that is matched, in the shape of `rows`.
+
+        For rows it is the mean of the measured and the known one: where they differ, either the
+        whole picture is tinted or only its background.
+        """
+        if self.rows.ndim == 3:
+            return self.rows
+        known = render_background(self.background, len(self.rows))[:, 0] / 255
+        return ((self.rows + known) / 2).astype(np.float32)
+
+
+def read_scene(frames: NDArray[np.uint8]) -> Scene:
+    """The scene of a sprite video, uint8 RGB (F, H, W, 3). Raises EvaluationError."""
+    pixels = read_pixels(frames)
+    name, rows = fit_background(pixels)
+    return SpriteScene(pixels, rows, name)
+
+
+def fit_background(pixels: Floats) -> tuple[str, Floats]:
+    """The known background nearest to pixels (F, N, N, 3) in [0, 1], and its row colours (N, 3).
+
+    The colours are a straight line per channel through all background pixels, so that a slight
+    shift of colours is tolerated.
+    """
+    side = pixels.shape[1]
+    known = {
+        name: (render_background(name, side)[:, 0] / 255).astype(np.float32) for name in BACKGROUNDS
+    }
+
+    def near(rows: Floats, tolerance: float) -> NDArray[np.bool_]:
+        return np.asarray(np.abs(pixels - rows[:, None]).max(-1) < tolerance)
+
+    name = max(known, key=lambda n: int(near(known[n], _TOLERANCE).sum()))
+    rows, height = known[name], np.linspace(-1, 1, side)
+    shifts = (pixels - rows[:, None])[near(rows, _TOLERANCE)]  # (P, 3)
+    if len(shifts):  # most of these pixels are background, so the median is its shift
+        rows = (rows + np.median(shifts, axis=0)).astype(np.float32)
+    for _ in range(2):
+        background = near(rows, _TOLERANCE / 2)  # (F, N, N)
+        weight = background.sum((0, 2)).astype(np.float64)  # (N,)
+        if np.count_nonzero(weight) < 2:
+            break
+        total = np.einsum("fyxc,fyx->yc", pixels, background)
+        basis = np.stack([np.ones(side), height], 1)  # (N, 2)
+        line = np.linalg.lstsq((basis.T * weight) @ basis, basis.T @ total, rcond=None)[0]
+        rows = (basis @ line).astype(np.float32)
+    return name, rows

@@ -1,0 +1,50 @@
+"""Captions of the sprites dataset."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from demo_t2v.core.messages import quoted
+from demo_t2v.synthetic.sprites.renderer import (
+    BACKGROUNDS,
+    MOTIONS,
+    THINGS,
+)
+
+
+def caption(
+    thing: str, motion: str, speed: str, background: str, rng: np.random.Generator | None = None
+) -> str:
+    """A random wording of the clip's caption; without `rng` the first, plainest one.
+
+    An empty `motion` is left out.
+    """
+    wordings = MOTIONS[motion] if motion else ("",)
+    wording = wordings[rng.integers(len(wordings))] if rng else wordings[0]
+    article = "an" if thing[0] in "aeiou" else "a"
+    if rng and rng.random() < 0.3:
+        article = "the"
+    noun = f"{article} {thing}"
+    if motion == "still":
+        speed = ""
+    if rng and speed and rng.random() < 0.3 and not wording.startswith("is "):
+        wording, speed = f"{speed} {wording}", ""
+    action = " ".join(part for part in (noun, wording, speed) if part)
+    if rng and rng.random() < 0.2:
+        return f"{background}, {action}"
+    return f"{action} {background}"
+
+
+def motion_phrase(words: str) -> str:
+    """A caption without its thing and background: "slowly goes left" for "in the sky, a car slowly
+    goes left". Empty for a caption without a motion.
+
+    Raises ValueError for words that do not name a thing of the sprite world.
+    """
+    for background in BACKGROUNDS:
+        words = words.removeprefix(f"{background}, ").removesuffix(f" {background}")
+    for thing in THINGS:
+        for article in ("a", "an", "the"):
+            if f"{words} ".startswith(f"{article} {thing} "):
+                return words.removeprefix(f"{article} {thing}").strip()
+    raise ValueError(f"{quoted(words)}: is no caption of the sprite world")

@@ -1,0 +1,331 @@
+"""Settings of Wan and LTX-Video as their authors publish them, and the flow shift."""
+
+import hashlib
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from diffusers import (
+    DiffusionPipeline,
+    FlowMatchEulerDiscreteScheduler,
+    LTXConditionPipeline,
+    UniPCMultistepScheduler,
+    WanPipeline,
+)
+from PIL import Image
+from torch import Tensor
+
+from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.data.clips.whole_clips import read_frames
+from demo_t2v.diffusion.schedulers import make_flow_scheduler
+from demo_t2v.inference.pipeline_calls import own_arguments
+from demo_t2v.loaders.model_folder import ModelError
+from demo_t2v.model_zoo.model import Model, model_of
+from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.motion_pipelines import (
+    LTXConditionMotionPipeline,
+    LTXMotionPipeline,
+    WanImageToVideoMotionPipeline,
+    WanMotionPipeline,
+)
+from demo_t2v.web.server import open_session
+from helpers import in_process
+from helpers.http_server import refuse, serve
+from helpers.hub import FolderHub, hub_at
+from helpers.pipelines import seeded
+from helpers.program import assert_one_line
+from helpers.tiny_video_models import (
+    ltx_components,
+    wan_components,
+    wan_image_components,
+    wan_transformer,
+)
+
+LARGE = {"num_attention_heads": 40, "attention_head_dim": 128}  # 14B
+SMALL = {"num_attention_heads": 12, "attention_head_dim": 128}  # 1.3B
+CONVERTED = {"_class_name": "UniPCMultistepScheduler", "flow_shift": 3.0}
+VAE = {"scale_factor_spatial": 8}
+NEGATIVE, SHAKING = "ce96e0324e4b54ce", "\u955c\u5934\u6643\u52a8\uff0c"
+"""SHA-256 of `sample_neg_prompt` in `wan/configs/shared_config.py`; what Wan 2.1 I2V adds to it."""
+WAN, PICTURE = {"_class_name": "WanPipeline"}, {"_class_name": "WanImageToVideoPipeline"}
+
+
+def model(index: dict[str, Any], transformer: dict[str, int], scheduler: Any = CONVERTED) -> Model:
+    denoiser = transformer | {"patch_size": (1, 2, 2)}
+    return Model(index, denoiser, VAE, "wan", scheduler=scheduler)
+
+
+@pytest.mark.parametrize(
+    ("published", "size", "steps", "guidance", "shift"),
+    [
+        (model(WAN, SMALL), (480, 832, 81, 16), 50, (6.0, None), 8.0),
+        (model(WAN, LARGE), (480, 832, 81, 16), 50, (5.0, None), None),
+        (model(PICTURE, LARGE), (480, 832, 81, 16), 40, (5.0, None), None),
+        (
+            model(WAN | {"boundary_ratio": 0.875}, LARGE),
+            (720, 1280, 81, 16),
+            *(40, (4.0, 3.0), 12.0),
+        ),
+        (
+            model(PICTURE | {"boundary_ratio": 0.9}, LARGE),
+            (720, 1280, 81, 16),
+            *(40, (3.5, None), 5.0),
+        ),
+        (
+            model(WAN | {"expand_timesteps": True, "boundary_ratio": None}, SMALL),
+            (704, 1280, 121, 24),
+            *(50, (5.0, None), 5.0),
+        ),
+        (model({"_class_name": "LTXPipeline"}, SMALL), (512, 704, 161, 25), 50, (3.0, None), None),
+    ],
+)
+def test_published_settings(
+    published: Model,
+    size: tuple[int, ...],
+    steps: int,
+    guidance: tuple[float, float | None],
+    shift: float | None,
+) -> None:
+    """A shift of None is that of the folder's scheduler, here 3."""
+    config = published.complete(InferenceConfig())
+    assert (config.height, config.width, config.num_frames, config.fps) == size
+    assert config.num_inference_steps == steps
+    assert (config.guidance_scale, published.defaults.guidance_2) == guidance
+    assert config.flow_shift == shift
+    if published.kind == "LTXPipeline":
+        assert config.negative_prompt.startswith("worst quality, ")
+        return
+    from_picture = "boundary_ratio" not in published.index and published.needs_image
+    assert config.negative_prompt.startswith(SHAKING) == from_picture
+    text = config.negative_prompt.removeprefix(SHAKING)
+    assert hashlib.sha256(text.encode()).hexdigest().startswith(NEGATIVE)
+
+
+@pytest.mark.parametrize("index", [WAN, PICTURE])
+def test_the_flow_shift_of_wan_2_1_14b_depends_on_the_size(index: dict[str, Any]) -> None:
+    wan = model(index, LARGE)
+
+    def shift(**options: Any) -> float | None:
+        return wan.complete(InferenceConfig(**options)).flow_shift
+
+    assert shift(height=720, width=1280) == shift(height=1280, width=720) == 5.0
+    assert shift(height=832, width=480) is None
+    assert shift(height=720, width=1280, flow_shift=3.0) is None
+    assert shift(flow_shift=7.5) == 7.5
+
+
+@pytest.mark.parametrize(
+    "scheduler",
+    [
+        CONVERTED | {"flow_shift": 16.0},
+        {"_class_name": "FlowMatchEulerDiscreteScheduler", "shift": 1.0, "flow_shift": 3.0},
+    ],
+)
+def test_a_scheduler_with_another_shift_keeps_it(scheduler: dict[str, Any]) -> None:
+    """That of a fine-tuned model; the converter writes 3 for all."""
+    assert model(WAN, LARGE, scheduler).complete(InferenceConfig(height=720)).flow_shift is None
+
+
+def latents(pipeline: Any, prompt: str = "a car", **options: Any) -> Tensor:
+    pipeline.set_progress_bar_config(disable=True)
+    frames: Tensor = pipeline(
+        prompt,
+        height=32,
+        width=32,
+        num_frames=9,
+        num_inference_steps=3,
+        max_sequence_length=16,
+        generator=torch.Generator().manual_seed(0),
+        output_type="latent",
+        **options,
+    ).frames
+    return frames
+
+
+SCHEDULERS = {
+    "flow_shift": UniPCMultistepScheduler(
+        prediction_type="flow_prediction", use_flow_sigmas=True, flow_shift=3.0
+    ),
+    "shift": FlowMatchEulerDiscreteScheduler(shift=3.0),
+}
+
+
+@pytest.mark.parametrize("name", SCHEDULERS)
+def test_the_flow_shift_of_a_call(name: str) -> None:
+    """As in diffusers with a scheduler of this shift; that of the pipeline keeps its own."""
+    own, parts = SCHEDULERS[name], wan_components()
+    pipeline = WanMotionPipeline(**parts | {"scheduler": own})
+    shifted = type(own).from_config(own.config, **{name: 7.0})
+    right = latents(WanPipeline(**parts | {"scheduler": shifted}), "a car rises")
+    assert torch.equal(latents(pipeline, "a car rises", flow_shift=7.0), right)
+    assert torch.equal(latents(pipeline, motion_prompt="rises", flow_shift=7.0), right)
+    assert pipeline.scheduler is own
+    assert (latents(pipeline, "a car rises") - right).abs().max() > 0.01
+
+
+@pytest.mark.parametrize("name", ["dpm++", "unipc", "euler", "heun"])
+def test_another_scheduler_keeps_the_shift(name: str) -> None:
+    """The noise levels go through 5 s / (1 + 4 s), whose middle is 5/6."""
+    own = UniPCMultistepScheduler(
+        prediction_type="flow_prediction", use_flow_sigmas=True, flow_shift=5.0
+    )
+    scheduler = make_flow_scheduler(name, own)
+    scheduler.set_timesteps(999)
+    assert (scheduler.sigmas - 5 / 6).abs().min() < 0.01
+    pipeline = WanMotionPipeline(**wan_components() | {"scheduler": scheduler})
+    assert latents(pipeline, motion_prompt="rises").isfinite().all()
+    assert model_of(pipeline).complete(InferenceConfig()).flow_shift is None
+
+
+@pytest.mark.parametrize("shift", [0.0, -1.0, float("nan"), float("inf")])
+def test_an_impossible_shift_in_python(shift: float) -> None:
+    with pytest.raises(ValueError, match=r"^flow_shift .*: must be above 0"):
+        latents(WanMotionPipeline(**wan_components()), flow_shift=shift)
+
+
+def test_ltx_video_has_no_shift_to_choose() -> None:
+    scheduler = FlowMatchEulerDiscreteScheduler(use_dynamic_shifting=True)
+    pipeline = LTXMotionPipeline(**ltx_components() | {"scheduler": scheduler})
+    with pytest.raises(ValueError, match="flow_shift: FlowMatchEulerDiscreteScheduler has none"):
+        latents(pipeline, flow_shift=3.0)
+    with pytest.raises(ConfigError, match="flow_shift: ltx has none, Wan has"):
+        model_of(pipeline).complete(InferenceConfig(model="ltx", flow_shift=3.0))
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    place = tmp_path_factory.mktemp("models")
+    WanMotionPipeline(**wan_components()).save_pretrained(place / "wan")
+    return place
+
+
+VIDEO = ("generate", "a car", "--model", "wan", "--height", "16", "--width", "16")
+VIDEO += ("--frames", "5", "--steps", "1")
+
+
+@pytest.mark.parametrize(
+    ("words", "line"),
+    [
+        (("--flow-shift", "0"), "flow_shift: Input should be greater than 0 (got 0.0)"),
+        (("--flow-shift", "-1"), "flow_shift: Input should be greater than 0 (got -1.0)"),
+        (("--flow-shift", "nan"), "flow_shift: Input should be a finite number (got nan)"),
+        (("--flow-shift", "abc"), "'--flow-shift': Input should be a valid number"),
+        (("--flow-shift", "5", "--model", "sprites"), "flow_shift: sprites has none, Wan has"),
+        (("--scheduler", "ddim"), "scheduler ddim: wan has dpm++, unipc, euler, heun"),
+    ],
+)
+def test_bad_input(folder: Path, words: tuple[str, ...], line: str) -> None:
+    in_process.assert_refused(folder, line, *VIDEO, *words)
+
+
+def test_videos_of_the_former_defaults(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """They had the scheduler's own shift, which their manifest does not name."""
+    earlier = ("--guidance", "5", "--negative", "", "--flow-shift", "3")
+    words = (*VIDEO, "--out", "earlier")
+    assert in_process.run(folder, *words, *earlier).returncode == 0
+    refused = ("already exists, made with", "give --overwrite, or another --out")
+    assert_one_line(in_process.run(folder, *words), 2, *refused)
+    manifest = folder / "earlier/manifest.jsonl"
+    entry = json.loads(manifest.read_text())
+    assert entry["settings"].pop("flow_shift") is None
+    manifest.write_text(json.dumps(entry) + "\n")
+    for options in ((), earlier):
+        done = in_process.run(folder, *words, *options, "--json")
+        assert json.loads(done.stdout)["skipped"] == 1
+    assert (
+        "earlier: goes on with the flow shift and the negative prompt of its videos" in caplog.text
+    )
+    assert_one_line(in_process.run(folder, *words, "--flow-shift", "8"), 2, *refused)
+
+
+def test_the_page_has_a_field_for_the_shift(folder: Path, tmp_path: Path) -> None:
+    """0 is the model's own."""
+    session = open_session(InferenceConfig(model=str(folder / "wan"), device="cpu"), tmp_path)
+    limits = session.limits
+    assert {"flow_shift", "scheduler"}.isdisjoint(limits.hidden)
+    base = session.config
+    for value, shift, words in ((0, 8.0, ""), (3, None, "--flow-shift 3"), (6.5, 6.5, "6.5")):
+        values = limits.values(flow_shift=value, scheduler="unipc")
+        request = limits.read_form("generate", "a car", "", *values)
+        pipeline = session._pipeline
+        config = model_of(pipeline).complete(request.config(base, 1.0))
+        assert config.flow_shift == own_arguments(pipeline, config).get("flow_shift") == shift
+        assert words in request.command(base)
+        assert ("--flow-shift" in request.command(base)) == bool(words)
+
+
+def test_wan_2_1_from_a_picture_needs_no_network_twice(tmp_path: Path) -> None:
+    """Its image processor has `preprocessor_config.json` only."""
+    folder = tmp_path / "hub/org/i2v"
+    WanImageToVideoMotionPipeline(**wan_image_components("2.1")).save_pretrained(folder)
+    names = [file.name for file in (folder / "image_processor").iterdir()]
+    assert names == ["preprocessor_config.json"]
+    handler = type("Hub", (FolderHub,), {"folder": tmp_path / "hub", "sent": []})
+    with serve(handler) as address, hub_at(address, tmp_path):
+        found = resolve("org/i2v").folder
+    with refuse() as address, hub_at(address, tmp_path):
+        assert resolve("org/i2v").folder == found
+        shutil.rmtree(found / "image_processor")
+        with pytest.raises(ConnectionError, match="org/i2v: is not on this machine"):
+            resolve("org/i2v")
+
+
+def test_a_model_for_two_pictures_works_in_python_only(tmp_path: Path) -> None:
+    parts, sizes = wan_image_components("2.1"), {"image_dim": 16, "added_kv_proj_dim": 24}
+    parts["transformer"] = wan_transformer(in_channels=12, pos_embed_seq_len=10, **sizes)
+    first, last = (Image.new("RGB", (32, 32), colour) for colour in ("red", "green"))
+    options = {"image": first, "last_image": last, "height": 32, "width": 32, "num_frames": 9}
+    options |= {"num_inference_steps": 1, "output_type": "latent"}
+    pipeline = WanImageToVideoMotionPipeline(**parts)
+
+    def latents(prompt: Any, *seeds: int, **pictures: Any) -> Any:
+        motion = {"motion_prompt": [(0, "rises"), (5, "falls")], "generator": seeded(*seeds)}
+        return pipeline(prompt=prompt, **motion, **options | pictures).frames
+
+    one, other = latents("a car", 0), latents("a car", 1, last_image=first)
+    both = latents(["a car", "a car"], 0, 1, last_image=[last, first])
+    assert one.shape == (1, 4, 3, 4, 4)
+    torch.testing.assert_close(both, torch.cat([one, other]), rtol=0, atol=1e-4)
+    pipeline.save_pretrained(tmp_path / "flf2v")
+    first.save(tmp_path / "red.png")
+    words = ("generate", "a car", "--model", "flf2v", "--image", "red.png")
+    in_process.assert_refused(tmp_path, "flf2v: makes videos between two pictures; in", *words)
+
+
+def test_a_model_without_its_scheduler(folder: Path, tmp_path: Path) -> None:
+    shutil.copytree(folder / "wan", tmp_path / "wan")
+    (tmp_path / "wan/scheduler/scheduler_config.json").unlink()
+    with pytest.raises(ModelError, match=r"scheduler_config\.json"):
+        resolve(str(tmp_path / "wan"))
+
+
+def test_ltx_video_0_9_7_on_the_command_line(tmp_path: Path) -> None:
+    """With and without a picture, also by a scheduler whose shift depends on the size."""
+    scheduler = FlowMatchEulerDiscreteScheduler(use_dynamic_shifting=True, shift_terminal=0.1)
+    parts = ltx_components() | {"scheduler": scheduler}
+    LTXConditionMotionPipeline(**parts).save_pretrained(tmp_path / "ltx")
+    assert type(DiffusionPipeline.from_pretrained(tmp_path / "ltx")) is LTXConditionPipeline
+    Image.new("RGB", (64, 32), "red").save(tmp_path / "red.png")
+    rows = ["prompt,motion,image", "a car,0: rises; 9: falls,red.png", "a car,rises,"]
+    (tmp_path / "list.csv").write_text("\n".join(rows))
+    words = (
+        "generate",
+        "--prompts",
+        "list.csv",
+        "--model",
+        "ltx",
+        "--frames",
+        "17",
+        "--steps",
+        "2",
+    )
+    done = in_process.run(tmp_path, *words, "--height", "32", "--width", "64", "--json")
+    assert done.returncode == 0, done.stderr
+    first, second = (
+        read_frames(tmp_path / video["file"]) for video in json.loads(done.stdout)["videos"]
+    )
+    assert first.shape == second.shape == (17, 32, 64, 3)
+    assert "sigmas" not in done.stderr  # the advice of diffusers

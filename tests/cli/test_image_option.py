@@ -1,0 +1,180 @@
+"""Videos that start from a picture, on the command line and in lists, by tiny models."""
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pytest
+from PIL import Image
+
+from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.data.clips.whole_clips import read_frames
+from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.pictures import with_pictures
+from demo_t2v.inference.runner import Runner
+from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.motion_pipelines import LTXMotionPipeline, WanImageToVideoMotionPipeline
+from helpers import in_process
+from helpers.browser import Visitor, chromium, needs_chromium, served
+from helpers.program import ON_GPU, assert_one_line, run
+from helpers.tiny_video_models import ltx_components, wan_image_components
+
+SMALL = ("--frames", "9", "--steps", "1", "--format", "png")
+TIMELINE = ("--motion", "0: rises", "--motion", "5: falls")
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Two models, and pictures: wide, high, and a turned one with a transparent half."""
+    place = tmp_path_factory.mktemp("pictures")
+    WanImageToVideoMotionPipeline(**wan_image_components("2.2")).save_pretrained(place / "wan")
+    LTXMotionPipeline(**ltx_components()).save_pretrained(place / "ltx")
+    pixels = np.random.default_rng(0).integers(0, 255, (64, 128, 3), dtype=np.uint8)
+    wide = Image.fromarray(pixels)
+    (place / "photos").mkdir()
+    wide.save(place / "photos/wide.png")
+    wide.rotate(90, expand=True).save(place / "photos/high.png")
+    turned = Image.Exif()
+    turned[0x0112] = 6  # a phone was held upright
+    wide.save(place / "phone.jpg", exif=turned)
+    return place
+
+
+def shapes(folder: Path) -> list[tuple[int, ...]]:
+    return [read_frames(video).shape for video in sorted(folder.glob("*/"))]
+
+
+@pytest.mark.parametrize(
+    ("given", "size", "cut"),
+    [
+        ({}, (672, 1360), "1% of its height"),  # about 720x1280 pixels, in multiples of 16
+        ({"height": 160}, (160, 320), ""),
+        ({"width": 160}, (80, 160), ""),
+        ({"height": 160, "width": 160}, (160, 160), "50% of its width"),
+    ],
+)
+def test_the_size_of_a_video(
+    folder: Path,
+    caplog: pytest.LogCaptureFixture,
+    given: dict[str, int],
+    size: tuple[int, int],
+    cut: str,
+) -> None:
+    model, image = resolve(str(folder / "wan")), str(folder / "photos/wide.png")
+    config = InferenceConfig(image=image, **given)
+    jobs = make_jobs([("1", "a cat")], 1, 0, config)
+    (job,) = with_pictures(jobs, model, config, model.complete(config))
+    assert job.size == size
+    assert (cut in caplog.text) if cut else not caplog.text
+
+
+def test_a_photo_is_shown_upright(folder: Path) -> None:
+    words = ("generate", "a cat", "--model", "wan", "--image", "phone.jpg", "--height", "64")
+    done = in_process.run(folder, *words, *SMALL, "--out", "upright")
+    assert done.returncode == 0, done.stderr
+    assert shapes(folder / "upright") == [(9, 64, 32, 3)]
+
+
+def test_a_runner_on_another_machine_has_copies_of_pictures(folder: Path) -> None:
+    config = InferenceConfig(image="gone.png", num_frames=9, num_inference_steps=1)
+    (job,) = make_jobs([("1", "a cat")], 1, 0, config)
+    model = resolve(str(folder / "ltx"))
+    runner = Runner.load(model, config.model_copy(update={"height": 32, "width": 32}))
+    with pytest.raises(ConfigError, match=r"image gone\.png: cannot be read"):
+        runner.denoise([job])
+    runner.pictures["gone.png"] = str(folder / "photos/wide.png")
+    assert runner.denoise([job]).jobs == [job]
+
+
+def test_a_list_has_pictures_beside_it(folder: Path) -> None:
+    """The first frames are nearer to the row's own picture."""
+    rows = ["prompt,motion,image", "a cat,rises,wide.png", "a dog,,high.png", "a frog,falls,"]
+    (folder / "photos/list.csv").write_text("\n".join(rows))
+    words = ("generate", "--prompts", "photos/list.csv", "--model", "ltx", "--width", "64", *SMALL)
+    done = in_process.run(folder, *words, "--out", "listed", "--json")
+    assert done.returncode == 0, done.stderr
+    assert shapes(folder / "listed") == [(9, 32, 64, 3), (9, 128, 64, 3), (9, 512, 64, 3)]
+    again = in_process.run(folder, *words, "--out", "listed", "--json")
+    assert json.loads(again.stdout)["skipped"] == 3
+    file = folder / "photos/high.png"
+    before = file.read_bytes()
+    Image.new("RGB", (64, 128)).save(file)
+    try:
+        changed = in_process.run(folder, *words, "--out", "listed")
+    finally:
+        file.write_bytes(before)
+    assert_one_line(changed, 2, "a-dog-0", "image_hash", "--overwrite")
+
+
+def test_offloading_with_and_without_a_picture(folder: Path) -> None:
+    """On a pretended GPU; both pipelines have the same networks, which are offloaded in turn."""
+    rows = ["prompt,image", "a cat,wide.png", "a dog,", "a frog,wide.png"]
+    (folder / "photos/mixed.csv").write_text("\n".join(rows))
+    words = ("generate", "--prompts", "photos/mixed.csv", "--model", "ltx", *TIMELINE, *SMALL)
+    words += ("--height", "32", "--width", "32", "--dtype", "float32")
+    made = run(folder, *words, "--offload", "model", "--out", "gpu", command=ON_GPU)
+    assert made.returncode == 0, made.stderr
+    assert in_process.run(folder, *words, "--device", "cpu", "--out", "cpu").returncode == 0
+    for video in (folder / "cpu").glob("*/"):
+        right, found = (read_frames(folder / device / video.name) for device in ("cpu", "gpu"))
+        assert np.abs(right.astype(int) - found).max() <= 1  # the devices round differently
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (("--model", "wan"), "starts from a picture; give --image FILE, or a column `image`"),
+        (("--model", "wan", "--image", "photos"), "image photos: cannot be read"),
+        (("--model", "wan", "--image", "none.png"), "image none.png: cannot be read"),
+        (("--model", "wan", "--image", "list.csv"), "image list.csv: "),
+        (("--image", "photos/wide.png"), "image: toys starts from no picture; use a model that"),
+        (
+            ("--image", "photos/wide.png", "--model", "Ryan-PR/DEMO"),
+            "image: Ryan-PR/DEMO starts from no picture",  # before its download
+        ),
+    ],
+)
+def test_what_is_refused(folder: Path, words: tuple[str, ...], message: str) -> None:
+    (folder / "list.csv").write_text("prompt\na cat\n")
+    in_process.assert_refused(folder, message, "generate", "a cat", *words)
+
+
+def test_a_model_without_pictures_leaves_the_column_out(
+    folder: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (folder / "cats.csv").write_text("prompt,image\na cat,https://example.org/cat.png\n")
+    words = ("generate", "--prompts", "cats.csv", "--steps", "1", "--out", "sprites")
+    done = in_process.run(folder, *words)
+    assert done.returncode == 0, done.stderr
+    assert "column `image`: has no effect with this model" in caplog.text
+
+
+@pytest.mark.slow
+@needs_chromium
+def test_the_page_starts_a_video_from_a_picture(folder: Path, tmp_path: Path) -> None:
+    """An upload gives the video its shape; the command names the visitor's file."""
+    with served(tmp_path, model=str(folder / "ltx")) as address, chromium() as browser:
+        visitor = Visitor(browser.new_page(), address)
+        page = visitor.page
+        page.locator("#form input[type=file]").set_input_files(folder / "photos/wide.png")
+        width = page.get_by_label("number input for Width", exact=True)
+        visitor.settings(Steps=1, Frames=9)
+        page.wait_for_function("box => box.value === '864'", arg=width.element_handle())
+        page.screenshot(path=tmp_path / "form.png", full_page=True)
+        visitor.request("a cat", Width=128, Height=64)
+        visitor.videos(1)
+        assert "--image=wide.png" in visitor.command
+        assert visitor.errors == visitor.foreign == []
+
+
+@pytest.mark.parametrize("model", ["ltx", "wan"])
+def test_half_precision_makes_nearly_the_same_video(folder: Path, model: str) -> None:
+    words = ("generate", "a cat", "--model", model, "--image", "photos/wide.png", *TIMELINE)
+    words += ("--height", "32", "--width", "64", *SMALL)
+    videos = []
+    for dtype in ("float32", "bfloat16"):
+        done = in_process.run(folder, *words, "--dtype", dtype, "--out", f"{model}-{dtype}")
+        assert done.returncode == 0, done.stderr
+        (video,) = (folder / f"{model}-{dtype}").glob("*/")
+        videos.append(read_frames(video).astype(int))
+    assert np.abs(videos[0] - videos[1]).mean() < videos[0].std() / 4

@@ -1,0 +1,140 @@
+"""Every row of the alias table resolves silently, and the project itself uses none of them."""
+
+import ast
+import pkgutil
+import runpy
+import sys
+from importlib import import_module
+from importlib.machinery import SourceFileLoader
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+from demo_t2v._compat.aliases import FALLBACKS, MODULES, NAMES
+from demo_t2v._compat.csv_rows import read_rows
+from helpers.program import ROOT, run
+
+pytestmark = pytest.mark.filterwarnings("error:.*demo_t2v")
+
+PACKAGE = ROOT / "src/demo_t2v"
+MOVED = {old: new for old, new in MODULES.items() if isinstance(new, str)}
+SPLIT = {old: parts for old, parts in MODULES.items() if isinstance(parts, tuple)}
+FORWARDERS = [
+    file.name
+    for file in sorted((ROOT / "scripts").glob("*.py"))
+    if "Earlier releases documented this path" in file.read_text("utf-8")
+]
+
+
+def load(path: str) -> ModuleType:
+    return import_module(f"demo_t2v.{path}")
+
+
+def has_source(path: str) -> bool:
+    stem = PACKAGE / path.replace(".", "/")
+    return stem.with_suffix(".py").is_file() or (stem / "__init__.py").is_file()
+
+
+@pytest.mark.parametrize(("old", "new"), MOVED.items())
+def test_moved_module_is_the_same_object(old: str, new: str) -> None:
+    assert has_source(new)
+    assert not has_source(old)
+    module = load(old)
+    assert module is load(new)
+    assert module.__name__ == module.__spec__.name == f"demo_t2v.{new}"
+    for child in pkgutil.iter_modules(getattr(module, "__path__", [])):
+        if f"{old}.{child.name}" not in MODULES:
+            assert load(f"{old}.{child.name}") is load(f"{new}.{child.name}")
+
+
+@pytest.mark.parametrize(("old", "parts"), [*SPLIT.items(), *FALLBACKS.items()])
+def test_split_module_has_the_names_of_its_parts(old: str, parts: tuple[str, ...]) -> None:
+    assert has_source(old) == (old in FALLBACKS)
+    assert all(map(has_source, parts))
+    module = load(old)
+    expected = {name: value for part in parts[::-1] for name, value in vars(load(part)).items()}
+    for name, value in expected.items():
+        overridden = name in vars(module) or f"{old}.{name}" in NAMES
+        if not name.startswith("__") and not overridden:
+            assert getattr(module, name) is value, name
+    assert not hasattr(module, "no_such_name")
+
+
+@pytest.mark.parametrize(("old", "new"), NAMES.items())
+def test_old_name_is_the_same_object(old: str, new: str) -> None:
+    old_module, _, old_name = old.rpartition(".")
+    new_module, _, new_name = new.rpartition(".")
+    assert has_source(old_module) or old_module in SPLIT
+    assert has_source(new_module)
+    assert new not in NAMES
+    assert getattr(load(old_module), old_name) is getattr(load(new_module), new_name)
+
+
+def test_aliases_import_silently_and_shadow_nothing(tmp_path: Path) -> None:
+    """Importing a submodule sets an attribute of its parent, which may be a current module."""
+    code = """
+import importlib, warnings
+from demo_t2v._compat.aliases import MODULES
+warnings.filterwarnings("error", module="__main__|demo_t2v")
+for old in MODULES:
+    parent, _, child = f"demo_t2v.{old}".rpartition(".")
+    before = vars(importlib.import_module(parent)).get(child)
+    module = importlib.import_module(f"demo_t2v.{old}")
+    assert before is None or before is module, old
+"""
+    done = run(tmp_path, "-c", code, command=(sys.executable,))
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("path", ["missing", "checkpoints.missing", "weights.missing", "files.x"])
+def test_unknown_module_is_not_found(path: str) -> None:
+    with pytest.raises(ModuleNotFoundError):
+        load(path)
+
+
+def test_module_with_aliases_keeps_its_regular_loader() -> None:
+    module = load("config.loader")
+    assert "__getattr__" in vars(module)
+    assert isinstance(module.__spec__.loader, SourceFileLoader)
+
+
+def test_project_imports_no_alias() -> None:
+    found = []
+    for folder in ("src", "scripts", "benchmarks", "examples", "spaces", "tools"):
+        for file in (ROOT / folder).rglob("*.py"):
+            for node in ast.walk(ast.parse(file.read_text("utf-8"))):
+                if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("demo_t2v."):
+                    module = node.module.removeprefix("demo_t2v.")
+                    paths = [f"{module}.{alias.name}" for alias in node.names]
+                    if not has_source(module) or any(p in NAMES or p in MODULES for p in paths):
+                        found.append(f"{file}:{node.lineno}")
+    assert not found
+
+
+@pytest.mark.parametrize("name", FORWARDERS)
+def test_old_script_path_forwards_to_a_script(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    run_path, targets = runpy.run_path, []
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    monkeypatch.setattr(runpy, "run_path", lambda path, **_: targets.append(Path(path)))
+    run_path(str(ROOT / "scripts" / name), run_name="__main__")
+    (target,) = targets
+    assert target.is_file()
+    assert sys.path[0] == str(target.parent)
+
+
+def test_a_csv_has_the_rows_of_the_first_versions(tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text('a,b\n"x\ny",2\n')
+    assert [*read_rows(tmp_path / "a.csv", ValueError)] == [(1, ["a", "b"]), (3, ["x\ny", "2"])]
+    (tmp_path / "a.csv").write_text('a,"b"c\n')
+    for file, message in (("a.csv", "line 1: is not valid CSV"), ("b.csv", "cannot be read")):
+        with pytest.raises(ValueError, match=message):
+            next(read_rows(tmp_path / file, ValueError))
+
+
+def test_a_command_is_a_function(tmp_path: Path) -> None:
+    """Also where something has loaded its module, which has the same name."""
+    code = "import demo_t2v.cli.train; from demo_t2v.cli import learn_motion, train; "
+    code += "print(train.__name__, learn_motion.__name__)"
+    done = run(tmp_path, "-c", code, command=(sys.executable,))
+    assert done.stdout == "train learn_motion\n", done.stderr

@@ -1,0 +1,357 @@
+"""What earlier versions stored opens whole, and programs written for them run.
+
+`data/released` has both for each version, and the commands that made its videos. A change of this
+project keeps these tests as they are.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import runpy
+import shlex
+import shutil
+import subprocess
+import tarfile
+import warnings
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from diffusers import DiffusionPipeline
+from PIL import Image
+
+from demo_t2v.data.video import read_video
+from demo_t2v.inference.manifest import MANIFEST
+from demo_t2v.pipeline import DemoPipeline
+from helpers import in_process
+from helpers.program import COMMAND, ENVIRONMENT, ROOT, TIMEOUT, assert_one_line
+
+RELEASED = ROOT / "tests/data/released"
+VERSIONS = ("67ecf2a", "e7f372a", "f7b7a1d", "0ab9ff5", "82e2f43")
+LOSSES = {
+    "67ecf2a": {
+        "demo": (2.0953, 1.6693),
+        "lora": (1.9399, 1.8047),
+        "autoencoder": (0.3254, 0.44987),
+    },
+    "e7f372a": {
+        "demo": (2.0951, 1.6694),
+        "lora": (1.9397, 1.8045),
+        "autoencoder": (0.3254, 0.4499),
+    },
+    "f7b7a1d": {
+        "demo": (1.36244, 1.41235),
+        "lora": (1.41102, 1.51706),
+        "autoencoder": (0.3254, 0.44987),
+        "buckets": (1.41804, 1.3829),
+        "list": (1.4056, 1.49465),
+    },
+}
+"""Losses of steps 3 and 4 in the version that stored the checkpoints of step 2."""
+LOSSES["0ab9ff5"] = LOSSES["f7b7a1d"] | {"shards": (1.42139, 1.63983)}
+LOSSES["82e2f43"] = {
+    "decoder": (0.25569, 0.32169),
+    "encoder": (0.63135, 0.85669),
+    "stills": (0.21216, 0.23225),
+    "paths": (0.33353, 0.37786),
+    "finish": (0.44330, 0.45470),
+    "table": (0.39615, 0.40572),
+}
+OF_CLIPS = {"f7b7a1d": (1.47309, 1.30832), "0ab9ff5": (1.59848, 1.30832)}
+"""Losses of steps 5 and 6 of the adapter of clips."""
+PROGRAMS = {"67ecf2a": 11, "e7f372a": 11, "f7b7a1d": 27, "0ab9ff5": 38, "82e2f43": 24}
+"""The number of programs."""
+
+
+@pytest.fixture
+def stored(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
+    """A copy of what a version stored."""
+    # Newer versions have their own archive, so that adding one does not rewrite the shared file.
+    archive = RELEASED / request.param / "stored.tar.xz"
+    with tarfile.open(archive if archive.exists() else RELEASED / "stored.tar.xz") as packed:
+        files = [file for file in packed if file.name.startswith(request.param)]
+        packed.extractall(tmp_path, files, filter="data")
+    return tmp_path / request.param / "stored"
+
+
+def versions(*names: str) -> pytest.MarkDecorator:
+    return pytest.mark.parametrize("stored", names, indirect=True)
+
+
+@versions(*VERSIONS)
+def test_checkpoints_resume(stored: Path) -> None:
+    caches = cache_times(stored)
+    for stage, losses in LOSSES[stored.parent.name].items():
+        has_dropout = stage != "autoencoder" and stored.parent.name in VERSIONS[:4]
+        dropout = ["model.dropout=0"] if has_dropout else []
+        words = ("train", "--config", f"{stage}.yaml", "num_steps=4", *dropout)
+        done = in_process.run(stored, *words)
+        assert done.returncode == 0, done.stderr
+        log = (stored / "runs" / stage / "metrics.jsonl").read_text().splitlines()
+        resumed = [json.loads(line)["loss"] for line in log[2:]]
+        assert resumed == pytest.approx(losses, rel=1e-3)
+    assert cache_times(stored) == caches  # they were used
+
+
+def cache_times(stored: Path) -> dict[Path, int]:
+    """When each file with features was written."""
+    files = (*stored.glob("runs/**/*latents/**/*.safetensors"), *stored.glob("features/**/*.npy"))
+    return {file: file.stat().st_mtime_ns for file in files}
+
+
+@versions(*OF_CLIPS)
+def test_an_adapter_of_clips_goes_on(stored: Path) -> None:
+    run = stored / "runs/my-motion"
+    clips = ("--clips", "clips", "--name", "my-motion", "--model", "runs/model/final")
+    before, caches = sorted(run.rglob("*")), cache_times(stored)
+    own = in_process.run(stored, "train", *clips, "num_steps=4", "lora={target: motion, rank: 2}")
+    assert own.returncode == 0, own.stderr
+    assert sorted(run.rglob("*")) == before  # it took no step
+    more = ("--config", "runs/my-motion.yaml", "num_steps=6", "log_interval=1")
+    done = in_process.run(stored, "train", *more)
+    assert done.returncode == 0, done.stderr
+    log = (run / "metrics.jsonl").read_text().splitlines()
+    resumed = [json.loads(line)["loss"] for line in log[-2:]]
+    assert resumed == pytest.approx(OF_CLIPS[stored.parent.name], rel=1e-3)
+    assert cache_times(stored) == caches
+    built_in = ("--lora", "runs/for-sprites/final", "--steps", "1", "--frames", "2")
+    made = in_process.run(stored, "generate", "a frog falls", *built_in)
+    assert made.returncode == 0, made.stderr
+
+
+@versions(*VERSIONS)
+def test_finished_videos_are_known(stored: Path) -> None:
+    manifests = {file: file.read_bytes() for file in stored.glob("**/" + MANIFEST)}
+    run_commands(stored)
+    assert all(file.read_bytes() == lines for file, lines in manifests.items())  # none was made
+    lost = [
+        manifest.parent / json.loads(lines.splitlines()[0])["file"]
+        for manifest, lines in manifests.items()
+        # No command regenerates `outputs-asked`; `outputs-toys` depends on the shipped weights.
+        if not {"protocol", "outputs-asked", "outputs-toys"} & set(manifest.parts)
+    ]
+    frames = {video: read_frames(video) for video in lost}
+    for video in lost:
+        shutil.rmtree(video) if video.is_dir() else video.unlink()
+    run_commands(stored)
+    for video in lost:
+        difference = np.abs(read_frames(video) - frames[video])  # other CPUs round otherwise
+        if video.is_dir():
+            assert difference.max() <= 1, video
+        elif stored.parent.name != VERSIONS[0]:  # it compressed otherwise
+            assert difference.mean() < 1, video
+
+
+def run_commands(stored: Path) -> None:
+    """Run the commands that made the stored videos."""
+    for line in (RELEASED / stored.parent.name / "commands.txt").read_text().splitlines():
+        done = in_process.run(stored, *shlex.split(line))
+        assert done.returncode == 0, done.stderr
+
+
+def read_frames(video: Path) -> np.ndarray:
+    if video.is_dir():
+        pictures = [np.asarray(Image.open(file)) for file in sorted(video.iterdir())]
+        return np.stack(pictures).astype(int)
+    return read_video(video)[0].astype(int)
+
+
+@versions(VERSIONS[3])
+def test_settings_that_are_asked_for_are_not_those_of_a_folder(stored: Path) -> None:
+    """Which had other defaults for Wan."""
+    done = in_process.run(stored, "generate", "--config", "pictures.yaml", "--flow-shift", 5)
+    assert done.returncode == 2
+    assert "already exists, made with flow_shift None, not 5.0" in done.stderr
+
+
+@versions(VERSIONS[0])
+def test_scores_are_read(stored: Path) -> None:
+    card = in_process.run(stored, "card", "runs/demo/final", "--scores", "scores.json")
+    assert card.returncode == 0, card.stderr
+    report = in_process.run(stored, "evaluate", "report", "scores.json", "--out", "report")
+    assert report.returncode == 0, report.stderr
+    assert (stored / "report/report.md").is_file()
+
+
+@versions(*VERSIONS[2:4])
+def test_results_are_read(stored: Path) -> None:
+    card = in_process.run(stored, "card", "runs/model/final", "--scores", "sprites.json")
+    assert card.returncode == 0, card.stderr
+    for file in (*stored.glob("*.json"), *stored.glob("protocol/*.json")):
+        report = in_process.run(stored, "evaluate", "report", file, "--out", "report")
+        assert report.returncode == 0, report.stderr
+        frames = "data:image/webp" in (stored / "report/report.html").read_text()
+        assert frames == (file.name != "sprites.json")  # its videos were not kept
+    protocol = ("evaluate", "mine.yaml", "--model", "runs/model/final", "--out", "protocol")
+    for words, videos in ((("max_prompts=1",), 1), ((), 2)):
+        done = in_process.run(stored, *protocol, *words)
+        assert done.returncode == 0, done.stderr
+        assert len(list(stored.glob("protocol/*/*.mp4"))) == videos
+
+
+@versions(VERSIONS[3])
+def test_features_and_an_export_are_used(stored: Path) -> None:
+    caches = cache_times(stored)
+    networks = ("--dino", "dino", "--feature-cache", "features")
+    done = in_process.run(stored, "evaluate", "videos", "outputs", *networks, "--out", "new.json")
+    assert done.returncode == 0, done.stderr
+    assert cache_times(stored) == caches
+    assert figures(stored / "new.json") == pytest.approx(figures(stored / "videos.json"), rel=1e-3)
+    results = stored / "for-vbench/evaluation_results/results_1_eval_results.json"
+    export = ("vbench", "import", results, "--export", "for-vbench")
+    done = in_process.run(stored, "evaluate", *export)
+    assert done.returncode == 0, done.stderr
+    assert "motion smoothness" in done.stdout
+
+
+def figures(results: Path) -> dict[str, float]:
+    metrics = json.loads(results.read_text())["metrics"]
+    return {each["name"]: each["figure"]["value"] for each in metrics if each["figure"]}
+
+
+@versions(VERSIONS[3])
+def test_models_load_in_python(stored: Path) -> None:
+    """Without this package's classes, too; other libraries' ways are in the old programs."""
+    folder = stored / "runs/model/final"
+    (line, *_) = (stored / "outputs-lora" / MANIFEST).read_text().splitlines()
+    video = json.loads(line)
+    for pipeline in (
+        DemoPipeline.from_pretrained(folder),
+        DiffusionPipeline.from_pretrained(folder, trust_remote_code=True),
+    ):
+        pipeline.load_lora_weights(stored / "runs/my-motion/final")
+        pipeline.set_adapters(pipeline.get_active_adapters(), video["settings"]["lora_strength"])
+        seed = torch.Generator().manual_seed(video["seed"])
+        frames = pipeline(video["prompt"], generator=seed, num_frames=4).frames[0] * 255
+        assert np.abs(frames - read_frames(stored / "outputs-lora" / video["file"])).max() <= 1
+    student = DemoPipeline.from_pretrained(stored / "runs/student/final")
+    assert student("a frog falls", num_frames=2).frames.shape == (1, 2, 16, 16, 3)
+    made = in_process.run(stored, "generate", "a frog falls", "--model", "served", "--out", "new")
+    assert made.returncode == 0, made.stderr
+
+
+@pytest.mark.parametrize(
+    "stored",
+    [*VERSIONS[:2], *(pytest.param(name, marks=pytest.mark.slow) for name in VERSIONS[2:])],
+    indirect=True,
+)
+def test_old_programs_run(stored: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The programs of each version from f7b7a1d on take one to four minutes."""
+    file = shutil.copy(RELEASED / stored.parent.name / "old_programs.py", stored.parent)
+    monkeypatch.chdir(ROOT)
+    names = runpy.run_path(str(file))
+    programs = [each for each in names.values() if getattr(each, "__module__", "") == "<run_path>"]
+    assert len(programs) == PROGRAMS[stored.parent.name]
+    for program in programs:
+        with warnings.catch_warnings(record=True) as noted:
+            warnings.simplefilter("always", DeprecationWarning)
+            program()
+        deprecations = [str(each.message) for each in noted if each.category is DeprecationWarning]
+        assert not [message for message in deprecations if "demo_t2v" in message]
+
+
+@versions(*VERSIONS[1:])
+def test_a_checkpoint_of_a_newer_version_is_left_alone(stored: Path) -> None:
+    stage = next(iter(LOSSES[stored.parent.name]))
+    file = stored / "runs" / stage / "checkpoints/00000002/state.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"version": 99}))
+    before = sorted(os.walk(stored))
+    done = in_process.run(stored, "train", "--config", f"{stage}.yaml", "num_steps=4")
+    assert_one_line(done, 2, "00000002: was written by a newer version", "update it")
+    assert sorted(os.walk(stored)) == before
+
+
+@versions("82e2f43")
+def test_lora_run_with_validation_resumes_from_a_moved_folder(stored: Path) -> None:
+    run = stored / "runs/my-motion"
+    before, caches = sorted(run.rglob("*")), cache_times(stored)
+    command = (
+        "train --clips clips --name my-motion --model runs/model/final num_steps=4 "
+        "lora.target=motion lora.rank=1 validation_clips=1 log_interval=1 lr=0.1 "
+        "save_ckp_interval=2 keep_last=1 keep_every=null tensorboard=null"
+    )
+    done = in_process.run(stored, *command.split())
+    assert done.returncode == 0, done.stderr
+    assert sorted(run.rglob("*")) == before  # the run was already complete
+    done = in_process.run(stored, "train", "--config", "runs/my-motion.yaml", "num_steps=6")
+    assert done.returncode == 0, done.stderr
+    records = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
+    assert [record["loss"] for record in records[4:]] == pytest.approx((1.0004, 0.38145), rel=1e-3)
+    assert records[-1]["validation_loss"] == pytest.approx(0.5083, rel=1e-3)
+    assert cache_times(stored) == caches
+
+
+@versions("82e2f43")
+def test_checkpoints_load_as_lora_but_a_pruned_one_does_not_resume(stored: Path) -> None:
+    pipeline = DemoPipeline.from_pretrained(stored / "runs/model/final")
+    for step in (2, 4):
+        checkpoint = stored / f"runs/my-motion/checkpoints/{step:08d}"
+        pipeline.load_lora_weights(checkpoint, adapter_name=f"step_{step}")
+        options = ("--model", "runs/model/final", "--lora", checkpoint, "--out", f"step-{step}")
+        done = in_process.run(stored, "generate", "a dog runs", *options)
+        assert done.returncode == 0, done.stderr
+    resume = ("--resume", "runs/my-motion/checkpoints/00000002")
+    done = in_process.run(stored, "train", "--config", "runs/my-motion.yaml", *resume)
+    assert_one_line(done, 2, "00000002")
+
+
+@versions("82e2f43")
+def test_model_with_patches_generates_the_same_frames_in_python(stored: Path) -> None:
+    """`DemoBlocks` is covered by the old programs."""
+    folder, outputs = stored / "runs/model/final", stored / "outputs-checkpoint"
+    record = json.loads((outputs / MANIFEST).read_text())
+    for pipeline in (
+        DemoPipeline.from_pretrained(folder),
+        DiffusionPipeline.from_pretrained(folder, trust_remote_code=True),
+    ):
+        pipeline.load_lora_weights(stored / "runs/my-motion/checkpoints/00000002")
+        pipeline.set_adapters(pipeline.get_active_adapters(), record["settings"]["lora_strength"])
+        generator = torch.Generator().manual_seed(record["seed"])
+        frames = pipeline(record["prompt"], generator=generator).frames[0] * 255
+        assert np.abs(frames - read_frames(outputs / record["file"])).max() <= 1
+
+
+@versions("82e2f43")
+def test_repeated_interactive_prompts_generate_nothing(stored: Path) -> None:
+    manifest = stored / "outputs-asked" / MANIFEST
+    before = manifest.read_bytes(), sorted(manifest.parent.glob("*.mp4"))
+    keyboard, terminal = os.openpty()
+    try:
+        os.write(keyboard, b"a dog runs\na car drives --steps 1\n--seed 3\n\n")
+        done = subprocess.run(
+            [*COMMAND, "generate", "--model", "runs/model/final", "--out", "outputs-asked"],
+            cwd=stored,
+            env=ENVIRONMENT,
+            stdin=terminal,
+            stdout=terminal,
+            stderr=subprocess.PIPE,
+            text=True,
+            timeout=TIMEOUT,
+            check=False,
+        )
+    finally:
+        os.close(keyboard)
+        os.close(terminal)
+    assert done.returncode == 0, done.stderr
+    assert (manifest.read_bytes(), sorted(manifest.parent.glob("*.mp4"))) == before
+
+
+@versions("82e2f43")
+def test_toys_score_and_video_metrics_are_read(stored: Path) -> None:
+    card = in_process.run(stored, "card", "runs/model/final", "--scores", "toys.json")
+    assert card.returncode == 0, card.stderr
+    for name in ("toys.json", "videos.json", "one-prompt.json"):
+        report = in_process.run(stored, "evaluate", "report", name, "--out", "report")
+        assert report.returncode == 0, report.stderr
+        has_frames = "data:image/webp" in (stored / "report/report.html").read_text()
+        assert has_frames == (name != "toys.json")  # the scored videos were not kept
+
+
+@versions("82e2f43")
+def test_text_encoder_config_trains_with_the_same_losses(stored: Path) -> None:
+    done = in_process.run(stored, "train", "--config", "text.yaml")
+    assert done.returncode == 0, done.stderr
+    log = (stored / "runs/text/metrics.jsonl").read_text().splitlines()
+    assert [json.loads(line)["loss"] for line in log] == pytest.approx((0.15527, 0.19422), rel=1e-3)

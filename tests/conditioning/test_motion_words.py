@@ -1,0 +1,375 @@
+"""Motion words: their files, what the encoders read of them, how they are learned and refused."""
+
+import json
+import signal
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from safetensors import safe_open
+from safetensors.torch import load_file, save_file
+
+from demo_t2v.conditioning.blend import Blend, parse_blend
+from demo_t2v.conditioning.motion_words import MotionWordError
+from demo_t2v.config import InferenceConfig, load
+from demo_t2v.data.clips.whole_clips import read_whole_clip
+from demo_t2v.data.video import VideoError, write_video
+from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.runner import Runner
+from demo_t2v.loaders.motion_token_files import MAX_BYTES, MotionWord, null_state
+from demo_t2v.model_zoo.memory import Plan
+from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.models.unet import DemoUNet
+from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.training.config import MotionWordTraining
+from demo_t2v.training.motion_words import MotionWordTask, learn_motion_word
+from helpers import in_process, program
+from helpers.numbered_videos import numbers, picture, write_numbered
+from helpers.pipelines import with_effective_motion
+from helpers.processes import accept_interrupts, started
+
+
+@pytest.fixture(scope="module")
+def pipeline(tiny_pipeline: DemoPipeline) -> DemoPipeline:
+    return with_effective_motion(tiny_pipeline)
+
+
+@pytest.fixture(autouse=True)
+def _without_words(pipeline: DemoPipeline) -> None:
+    pipeline.unload_motion_words()
+
+
+def word_for(pipeline: DemoPipeline, text: str = "falls", name: str = "hop") -> MotionWord:
+    """A word whose vectors are those of the tokens of `text`."""
+    ids = pipeline.tokenizer(text, add_special_tokens=False).input_ids
+    vectors = pipeline.motion_encoder.embeddings.token_embedding.weight.detach()[ids].clone()
+    return MotionWord(name, vectors, null_state(pipeline.text_conditioner()))
+
+
+@pytest.fixture
+def file(pipeline: DemoPipeline, tmp_path: Path) -> Path:
+    """A word that means "falls"."""
+    word_for(pipeline).save(tmp_path / "hop.safetensors")
+    return tmp_path / "hop.safetensors"
+
+
+@pytest.fixture
+def clip(tmp_path: Path) -> Path:
+    """A video of 8 frames."""
+    return write_numbered(tmp_path / "clip.mp4", 8, size=(32, 32))
+
+
+def motion_of(pipeline: DemoPipeline, motion: Any, content: str = "a car") -> torch.Tensor:
+    states, _ = pipeline.encode_prompt(content, motion)
+    assert states.motion is not None
+    return states.motion
+
+
+def test_a_file_is_small_and_has_its_metadata(file: Path, pipeline: DemoPipeline) -> None:
+    vectors = MotionWord.read(file).vectors
+    assert torch.equal(vectors, word_for(pipeline).vectors)
+    with safe_open(file, "pt") as stored:
+        known = stored.metadata()
+    expected = {"name": "hop", "width": "24", "num_vectors": str(len(vectors))}
+    assert known == expected | {"motion_word_version": "1", "format": "pt"}
+    MotionWord("x" * 64, torch.zeros(16, 2048), torch.ones(2048)).save(file)  # the largest
+    assert file.stat().st_size < MAX_BYTES
+
+
+def test_the_motion_encoder_reads_the_vectors_in_place_of_the_word(
+    file: Path, pipeline: DemoPipeline
+) -> None:
+    plain, _ = pipeline.encode_prompt("a car", "a fish falls in the snow", "snow")
+    pipeline.load_motion_word(file)
+    states, negatives = pipeline.encode_prompt("a car", "a fish <hop> in the snow", "snow")
+    assert torch.equal(states.motion, plain.motion)
+    assert torch.equal(states.content, plain.content)
+    assert torch.equal(states.eot_index, plain.eot_index)
+    assert torch.equal(negatives.motion, pipeline.encode_prompt("snow")[0].motion)
+    pipeline.motion_words["hop"] = pipeline.motion_words["hop"] + 0.1
+    changed, _ = pipeline.encode_prompt("a car", "a fish <hop> in the snow")
+    position = len(pipeline.tokenizer("a fish", add_special_tokens=False).input_ids) + 1
+    same = (changed.motion == plain.motion).all(dim=-1)[0]
+    assert same[:position].all()  # the encoder is causal
+    assert not same[position]
+    assert torch.equal(changed.content, plain.content)
+
+
+def test_words_are_read_in_lists_timelines_blends_and_long_prompts(
+    file: Path, pipeline: DemoPipeline, caplog: pytest.LogCaptureFixture
+) -> None:
+    pipeline.load_motion_word(file)
+    pipeline.load_motion_word(file, name="Drop_2")
+    motions = ["a pear <hop>", "a car", [(0, "a pear <Drop_2>"), (2, "<hop><hop>")]]
+    states, _ = pipeline.encode_prompt(["a", "b", "c"], motions, num_frames=4)
+    alone = motion_of(pipeline, ["a pear falls", "a car", "falls falls"], ["a", "b", "c"])
+    for row, frame, text in ((0, 3, 0), (1, 0, 1), (2, 0, 0), (2, 2, 2)):
+        assert torch.allclose(states.motion[row, frame], alone[text], atol=1e-5)
+    blend = Blend(("a pear <hop>", "<hop><hop>"), (0.75, 0.25))
+    mixed = motion_of(pipeline, [blend])
+    assert torch.allclose(mixed[0], 0.75 * alone[0] + 0.25 * alone[2], atol=1e-5)
+    assert parse_blend("<hop>:0.5") == Blend(("<hop>",), (0.5,))
+    assert torch.equal(motion_of(pipeline, "<hop> " * 40), motion_of(pipeline, "falls " * 40))
+    assert "longer than 14 tokens" in caplog.text
+
+
+def test_without_words_angle_brackets_are_text(file: Path, pipeline: DemoPipeline) -> None:
+    before = motion_of(pipeline, "a <hop> car", "a <hop> car")
+    pipeline.load_motion_word(file)
+    other = motion_of(pipeline, None, "a <b> car")  # an ordinary prompt
+    pipeline.unload_motion_words(["hop"])
+    assert torch.equal(motion_of(pipeline, "a <hop> car", "a <hop> car"), before)
+    assert torch.equal(motion_of(pipeline, None, "a <b> car"), other)
+
+
+@pytest.mark.parametrize(
+    ("content", "motion", "line"),
+    [
+        ("a car", "it <hopp>", "<hopp> is no loaded motion word; there is <hop>"),
+        ("a car", [[(0, "<hop>"), (2, "<x-1>")]], "<x-1> is no loaded motion word"),
+        ("a car", [Blend(("<hop>", "<x>"), (1.0, 1.0))], "<x> is no loaded motion word"),
+        ("a car <hop>", None, "the content encoder does not read the motion word <hop>"),
+    ],
+)
+def test_prompts_that_are_refused(
+    file: Path, pipeline: DemoPipeline, content: str, motion: Any, line: str
+) -> None:
+    pipeline.load_motion_word(file)
+    with pytest.raises(MotionWordError, match=line):
+        pipeline.encode_prompt(content, motion, num_frames=4)
+
+
+NO_WORD = "no complete safetensors file of a motion word"
+
+
+@pytest.mark.parametrize(
+    ("changes", "line"),
+    [
+        ({"vectors": torch.zeros(2, 8), "null_state": torch.ones(8)}, "width 8"),
+        ({"null_state": -torch.arange(24.0)}, "was learned with another model"),
+        ({"vectors": torch.zeros(15, 24)}, "15 vectors, more than the 14"),
+        ({"vectors": torch.zeros(24)}, "vectors of shape"),
+        ({"vectors": torch.zeros(1, 8)}, "differ in width"),
+        ({"vectors": torch.full((1, 24), torch.nan)}, "not finite"),
+        ({"vectors": None}, NO_WORD),
+        ({"surplus": torch.zeros(1)}, NO_WORD),
+        ({"motion_word_version": None}, NO_WORD),
+        ({"motion_word_version": "2"}, "has format 2; this program reads 1"),
+        ({"name": "a b"}, "'a b': write a name of 1 to 64 letters"),
+        ({"name": None}, "'': write a name of 1 to 64 letters"),
+    ],
+)
+def test_files_that_are_refused(
+    file: Path, pipeline: DemoPipeline, changes: dict[str, Any], line: str
+) -> None:
+    with safe_open(file, "pt") as stored:
+        metadata = stored.metadata()
+    tensors = load_file(file)
+    for key, value in changes.items():
+        part: dict[str, Any] = metadata if key in metadata else tensors
+        part[key] = value
+        if value is None:
+            del part[key]
+    save_file(tensors, file, metadata)
+    with pytest.raises(MotionWordError, match=rf"^{file}: .*{line}.*\Z"):
+        pipeline.load_motion_word(file)
+    assert not pipeline.motion_words
+
+
+def test_sources_that_are_refused(file: Path, pipeline: DemoPipeline) -> None:
+    text, large = file.with_name("text.safetensors"), file.with_name("large")
+    text.write_text("no tensors")
+    large.write_bytes(bytes(MAX_BYTES + 1))
+    pipeline.load_motion_word(file)
+    for source, name, message in (
+        ("nowhere", None, "no such motion word; use a file, a folder with"),
+        (text, None, NO_WORD),
+        (large, None, "larger than 200 kB"),
+        (file, None, "<hop> is loaded already; give another name"),
+        (file, "<b>", "write a name"),
+    ):
+        with pytest.raises(MotionWordError, match=message):
+            pipeline.load_motion_word(source, name)
+
+
+def test_a_model_without_a_motion_branch(file: Path, pipeline: DemoPipeline) -> None:
+    unet = DemoUNet.from_config({**pipeline.unet.config, "motion": False})
+    base = DemoPipeline(**pipeline.components | {"motion_encoder": None, "unet": unet})
+    with pytest.raises(MotionWordError, match="has no motion branch to read motion words"):
+        base.load_motion_word(file)
+    config = MotionWordTraining(log_dir=Path("runs"), name="hop")
+    with pytest.raises(MotionWordError, match="has no motion branch to learn"):
+        MotionWordTask(config, base, torch.zeros(1, 4, 4, 4, 4))
+
+
+def test_the_command_reads_words(file: Path, tiny_folder: Path, tmp_path: Path) -> None:
+    words = ("generate", "--model", tiny_folder, "--steps", 1, "--motion-word", file)
+    entries = []
+    for out, motion in (("word", "0: a <hop>; 2: <hop>"), ("plain", "0: a falls; 2: falls")):
+        (tmp_path / "prompts.csv").write_text(f"id,prompt,motion\ncar,a car,{motion}")
+        done = in_process.run(tmp_path, *words, "--prompts", "prompts.csv", "--out", out)
+        assert done.returncode == 0, done.stderr
+        entries += read_manifest(tmp_path / out).values()
+    assert entries[0]["sha256"] == entries[1]["sha256"]
+    assert entries[0]["settings"]["motion_word"] == [str(file)]
+    assert len(entries[0]["settings"]["motion_word_hash"]) == 16
+    unknown = ("--motion", "0: <hop>", "--motion", "2: <x>")
+    in_process.assert_refused(tmp_path, "<x> is no loaded motion word", *words, "a car", *unknown)
+
+
+def test_prompts_encoded_beforehand_have_their_words(file: Path, tiny_folder: Path) -> None:
+    config = load(InferenceConfig, None, ["device=cpu", f"motion_word={file}"])
+    jobs = make_jobs([("1", "a car", "a fish <hop>"), ("2", "a car", "a fish falls")], 1, 0)
+    runner = Runner.load(resolve(str(tiny_folder)), config, Plan(4, drop_text=True), jobs)
+    word, plain = (runner.prompt_embeds[job.texts][0].motion for job in jobs)
+    assert torch.equal(word, plain)
+
+
+def test_a_clip_is_read_over_its_whole_length(tmp_path: Path) -> None:
+    video = write_numbered(tmp_path / "clip.mp4", 31)
+    assert numbers(read_whole_clip(video, 4, 64)) == [0, 10, 20, 30]
+    assert numbers(read_whole_clip(video, 31, 64)) == list(range(31))
+    folder = tmp_path / "frames"
+    write_video(np.stack([picture(n, 64, 128) for n in range(7)]), folder, 8, "png")
+    (folder / "notes.txt").write_text("none")
+    assert numbers(read_whole_clip(folder, 4, 64)) == [0, 2, 4, 6]
+
+
+def test_clips_that_are_refused(tmp_path: Path) -> None:
+    folder, file = tmp_path / "frames", tmp_path / "frames/0.png"
+    folder.mkdir()
+    with pytest.raises(VideoError, match="is a folder without pictures"):
+        read_whole_clip(folder, 4, 64)
+    file.write_text("none")
+    for source, frames, message in (
+        (folder, 4, "has 1 frames, a clip takes 4"),
+        (folder, 1, r"0\.png is no complete picture"),
+        (file, 1, "is no video that FFmpeg can read"),
+        (write_numbered(tmp_path / "short.mp4", 3), 4, "has 3 frames, a clip takes 4"),
+        (tmp_path / "nowhere.mp4", 4, r"nowhere\.mp4: cannot be read"),
+    ):
+        with pytest.raises(VideoError, match=message):
+            read_whole_clip(source, frames, 64)
+
+
+def test_learning_lowers_the_loss_and_changes_the_vectors_only(
+    pipeline: DemoPipeline, tmp_path: Path
+) -> None:
+    config = MotionWordTraining(log_dir=tmp_path, name="hop", content="a car", lr=0.1)
+    rng = torch.Generator().manual_seed(0)
+    task = MotionWordTask(config, pipeline, torch.randn(2, 4, 4, 4, 4, generator=rng))
+    before = {name: weight.clone() for name, weight in pipeline.unet.state_dict().items()}
+    optimizer = torch.optim.AdamW(task.parameter_groups(), config.lr, weight_decay=0)
+    losses = []
+    for _ in range(4):
+        loss, _ = task.loss(task.batch(range(4)))  # the same samples
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        losses.append(loss.item())
+    assert losses[-1] < losses[0]
+    after = pipeline.unet.state_dict()
+    assert all(torch.equal(weight, before[name]) for name, weight in after.items())
+    assert all(weight.grad is None for weight in pipeline.motion_encoder.parameters())
+    task.export(tmp_path)
+    assert torch.equal(MotionWord.read(tmp_path).vectors, task.model.vectors)
+
+
+def test_samples_depend_on_their_numbers_only(pipeline: DemoPipeline, tmp_path: Path) -> None:
+    config = MotionWordTraining(log_dir=tmp_path, name="hop", batch_size=4)
+    task = MotionWordTask(config, pipeline, torch.randn(4, 4, 4, 4, 4))
+    whole, half = task.batch(range(4, 8)), task.batch(range(6, 8))
+    assert torch.equal(whole.noise[2:], half.noise)
+    assert torch.equal(whole.timesteps[2:], half.timesteps)
+    uniform = [t / 1000 / (4 - 3 * t / 1000) for t in whole.timesteps.tolist()]  # without the shift
+    assert [int(4 * each) for each in uniform] == [0, 1, 2, 3]
+    pairs = {
+        (int(row), part)
+        for start in range(0, 16, 4)
+        for part, latents in enumerate(task.batch(range(start, start + 4)).latents)
+        for row in range(4)
+        if torch.equal(latents, task.clips[row])
+    }
+    assert len(pairs) == 16  # each clip with each part of the noise levels
+
+
+def test_an_interrupted_run_resumes(clip: Path, tiny_folder: Path, tmp_path: Path) -> None:
+    steps = {"num_steps": 2, "log_interval": 1, "save_ckp_interval": 1}
+    config = MotionWordTraining(log_dir=tmp_path / "runs", name="hop", **steps)
+
+    def learn(out: str) -> Iterator[dict[str, float]]:
+        return learn_motion_word(config, resolve(str(tiny_folder)), [clip], tmp_path / out)
+
+    assert len(list(learn("whole"))) == 2
+    assert list((tmp_path / "runs").iterdir()) == []
+    stopped = learn("halves")
+    next(stopped)
+    stopped.close()
+    assert not (tmp_path / "halves").exists()
+    assert len(list((tmp_path / "runs").glob("*/checkpoints/*"))) == 1
+    assert len(list(learn("halves"))) == 1
+    whole, halves = (MotionWord.read(tmp_path / out) for out in ("whole", "halves"))
+    assert torch.equal(whole.vectors, halves.vectors)
+
+
+def test_the_learning_command(
+    clip: Path,
+    tiny_folder: Path,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    """From a video and a folder of frames."""
+    write_video(np.stack([picture(n, 32, 32) for n in range(4)]), tmp_path / "frames", 8, "png")
+    words = ("learn-motion", clip, "frames", "--name", "hop", "--model", tiny_folder)
+    done = in_process.run(tmp_path, *words, "--content", "a car", "--steps", 1, "--vectors", 3)
+    assert done.returncode == 0, done.stderr
+    assert capfd.readouterr().out == "hop.safetensors\n"
+    assert MotionWord.read(tmp_path / "hop.safetensors").vectors.shape == (3, 24)
+    in_process.assert_refused(tmp_path, "already exists; give --overwrite", *words)
+    monkeypatch.setenv("RANK", "0")
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    in_process.assert_refused(tmp_path, "a motion word is learned in one process, not in 2", *words)
+
+
+@pytest.mark.parametrize(
+    ("words", "line"),
+    [
+        ("clip.mp4 --name a.b", "'a.b': write a name of 1 to 64 letters"),
+        ("clip.mp4 " * 9 + "--name hop", "9 clips: give 1 to 8"),
+        ("none.mp4 --name hop", "none.mp4: cannot be read"),
+        ("clip.mp4 --name hop --content <hop>", "does not read the motion word <hop>"),
+        ("clip.mp4 --name hop --out x/y/z", "give the name of a file"),
+    ],
+)
+def test_what_the_learning_command_refuses(
+    clip: Path, tiny_folder: Path, words: str, line: str
+) -> None:
+    command = ("learn-motion", *words.split(), "--model", tiny_folder)
+    in_process.assert_refused(clip.parent, line, *command)
+    assert not (clip.parent / "hop.safetensors").exists()
+
+
+def test_ctrl_c_leaves_no_file(clip: Path, tiny_folder: Path, tmp_path: Path) -> None:
+    environment = program.ENVIRONMENT | {"XDG_CACHE_HOME": str(tmp_path / "cache")}
+    words = ("learn-motion", clip, "--name", "hop", "--model", tiny_folder, "--steps", 100_000)
+    options = {"cwd": tmp_path, "env": environment, "preexec_fn": accept_interrupts}
+    runs = tmp_path / "cache" / "demo-t2v" / "motion-words"
+    with started([*program.COMMAND, *words], stderr=subprocess.PIPE, **options) as running:
+        deadline = time.monotonic() + program.TIMEOUT
+        while not list(runs.glob("*/metrics.jsonl")) and time.monotonic() < deadline:
+            assert running.poll() is None, running.communicate()
+            time.sleep(0.1)
+        running.send_signal(signal.SIGINT)
+        _, errors = running.communicate(timeout=program.TIMEOUT)
+    assert running.returncode == 130, errors
+    assert "the same command continues from there" in errors
+    assert not (tmp_path / "hop.safetensors").exists()
+    (state,) = runs.glob("*/checkpoints/*/state.json")
+    assert json.loads(state.read_text())["progress"]["step"] > 0

@@ -1,0 +1,155 @@
+"""Motion timelines and blends: weights in frames, motion states, and what is refused."""
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+
+from demo_t2v.conditioning.blend import Blend, MotionPromptError
+from demo_t2v.conditioning.motion_text import as_motion_prompts
+from demo_t2v.conditioning.timeline import Timeline
+from demo_t2v.config import InferenceConfig
+from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.runner import Runner
+from demo_t2v.model_zoo.memory import Plan
+from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.pipeline import DemoPipeline
+from helpers import in_process
+from helpers.pipelines import changed, differ, in_one_step, latents_of, load_saved
+from helpers.tiny_networks import without_motion
+
+RISES, FALLS = "a car moves up", "a fish falls"
+RAMP = f"{FALLS}:1->0 + {RISES}:0->1"
+
+
+@pytest.fixture(scope="module")
+def pipeline(tiny_pipeline: DemoPipeline) -> DemoPipeline:
+    return in_one_step(tiny_pipeline)
+
+
+def latents(pipeline: DemoPipeline, motion_prompt: Any, **options: Any) -> torch.Tensor:
+    """Two videos of one batch, with the two motion prompts of a list."""
+    return latents_of(pipeline, ["a car", "a pear"], motion_prompt=motion_prompt, **options)
+
+
+@pytest.mark.parametrize("crossfade", [0, 1])
+def test_without_a_cross_fade_each_frame_has_one_prompt(crossfade: int) -> None:
+    weights = Timeline((0, 2, 5), ("a", "b", "c")).frame_weights(6, crossfade)
+    assert weights.tolist() == [[1, 0, 0]] * 2 + [[0, 1, 0]] * 3 + [[0, 0, 1]]
+
+
+def test_a_cross_fade_is_linear_and_centred() -> None:
+    weights = Timeline((0, 4), ("a", "b")).frame_weights(8, crossfade=4)
+    second = [0, 0, 0.125, 0.375, 0.625, 0.875, 1, 1]
+    assert weights[:, 1].tolist() == second
+    assert weights[:, 0].tolist() == [1 - share for share in second]
+
+
+@given(st.lists(st.integers(1, 9), min_size=1, max_size=5), st.floats(0, 9))
+def test_weights_are_shares(lengths: list[int], width: float) -> None:
+    starts = [sum(lengths[:number]) for number in range(len(lengths))]
+    crossfade = min(width, *lengths) if len(lengths) > 1 else width
+    weights = Timeline(tuple(starts), ("x",) * len(starts)).frame_weights(sum(lengths), crossfade)
+    assert weights.shape == (sum(lengths), len(lengths))
+    assert torch.allclose(weights.sum(dim=1), torch.ones(sum(lengths)))
+    assert weights.min() >= -1e-6
+
+
+def test_a_timeline_fits_its_clip() -> None:
+    timeline = Timeline((0, 16), ("rises", "falls"))
+    with pytest.raises(MotionPromptError, match="frame 16 is beyond the clip; its last frame is"):
+        timeline.frame_weights(16)
+    with pytest.raises(MotionPromptError, match="the segment at frame 16 has 4 frames, fewer than"):
+        timeline.frame_weights(20, crossfade=5)
+
+
+def test_one_prompt_with_weight_1_is_the_prompt(pipeline: DemoPipeline) -> None:
+    assert as_motion_prompts([f"{FALLS}:1", Blend((FALLS,), (1,))]) == [FALLS, FALLS]
+    assert as_motion_prompts([(0, f"{FALLS}:1")]) == [FALLS]
+    assert as_motion_prompts(Timeline((0,), (FALLS,))) == [FALLS]
+    assert as_motion_prompts(Blend(("a:0.5",), (1.0,))) == ["a:0.5"]
+    plain = latents(pipeline, [RISES, FALLS])
+    same = latents(pipeline, [[(0, RISES), (2, RISES)], [(0, FALLS), (3, FALLS)]])
+    torch.testing.assert_close(same, plain, atol=1e-4, rtol=1e-4)
+
+
+@pytest.mark.parametrize("guidance_scale", [1.0, 3.0])
+def test_a_motion_that_changes_changes_its_own_video_only(
+    pipeline: DemoPipeline, guidance_scale: float
+) -> None:
+    options = {"guidance_scale": guidance_scale, "negative_prompt": "snow"}
+    timeline = [(0, RISES), (2, FALLS)]
+    plain = latents(pipeline, [RISES, FALLS], **options)
+    turns = latents(pipeline, [timeline, FALLS], **options)
+    assert differ(turns[0], plain[0])
+    torch.testing.assert_close(turns[1], plain[1], atol=1e-4, rtol=1e-4)
+    faded = latents(pipeline, [timeline, FALLS], motion_crossfade=2, **options)
+    assert differ(faded[0], turns[0])
+
+
+def test_states_are_encoded_for_each_frame(pipeline: DemoPipeline) -> None:
+    timeline = [(0, RISES), (2, FALLS)]
+    states, negatives = pipeline.encode_prompt("a car", [timeline], "snow", num_frames=4)
+    alone, _ = pipeline.encode_prompt(["a car", "a car"], [RISES, FALLS])
+    rises, falls = alone.motion
+    torch.testing.assert_close(states.motion, torch.stack([rises, rises, falls, falls])[None])
+    assert states.eot_index[0].tolist() == alone.eot_index[[0, 0, 1, 1]].tolist()
+    assert negatives.motion.ndim == 3
+    states, _ = pipeline.encode_prompt("a car", RAMP, num_frames=4)
+    expected = [(1 - time) * falls + time * rises for time in (0, 1 / 3, 2 / 3, 1)]
+    torch.testing.assert_close(states.motion[0], torch.stack(expected))
+    with pytest.raises(ValueError, match="prompt_embeds: made for 4 frames, not 6"):
+        pipeline(prompt_embeds=states, num_frames=6, guidance_scale=1)
+
+
+def test_constant_weights_have_no_states_for_each_frame(pipeline: DemoPipeline) -> None:
+    alone, _ = pipeline.encode_prompt(["a car", "a car"], [RISES, FALLS])
+    texts = [f"{RISES}:0.25 + {FALLS}:0.75", RISES, Blend((FALLS, RISES), (2, -1))]
+    states, _ = pipeline.encode_prompt(["a car"] * 3, texts)
+    rises, falls = alone.motion
+    expected = torch.stack([0.25 * rises + 0.75 * falls, rises, 2 * falls - rises])
+    torch.testing.assert_close(states.motion, expected)
+    assert states.eot_index.tolist() == alone.eot_index[[1, 0, 1]].tolist()
+
+
+def test_encoders_alone_need_the_number_of_frames(tiny_folder: Path) -> None:
+    encoders = load_saved(tiny_folder, unet=None, vae=None)
+    assert encoders.encode_prompt("a car", RAMP, num_frames=4)[0].eot_index.shape == (1, 4)
+    with pytest.raises(ValueError, match="num_frames: none given, and this pipeline has no den"):
+        encoders.encode_prompt("a car", RAMP)
+
+
+def test_a_model_without_a_motion_branch(pipeline: DemoPipeline) -> None:
+    base = changed(pipeline, unet=without_motion(pipeline.unet), motion_encoder=None)
+    for motion in ([(0, RISES), (2, FALLS)], f"{RISES}:0.5 + {FALLS}:0.5"):
+        with pytest.raises(MotionPromptError, match="the model has no motion encoder; give one"):
+            latents(base, [motion, FALLS])
+
+
+def test_prompts_encoded_beforehand_have_their_motions(tiny_folder: Path) -> None:
+    """A content prompt is not read as a blend, also beside a job that has a motion prompt."""
+    model = resolve(str(tiny_folder))
+    config = InferenceConfig(
+        device="cpu", num_inference_steps=2, motion=(f"0: {RISES}", f"2: {RAMP}")
+    )
+    prompts = [("a", "a car"), ("b", "a pear", "it grows"), ("c", "a pear:1 + a fish:1", RAMP)]
+    jobs = make_jobs(prompts, repeat=1, seed=1)
+    complete = Runner.load(model, config)
+    lean = Runner.load(model, config, Plan(16, drop_text=True), jobs)
+    for first, second in zip(complete.videos(jobs), lean.videos(jobs), strict=True):
+        assert np.abs(first.frames.astype(int) - second.frames).max() <= 1
+
+
+def test_the_command_line(tmp_path: Path, tiny_folder: Path) -> None:
+    words = ("generate", "a car", "--model", tiny_folder, "--steps", "1", "--motion", "0: rises")
+    words += ("--motion", "0.25s: falls:0.5 + spins:0.5", "--motion-crossfade", "2")
+    done = in_process.run(tmp_path, *words)
+    assert done.returncode == 0, done.stderr
+    (entry,) = read_manifest(tmp_path / "outputs").values()
+    assert entry["settings"]["motion"] == ["0: rises", "0.25s: falls:0.5 + spins:0.5"]
+    assert entry["settings"]["motion_crossfade"] == 2

@@ -1,0 +1,108 @@
+"""Presets and the model's guidance interval: their values, the manifest, and contradictions."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.config.inference import PresetName, video_settings
+from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.workload import Workload
+from demo_t2v.model_zoo.model import Model
+from helpers import in_process
+
+
+def model(**changes: Any) -> Model:
+    """A model of 16 frames of 256x256 pixels."""
+    index = {"num_inference_steps": 50, "guidance_scale": 9.0, "guidance_interval": [0.2, 0.9]}
+    denoiser = {"sample_frames": 16, "sample_size": 32, "block_out_channels": [1, 1]}
+    return Model(index | changes, denoiser, {"block_out_channels": [1, 1, 1, 1]})
+
+
+MODEL = model()
+
+
+@pytest.mark.parametrize(
+    ("preset", "steps", "scheduler", "interval"),
+    [
+        (None, 50, None, (0.2, 0.9)),
+        ("balanced", 50, None, (0.2, 0.9)),
+        ("fast", 25, "dpm++", (0.5, 1.0)),
+        ("best", 100, None, (0.0, 1.0)),
+    ],
+)
+def test_a_preset_is_relative_to_the_model(
+    preset: PresetName | None, steps: int, scheduler: str | None, interval: tuple[float, float]
+) -> None:
+    complete = MODEL.complete(InferenceConfig(preset=preset))
+    assert complete.num_inference_steps == steps
+    assert complete.scheduler == scheduler
+    assert complete.guidance_interval == interval
+    assert complete.guidance_scale == 9.0
+    assert MODEL.complete(complete) == complete
+
+
+@pytest.mark.parametrize("preset", ["fast", "balanced", "best"])
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        ("num_inference_steps", 50),
+        ("scheduler", "ddim"),
+        ("guidance_interval", (0.0, 1.0)),
+        ("content_guidance_interval", (0.0, 1.0)),
+        ("motion_guidance_interval", (0.0, 1.0)),
+    ],
+)
+def test_contradictions(preset: str, key: str, value: object) -> None:
+    config = InferenceConfig.model_validate({"preset": preset, key: value})
+    with pytest.raises(ConfigError, match=f"^preset {preset} and {key} are both given: give one"):
+        MODEL.complete(config)
+
+
+def test_a_model_of_one_step_keeps_it_and_one_without_guidance_has_no_other_speed() -> None:
+    one_step = model(num_inference_steps=1)
+    assert one_step.complete(InferenceConfig(preset="fast")).num_inference_steps == 1
+    distilled = model(num_inference_steps=4, guidance_scale=1.0)
+    for preset in ("fast", "best"):
+        config = InferenceConfig.model_validate({"preset": preset})
+        with pytest.raises(ConfigError, match=f"preset {preset}: sprites is made for 4 steps"):
+            distilled.complete(config)
+    assert distilled.complete(InferenceConfig(preset="balanced")).num_inference_steps == 4
+
+
+def test_the_manifest_has_the_values_of_the_preset(tmp_path: Path, tiny_folder: Path) -> None:
+    command = ("generate", "a car falls", "--model", tiny_folder)
+    done = in_process.run(tmp_path, *command, "--preset", "fast")
+    assert done.returncode == 0, done.stderr
+    (entry,) = read_manifest(tmp_path / "outputs").values()
+    settings = entry["settings"]
+    assert settings["num_inference_steps"] == 2
+    assert settings["scheduler"] == "dpm++"
+    assert settings["content_guidance_interval"] == [0.5, 1.0]
+    assert settings["motion_guidance_interval"] == [0.5, 1.0]
+    assert settings.keys().isdisjoint({"preset", "guidance_interval"})
+    same = ("--steps", 2, "--scheduler", "dpm++", "--guidance-interval", "0.5-1")
+    done = in_process.run(tmp_path, *command, *same)
+    assert done.stderr == "0 made, 1 were there already\n"
+
+
+def test_without_an_interval_the_manifest_has_all_noise_levels() -> None:
+    """Entries of both intervals are lists, as when each had its own default."""
+    settings = video_settings(InferenceConfig())
+    for key in ("content", "motion", "bypass"):
+        assert settings[f"{key}_guidance_interval"] == [0.0, 1.0]
+
+
+def test_an_option_without_its_partner_is_named(
+    tiny_folder: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    changes = {"lora_strength": 0.5, "cache_interval": 3, "workers": 2, "num_inference_steps": 4}
+    config = InferenceConfig(model=str(tiny_folder), out=str(tmp_path / "out"), **changes)
+    Workload.prepare(config, [])
+    Workload.prepare(config.model_copy(update={"cache": "deep"}), [])
+    assert caplog.messages == [
+        "lora_strength: has no effect without lora",
+        "cache_interval: has no effect without cache",
+        "workers: has no effect without engine ray",
+    ]

@@ -1,0 +1,130 @@
+"""`--compile`: compiled blocks predict what the others do, and a missing compiler is named."""
+
+import sys
+from collections.abc import Iterator
+from copy import deepcopy
+from importlib.machinery import ModuleSpec
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+
+from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.core.build_tools import check_compiler, warn_of_locks
+from demo_t2v.core.errors import UserError
+from demo_t2v.inference.runner import Runner
+from demo_t2v.loaders.lora import add_lora
+from demo_t2v.model_zoo.memory import Plan
+from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.pipeline import DemoPipeline
+from helpers import in_process
+from helpers.pipelines import changed, in_one_step, latents_of, load_saved
+from helpers.program import messages, run
+from helpers.tiny_networks import tiny_unet
+
+
+@pytest.fixture
+def pipeline(tiny_pipeline: DemoPipeline) -> Iterator[DemoPipeline]:
+    """A pipeline of one level, since each size of a block is compiled; a test may change it."""
+    own = {"unet": tiny_unet(block_out_channels=(16,), attention=(True,))}
+    own["motion_encoder"] = deepcopy(tiny_pipeline.motion_encoder)
+    yield changed(in_one_step(tiny_pipeline), **own, guidance_scale=1.0)
+    torch._dynamo.reset()
+
+
+@pytest.mark.slow
+def test_compiled_blocks_predict_what_the_others_do(pipeline: DemoPipeline, tmp_path: Path) -> None:
+    """Each block is one graph, which this backend runs as it is traced. It is saved as before."""
+    calls: list[dict[str, Any]] = [
+        {"motion_strength": 0.5},
+        {"motion_prompt": [[(0, "rises"), (2, "falls")]]},
+        {"output_attention": True},
+    ]
+    expected = [latents_of(pipeline, **options) for options in calls]
+    pipeline.unet.compile_repeated_blocks(fullgraph=True, dynamic=False, backend="eager")
+    with torch._dynamo.config.patch(recompile_limit=64):
+        found = [latents_of(pipeline, **options) for options in calls]
+    pipeline.save_pretrained(tmp_path)
+    expected.append(expected[-1])
+    found.append(latents_of(load_saved(tmp_path)))
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-4)
+
+
+def test_bad_input(tiny_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CXX", "no-such-compiler")
+    car = ("generate", "a car", "--model", tiny_folder, "--device", "cpu", "--compile")
+    line = "compile: needs a C++ compiler, and there is no no-such-compiler; install it, or name"
+    in_process.assert_refused(tmp_path, f"{line} another in the variable CXX", *car)
+    line = "compile: cannot be combined with deepspeed_config"
+    in_process.assert_refused(tmp_path, line, *car, "--deepspeed-config", "some.json")
+
+
+def test_what_a_device_needs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(UserError, match="compile: has no compiler for mps"):
+        check_compiler("mps:0")
+    monkeypatch.setitem(sys.modules, "triton", None)
+    with pytest.raises(UserError, match="compile: needs triton on cuda"):
+        check_compiler("cuda:0")
+    monkeypatch.setitem(sys.modules, "triton", ModuleType("triton"))
+    sys.modules["triton"].__spec__ = ModuleSpec("triton", None)
+    (tmp_path / "gcc").touch(mode=0o755)
+    (tmp_path / "Python.h").touch()
+    monkeypatch.setattr("sysconfig.get_path", lambda _: str(tmp_path))
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.delenv("CC", raising=False)
+    check_compiler("cuda:0")
+    monkeypatch.setenv("CC", "no-such-compiler")
+    with pytest.raises(UserError, match="needs a C compiler, and there is no no-such-comp"):
+        check_compiler("cuda:0")
+    monkeypatch.delenv("CC")
+    monkeypatch.setenv("PATH", "/nowhere")
+    with pytest.raises(UserError, match=r"there is no gcc and no clang; .* the variable CC"):
+        check_compiler("cuda:0")
+
+
+def test_the_lock_of_a_killed_compilation_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("TORCH_EXTENSIONS_DIR", str(tmp_path))
+    lock = tmp_path / "py311_cpu/cpu_adam/lock"
+    lock.parent.mkdir(parents=True)
+    warn_of_locks()
+    assert not caplog.messages
+    lock.touch()
+    warn_of_locks()
+    (line,) = caplog.messages
+    assert line.startswith(f"{lock}: ")
+
+
+def test_not_with_an_offloaded_denoiser(tiny_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("demo_t2v.core.build_tools.check_compiler", lambda _: None)
+    config = InferenceConfig(compile=True)
+    with pytest.raises(ConfigError, match="compile: needs the denoiser in the device's memory"):
+        Runner.load(resolve(str(tiny_folder)), config, Plan(1, offload="model"))
+
+
+@pytest.mark.slow
+def test_videos_of_the_program_are_the_same(pipeline: DemoPipeline, tmp_path: Path) -> None:
+    """By the real compiler, with an adapter."""
+    pipeline.save_pretrained(tmp_path / "model")
+    add_lora(pipeline.unet, pipeline.motion_encoder, "all", rank=2)
+    for name, weight in pipeline.unet.named_parameters():
+        if "lora_B" in name:
+            torch.nn.init.normal_(weight, std=0.2)
+    pipeline.save_lora_weights(tmp_path / "adapter")
+    words = ["generate", "a car falls", "--model", "model", "--lora", "adapter"]
+    words += ["--format", "png", "--device", "cpu"]
+    frames = []
+    for more in ([], ["--compile"]):
+        out = tmp_path / f"out{len(more)}"
+        done = run(tmp_path, *words, "--out", out, *more)
+        assert done.returncode == 0, done.stderr
+        (line,) = messages(done.stderr)
+        assert line.startswith("1 made (")
+        frames.append([np.asarray(Image.open(file)) for file in sorted(out.glob("*/*.png"))])
+    assert np.ptp(frames[0]) > 0
+    assert np.abs(np.subtract(*frames, dtype=int)).max() <= 2

@@ -1,0 +1,115 @@
+"""Control characters of names and texts are escaped in messages; letters and emoji are not."""
+
+import logging
+import subprocess
+from io import BytesIO, TextIOWrapper
+from pathlib import Path
+
+import pytest
+from rich.table import Table
+
+from demo_t2v.cli.terminal import counted_warnings, print_tables, progress
+from demo_t2v.core.messages import printable, quoted
+from demo_t2v.inference.prompt_files import read_prompts
+from helpers import in_process
+from helpers.program import ENVIRONMENT, PYTHON, assert_one_line
+
+ESCAPED = (
+    ("\x1b[2J\x07", r"\x1b[2J\x07"),
+    ("a\rb\x9b31m\x7f", r"a\rb\x9b31m\x7f"),
+    ("exe.\u202egpj", r"exe.\u202egpj"),
+    ("\u2066a\u2069\u200f", r"\u2066a\u2069\u200f"),
+    ("\ud800", r"\ud800"),
+)
+UNCHANGED = (
+    "\u0645\u06cc\u200c\u0631\u0648\u0645",  # Persian, with a non-joiner
+    "\u05e9\u05dc\u05d5\u05dd \u5317\u4eac \u0928\u092e\u0938\u094d\u0924\u0947 na\u00efve",
+    "\U0001f469\u200d\U0001f680 \u2764\ufe0f \U0001f3f4\U000e0067\U000e0062\U000e007f",
+    "C:\\new\ttab\nline",
+)
+
+
+def test_printable() -> None:
+    for text, shown in ESCAPED:
+        assert printable(text) == shown
+    for text in UNCHANGED:
+        assert printable(text) == text
+
+
+def test_quoted() -> None:
+    """As by `repr`, but people can read their words and paths."""
+    assert quoted("it's") == '"it\'s"'
+    assert quoted("a\u202e\n\t\\b") == r"'a\u202e\n\t\b'"
+    assert quoted("\U0001f469\u200d\U0001f680\u3000") == "'\U0001f469\u200d\U0001f680\u3000'"
+    assert quoted([1, "a"]) == "[1, 'a']"
+
+
+def test_tables(capsys: pytest.CaptureFixture[str]) -> None:
+    table = Table("name")
+    table.add_row("a\u202eb \u5317")
+    print_tables(table)
+    assert "a\\u202eb \u5317" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    "words", [["info", "--model", "\x1b[2J"], ["info", "--\x1b[2J"], ["info", "\x1b[2J"]]
+)
+def test_errors(tmp_path: Path, words: list[str]) -> None:
+    assert_one_line(in_process.run(tmp_path, *words), 2, r"\x1b[2J")
+
+
+def test_many_warnings_of_a_kind_are_counted(capsys: pytest.CaptureFixture[str]) -> None:
+    log = logging.getLogger("some.package")
+    log.propagate = False  # pytest's handlers are above
+    with counted_warnings():
+        for number in range(1, 12):
+            log.warning("row %d is torn", number)
+        for _ in range(2):
+            log.warning("another")
+        for _ in range(4):
+            log.warning("left out", extra={"each": True})
+    assert capsys.readouterr().err.splitlines() == [
+        *(f"row {number} is torn" for number in (1, 2, 3)),
+        "another",
+        *["left out"] * 4,
+        "8 more such warnings, the last: row 11 is torn",
+    ]
+
+
+def test_a_warning_has_a_line_above_the_progress_bar(monkeypatch: pytest.MonkeyPatch) -> None:
+    terminal = TextIOWrapper(BytesIO(), "utf-8", write_through=True)
+    monkeypatch.setattr(terminal, "isatty", lambda: True, raising=False)
+    monkeypatch.setattr("sys.stderr", terminal)
+    monkeypatch.setenv("TERM", "xterm")
+    log = logging.getLogger("another.package")
+    log.propagate = False
+    with counted_warnings(), progress("steps", 3):
+        log.warning("a row is torn")
+    written = terminal.buffer.getvalue().decode()  # type: ignore[attr-defined]
+    assert "\r\x1b[2Ka row is torn\n" in written  # after an erased line
+
+
+def test_warnings(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    file = tmp_path / "a.csv"
+    file.write_text("id,prompt,\x1b[2J\x1b]0;title\x07red\n1,a frog,2\n")
+    logging.getLogger("demo_t2v").propagate = False
+    with counted_warnings():
+        read_prompts(file)
+    logging.getLogger("demo_t2v").propagate = True
+    line = f"{file}: not used: column `\\x1b[2J\\x1b]0;title\\x07red`\n"
+    assert capsys.readouterr().err == line
+
+
+def test_a_machine_without_torchvision(tmp_path: Path) -> None:
+    """transformers reads pictures without it, which needs no message."""
+    code = """if True:
+        import sys
+        from demo_t2v.core.messages import quieten_libraries
+        sys.modules["torchvision"] = None
+        quieten_libraries()
+        from transformers import CLIPImageProcessor
+        assert CLIPImageProcessor"""
+    done = subprocess.run(
+        [PYTHON, "-c", code], cwd=tmp_path, env=ENVIRONMENT, capture_output=True, text=True
+    )
+    assert (done.returncode, done.stderr) == (0, "")

@@ -1,0 +1,119 @@
+"""Long videos are seen as a whole, with a feature cache and without."""
+
+import shutil
+from fractions import Fraction
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from demo_t2v.data.clips import VideoClips
+from demo_t2v.data.clips.segments import Pieces
+from demo_t2v.data.video import Sampling
+from demo_t2v.training.data import feature_cache
+from demo_t2v.training.data.feature_cache import encode_clips
+from demo_t2v.training.data.samples import open_samples
+from helpers.datasets import LATENTS, PARTS, configure
+from helpers.numbered_videos import numbers, write_numbered
+
+SMALL = {"frames": 4, "fps": 10.0, "resolution": 32}
+
+
+@pytest.fixture(scope="module")
+def clips(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Videos of 40 and of 8 frames, ten a second, and a damaged one."""
+    folder = tmp_path_factory.mktemp("clips")
+    write_numbered(folder / "long.mp4", 40, 10)
+    write_numbered(folder / "short.mp4", 8, 10)
+    (folder / "text.mp4").write_text("no video at all\n" * 20)
+    for video in [*folder.iterdir()]:
+        video.with_suffix(".txt").write_text(f"a {video.stem} clip")
+    return folder
+
+
+@given(
+    frames=st.integers(1, 32),
+    total=st.integers(1, 2000),
+    rate=st.fractions(Fraction(1), Fraction(60), max_denominator=1001),
+    fps=st.floats(1, 30),
+    seed=st.integers(0, 99),
+)
+def test_the_pieces_show_the_whole_video(
+    frames: int, total: int, rate: Fraction, fps: float, seed: int
+) -> None:
+    """From one frame of the clips to the next is never more than within a clip."""
+    count = Sampling(frames, fps, repeat_frames=True).pieces(total, rate)
+    if count == 1:
+        return
+    shown = {0, total - 1}
+    for piece in range(count):
+        sampling = Sampling(frames, fps, piece=piece)
+        indices = sampling.indices(total, rate, np.random.default_rng(seed))
+        assert 0 <= indices[0] <= indices[-1] < total
+        shown.update(indices)
+    assert np.diff(sorted(shown)).max() <= max(rate / Fraction(fps), 1) + 1
+
+
+def test_each_epoch_has_all_pieces_and_other_ones(clips: Path) -> None:
+    source = Pieces(VideoClips(clips, clips, **SMALL, split=True, max_bad_share=1))
+    assert len(source) == len(source.shapes()) == 11 + 1 + 1
+    starts = []
+    for seed in range(4):
+        drawn = [source.clip(index, seed) for index in range(len(source))]
+        assert [clip.key for clip in drawn[:12]] == ["long.mp4"] * 11 + ["short.mp4"]
+        assert drawn[12].key != "text.mp4"
+        seen = [numbers(clip.frames) for clip in drawn[:11]]
+        assert {*chain(*seen)} == {*range(40)}
+        starts.append([first for first, *_ in seen])
+    assert len({*map(tuple, starts)}) > 1
+
+
+def test_a_cache_has_the_clips_of_the_first_epoch(world: Path, clips: Path, tmp_path: Path) -> None:
+    data: dict[str, Any] = {"type": "folder", "folder": str(clips), "sample_fps": 10}
+    cached = encode_clips(configure(world, tmp_path, data, *LATENTS))
+    computed = open_samples(configure(world, tmp_path, data, *LATENTS, "latents=null"))
+    assert len(cached) == 13
+    known = {cached[number][1]["latents"].numpy().tobytes() for number in range(13)}
+    epoch = {computed.sample(number).latents.half().numpy().tobytes() for number in range(13)}
+    assert epoch == known
+    once = configure(
+        world, tmp_path, data | {"split_videos": False}, *LATENTS, f"latents={tmp_path}/once"
+    )
+    assert len(encode_clips(once)) == 3
+
+
+@pytest.mark.parametrize("latents", ["null", "latents"])
+def test_clips_of_a_held_out_video_are_not_trained_on(
+    world: Path, clips: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, latents: str
+) -> None:
+    """Of twelve clips the one in the middle is one of eleven of the long video."""
+    monkeypatch.chdir(tmp_path)
+    good = shutil.copytree(clips, tmp_path / "good", ignore=shutil.ignore_patterns("text.*"))
+    data: dict[str, Any] = {"type": "folder", "folder": str(good), "sample_fps": 10}
+    words = (*LATENTS, f"latents={latents}", "validation_clips=1")
+    config = configure(world, tmp_path, data, *words)
+    feature_cache.prepare(config)
+    samples = open_samples(config)
+    assert [sample.caption for sample in samples.held_out] == ["a long clip"]
+    assert "a long clip" not in {samples.sample(number).caption for number in range(8)}
+
+
+def test_a_cache_of_an_earlier_version_keeps_its_clips(
+    world: Path, clips: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One of each video; features that another training adds are those of the same clips."""
+    data: dict[str, Any] = {"type": "folder", "folder": str(clips), "sample_fps": 10}
+    with monkeypatch.context() as earlier:
+        described = feature_cache.clip_descriptions
+        earlier.setattr(feature_cache, "clip_descriptions", lambda *given: described(*given)[1:])
+        earlier.setattr(VideoClips, "pieces", lambda *_: 1)
+        before = encode_clips(configure(world, tmp_path, data, *LATENTS))
+    files = {file: file.stat().st_mtime_ns for file in (tmp_path / "latents").iterdir()}
+    after = encode_clips(configure(world, tmp_path, data))
+    assert len(after) == len(before) == 3
+    assert {*after[0][1]} == {*PARTS}
+    assert {file: file.stat().st_mtime_ns for file in files} == files

@@ -1,0 +1,73 @@
+"""Clips have the right frames, whatever the container and the codec."""
+
+import os
+from bisect import bisect_right
+from contextlib import closing
+from fractions import Fraction
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import av
+import numpy as np
+import pytest
+from av.video.reformatter import Interpolation, VideoReformatter
+from numpy.typing import NDArray
+
+from demo_t2v.data.video import Sampling, sample_video
+from demo_t2v.data.video.decoding import Footage
+from helpers.video_kinds import KINDS, RATE, write_kind
+
+os.environ.setdefault("SVT_LOG", "1")  # errors only
+CASES = Path(__file__).parents[1] / "data" / "videos"
+EXACT = Interpolation.AREA | Interpolation.ACCURATE_RND | Interpolation.FULL_CHR_H_INT
+"""How chroma is enlarged where frames are compared; other ways differ at coloured edges."""
+
+
+def decoded(file: Path, timed: bool) -> tuple[list[Fraction], NDArray[np.uint8]]:
+    """When each frame appears, in seconds, and its middle square: all of it, by FFmpeg alone."""
+    times: list[Fraction] = []
+    pictures, scaler = [], VideoReformatter()
+    with av.open(str(file)) as container:
+        container.streams.video[0].codec_context.thread_count = 1
+        for packet in container.demux(video=0):
+            for frame in [] if packet.is_corrupt else packet.decode():
+                times.append(frame.pts * frame.time_base if timed else Fraction(len(times), RATE))
+                rgb = scaler.reformat(frame, format="rgb24", interpolation=EXACT, threads=1)
+                pictures.append(rgb.to_ndarray())
+    side = min(pictures[0].shape[:2])
+    top, left = ((length - side) // 2 for length in pictures[0].shape[:2])
+    return times, np.stack(pictures)[:, top : top + side, left : left + side]
+
+
+def check_clips(file: Path, timed: bool = True) -> None:
+    """Assert that the first and the last possible clip and two others show the right frames."""
+    times, pictures = decoded(file, timed)
+    with closing(Footage(file)) as video:
+        seconds, rate = (video.last - video.first) * video.time_base, video.rate
+    assert rate is not None
+    assert seconds == times[-1] - times[0]
+    sampling = Sampling(8, 6.0, pictures.shape[1])
+    for share in (0, 0.3, 0.7, 1):
+        rng: Any = SimpleNamespace(integers=lambda count, share=share: round(share * (count - 1)))
+        middles = [
+            times[0] + (index + Fraction(1, 2)) / rate
+            for index in sampling.indices(round(seconds * rate) + 1, rate, rng)
+        ]
+        expected = pictures[[bisect_right(times, middle) - 1 for middle in middles]]
+        clip = sample_video(file, sampling, rng)
+        np.testing.assert_allclose(clip.astype(float), expected, atol=3)
+
+
+@pytest.mark.parametrize("name", KINDS)
+def test_a_kind_of_file(tmp_path: Path, name: str) -> None:
+    kind = KINDS[name]
+    if kind.codec not in av.codecs_available:
+        pytest.skip(f"this FFmpeg has no encoder {kind.codec}")
+    check_clips(write_kind(tmp_path / "video", kind), kind.timed)
+
+
+@pytest.mark.parametrize("name", ["edit_list.mp4", "longer_audio.mkv", "offset_start.mkv"])
+def test_files_of_others(name: str) -> None:
+    """Cut, muxed and recorded by other programs."""
+    check_clips(CASES / name)

@@ -1,0 +1,184 @@
+"""Features that neighbouring steps share: by hand, in calls of a pipeline, and what is refused."""
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from diffusers import FirstBlockCacheConfig
+from torch import Tensor
+
+from demo_t2v.config import InferenceConfig
+from demo_t2v.config.inference import video_settings
+from demo_t2v.diffusion import caching
+from demo_t2v.diffusion.caching import CacheConfig, CacheName, CachingMixin, PassCache
+from demo_t2v.diffusion.guidance import ContentMotionGuidance, Scale
+from demo_t2v.inference.runner import Runner
+from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.pipeline import DemoPipeline
+from helpers import in_process
+from helpers.pipelines import changed, differ, in_one_step, latents_of, seeded
+from helpers.tiny_networks import tiny_unet
+
+COMPLETE, BETWEEN = ["first", "deep", "last"], ["first", "last"]
+"""The blocks that run in a step, by the names of `calls`."""
+
+
+@pytest.fixture(scope="module")
+def shared(tiny_pipeline: DemoPipeline) -> DemoPipeline:
+    return changed(in_one_step(tiny_pipeline), num_inference_steps=4)
+
+
+@pytest.fixture
+def pipeline(shared: DemoPipeline, monkeypatch: pytest.MonkeyPatch) -> Iterator[DemoPipeline]:
+    """The cache is off before and after each test; a forecast is allowed in four steps."""
+    monkeypatch.setattr(caching, "FORECAST_STEPS", 2)
+    yield shared
+    shared.disable_cache()
+
+
+@pytest.fixture
+def calls(pipeline: DemoPipeline) -> Iterator[list[str]]:
+    """The blocks that run: `first` or `last` of the network, or `deep`."""
+    names: list[str] = []
+    unet = pipeline.unet
+    blocks = {"first": unet.conv_in, "deep": unet.mid_block, "last": unet.up_blocks[-1]}
+    hooks = [
+        block.register_forward_pre_hook(lambda *_, name=name: names.append(name))
+        for name, block in blocks.items()
+    ]
+    yield names
+    for hook in hooks:
+        hook.remove()
+
+
+def cached(pipeline: DemoPipeline, name: CacheName = "deep", interval: int = 2) -> DemoPipeline:
+    pipeline.enable_cache(CacheConfig(name, interval))
+    return pipeline
+
+
+def run(name: CacheName, interval: int, features: list[float]) -> list[float | None]:
+    """What a pass loads in each step; None in steps that are complete and store `features`."""
+    cache, loaded = PassCache(CacheConfig(name, interval)), []
+    for step, value in enumerate(features):
+        cache.begin(step)
+        loaded.append(None if cache.complete else float(cache.load()))
+        if cache.complete:
+            cache.store(torch.tensor(value))
+    return loaded
+
+
+def test_deep_features_are_reused_as_they_are() -> None:
+    assert run("deep", 2, [1, 2, 3, 4, 5]) == [None, 1, None, 3, None]
+    assert run("deep", 3, [1, 2, 3, 4, 5]) == [None, 1, 1, None, 4]
+    assert run("deep", 1, [1, 2, 3]) == run("forecast", 1, [1, 2, 3]) == [None] * 3
+
+
+def test_a_forecast_is_on_the_line_through_two_complete_steps() -> None:
+    """Before there are two, it is the features of the first."""
+    assert run("forecast", 2, [1, 0, 5, 0, 3, 0]) == [None, 1, None, 7, None, 2]
+    assert run("forecast", 3, [0, 9, 9, 6, 9, 9]) == [None, 0, 0, None, 8, 10]
+
+
+@pytest.mark.parametrize(("name", "interval"), [("deep", 2), ("deep", 4), ("forecast", 2)])
+def test_the_steps_between_compute_the_outer_layers_only(
+    pipeline: DemoPipeline, calls: list[str], name: CacheName, interval: int
+) -> None:
+    latents_of(cached(pipeline, name, interval))
+    assert calls == (COMPLETE + BETWEEN * (interval - 1)) * (4 // interval)
+
+
+def test_features_that_do_not_change_are_cached_without_loss(pipeline: DemoPipeline) -> None:
+    """The input of the last layer is made the same in all steps."""
+    constant = changed(pipeline, unet=tiny_unet())
+    resnet = constant.unet.up_blocks[-1].resnets[-2]
+    for convolution in (resnet.conv2, resnet.conv_shortcut):
+        torch.nn.init.zeros_(convolution.weight)
+    plain = latents_of(constant)
+    assert torch.equal(latents_of(cached(constant, "deep")), plain)
+    assert torch.equal(latents_of(cached(constant, "forecast")), plain)
+
+
+def test_a_cache_changes_the_video_until_it_is_disabled(pipeline: DemoPipeline) -> None:
+    plain = latents_of(pipeline)
+    assert not pipeline.is_cache_enabled
+    deep = latents_of(cached(pipeline, "deep"))
+    assert pipeline.is_cache_enabled
+    assert differ(deep, plain)
+    assert differ(latents_of(cached(pipeline, "forecast")), deep)
+    pipeline.disable_cache()
+    assert torch.equal(latents_of(pipeline), plain)
+
+
+def test_no_video_depends_on_its_batch_or_on_the_call_before(pipeline: DemoPipeline) -> None:
+    def stop(pipeline: DemoPipeline, step: int, _: Tensor, tensors: dict[str, Tensor]) -> dict:
+        pipeline._interrupt = step == 2
+        return tensors
+
+    prompts = ["a car", "a fish falls"]
+    together = latents_of(cached(pipeline, "forecast"), prompts)
+    latents_of(pipeline, "a pear grows", callback_on_step_end=stop)
+    alone = latents_of(pipeline, prompts[1], generator=seeded(1))
+    torch.testing.assert_close(together[1:], alone, atol=1e-4, rtol=1e-4)
+
+
+def test_each_pass_of_a_step_has_its_own_features(pipeline: DemoPipeline, calls: list[str]) -> None:
+    """Windows that do not overlap are videos of their own, also on a timeline.
+
+    With three scales each window has a pass for all conditions, and one without the motion branch.
+    """
+    noise, motions = torch.randn(1, 4, 8, 4, 4), ("a car moves up", "a fish falls")
+    timeline = [(0, motions[0]), (4, motions[1])]
+    windows = {"num_frames": 8, "window_frames": 4, "window_stride": 4}
+    scales = {"motion_guidance_scale": 4.0, "bypass_guidance_scale": 1.0}
+    options = windows | scales
+    whole = latents_of(cached(pipeline), latents=noise, motion_prompt=timeline, **options)
+    assert calls == (COMPLETE * 4 + BETWEEN * 4) * 2
+    for frames, motion in zip((slice(0, 4), slice(4, 8)), motions, strict=True):
+        part = latents_of(pipeline, latents=noise[:, :, frames], motion_prompt=motion, **scales)
+        torch.testing.assert_close(whole[:, :, frames], part, atol=1e-4, rtol=1e-4)
+
+
+def test_a_step_in_which_guidance_begins_or_ends_is_complete(
+    pipeline: DemoPipeline, calls: list[str]
+) -> None:
+    """Guidance acts in the second and the third step, whose noise levels are 0.75 and 0.5."""
+    guider = ContentMotionGuidance(Scale(3.0, (0.4, 0.8)), Scale(3.0, (0.4, 0.8)))
+    latents_of(cached(pipeline, interval=4), guider=guider)
+    assert calls == COMPLETE + COMPLETE + BETWEEN + COMPLETE
+
+
+def test_a_network_of_one_level(pipeline: DemoPipeline) -> None:
+    small = changed(pipeline, unet=tiny_unet(block_out_channels=(16,), attention=(True,)))
+    plain = latents_of(small)
+    assert torch.equal(latents_of(cached(small, interval=1)), plain)
+    assert differ(latents_of(cached(small)), plain)
+
+
+def test_maps_need_complete_steps(pipeline: DemoPipeline) -> None:
+    with pytest.raises(ValueError, match="output_attention: needs complete steps"):
+        latents_of(cached(pipeline), output_attention=True)
+
+
+def test_what_cannot_be_configured() -> None:
+    name: Any = "shallow"
+    with pytest.raises(ValueError, match="cache 'shallow': must be deep or forecast"):
+        CacheConfig(name)
+    with pytest.raises(ValueError, match="cache_interval 0: must be at least 1"):
+        CacheConfig("deep", 0)
+    other: Any = FirstBlockCacheConfig()
+    with pytest.raises(ValueError, match=r"FirstBlockCacheConfig does not fit .* CacheConfig"):
+        CachingMixin().enable_cache(other)
+
+
+def test_the_configured_cache(tiny_folder: Path) -> None:
+    config = InferenceConfig(cache="deep", device="cpu")
+    assert Runner.load(resolve(str(tiny_folder)), config).pipeline.is_cache_enabled
+    settings = video_settings(config)
+    assert (settings["cache"], settings["cache_interval"]) == ("deep", 2)
+    assert "cache_interval" not in video_settings(InferenceConfig())
+
+
+def test_an_explanation_needs_all_layers(tmp_path: Path) -> None:
+    in_process.assert_refused(tmp_path, "No such option: --cache", "explain", "a", "--cache=deep")

@@ -1,0 +1,217 @@
+"""Schedulers of diffusers for the noise of a saved one; those of other processes are refused."""
+
+import inspect
+from collections.abc import Mapping
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, get_args
+
+import diffusers
+import pytest
+import torch
+from diffusers import DDIMScheduler, EulerDiscreteScheduler
+from torch import Tensor
+
+from demo_t2v.config import SchedulerName
+from demo_t2v.diffusion.schedulers import (
+    check_scheduler,
+    make_scheduler,
+    save_unclipped,
+    set_timesteps,
+    step_options,
+)
+from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.model_zoo.convert.importer import modelscope_scheduler
+from demo_t2v.pipeline import DemoPipeline
+from helpers.pipelines import changed
+
+NEEDS = {"LMSDiscreteScheduler": "scipy", "DPMSolverSDEScheduler": "torchsde"}
+COMPATIBLE = [name for name in DDIMScheduler._compatibles if name != "EDMEulerScheduler"]
+OTHERS = ["DDIMParallelScheduler", "DDPMParallelScheduler", "LCMScheduler", "TCDScheduler"]
+CPU = torch.device("cpu")
+MEAN = 2.0
+FLOW = {"use_flow_sigmas": True, "prediction_type": "flow_prediction"}
+PROCESS = r"does not sample a network .* pipe\.scheduler\.compatibles"
+
+
+@pytest.fixture(scope="module", params=["sprites", "converted"])
+def saved(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Any:
+    """The configuration in the built-in model's folder, and in that of a converted one."""
+    if request.param == "sprites":
+        folder = BUILT_IN["sprites"] / "scheduler"
+        return diffusers.DPMSolverMultistepScheduler.from_pretrained(folder).config
+    folder = tmp_path_factory.mktemp("converted")
+    modelscope_scheduler().save_pretrained(folder)
+    return type(modelscope_scheduler()).from_pretrained(folder).config
+
+
+def sample(scheduler: Any, steps: int, spread: float, consistent: bool = False) -> Tensor:
+    """Latents from the exact denoiser of latents with a mean of 2 and a deviation of `spread`.
+
+    A `consistent` one predicts the end of the path through the noisy latents, not their mean.
+    """
+    set_timesteps(scheduler, steps, None, CPU)
+    rng = torch.Generator().manual_seed(1)
+    latents = torch.randn(1, 4, 4, 32, 32, generator=rng) * scheduler.init_noise_sigma
+    takes = inspect.signature(scheduler.step).parameters
+    extra = {"generator": rng} if "generator" in takes else {}
+    sigmas = ((1 - scheduler.alphas_cumprod) / scheduler.alphas_cumprod).sqrt().log()
+    for timestep in scheduler.timesteps:
+        noisy = scheduler.scale_model_input(latents, timestep)
+        whole, rest = divmod(float(timestep), 1)  # some schedulers evaluate between two timesteps
+        after = sigmas[min(int(whole) + 1, 999)]
+        sigma = (sigmas[int(whole)] * (1 - rest) + after * rest).exp()
+        a = 1 / (1 + sigma**2).sqrt()
+        variance = (a * spread) ** 2 + (a * sigma) ** 2
+        slope = spread / variance.sqrt() if consistent else a * spread**2 / variance
+        clean = MEAN + slope * (noisy - a * MEAN)
+        epsilon = (noisy - a * clean) / (sigma * a)
+        velocity = scheduler.config.prediction_type == "v_prediction"
+        prediction = a * epsilon - sigma * a * clean if velocity else epsilon
+        latents = scheduler.step(prediction, timestep, latents, **extra).prev_sample
+    return latents
+
+
+@pytest.mark.parametrize("name", get_args(SchedulerName))
+def test_each_by_name_samples_a_gaussian(name: SchedulerName, saved: Mapping[str, Any]) -> None:
+    scheduler = make_scheduler(name, saved)
+    for key in ("beta_start", "beta_end", "prediction_type", "timestep_spacing"):
+        assert scheduler.config[key] == saved[key]
+    latents = sample(scheduler, 48, 0.5, consistent=name == "lcm")
+    assert float(latents.mean()) == pytest.approx(MEAN, abs=0.1)
+    assert float(latents.std()) == pytest.approx(0.5, abs=0.08)
+
+
+@pytest.mark.parametrize("name", COMPATIBLE + OTHERS)
+def test_each_of_diffusers_samples_by_the_saved_configuration(
+    name: str, saved: Mapping[str, Any]
+) -> None:
+    if name in NEEDS:
+        pytest.importorskip(NEEDS[name])
+    scheduler = getattr(diffusers, name).from_config(saved)
+    check_scheduler(scheduler)
+    assert float((sample(scheduler, 20, 0.0) - MEAN).abs().mean()) < 0.05
+
+
+def test_options_of_a_saved_scheduler_that_would_change_the_result_are_not_taken_over() -> None:
+    """From a saved configuration that clips, leaves noise and divides by zero."""
+    saved = DDIMScheduler(clip_sample=True, thresholding=True).config
+    options = {"final_sigmas_type": "sigma_min", "lower_order_final": False}
+    options |= {"algorithm_type": "sde-dpmsolver++"}
+    wanted = {"clip_sample": False, "thresholding": False, "final_sigmas_type": "zero"}
+    wanted |= {"lower_order_final": True, "algorithm_type": "dpmsolver++"}
+    for name in get_args(SchedulerName):
+        made = make_scheduler(name, {**saved, **options}).config
+        assert made["final_sigmas_type"] == "zero"
+        assert all(made.get(key, value) == value for key, value in wanted.items())
+
+
+@pytest.mark.parametrize("name", get_args(SchedulerName))
+def test_the_defaults_of_a_scheduler_are_its_noise_too(name: SchedulerName) -> None:
+    """Those of other classes differ: LCM's and Heun's betas, for example."""
+    known = DDIMScheduler()
+    made = make_scheduler(name, known.config)
+    assert torch.equal(made.alphas_cumprod, known.alphas_cumprod)
+    assert made.config["timestep_spacing"] == "leading"
+
+
+@pytest.mark.parametrize(
+    ("name", "config", "line"),
+    [
+        ("dpm", DDIMScheduler().config, r"'dpm': must be one of dpm\+\+, ddim, unipc"),
+        ("ddim", diffusers.FlowMatchEulerDiscreteScheduler().config, "does not sample a network"),
+        ("heun", {}, "without a class name: does not sample a network"),
+    ],
+)
+def test_configurations_of_other_processes_are_refused(name: Any, config: Any, line: str) -> None:
+    with pytest.raises(ValueError, match=rf"^scheduler .*{line}.*\Z"):
+        make_scheduler(name, config)
+
+
+def test_a_pipeline_saves_its_scheduler_so_that_others_do_not_clip(
+    tiny_pipeline: DemoPipeline, tmp_path: Path
+) -> None:
+    """Also where an older folder has no such option."""
+    bare = EulerDiscreteScheduler(beta_start=0.001, beta_end=0.02)
+    assert DDIMScheduler.from_config(bare.config).config.clip_sample
+    changed(tiny_pipeline, scheduler=bare).scheduler.save_pretrained(tmp_path)
+    known = EulerDiscreteScheduler.from_pretrained(tmp_path)
+    assert not DDIMScheduler.from_config(known.config).config.clip_sample
+    clips = DDIMScheduler()  # it has the option, which stays as it is
+    save_unclipped(clips)
+    assert clips.config.clip_sample
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "line"),
+    [
+        ("EDMEulerScheduler", {}, PROCESS),
+        ("DDIMInverseScheduler", {}, PROCESS),
+        ("RePaintScheduler", {}, PROCESS),
+        ("DPMSolverMultistepScheduler", FLOW, PROCESS),
+        ("DPMSolverMultistepScheduler", {"use_flow_sigmas": True}, PROCESS),
+        ("DDIMScheduler", {"prediction_type": "sample"}, PROCESS),
+        ("DDIMScheduler", {"clip_sample": True}, "clip_sample=True would clip the latents; make "),
+        ("UniPCMultistepScheduler", {"thresholding": True}, "thresholding=True would clip"),
+        ("UniPCMultistepScheduler", {"lower_order_final": False}, "=False divides by zero"),
+    ],
+)
+def test_what_does_not_sample_the_model_is_refused(
+    name: str, options: dict[str, Any], line: str
+) -> None:
+    scheduler = getattr(diffusers, name).from_config(modelscope_scheduler().config, **options)
+    with pytest.raises(ValueError, match=rf"^scheduler {name}: .*{line}.*\Z"):
+        check_scheduler(scheduler)
+
+
+def test_a_scheduler_that_is_assigned_needs_the_noise_of_the_model(
+    tiny_pipeline: DemoPipeline,
+) -> None:
+    pipeline = changed(tiny_pipeline, num_inference_steps=1)
+    own = pipeline.scheduler.config
+    pipeline.scheduler = DDIMScheduler.from_config(own, beta_end=0.5)
+    with pytest.raises(ValueError, match=r"beta_end=0\.5, but .* by DDIMScheduler\.from_config"):
+        pipeline("a car")
+    pipeline.scheduler = DDIMScheduler.from_config(own, rescale_betas_zero_snr=True)
+    pipeline("a car")
+    pipeline.register_modules(scheduler=DDIMScheduler.from_config(own, beta_end=0.5))
+    pipeline("a car")
+
+
+@pytest.mark.parametrize("steps", [8, 24, 60, 999])
+def test_ddim_ends_at_clean_latents(steps: int) -> None:
+    """diffusers' step goes `1000 // steps` down, whatever the next timestep is."""
+    scheduler = DDIMScheduler(timestep_spacing="trailing")
+    set_timesteps(scheduler, steps, None, CPU)
+    timesteps = [*scheduler.timesteps.tolist(), -1]
+    assert len(timesteps) == steps + 1
+    assert {before - after for before, after in pairwise(timesteps)} == {1000 // steps}
+    assert timesteps[0] >= 900
+
+
+@pytest.mark.parametrize(
+    ("kind", "steps", "timesteps", "line"),
+    [
+        (DDIMScheduler, 256, None, r"steps 256: .* for DDIM; take 250 or 333$"),
+        (DDIMScheduler, 2, [900, 5], "timesteps: DDIMScheduler takes num_inference"),
+        (EulerDiscreteScheduler, 2, [5, 900], r"timesteps \[5, 900\]: must fall, from"),
+        (EulerDiscreteScheduler, 2, [1000, 1], "from 999 at most to 0 at least"),
+        (EulerDiscreteScheduler, 2, [], r"timesteps \[\]: must fall"),
+    ],
+)
+def test_timesteps_that_cannot_be(kind: Any, steps: int, timesteps: Any, line: str) -> None:
+    with pytest.raises(ValueError, match=line):
+        set_timesteps(kind(timestep_spacing="trailing"), steps, timesteps, CPU)
+
+
+def test_timesteps_may_end_at_the_last_one() -> None:
+    scheduler = EulerDiscreteScheduler()
+    set_timesteps(scheduler, 2, [999, 0], CPU)
+    assert scheduler.timesteps.tolist() == [999, 0]
+
+
+def test_an_eta_that_cannot_be() -> None:
+    with pytest.raises(ValueError, match=r"eta 0\.5: EulerDiscreteScheduler has none; DDIM"):
+        step_options(EulerDiscreteScheduler(), None, 0.5)
+    with pytest.raises(ValueError, match=r"eta 2\.0: must be between 0 and 1"):
+        step_options(DDIMScheduler(), None, 2.0)

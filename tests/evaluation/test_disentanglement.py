@@ -1,0 +1,185 @@
+"""`demo-t2v evaluate disentanglement`: contents times motions from one seed."""
+
+import json
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from PIL import Image
+
+from demo_t2v.evaluation.synthetic import disentanglement
+from demo_t2v.evaluation.synthetic.disentanglement import (
+    CONTENTS,
+    HANDLES,
+    MOTIONS,
+    Variant,
+    both_right_chart,
+    colour_histogram,
+    draw_grids,
+    measure_disentanglement,
+    total_variation,
+    track_distance,
+)
+from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.synthetic.sprites.classifier import VideoClassification
+from demo_t2v.synthetic.sprites.renderer import MOTIONS as WORDINGS
+from demo_t2v.synthetic.sprites.renderer import Trajectory, render, trajectory
+from helpers.in_process import run
+from helpers.program import assert_one_line
+from helpers.tiny_networks import tiny_unet
+
+BLUE, RED, GREEN = (0x00, 0x72, 0xB2), (0xD5, 0x5E, 0x00), (0x00, 0x9E, 0x73)
+YELLOW = (0xE6, 0x9F, 0x00)
+
+
+class World:
+    """A runner that renders: it follows motion prompts, and moves everything left without one."""
+
+    config = SimpleNamespace(seed=5, speed=None)
+
+    def __init__(self, motion: bool) -> None:
+        self.pipeline = SimpleNamespace(unet=SimpleNamespace(config=SimpleNamespace(motion=motion)))
+        self.jobs = []
+
+    def videos(self, jobs):
+        for job in jobs:
+            self.jobs.append(job)
+            (content,) = [c for c in CONTENTS if c[0] in job.prompt and c[1] in job.prompt]
+            named = [name for name in MOTIONS[:2] if WORDINGS[name][0] in (job.motion or "")]
+            rng = np.random.default_rng(job.seed)
+            path = trajectory(named[0] if named else "left", "", rng, frames=8)
+            yield SimpleNamespace(frames=render(*content, path, 32))
+
+
+@pytest.fixture(scope="module")
+def base():
+    """The grid of a world that has no motion prompts."""
+    return Variant("base", "base", "", {}, measure_disentanglement(World(motion=False), 2, 2))
+
+
+def track(x):
+    return Trajectory(*(np.broadcast_to(np.asarray(v, float), 4) for v in (x, 0.5, 0.4, 0)))
+
+
+def colours(picture):
+    return {colour for _, colour in picture.getcolors(1 << 20)}
+
+
+def test_tracks_are_compared_wherever_they_are():
+    assert track_distance(track(0.2), track(0.7)) == pytest.approx(0)
+    assert track_distance(track([0.1, 0.3, 0.1, 0.3]), track(0.5)) == pytest.approx(0.1)
+
+
+def test_colours_are_compared_wherever_they_are():
+    frames = np.zeros((2, 4, 4, 3), np.uint8)
+    frames[:, :2] = 255
+    half = colour_histogram(frames)
+    assert (half[0], half[-1], half.sum()) == (0.5, 0.5, 1)
+    assert total_variation(half, colour_histogram(frames[:, ::-1])) == 0
+    assert total_variation(half, colour_histogram(frames[:, 2:])) == 0.5
+    assert total_variation(*(colour_histogram(frames[:, rows]) for rows in (slice(2), [3]))) == 1
+
+
+def test_a_motion_prompt_that_works_beside_a_prompt_that_does_not(base):
+    world, done = World(motion=True), list[None]()
+    grids = measure_disentanglement(world, 2, 2, lambda: done.append(None))
+    assert len(done) == len(world.jobs) == 12
+    assert {job.seed for job in world.jobs} == {5}
+    assert [(job.prompt, job.motion) for job in world.jobs[3::4]] == [
+        ("a frog falls on the grass", None),
+        ("a frog on the grass", "falls"),
+        ("a frog on the grass", "a car falls in the sky"),
+    ]
+    assert tuple(grid.handle for grid in grids) == HANDLES
+    counts = [[each.right for each in grid.right.values()] for grid in grids]
+    assert counts == [[4, 2, 2], [4, 4, 4], [4, 4, 4]]
+    one, two, _ = grids
+    assert one.relative_to_product == two.relative_to_product == 1
+    # The tracks of a row are the same path, those of a column differ by some tenths of a side.
+    assert two.tracks.same < 0.02 < 0.1 < two.tracks.other
+    assert two.colours.same < 0.1 < two.colours.other
+    assert one.tracks.other < 0.02
+    assert two.tracks.ratio == two.tracks.same / two.tracks.other
+    drawn = colours(draw_grids([Variant("world", "world", "", {}, [one, two])]))
+    assert {GREEN, YELLOW} <= drawn
+    assert RED not in drawn
+    chart = both_right_chart([Variant("demo", "demo", "", {}, grids), base])
+    first, second = (colours(chart.crop((left, 100, left + 100, 400))) for left in (95, 225))
+    assert {BLUE, RED, GREEN} <= first
+    assert BLUE in second
+    assert not {RED, GREEN} & second  # it has no such grids
+
+
+@pytest.fixture(scope="module")
+def place(tiny_pipeline: DemoPipeline, tiny_folder: Path, tmp_path_factory) -> Path:
+    """A folder with a model, and one without a motion branch."""
+    folder = tmp_path_factory.mktemp("models")
+    (folder / "demo").symlink_to(tiny_folder)
+    parts = {**tiny_pipeline.components, "motion_encoder": None, "unet": tiny_unet(motion=False)}
+    DemoPipeline(**parts).save_pretrained(folder / "base")
+    return folder
+
+
+@pytest.fixture
+def _nothing_seen(monkeypatch):
+    """Random videos are not worth the time of the classifier."""
+    seen = VideoClassification(None, None, track(0.5), np.zeros(4), "at night", np.inf)
+    monkeypatch.setattr(disentanglement, "classify_video", lambda _: seen)
+
+
+SMALL = ("--model", "base", "--contents", 2, "--motions", 2, "--steps", 1, "--out", "new/d.json")
+
+
+@pytest.mark.usefixtures("_nothing_seen")
+def test_from_the_command_line(place):
+    done = run(
+        place, "evaluate", "disentanglement", *SMALL, "--guidance", 2, "--seed", 3,
+        "--variant", "model=demo motion_strength=0.5 motion_guidance_scale=3",
+        "--grid", "new/d.png", "--plot", "new/p.png",
+    )  # fmt: skip
+    assert (done.returncode, done.stderr) == (0, "")
+    assert "motion words" in done.stdout
+    base, demo = json.loads((place / "new" / "d.json").read_text())["variants"]
+    assert [grid["handle"] for grid in base["grids"]] == list(HANDLES[:1])
+    assert [grid["handle"] for grid in demo["grids"]] == list(HANDLES)
+    assert demo["grids"][0]["right"]["both"]["count"] == len(demo["grids"][0]["cells"]) == 4
+    keys = ("seed", "guidance_scale", "motion_guidance_scale", "motion_strength")
+    assert [base["settings"][key] for key in keys] == [3, 2, None, 1]
+    assert [demo["settings"][key] for key in keys] == [3, 2, 3, 0.5]
+    assert (base["variant"], base["model"]) == ("base", "base")
+    assert demo["variant"] == "model=demo motion_strength=0.5 motion_guidance_scale=3"
+    assert demo["model"] == "demo"
+    assert base["fingerprint"] != demo["fingerprint"]
+    for name in ("d.png", "p.png"):
+        assert Image.open(place / "new" / name).format == "PNG"
+
+
+@pytest.mark.parametrize(
+    ("variant", "problem"),
+    [
+        ("motion_guidance_scale=2", "motion_guidance_scale"),
+        ("height=16", "makes videos of 32x16 pixels; the sprite score needs at least 32x32"),
+    ],
+)
+def test_variants_are_checked_before_videos_are_made(place, variant, problem):
+    words = (*SMALL[:-1], "bad.json", "--variant", variant)
+    assert_one_line(run(place, "evaluate", "disentanglement", *words), 2, f"{variant}: {problem}")
+    assert not (place / "bad.json").exists()
+
+
+@pytest.mark.parametrize(
+    ("words", "problem"),
+    [
+        (["--model", "none"], "none: is no model"),
+        (["--grid", "d.jpg"], "--grid d.jpg: should be a .png file"),
+        (["--plot", "d.svg"], "--plot d.svg: should be a .png file"),
+        (["--variant", "motion_strength=-1"], "motion_strength"),
+        (["--variant", "model=none"], "none: is no model"),
+        (["--variant", "negative_prompt='a"], "--variant negative_prompt='a: No closing quotation"),
+        (["--variant", "motion_prompt=falls"], "the grid sets the motions; remove motion_prompt"),
+        (["--out", "."], ".: is a folder; name a file"),
+    ],
+)
+def test_bad_input_is_one_line(tmp_path, words, problem):
+    assert_one_line(run(tmp_path, "evaluate", "disentanglement", *words), 2, problem)

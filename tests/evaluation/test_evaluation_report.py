@@ -1,0 +1,472 @@
+"""`demo-t2v evaluate report`: results side by side, in Markdown, LaTeX and one page."""
+
+import base64
+import io
+import json
+import os
+import re
+import tarfile
+from collections import Counter
+from dataclasses import replace
+from html import escape, unescape
+
+import numpy as np
+import pytest
+from markdown_it import MarkdownIt
+from PIL import Image
+
+from demo_t2v.data.video import write_video
+from demo_t2v.evaluation.charts import ticks
+from demo_t2v.evaluation.distances import KERNEL
+from demo_t2v.evaluation.report.rendering import escape_latex
+from demo_t2v.evaluation.results import MetricResult, Results, read_results, save_results
+from demo_t2v.evaluation.statistics import Estimate
+from demo_t2v.evaluation.synthetic.score import Report, Subject, VideoScore, save_report
+from helpers.browser import chromium, needs_chromium
+from helpers.in_process import run
+from helpers.program import ROOT, assert_one_line
+
+SLY = "a|b*c*_d_ <script>alert(1)</script> & \\100%"
+DARK_PAGE = "rgb(20, 23, 27)"
+
+
+def results(subject="mine", values=(1.0, 2.0, 4.0), changed=None, metrics=(), **fields):
+    """Results of videos with a value of `blur` each; `changed` changes every video's row."""
+    rows = [
+        {"name": f"{number}.mp4", "prompt": f"prompt {number}", "sha256": "", "frames": 16,
+         "height": 32, "width": 32, "fps": 8.0, "blur": value, **(changed or {})}
+        for number, value in enumerate(values)
+    ]  # fmt: skip
+    mean = Estimate(float(np.mean(values)), (0.5, 5.5), len(values))
+    blur = MetricResult("blur", mean, {"kernel": 3}, better="lower")
+    given = {"real": "", "settings": {}, "versions": {"python": "3.11"}} | fields
+    return Results(subject, metrics=[blur, *metrics], videos=rows, **given)
+
+
+def fid(sha256="ab", name="FID"):
+    return MetricResult(name, Estimate(20.0, None, 3), {"sha256": sha256})
+
+
+def score(name, right, role="model", share=1.0):
+    """The sprite scores of a subject, with a video for each place of `right`."""
+    videos = [
+        VideoScore(str(number), f"prompt {number}", number > 2, "a dog", "left", "sky", "a dog",
+                   "left" if hit else "right", "sky", share, 0.5)
+        for number, hit in enumerate(right)
+    ]  # fmt: skip
+    return Subject(role, name, videos)
+
+
+def report(tmp_path, *files, **contents):
+    """Save the contents as JSON files, by name, and run the command on them and on `files`."""
+    for name, content in contents.items():
+        save = save_report if isinstance(content, Report) else save_results
+        save(content, tmp_path / f"{name}.json")
+    names = [f"{name}.json" for name in contents]
+    return run(tmp_path, "evaluate", "report", *names, *files)
+
+
+def tables(markdown):
+    """The tables of a Markdown text as rows of texts."""
+    page = MarkdownIt("gfm-like", {"linkify": False}).render(markdown)
+    return [
+        [
+            [unescape(cell) for cell in re.findall("<t[hd].*?>(.*?)</t[hd]>", row)]
+            for row in re.findall("<tr>(.*?)</tr>", table, re.DOTALL)
+        ]
+        for table in re.findall("<table>(.*?)</table>", page, re.DOTALL)
+    ]
+
+
+def attributes(page, name):
+    """The values of an attribute in a page, in their order."""
+    return [unescape(value) for value in re.findall(rf'\b{name}="([^"]*)"', page)]
+
+
+@pytest.fixture(scope="module")
+def measured(tmp_path_factory):
+    """Two folders of videos with manifests, measured, and the page of both."""
+    folder = tmp_path_factory.mktemp("measured")
+    rng = np.random.default_rng(0)
+    for model, spread in (("calm", 20), (f"wild {SLY.replace('/', '')}", 200)):
+        (folder / model).mkdir()
+        with (folder / model / "manifest.jsonl").open("w") as manifest:
+            for number in range(3):
+                frames = rng.integers(0, spread, (8, 32, 32, 3), dtype=np.uint8)
+                write_video(frames, folder / model / f"{number}-x", 8, "png")
+                entry = {"file": f"{number}-x", "prompt": f"{SLY} {number}", "seed": 7 + number}
+                manifest.write(json.dumps(entry | {"model_hash": model[0] * 3}) + "\n")
+        out = f"{model[:4]}.json"
+        assert run(folder, "evaluate", "videos", model, "--out", out).returncode == 0
+    done = run(folder, "evaluate", "report", "calm.json", "wild.json", "--out", "page")
+    assert (done.returncode, done.stderr) == (0, "")
+    assert done.stdout.split() == [f"page/report.{ending}" for ending in ("html", "tex", "md")]
+    return folder
+
+
+def test_results_state_seeds_fingerprint_and_folder(measured):
+    found = json.loads((measured / "calm.json").read_text())
+    assert [row["seed"] for row in found["videos"]] == [7, 8, 9]
+    assert found["settings"]["fingerprint"] == "ccc"
+    assert found["folder"] == "calm"
+    better = {metric["name"]: metric["better"] for metric in found["metrics"]}
+    assert better["temporal flickering"] == "higher"
+    assert better["warp error (Lucas-Kanade)"] == "lower"
+
+
+def test_markdown_has_the_figures_the_tests_and_the_quoted_rows(tmp_path):
+    one = results(settings={"protocol": "msr-vtt"}, metrics=[fid()])
+    other = results("other", (2.0, 4.0, 7.0), settings={"protocol": "msr-vtt"}, metrics=[fid()])
+    done = report(tmp_path, a=one, b=other)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert "## Videos: msr-vtt" in done.stdout
+    figures, tests = tables(done.stdout)
+    assert figures == [
+        ["metric", "videos", "mine", "other", "ModelScopeT2V (quoted)", "DEMO (quoted)"],
+        ["blur \N{DOWNWARDS ARROW}", "3", "2.333 (0.5 to 5.5)", "4.333 (0.5 to 5.5)", "-", "-"],
+        ["FID", "3", "20", "20", "14.89", "11.77"],
+        ["FVD (I3D)", "", "-", "-", "557", "422"],
+    ]
+    (head, row) = tests
+    assert head == ["metric", "models", "difference", "videos", "test", "p", "differ"]
+    # Differences -1, -2, -3: two of eight flips are as extreme.
+    expected = ["blur", "mine minus other", "-2", "3", "sign flips", "0.25", "not shown"]
+    assert row == expected  # without an interval, since no difference of 3 videos can be shown
+    assert "arXiv 2410.24219, Table 1" in done.stdout
+    assert "FID: no paired test, which takes values of two videos or more" in done.stdout
+
+
+def test_clear_differences_are_said_and_adjusted_for_all_tests(tmp_path):
+    values = np.linspace(1, 2, 12)
+    three = {
+        name: results(name, (values + shift).tolist())
+        for name, shift in {"a": 0, "b": 1, "c": 1.5}.items()
+    }
+    done = report(tmp_path, **three)
+    rows = tables(done.stdout)[1][1:]
+    # All differences have one sign: p = 2 / 2^12, times 3 tests.
+    assert [row[1] for row in rows] == ["a minus b", "a minus c", "b minus c"]
+    assert {(row[5], row[6]) for row in rows} == {("0.0015", "yes")}
+    assert rows[0][2] == "-1"  # all are equal, so that they have no interval
+
+
+def test_sprite_scores_are_tested_by_mcnemar_and_share_their_real_clips(tmp_path):
+    good, bad = score("good", [1] * 12), score("bad", [1] * 4 + [0] * 8)
+    clips = score("sprite world", [1] * 12, "real clips")
+    elsewhere = score("sprite world", [1] * 12, "real clips", share=1 - 1e-9)  # other last digits
+    reports = {"a": Report(0, [good, clips]), "b": Report(0, [bad, elsewhere])}
+    done = report(tmp_path, **reports, c=results(), d=results("x"))
+    assert (done.returncode, done.stderr) == (0, "")
+    assert done.stdout.index("## Videos") < done.stdout.index("## Sprite score, version 1")
+    *_, figures, tests = tables(done.stdout)
+    assert figures[:2] == [
+        ["metric", "videos", "good", "bad", "sprite world"],
+        [
+            "motion right, all pairs (%) \N{UPWARDS ARROW}",
+            "12",
+            "100 (75.75 to 100)",
+            "33.33 (13.81 to 60.94)",
+            "100 (75.75 to 100)",
+        ],
+    ]
+    rows = {row[0]: row for row in tests[1:]}
+    assert {row[1] for row in tests[1:]} == {"good minus bad"}
+    # 8 of 8: p = 2 / 2^8, the smallest but one of 5 tests (blur, and 4 of the score), times 5.
+    assert rows["motion right, all pairs (%)"][4:] == ["McNemar, exact", "0.039", "yes"]
+
+
+def test_markdown_shows_names_as_they_are(measured):
+    text = (measured / "page" / "report.md").read_text()
+    head = tables(text)[0][0]
+    assert head[3] == " ".join(f"wild {SLY.replace('/', '')}".split())
+    assert "<" not in text.replace("\\<", "")
+
+
+def test_latex_is_escaped_and_has_booktabs(measured):
+    assert escape_latex("50% of a_b & #1 {x} ~^ \\ [y] --z <q>") == (
+        r"50\% of a\_b \& \#1 \{x\} \textasciitilde{}\textasciicircum{} \textbackslash{} "
+        r"{[}y] -{}-z \textless{}q\textgreater{}"
+    )
+    text = (measured / "page" / "report.tex").read_text()
+    assert r"\textbackslash{}100\%" in text
+    assert re.search(r"calm minus wild .* & \$-\$\d", text)  # a minus sign is no hyphen
+    bare = re.sub(r"\\[\\{}&%#_$]", "", text)
+    assert bare.count("{") == bare.count("}")
+    for tabular in re.findall(r"\\begin\{tabular\}(.*?)\\end\{tabular\}", text, re.DOTALL):
+        columns = len(re.match(r"\{(l*r*)\}", tabular)[1])
+        rows = [line for line in tabular.splitlines() if line.endswith(r"\\")]
+        assert len(rows) > 1
+        assert {len(re.findall(r"(?<!\\)&", row)) for row in rows} == {columns - 1}
+        assert all(rule in tabular for rule in (r"\toprule", r"\midrule", r"\bottomrule"))
+
+
+def test_the_page_stands_alone(measured):
+    page = (measured / "page" / "report.html").read_text()
+    opened, closed = (Counter(re.findall(rf"<{slash}(\w+)", page)) for slash in ("", "/"))
+    assert opened - closed == {name: opened[name] for name in ("meta", "img", "line", "circle")}
+    assert not opened.keys() & {"script", "link", "iframe", "object"}
+    assert not attributes(page, "href")
+    sources = attributes(page, "src")
+    assert len(sources) == 6  # three videos of two models
+    for source in sources:
+        kind, _, content = source.partition(",")
+        assert kind == "data:image/webp;base64"
+        assert Image.open(io.BytesIO(base64.b64decode(content))).size == (6 * 96 + 5 * 2, 96)
+    assert opened["svg"] == 4  # flickering, and three metrics of flow
+    for text in (f"{' '.join(SLY.split())} 0", "ccc", "Do the models differ?"):
+        assert escape(text) in page
+
+
+@needs_chromium
+def test_the_page_in_a_browser(measured):
+    address = (measured / "page" / "report.html").as_uri()
+    colours = {}
+    with chromium() as browser:
+        for scheme, width in (("light", 1200), ("dark", 390)):
+            screen = {"color_scheme": scheme, "viewport": {"width": width, "height": 900}}
+            page = browser.new_page(java_script_enabled=False, **screen)
+            requests, complaints = [], []
+            page.on("request", lambda request, seen=requests: seen.append(request.url))
+            page.on("console", lambda message, seen=complaints: seen.append(message.text))
+            page.goto(address)
+            style = "e => getComputedStyle(e).backgroundColor"
+            colours[scheme] = page.locator("body").evaluate(style)
+            assert page.evaluate("document.documentElement.scrollWidth") <= width
+            assert page.evaluate("[...document.images].every(i => i.naturalWidth > 0)")
+            assert [url for url in requests if not url.startswith("data:")] == [address]
+            assert complaints == []
+    assert colours == {"light": "rgb(255, 255, 255)", "dark": DARK_PAGE}
+
+
+def test_frames_of_videos_that_are_as_they_were(tmp_path):
+    """In names that are no UTF-8 the page has question marks; the results keep them."""
+    folder, name = os.fsdecode(b"\xe9t\xe9"), os.fsdecode(b"caf\xe9")
+    (tmp_path / folder).mkdir()
+    for number, video in enumerate(("a", "b", name)):
+        frames = np.full((8, 32, 32, 3), number, np.uint8)
+        write_video(frames, tmp_path / folder / video, 8, "png")
+    for frame in (tmp_path / folder / name).iterdir():
+        frame.rename(frame.with_suffix(".PNG"))
+    done = run(tmp_path, "evaluate", "videos", tmp_path / folder, "--out", "v.json")
+    assert done.returncode == 0, done.stderr
+    assert str(tmp_path) not in (tmp_path / "v.json").read_text()  # others may get it
+    assert [row["name"] for row in read_results(tmp_path / "v.json").videos] == ["a", "b", name]
+    (tmp_path / folder / "a").rename(tmp_path / "gone")
+    Image.new("RGB", (32, 32), "white").save(next((tmp_path / folder / "b").iterdir()))
+    done = report(tmp_path, "v.json", "--out", "out")
+    assert done.returncode == 0, done.stderr
+    page = (tmp_path / "out" / "report.html").read_text()
+    assert attributes(page, "alt") == ["Frames by ?t?: caf?"]
+    assert "?t?: frames of 2 of 3 videos are not shown; ?t?/a is missing" in page
+    assert_one_line(done, 0, "frames of 2 of 3 videos are not shown", "/a is missing")
+    assert "?t?" in report(tmp_path, "v.json").stdout
+
+
+def test_a_gif_has_the_frame_rate_of_the_same_video(tmp_path):
+    """Its delays are whole hundredths of a second."""
+    gif, other = ({"name": f"x.{ending}"} for ending in ("gif", "mp4"))
+    for one, rates, code in (
+        (gif, (100 / 12, 8.0), 0),
+        (other, (100 / 12, 8.0), 2),
+        (gif, (8.0, 10.0), 2),
+    ):
+        pair = [
+            results(name, changed=one | {"fps": rate})
+            for name, rate in zip("ab", rates, strict=True)
+        ]
+        assert report(tmp_path, a=pair[0], b=pair[1]).returncode == code
+
+
+def test_which_videos_are_paired(tmp_path):
+    """Those of one prompt in their order; without prompts, those of one name."""
+    one = results(values=(1.0, 2.0, 10.0), changed={"prompt": "same"})
+    other = results("other", (2.0, 4.0, 13.0), changed={"prompt": "same"})
+    row = tables(report(tmp_path, a=one, b=other).stdout)[1][1]
+    assert (row[2], row[5]) == ("-2", "1")  # 1, 2 and 3, of a single prompt
+    one, other = (results(name, changed={"prompt": ""}) for name in "xy")
+    assert len(tables(report(tmp_path, a=one, b=other).stdout)) == 2
+    renamed = [dict(row, name=f"other-{row['name']}") for row in other.videos]
+    done = report(tmp_path, a=one, b=replace(other, videos=renamed))
+    assert len(tables(done.stdout)) == 1
+    assert "blur: no paired test, which takes values of two videos or more" in done.stdout
+
+
+def test_figures_are_quoted_on_request(tmp_path):
+    done = report(tmp_path, "--quote", "webvid-10m", a=results())
+    assert "DEMO (quoted)" in tables(done.stdout)[0][0]
+    assert "quoted" not in report(tmp_path, a=results()).stdout
+
+
+def test_an_axis_has_a_few_round_ticks():
+    assert ticks(-7, 32) == [0, 10, 20, 30]
+    for top in (0.3, 0.6, 1.0, 1.49, 3e-5, 700.0):
+        assert 3 <= len(ticks(0, top)) <= 6
+
+
+def test_results_without_sizes_and_files(tmp_path):
+    """Those that another program measured."""
+    rows = [{"name": f"{n}.mp4", "prompt": f"p {n}", "blur": float(n)} for n in range(3)]
+    one = replace(results(), videos=rows)
+    done = report(tmp_path, "--out", "out", a=one, b=replace(one, subject="b"))
+    assert (done.returncode, done.stderr) == (0, "")
+    page = (tmp_path / "out" / "report.html").read_text()
+    assert "<img" not in page
+    assert "Frames" not in page
+
+
+def test_figures_of_the_same_videos_are_one_column(tmp_path):
+    """Such as those of `evaluate videos` and of VBench, which orders the videos otherwise."""
+    hashes = [{"sha256": str(number)} for number in range(3)]
+    one = results("mine", metrics=[MetricResult("beauty", None, {}, "needs VBench")])
+    rows = [row | sha256 for row, sha256 in zip(one.videos, hashes, strict=True)]
+    named = [{**row, "beauty": row.pop("blur")} for row in map(dict, reversed(rows))]
+    beauty = MetricResult("beauty", Estimate(5.0, None, 3), {})
+    other = replace(one, subject="/x/mine", metrics=[beauty], videos=named)
+    files = {"a": replace(one, videos=rows), "b": other, "c": results("x", metrics=[beauty])}
+    done = report(tmp_path, **files)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert tables(done.stdout)[0][0] == ["metric", "videos", "mine", "x"]
+    assert tables(done.stdout)[0][2] == ["beauty", "3", "5", "5"]
+    assert "needs VBench" not in done.stdout
+    copy = replace(files["a"], subject="copy")  # measured by the same metrics
+    assert tables(report(tmp_path, a=files["a"], b=copy).stdout)[0][0][2:] == ["mine", "copy"]
+
+
+def test_files_of_earlier_versions_are_in_one_report(tmp_path):
+    """The first version had sprite scores alone."""
+    files = ["f7b7a1d/stored/videos.json", "67ecf2a/stored/scores.json"]
+    with tarfile.open(ROOT / "tests/data/released/stored.tar.xz") as packed:
+        packed.extractall(tmp_path, [packed.getmember(name) for name in files], filter="data")
+    done = report(tmp_path, *files)
+    assert (done.returncode, done.stderr) == (0, "")
+    heads = [table[0][2:] for table in tables(done.stdout)]
+    assert heads == [["outputs"], ["sprites", "sprite world"]]
+
+
+def test_a_kernel_distance_of_earlier_versions_is_comparable(tmp_path):
+    """Its value is the same; only its interval was another one."""
+    earlier = KERNEL | {"interval": "95 % of the subsets"}
+    kid = (MetricResult("KID", Estimate(0.1, None, 9), each) for each in (earlier, KERNEL))
+    done = report(tmp_path, a=results("a", metrics=[next(kid)]), b=results("b", metrics=[*kid]))
+    assert done.returncode == 0, done.stderr
+
+
+def test_results_of_one_name_have_their_files_names(tmp_path):
+    one, other = (results(changed={"sha256": sha256}) for sha256 in "xy")
+    done = report(tmp_path, a=one, b=other)
+    assert tables(done.stdout)[0][0][2:] == ["mine (a.json)", "mine (b.json)"]
+
+
+def test_a_folder_that_was_trained_further_is_two_models(tmp_path):
+    """Measured with different packages, too."""
+    before = results(settings={"fingerprint": "a23456789"})
+    after = results(settings={"fingerprint": "b23456789"}, versions={"python": "3.12"})
+    done = report(tmp_path, a=before, b=after)
+    assert done.returncode == 0, done.stderr
+    for text in ("mine (a2345678)", "mine (b2345678)", "different versions of packages"):
+        assert text in done.stdout
+
+
+@pytest.mark.parametrize(
+    ("other", "problem"),
+    [
+        (results("b", changed={"frames": 8}), "frames 8 and 16; give both the same --frames"),
+        (results("b", changed={"fps": 12.5}), "fps 12.5 and 8; give both"),
+        (results("b", changed={"width": 64}), "width 64 and 32; give both"),
+        (results("b", (1.0, 2.0)), "number of videos 2 and 3; measure videos of the same"),
+        (
+            results("b", changed={"prompt": "x"}),
+            "prompts x and prompt 0; measure videos of the same",
+        ),
+        (results("b", settings={"protocol": "q"}), "protocol q and p; measure both by one"),
+        (
+            results("b", real="r2", real_sha256="cd"),
+            "real videos cd and ab; give both the same --real",
+        ),
+        (results("b", metrics=[fid("cd")]), "FID, sha256 cd and ab; measure both with the same"),
+        (results("b", metrics=[fid(name="FVD (x)")]), "FVD by x and y; measure both with the same"),
+        (results("mine"), "b.json: measures mine, as a.json does; give one of the two"),
+    ],
+)
+def test_results_that_were_measured_differently_are_refused(tmp_path, other, problem):
+    extra = [fid(), fid(name="FVD (y)")]
+    one = results(settings={"protocol": "p"}, real="r1", real_sha256="ab", metrics=extra)
+    assert_one_line(report(tmp_path, a=one, b=other), 2, "demo-t2v: b.json: ", problem)
+
+
+def test_any_two_results_must_be_alike(tmp_path):
+    """Also two that both agree with a third, which lacks what they differ in."""
+    one, two = (results(name, metrics=[fid(name)]) for name in ("x", "y"))
+    done = report(tmp_path, first=results("none"), one=one, two=two)
+    problem = "two.json: was measured differently from one.json: FID, sha256 y and x"
+    assert_one_line(done, 2, problem)
+
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("files")
+    (folder / "text.json").write_text('{\n "format": 2,\n "metr')
+    (folder / "other.json").write_text('{"a": 1}')
+    (folder / "newer.json").write_text('{"format": 99, "metrics": {}}')
+    (folder / "newer-score.json").write_text('{"format": 99, "subjects": {}}')
+    (folder / "part.json").write_text('{"format": 1, "metrics": []}')
+    save_results(results(), folder / "fine.json")
+    for key, value in {"prompt": None, "fps": "8", "blur": [1]}.items():
+        save_results(results(changed={key: value}), folder / f"{key}.json")
+    (folder / "earlier").mkdir()
+    (folder / "earlier/report.html").write_text("earlier")
+    for name, right, version in (
+        ("score", [1, 0, 1], 1),
+        ("again", [1, 0, 1], 1),
+        ("more", [1, 0], 1),
+        ("score9", [1, 0], 9),
+    ):
+        save_report(Report(0, [score("good", right)], version), folder / f"{name}.json")
+    return folder
+
+
+@pytest.mark.parametrize(
+    ("words", "problem"),
+    [
+        (["none.json"], "none.json: cannot be read (No such file or directory)"),
+        (["text.json"], 'text.json, line 3: is not valid JSON at `"metr`; the quote of this text'),
+        (["other.json"], "other.json: holds no results of `demo-t2v evaluate`"),
+        (["part.json"], "part.json: holds no complete results"),
+        (["newer.json"], "newer.json: was written by a newer version of demo-t2v, in format 99"),
+        (["newer-score.json"], "score.json: was written by a newer version of demo-t2v"),
+        (["prompt.json"], "prompt.json: a video has the prompt null"),
+        (["fps.json"], 'fps.json: a video has the fps "8"'),
+        (["blur.json"], "blur.json: a video has the blur [1]"),
+        (["score9.json"], "score9.json: has version 9 of the sprite score"),
+        (["fine.json", "fine.json"], "fine.json: is given twice"),
+        (["fine.json", "--quote", "imagenet"], "--quote imagenet: there are figures of msr-vtt"),
+        (["score.json", "--quote", "vbench"], "--quote vbench: there are no results"),
+        (
+            ["score.json", "more.json"],
+            "number of videos 2 and 3; measure videos of the same prompts",
+        ),
+        (["score.json", "again.json"], "again.json: measures good, as score.json does"),
+        (["fine.json", "--out", "text.json"], "text.json: a file is in the way of this folder"),
+    ],
+)
+def test_bad_input_is_one_line(files, words, problem):
+    """An earlier report stays."""
+    out = [] if "--out" in words else ["--out", "earlier"]
+    assert_one_line(report(files, *words, *out), 2, problem)
+    assert [file.read_text() for file in (files / "earlier").iterdir()] == ["earlier"]
+
+
+def test_results_and_videos_move_together(tmp_path, monkeypatch):
+    """Version 1 had the folder absolute, or relative to the working directory."""
+    (tmp_path / "a/videos").mkdir(parents=True)
+    (tmp_path / "link").symlink_to("a")
+    monkeypatch.chdir(tmp_path)
+    for folder, file in (("a/videos", "link/r.json"), ("link/videos", "a/r.json")):
+        save_results(results(folder=str(tmp_path / folder)), tmp_path / file)
+        tree = json.loads((tmp_path / file).read_text())
+        assert (tree["format"], tree["folder"]) == (2, "videos")
+    (tmp_path / "a").rename(tmp_path / "b")
+    assert read_results(tmp_path / "b/r.json").folder == str(tmp_path / "b/videos")
+    for folder, found in (("/x", "/x"), ("x", str(tmp_path / "x")), ("", "")):
+        (tmp_path / "b/r.json").write_text(json.dumps(tree | {"format": 1, "folder": folder}))
+        assert read_results(tmp_path / "b/r.json").folder == found

@@ -1,0 +1,163 @@
+"""`demo-t2v card`: a model's card in the hub's format."""
+
+import json
+import shutil
+from html import escape
+from pathlib import Path
+from typing import Any
+
+import pytest
+from huggingface_hub import ModelCard
+from markdown_it import MarkdownIt
+from PIL import Image
+
+from demo_t2v.evaluation.synthetic.score import (
+    Report,
+    Subject,
+    VideoScore,
+    read_report,
+    save_report,
+)
+from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.visualization.grids import CAPTION, GAP, SIDE
+from helpers import in_process
+from helpers.program import assert_one_line
+
+SLY = (
+    'a car | <script>alert("1")</script> **falls** ![x](http://example.org/y.png) www.example `now`'
+)
+
+
+def scored(held_out: bool) -> VideoScore:
+    """A video in which nothing is recognized."""
+    requested = ("a car falls", held_out, "car", "falls", "in the sky")
+    return VideoScore("a", *requested, None, None, "at night", share=0.0, deviation=None)
+
+
+@pytest.fixture(scope="module")
+def workspace(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Path:
+    """A folder with a model, videos that it made, its scores and a training configuration."""
+    folder = tmp_path_factory.mktemp("card")
+    shutil.copytree(tiny_folder, folder / "model")
+    prompts = ({"prompt": text} for text in ("a fish falls, in the snow", SLY))
+    (folder / "two.jsonl").write_text("\n".join(map(json.dumps, prompts)))
+    words = ("--prompts", "two.jsonl", "--model", "model", "--steps", "1", "--device", "cpu")
+    done = in_process.run(folder, "generate", *words, "--format", "png", "--out", "png")
+    assert done.returncode == 0, done.stderr
+    manifest = shutil.copytree(folder / "png", folder / "others") / "manifest.jsonl"
+    manifest.write_text(manifest.read_text().replace('"model_hash": "', '"model_hash": "0'))
+    videos = [scored(False)] * 3 + [scored(True)] * 2
+    subjects = [Subject(role, role, videos) for role in ("model", "base", "real clips")]
+    save_report(Report(0, subjects), folder / "score.json")
+    (folder / "train.yaml").write_text(
+        "task: denoiser\nlog_dir: /home/somebody/runs\nautoencoder: a\nclip: b\nnum_steps: 7\n"
+        "batch_size: 2\nlr: 1.0e-3\nlora: {rank: 4}\nbase: c\n"
+        "train_dataset: [{type: webvid, csv_path: /home/somebody/c.csv, video_dir: d}]\n"
+    )
+    return folder
+
+
+def written(workspace: Path, *words: object) -> tuple[dict[str, Any], str]:
+    """The front matter and the text of the card that these options give."""
+    done = in_process.run(workspace, "card", "model", "--overwrite", *words)
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.splitlines()[0] == "model/README.md"
+    card = ModelCard.load(workspace / "model" / "README.md")
+    metadata: dict[str, Any] = card.data.to_dict()
+    return metadata, card.text
+
+
+def test_a_card_of_a_folder_alone(workspace: Path) -> None:
+    """Its components are those of `info`."""
+    metadata, text = written(workspace)
+    assert metadata == {
+        "library_name": "diffusers",
+        "pipeline_tag": "text-to-video",
+        "tags": ["text-to-video", "diffusers", "demo-t2v"],
+    }
+    assert [line for line in text.splitlines() if line.startswith("#")] == ["# model", "## Use"]
+    assert "4 frames of 32x32 pixels in 3 steps with guidance 3." in text
+    report = in_process.run(workspace, "info", "--model", "model", "--device", "cpu", "--json")
+    for part in json.loads(report.stdout)["parts"]:
+        assert f"| `{part['name']}` | {part['class']} | {part['parameters']:,} | " in text
+
+
+def test_a_card_with_all_options(workspace: Path) -> None:
+    metadata, text = written(
+        workspace, "--repo", "somebody/fish", "--license", "cc-by-nc-4.0",
+        "--base-model", "org/base",
+        "--data", "Ten *home* videos.", "--config", "train.yaml", "--scores", "score.json",
+        "--samples", "png",
+    )  # fmt: skip
+    assert (metadata["license"], metadata["base_model"]) == ("cc-by-nc-4.0", "org/base")
+    headings = [line.lstrip("# ") for line in text.splitlines() if line.startswith("#")]
+    assert headings == ["fish", "Samples", "Use", "Training", "Score", "Licence"]
+    for part in (
+        "--model somebody/fish",
+        "Ten *home* videos.",
+        "    num_steps: 7",
+        "    train_dataset:\n    - type: webvid\n",
+        "| this model | trained pairs | 3 | 0.0% (0% to 56%) |",
+        "| its base | held-out pairs | 2 |",
+    ):
+        assert part in text
+    for part in ("somebody/runs", "c.csv", "real clips"):
+        assert part not in text
+    trained, held_out = metadata["model-index"][0]["results"]
+    assert trained["metrics"][0] == {"type": "accuracy", "name": "motion right", "value": 0.0}
+    assert held_out["dataset"]["split"] == "held-out pairs"
+
+
+def test_samples_and_escaped_prompts(workspace: Path) -> None:
+    _, text = written(workspace, "--samples", "png")
+    with Image.open(workspace / "model" / "samples.png") as sheet:
+        assert sheet.size == (CAPTION + 6 * (GAP + SIDE), 2 * SIDE + GAP)
+        frames = sheet.convert("RGB").crop((CAPTION + GAP, 0, CAPTION + GAP + SIDE, SIDE))
+        assert len(set(frames.get_flattened_data())) > 100
+    assert "](samples.png)" in text
+    assert "| 1 | a fish falls, in the snow | " in text
+    page = MarkdownIt("gfm-like", {"linkify": False}).render(text)
+    assert f"<td>{escape(SLY)}</td>" in page
+    for address in ("http://example", "www.example"):  # which would be links
+        assert address not in text
+
+
+def test_a_report_is_read_as_it_was_saved(workspace: Path, tmp_path: Path) -> None:
+    report = read_report(workspace / "score.json")
+    save_report(report, tmp_path / "again.json")
+    assert (tmp_path / "again.json").read_bytes() == (workspace / "score.json").read_bytes()
+
+
+def test_the_built_in_models(tmp_path: Path) -> None:
+    folder = Path(shutil.copytree(BUILT_IN["sprites-base"], tmp_path / "base"))
+    index = folder / "model_index.json"
+    defaults = {"negative_prompt": "ugly, <b>static"}
+    index.write_text(json.dumps(json.loads(index.read_text()) | defaults))
+    done = in_process.run(tmp_path, "card", "base")
+    assert (done.returncode, done.stdout) == (0, "base/README.md\n"), done.stderr
+    text = (folder / "README.md").read_text()
+    assert "the base network of DEMO" in text
+    said = "in 8 steps with guidance 2.5 at noise levels of 0.3 to 1 and the negative prompt "
+    assert f"{said}“ugly, \\<b\\>static”." in text
+    assert_one_line(in_process.run(tmp_path, "card", "base"), 2, "README.md: exists")
+    done = in_process.run(tmp_path, "card", BUILT_IN["sprites-fast"])
+    assert_one_line(done, 2, "fast: holds only an adapter; a card needs the complete model")
+
+
+@pytest.mark.parametrize(
+    ("words", "parts"),
+    [
+        (("nowhere",), ["nowhere/model_index.json: is missing"]),
+        (("model", "--scores", "two.jsonl"), ["two.jsonl, line 2: is not valid JSON"]),
+        (("model", "--scores", "none.json"), ["none.json: cannot be read"]),
+        (("model", "--samples", "model"), ["model: has no manifest.jsonl"]),
+        (("model", "--samples", "others"), ["others: has no video that model made"]),
+        (("model", "--config", "two.jsonl"), ["two.jsonl"]),
+        (("model", "--license", "My Own"), ["--license My Own"]),
+        (("model", "--repo", "fish"), ["--repo fish", "org/name"]),
+        (("model", "--data", " "), ["--data: is empty"]),
+    ],
+)
+def test_bad_input(workspace: Path, words: tuple[str, ...], parts: list[str]) -> None:
+    done = in_process.run(workspace, "card", *words, "--overwrite")
+    assert_one_line(done, 2, *parts)

@@ -1,0 +1,332 @@
+"""Evaluation protocols: `demo-t2v evaluate PROTOCOL`."""
+
+import contextlib
+import shutil
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+
+from demo_t2v.config import ConfigError
+from demo_t2v.data.video import write_video
+from demo_t2v.evaluation.all_metrics import Networks, make_metrics
+from demo_t2v.evaluation.errors import EvaluationError
+from demo_t2v.evaluation.measurement import measure
+from demo_t2v.evaluation.protocol import (
+    find_protocol,
+    load_protocol,
+    shipped_protocols,
+    split_overrides,
+)
+from demo_t2v.evaluation.protocol_run import (
+    RESIZING,
+    ProtocolRun,
+    prompts_hash,
+    read_protocol_prompts,
+)
+from demo_t2v.evaluation.results import read_results
+from demo_t2v.evaluation.synthetic.prompts import list_prompts
+from demo_t2v.evaluation.synthetic.scoring import sprite_score
+from demo_t2v.evaluation.videos import VideoClip, VideoSource
+from demo_t2v.inference.jobs import video_seed
+from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.synthetic.sprites.renderer import render, trajectory
+from helpers import in_process, program
+from helpers.tiny_i3d import write_tiny_i3d
+from helpers.tiny_networks import tiny_unet
+
+PROTOCOL = """\
+name: tiny
+version: 3
+prompts: prompts.csv
+num_prompts: 2
+repeats: 2
+seed: 7
+num_frames: 4
+fps: 8
+resolution: 32
+real: real
+"""
+FILES = {
+    "tiny.yaml": PROTOCOL,
+    "prompts.csv": "id,prompt\na,a car falls\nb,a pear grows\n",
+    "videos": PROTOCOL,  # named like a command
+    "up.yaml": "name: ../up\nversion: 1\n",
+    "without.yaml": "name: without\nversion: 1\n",
+    "text": "hello\n",
+}
+MODEL = ("--model", "model", "--steps", "1")
+EVALUATE = ("evaluate", "tiny.yaml", *MODEL, "batch_size=1")
+
+
+@pytest.fixture(scope="module")
+def place(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Path:
+    """Protocols, prompts, three real videos, a model, and a network for FVD."""
+    folder = tmp_path_factory.mktemp("protocol")
+    for name, text in FILES.items():
+        (folder / name).write_text(text)
+    (folder / "model").symlink_to(tiny_folder)
+    (folder / "empty").mkdir()
+    (folder / "real").mkdir()
+    for number in range(3):
+        frames = np.random.default_rng(number).integers(0, 256, (5, 40, 48, 3), np.uint8)
+        write_video(frames, folder / "real" / f"{number}.mp4", 8, "mp4")
+    write_tiny_i3d(folder / "i3d.pt")
+    return folder
+
+
+@pytest.fixture(scope="module")
+def results_file(place: Path) -> Path:
+    """The results of the protocol."""
+    done = in_process.run(place, *EVALUATE, "i3d=i3d.pt")
+    assert done.returncode == 0, done.stderr
+    return place / done.stdout.splitlines()[-1]
+
+
+def test_the_results_state_what_they_depend_on(place: Path, results_file: Path) -> None:
+    results = read_results(results_file)
+    fingerprint = results.settings["fingerprint"]
+    name = f"model-num-inference-steps-1-{fingerprint[:8]}.json"
+    assert results_file == place / "outputs" / "tiny" / name
+    expected = {"protocol": "tiny", "protocol_version": 3, "protocol_changes": {}, "model": "model"}
+    expected |= {"frames": 4, "fps": 8, "seed": 7, "repeats": 2, "prompts": 2, "real_videos": 3}
+    expected |= {"resolution": 32, "resizing": RESIZING}
+    assert {key: results.settings[key] for key in expected} == expected
+    assert results.settings["generation"]["num_inference_steps"] == 1
+    assert (results.subject, results.real) == ("model, num_inference_steps=1", "real")
+    assert [(row["name"], row["seed"]) for row in results.videos] == [
+        (f"{key}-{words}-{repeat}.mp4", video_seed(7, key, repeat))
+        for key, words in (("a", "a-car-falls"), ("b", "a-pear-grows"))
+        for repeat in (0, 1)
+    ]
+    assert {(row["frames"], row["fps"], row["height"]) for row in results.videos} == {(4, 8, 32)}
+    figures = {result.name: result for result in results.metrics}
+    fvd = figures["FVD (I3D)"]
+    assert fvd.figure is not None
+    assert fvd.figure.count == 4
+    assert fvd.depends_on["extractor"] == "I3D"
+    assert "--inception FILE: weights-inception" in figures["FID"].not_computed
+    manifest = read_manifest(results_file.with_suffix(""))
+    assert {entry["model_hash"] for entry in manifest.values()} == {fingerprint}
+
+
+def test_a_stopped_evaluation_resumes(place: Path, results_file: Path) -> None:
+    """Only what is missing is made: the results, one video, and the features of another one."""
+    text = results_file.read_text()
+    results_file.unlink()
+    next(results_file.with_suffix("").glob("*.mp4")).unlink()
+    features = list(results_file.parent.rglob("*.npy"))
+    assert len(features) == 7
+    features[0].unlink()
+    kept = [*features[1:], *results_file.with_suffix("").glob("*.mp4")]
+    times = {file: file.stat().st_mtime_ns for file in kept}
+    done = in_process.run(place, *EVALUATE, "i3d=i3d.pt")
+    assert done.returncode == 0, done.stderr
+    assert results_file.read_text() == text
+    assert times == {file: file.stat().st_mtime_ns for file in times}
+
+
+def test_a_video_that_is_gone_is_named(place: Path, results_file: Path, tmp_path: Path) -> None:
+    shutil.copytree(results_file.parent, tmp_path / "out")
+    with contextlib.chdir(place):
+        run = prepare(tmp_path / "out", "steps=1")
+    assert not run.work.missing
+    gone = next((tmp_path / "out").rglob("b-a-pear-grows-1.mp4"))
+    gone.unlink()
+    with pytest.raises(EvaluationError, match=f"{gone}: cannot be read"):
+        run.measure()
+
+
+def test_several_processes_make_the_videos_and_the_first_measures(
+    place: Path, results_file: Path
+) -> None:
+    """Each has a video; the changes of the protocol are stated."""
+    launch = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
+    changes = ("repeats=1", "resolution=null", "real=none", "--out", "two")
+    words = [program.PYTHON, *launch, "-m", "demo_t2v", *EVALUATE, *changes]
+    limits = {"env": program.ENVIRONMENT, "timeout": program.TIMEOUT}
+    done = subprocess.run(words, cwd=place, capture_output=True, text=True, **limits)
+    assert done.returncode == 0, done.stderr
+    (file,) = (place / "two").glob("*.json")
+    assert file.stem == f"{results_file.stem}-repeats-1-resolution-none"
+    assert done.stdout.count(str(file.relative_to(place))) == 1
+    results = read_results(file)
+    assert results.settings["protocol_changes"] == {"repeats": 1, "resolution": None}
+    alone = [row["sha256"] for row in read_results(results_file).videos]
+    assert [row["sha256"] for row in results.videos] == alone[::2]  # the first of each prompt
+
+
+def prepare(folder: Path, *overrides: str, protocol: str = "tiny") -> ProtocolRun:
+    """The run of a protocol by the model in the working directory."""
+    settings = load_protocol(find_protocol(f"{protocol}.yaml"))
+    return ProtocolRun.prepare(settings, {}, folder, ["model=model", *overrides])
+
+
+def test_each_model_with_its_options_has_a_folder(
+    place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(place)
+    runs = [
+        prepare(tmp_path),
+        prepare(tmp_path, "num_inference_steps=1", "motion_strength=0"),
+        prepare(tmp_path, "preset=fast"),
+    ]
+    assert [run.subject for run in runs] == [
+        "model",
+        "model, num_inference_steps=1, motion_strength=0.0",
+        "model, scheduler=dpm++, num_inference_steps=2, content_guidance_interval=[0.5, 1.0], "
+        "motion_guidance_interval=[0.5, 1.0]",
+    ]
+    assert len({run.work.folder.path for run in runs}) == 3
+
+
+def test_a_model_without_a_motion_branch_takes_the_rest_of_each_row(
+    place: Path, tiny_pipeline: DemoPipeline, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(place)
+    parts = {**tiny_pipeline.components, "motion_encoder": None, "unet": tiny_unet(motion=False)}
+    DemoPipeline(**parts).save_pretrained(tmp_path / "base")
+    header = "id,prompt,motion,seed,negative_prompt\n"
+    runs = []
+    for name, seed in (("one", 5), ("two", 6)):
+        file = tmp_path / f"{name}.csv"
+        file.write_text(f"{header}a,a car,it falls,{seed},rain\nb,a pear,,,\n")
+        settings = load_protocol(Path("tiny.yaml"), [f"prompts={file}", "repeats=1", "real=none"])
+        model = [f"model={tmp_path / 'base'}"]
+        runs.append(ProtocolRun.prepare(settings, {}, tmp_path / "out", model))
+    first, second = runs[0].work.jobs
+    assert not first.motion
+    assert (first.negative_prompt, first.seed) == ("rain", video_seed(5, "a", 0))
+    assert (second.negative_prompt, second.seed) == (None, video_seed(7, "b", 0))
+    # Results of other seeds are those of other prompts.
+    assert prompts_hash(runs[0].prompts) != prompts_hash(runs[1].prompts)
+
+
+def test_results_replace_no_others(
+    place: Path, results_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(place)
+    results = read_results(results_file)
+    run = prepare(tmp_path, "num_inference_steps=1")
+    other_prompts = {**results.settings, "prompts_sha256": "0123456789"}
+    without_fvd = [each for each in results.metrics if each.name != "FVD (I3D)"]
+    for ending, change in (
+        ("", {}),
+        ("-prompts-01234567", {"settings": other_prompts}),
+        ("-real-abcdefab", {"real_sha256": "abcdefabcdef"}),
+        ("-without-fvd-i3d", {"metrics": without_fvd}),
+    ):
+        saved = run.save(replace(results, **change))
+        assert saved == tmp_path / f"{results_file.stem}{ending}.json"
+    earlier = tmp_path / results_file.name
+    assert read_results(earlier) == results
+    for unreadable in ('{"format": 99, "metrics": []}', '{"format": 1, "metr'):
+        earlier.write_text(unreadable)
+        assert run.save(results).stem == f"{results_file.stem}-format-2"
+        assert earlier.read_text() == unreadable
+
+
+@pytest.mark.parametrize(
+    ("words", "parts"),
+    [
+        ("none.yaml", ["none.yaml is no command (", "no file, and no protocol (", "msr-vtt"]),
+        ("protocol nonsense", ["nonsense: is no file, and no protocol: evalcrafter, msr-vtt"]),
+        ("videos none", ["none: is no folder of videos"]),  # the command, not the file
+        ("msr-vtt", ["data/msr-vtt/prompts.csv: there is no such file", "prompts=FILE"]),
+        ("ucf-101", ["data/ucf-101/videos: is no folder of real videos", "real=none"]),
+        ("tiny.yaml max_frames=3", ["max_frames: a protocol sets this by keys of its own"]),
+        ("tiny.yaml num_prompts=3", ["prompts.csv: has 2 prompts, tiny has 3"]),
+        ("tiny.yaml prompts=none.csv", ["none.csv: there is no such file of prompts"]),
+        ("tiny.yaml real=empty", ["empty: holds no videos"]),
+        ("tiny.yaml resolution=null", ["real: real videos are cut", "give resolution"]),
+        ("tiny.yaml sprite_score=true", ["sprite_score: has prompts of its own"]),
+        ("tiny.yaml i3d=text --out new", ["text: is no TorchScript file"]),
+        ("tiny.yaml num_frames=6 i3d=i3d.pt --out new", ["real/0.mp4", "has 5 frames"]),
+        ("sprites.yaml --frames 4", ["has 4 frames; this takes at least 8"]),
+        ("up.yaml", ["up.yaml: name: should have only a-z, 0-9, dots and dashes"]),
+        ("without.yaml", ["without: has no prompts; write prompts=FILE"]),
+    ],
+)
+@pytest.mark.usefixtures("results_file")
+def test_bad_input_is_one_line(place: Path, words: str, parts: list[str]) -> None:
+    """Nothing is made."""
+    before = set(place.rglob("*.*"))
+    model = () if words == "videos none" else MODEL
+    done = in_process.run(place, "evaluate", *words.split(), *model)
+    program.assert_one_line(done, 2, *parts)
+    assert set(place.rglob("*.*")) == before
+
+
+def test_the_hub_is_asked_once() -> None:
+    with patch("huggingface_hub.HfApi.model_info", side_effect=OSError("no route")) as asked:
+        _, missing = make_metrics(Networks(clip="org/clip"), with_real=False)
+    problems = {each.name: each.not_computed for each in missing}
+    for name in ("CLIPSIM", "CLIP temporal consistency"):
+        assert "the hub does not give it (no route)" in problems[name]
+    asked.assert_called_once()
+
+
+def test_the_protocols_that_ship() -> None:
+    found = {name: load_protocol(file) for name, file in shipped_protocols().items()}
+    for name, protocol in found.items():
+        assert protocol.name == name
+        assert find_protocol(name) == find_protocol(f"{name}.yaml")
+        assert protocol.real is None or protocol.resolution is not None
+    videos = {name: (p.num_prompts or 0) * p.repeats for name, p in found.items()}
+    assert videos == {
+        "evalcrafter": 700,
+        "msr-vtt": 2990,
+        "sprites": 324,
+        "ucf-101": 10_100,
+        "vbench": 4730,
+        "webvid-10m": 5000,
+    }
+    ucf = read_protocol_prompts(found["ucf-101"].model_copy(update={"real": None}))
+    assert len({prompt for _, prompt in ucf}) == 101
+    assert ("WalkingWithDog", "walking with dog") in ucf
+
+
+def test_overrides_of_the_protocol_and_of_the_model() -> None:
+    own, generation = split_overrides(["seed=1", "batch_size=2", "fps=3", "ddim_timesteps=4"])
+    assert (own, generation) == (["seed=1", "fps=3"], ["batch_size=2", "ddim_timesteps=4"])
+    with pytest.raises(ConfigError, match="a protocol sets this"):
+        split_overrides(["infer_dataset.csv_path=x"])
+
+
+def test_the_sprite_score_is_the_share_of_right_videos() -> None:
+    prompts = list_prompts()
+    trained, held_out = prompts[0], prompts[-1]
+    metric, videos = sprite_score(prompts), []
+    wrong = "falls" if trained.motion != "falls" else "grows"
+    for prompt, motion, value in (
+        (trained, trained.motion, 100),
+        (trained, wrong, 0),
+        (held_out, held_out.motion, 100),
+    ):
+        path = trajectory(motion, prompt.speed, np.random.default_rng(prompt.seed), 8)
+        frames = render(prompt.thing, prompt.background, path, 32)
+        videos.append(VideoSource(prompt.id, frames, prompt.prompt))
+        assert measure([metric], videos, subject="").videos[-1]["sprite score"] == value
+    figure = measure([metric], videos, subject="").metrics[0].figure
+    assert figure
+    assert figure.value == pytest.approx(200 / 3)
+    assert figure.interval == pytest.approx((20.8, 93.9), abs=0.05)  # Wilson's of 2 of 3
+    assert figure.extra["both, trained"] == 50
+    assert figure.extra["content, trained"] == 100
+    assert figure.extra["motion, held out"] == 100
+    with pytest.raises(EvaluationError, match="is no prompt of the sprite score"):
+        metric.function(VideoClip("x", np.zeros((16, 64, 64, 3), np.uint8), 8, "a dog"))
+
+
+def test_prompts_of_the_sprite_protocol_have_seeds_of_their_own(
+    place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(place)
+    jobs = prepare(tmp_path, protocol="sprites").work.jobs
+    assert [(job.prompt, job.seed) for job in jobs] == [
+        (prompt.prompt, prompt.seed) for prompt in list_prompts()
+    ]

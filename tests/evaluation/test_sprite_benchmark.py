@@ -1,0 +1,276 @@
+"""The sprite benchmark: its prompts, and the scores of models and of videos that others made."""
+
+import hashlib
+import json
+import multiprocessing
+import os
+import shutil
+import signal
+import subprocess
+import time
+from collections import Counter
+from dataclasses import astuple, replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+from PIL import Image
+
+from demo_t2v.data.video import write_video
+from demo_t2v.evaluation import processes
+from demo_t2v.evaluation.errors import EvaluationError
+from demo_t2v.evaluation.model_card import CardInfo, front_matter
+from demo_t2v.evaluation.synthetic import prompts, scoring
+from demo_t2v.evaluation.synthetic.benchmark import evaluate
+from demo_t2v.evaluation.synthetic.prompts import list_prompts
+from demo_t2v.evaluation.synthetic.score import (
+    BENCHMARK_VERSION,
+    Proportion,
+    accuracies,
+    read_report,
+)
+from demo_t2v.evaluation.synthetic.scoring import score_folder
+from demo_t2v.evaluation.videos import VideoClip
+from demo_t2v.inference.prompt_files import read_prompts
+from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.synthetic.sprites.classifier import VideoClassification
+from demo_t2v.synthetic.sprites.renderer import SHEET, THINGS, render, trajectory
+from demo_t2v.synthetic.sprites.sampling import held_out
+from helpers.in_process import run
+from helpers.processes import descendants, needs_proc, started
+from helpers.program import ENVIRONMENT, PYTHON, TIMEOUT, assert_one_line
+
+PROMPTS = list_prompts(6, 1)
+FIRST = PROMPTS[0]
+
+
+def clip(prompt, frames=8, side=64):
+    path = trajectory(prompt.motion, prompt.speed, np.random.default_rng(prompt.seed), frames)
+    return render(prompt.thing, prompt.background, path, side)
+
+
+def save(folder: Path, name: str, frames, fps=8, kind="png") -> None:
+    folder.mkdir(parents=True, exist_ok=True)
+    write_video(frames, folder / name, fps, kind)
+
+
+def test_the_list_and_the_world_of_this_version():
+    """Whoever changes the digest raises BENCHMARK_VERSION: old scores are not comparable."""
+    digest = hashlib.sha256()
+    for prompt in list_prompts():
+        digest.update(repr(astuple(prompt)).encode())
+        drawn = trajectory(prompt.motion, prompt.speed, np.random.default_rng(prompt.seed))
+        for axis in vars(drawn).values():
+            digest.update(np.rint(axis * 1e4).astype("<i8").tobytes())
+    with Image.open(SHEET) as sheet:
+        digest.update(sheet.convert("RGBA").tobytes())
+    assert (BENCHMARK_VERSION, digest.hexdigest()[:16]) == (1, "63f319c0a12c7e15")
+
+
+def test_the_prompt_list_is_balanced():
+    prompts = list_prompts()
+    for key in ("seed", "prompt"):
+        assert len({getattr(prompt, key) for prompt in prompts}) == len(prompts)
+    for is_held_out, each in ((False, 12), (True, 6)):
+        subset = [prompt for prompt in prompts if prompt.held_out == is_held_out]
+        assert all(held_out(prompt.thing, prompt.motion) == is_held_out for prompt in subset)
+        assert set(Counter(prompt.motion for prompt in subset).values()) == {each}
+        things = Counter(prompt.thing for prompt in subset)
+        assert len(things) == len(THINGS)
+        assert max(things.values()) - min(things.values()) <= 2
+
+
+def test_lists_of_other_lengths_have_the_same_prompts():
+    full, every = list_prompts(), list_prompts(460, 116)
+    assert list_prompts(36, 18) == full[:36] + full[216:234]
+    assert len(every) == 576
+    assert every[:216] + every[460:568] == full
+    with pytest.raises(EvaluationError, match="117 held-out pairs: there are 116"):
+        list_prompts(0, 117)
+
+
+def test_intervals_are_wilson_s():
+    """Against the worked values of 15 of 20, and the ends."""
+    assert Proportion(15, 20).interval == pytest.approx((0.5313, 0.8881), abs=1e-4)
+    assert Proportion(0, 10).interval == pytest.approx((0.0, 0.2775), abs=1e-4)
+    assert Proportion(10, 10).interval == pytest.approx((0.7225, 1.0), abs=1e-4)
+    assert Proportion(0, 0).interval == (0.0, 1.0)
+
+
+def test_a_model_its_base_and_real_clips_are_scored(tiny_folder: Path, tmp_path: Path):
+    """Random weights score zero, the sprite world all."""
+    (tmp_path / "model").symlink_to(tiny_folder)
+    words = ("--model", "model", "--base", "model", "--trained", 1, "--held-out", 1)
+    done = run(tmp_path, "evaluate", "sprites", *words, "--out", "new/score.json")
+    assert done.returncode == 0, done.stderr
+    assert "real clips" in done.stdout
+    (file,) = (tmp_path / "new").iterdir()
+    model, base, clips = json.loads(file.read_text())["subjects"]
+    assert [each["role"] for each in (model, base, clips)] == ["model", "base", "real clips"]
+    assert model["settings"]["model_hash"] == resolve(str(tiny_folder)).fingerprint
+    made = [model["settings"][key] for key in ("num_inference_steps", "height", "fps")]
+    assert made == [3, 32, 8]
+    assert model["videos"] == base["videos"]
+    assert model["trained"]["both"] == {
+        "right": 0, "count": 1, "share": 0.0, "95%": pytest.approx([0.0, 0.7935], abs=1e-3)
+    }  # fmt: skip
+    assert model["motions"][FIRST.motion]["seen instead"] == {"none": 2}
+    assert clips["trained"]["content"]["right"] == 1
+
+
+def test_a_model_of_small_videos_is_refused(tiny_folder: Path, tmp_path: Path):
+    model = shutil.copytree(tiny_folder, tmp_path / "model")
+    config = model / "unet" / "config.json"
+    config.write_text(json.dumps(json.loads(config.read_text()) | {"sample_size": 2}))
+    done = run(tmp_path, "evaluate", "sprites", "--model", "model")
+    assert_one_line(done, 2, "model: makes videos of 16x16 pixels")
+
+
+def test_prompts_are_written_for_any_model(tmp_path, monkeypatch):
+    """A tilde behind an equals sign is the home folder."""
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    words = ("evaluate", "sprites", "--write-prompts=~/p.csv")
+    done = run(tmp_path, *words, "--trained", 3, "--held-out", 2)
+    file = tmp_path / "home" / "p.csv"
+    assert (done.returncode, done.stdout) == (0, f"{file}\n")
+    rows = [(prompt.id, prompt.prompt) for prompt in list_prompts(3, 2)]
+    assert read_prompts(file) == rows
+    assert_one_line(run(tmp_path, *words), 2, "p.csv: already exists")
+    assert read_prompts(file) == rows
+
+
+def test_real_clips_of_several_sizes_lengths_and_rates(tmp_path):
+    """Right for their own prompts, wrong for those of another clip."""
+    wide = np.pad(clip(PROMPTS[1], 12, 72), ((0, 0), (0, 0), (20, 20), (0, 0)), mode="edge")
+    save(tmp_path, f"{PROMPTS[0].id}.mp4", clip(PROMPTS[0], side=128), 8, "mp4")
+    save(tmp_path, f"{PROMPTS[1].id}.gif", wide, 12, "gif")
+    save(tmp_path, f"{PROMPTS[2].id}", clip(PROMPTS[2], side=50))
+    save(tmp_path / "more", f"{PROMPTS[3].id}.webm", clip(PROMPTS[3], 48), 24, "webm")
+    save(tmp_path, "another.mp4", clip(FIRST), 8, "mp4")
+    (subject,) = score_folder(tmp_path, PROMPTS).subjects
+    assert [score.right["both"] for score in subject.videos] == [True] * 4
+    assert subject.missing == [prompt.id for prompt in PROMPTS[4:]]
+    for score, other in zip(subject.videos, [*PROMPTS[1:4], FIRST], strict=True):
+        shuffled = replace(score, thing=other.thing, motion=other.motion)
+        assert not shuffled.right["motion"]
+        assert not shuffled.right["content"]
+
+
+def test_frames_are_taken_at_eight_a_second_but_at_least_sixteen(monkeypatch):
+    seen = []
+    found = VideoClassification(None, None, None, np.zeros(1), "at night", np.inf)
+    monkeypatch.setattr(prompts, "classify_video", lambda frames: seen.append(len(frames)) or found)
+    for frames, fps in ((10, 8), (16, 8), (49, 8), (16, 24), (48, 24), (81, 16), (30, 30)):
+        video = VideoClip("", np.zeros((frames, 1)), fps, FIRST.prompt)
+        scoring.sprite_score([FIRST]).function(video)
+    assert seen == [10, 16, 49, 16, 16, 40, 16]
+
+
+def test_videos_of_generate_are_found_by_the_manifest(tmp_path):
+    """From the command line; the report says how many videos it has, and a card reads it."""
+    save(tmp_path / "v", "some-name.mp4", clip(FIRST), 8, "mp4")
+    entry = {"file": "some-name.mp4", "id": FIRST.id, "prompt": FIRST.prompt}
+    (tmp_path / "v" / "manifest.jsonl").write_text(json.dumps(entry) + "\n")
+    words = ("--videos", "v", "--trained", 2, "--held-out", 1, "--out", "r.json")
+    done = run(tmp_path, "evaluate", "sprites", *words)
+    assert done.returncode == 0
+    assert done.stderr == "demo-t2v: v: 2 of 3 videos are missing, the first is trained-001\n"
+    assert "100.0%" in done.stdout
+    tree = json.loads((tmp_path / "r.json").read_text())
+    assert (tree["version"], tree["seed"]) == (BENCHMARK_VERSION, None)
+    assert tree["subjects"][0]["missing"] == ["trained-001", "held-out-000"]
+    assert tree["subjects"][0]["trained"]["both"]["count"] == 1
+    report = read_report(tmp_path / "r.json")
+    assert "value: 1.0" in front_matter(CardInfo(), report)
+
+
+@pytest.mark.usefixtures("forks")
+def test_several_processes_score_the_videos(tmp_path, monkeypatch):
+    """The next test starts real ones; forks of this one have done their imports."""
+    fork = multiprocessing.get_context("fork")
+    monkeypatch.setattr(processes, "get_context", lambda _: fork)
+    monkeypatch.setattr(processes, "LEAST", 1)
+    for prompt in PROMPTS[:2]:
+        save(tmp_path, prompt.id, clip(prompt))
+    done: list[None] = []
+    report = score_folder(tmp_path, PROMPTS, processes=2, on_video=lambda: done.append(None))
+    assert len(done) == 2
+    videos = report.subjects[0].videos
+    assert [(video.id, video.right["both"]) for video in videos] == [
+        (prompt.id, True) for prompt in PROMPTS[:2]
+    ]
+
+
+@needs_proc
+def test_ctrl_c_is_one_line_also_while_processes_begin(tmp_path):
+    """As from a terminal, all processes get the signal; the new ones are importing."""
+    for prompt in list_prompts()[: 2 * processes.LEAST]:
+        save(tmp_path / "videos", f"{prompt.id}.gif", np.zeros((8, 32, 32, 3), np.uint8), 8, "gif")
+    program = "import os, runpy; os.setsid(); print(os.getpid(), flush=True); "
+    program += "runpy.run_module('demo_t2v', run_name='__main__', alter_sys=True)"
+    words = ("-c", program, "evaluate", "sprites", "--videos", "videos", "--processes", "2")
+    options = {"cwd": tmp_path, "env": ENVIRONMENT, "stdout": subprocess.PIPE}
+    with started([PYTHON, *words], stderr=subprocess.PIPE, **options) as process:
+        session = int(process.stdout.readline())
+        while len(descendants(session)) < 3 and process.poll() is None:
+            time.sleep(0.01)
+        time.sleep(0.5)
+        os.killpg(session, signal.SIGINT)
+        shutil.rmtree(tmp_path / "videos")  # they have nothing left to score
+        _, said = process.communicate(timeout=TIMEOUT)
+    assert process.returncode == 130
+    assert len(said.splitlines()) <= 1, said
+
+
+@pytest.fixture(scope="module")
+def bad_folders(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("folders")
+    black = np.zeros((8, 31, 40, 3), np.uint8)
+    save(folder / "others", "a", black)
+    (folder / "broken").mkdir()
+    (folder / "broken" / "trained-000.mp4").write_bytes(b"no video" * 100)
+    save(folder / "twice" / "a", "trained-000", black)
+    save(folder / "twice" / "b", "trained-000", black)
+    save(folder / "changed", "trained-000", black)
+    entry = {"file": "trained-000", "prompt": "a dog"}
+    (folder / "changed" / "manifest.jsonl").write_text(json.dumps(entry) + "\n")
+    save(folder / "short", "trained-000", black[:7])
+    save(folder / "small", "trained-000", black)
+    return folder
+
+
+@pytest.mark.parametrize(
+    ("words", "problem"),
+    [
+        (["--videos", "none"], "none: is no folder of videos"),
+        (["--videos", "others"], "others: has no video with the id of a prompt, such as trained-"),
+        (["--videos", "broken"], "trained-000.mp4: is no video that FFmpeg can read"),
+        (["--videos", "twice"], "a/trained-000 and b/trained-000 are both trained-000"),
+        (["--videos", "changed"], "was made for 'a dog'; trained-000 of version 1 is 'a"),
+        (["--videos", "short"], "has 7 frames; this takes at least 8"),
+        (["--videos", "small"], "small/trained-000: a video of shape (8, 31, 40, 3)"),
+        (["--videos", "small", "--model", "sprites"], "remove --model and --base"),
+        (["--write-prompts", "others"], "others: is a folder; name a file"),
+        (["--write-prompts", "p.csv", "--trained", "461"], "461 trained pairs: there are 460"),
+    ],
+)
+def test_bad_input_is_one_line(bad_folders, words, problem):
+    assert_one_line(run(bad_folders, "evaluate", "sprites", *words), 2, problem)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("model", "file"), [("sprites", "score.json"), ("sprites-fast", "score-fast.json")]
+)
+def test_the_weights_that_ship_score_as_their_card_says(model, file):
+    asked = evaluate(model, num_trained=12, num_held_out=6)
+    now = {video.id: video for video in asked.subjects[0].videos}
+    scores = read_report(BUILT_IN[model].parent / file)
+    whole = next(subject for subject in scores.subjects if subject.role == "model")
+    then = [video for video in whole.videos if video.id in now]
+    assert [(v.id, v.prompt) for v in then] == [(v.id, v.prompt) for v in now.values()]
+    assert len(then) == 18
+    before, after = accuracies(then), accuracies(now.values())
+    for name in ("motion", "content"):
+        assert before[name].right - after[name].right <= 1, f"{after[name]}, was {before[name]}"

@@ -1,0 +1,386 @@
+"""The bridge to VBench: names, export, commands and import.
+
+The files are those of VBench 0.1.5: `{prompt}-{index}.mp4`, `VBench_full_info.json`, and
+`*_eval_results.json` with `{dimension: [value, [{video_path, video_results}, ...]]}`.
+"""
+
+import hashlib
+import importlib
+import json
+import os
+import re
+import shlex
+import subprocess
+from pathlib import Path
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from demo_t2v.data.video import write_video
+from demo_t2v.evaluation.results import read_results
+from demo_t2v.evaluation.vbench import CUSTOM, export_videos, video_name
+from demo_t2v.evaluation.vbench_results import import_scores
+from helpers.in_process import run
+from helpers.program import assert_one_line
+
+LONG = "a dog " * 60
+PROMPTS = ("a red bird", "A dog-3", "either/or", LONG, "ブランコ " * 40, "")
+
+
+def write_clip(file: Path, frames: int = 2, level: int = 0) -> Path:
+    write_video(np.full((frames, 16, 16, 3), level, np.uint8), file, 8, "mp4")
+    return file
+
+
+@pytest.fixture(scope="module")
+def clip(tmp_path_factory):
+    """The smallest video that VBench can measure."""
+    return write_clip(tmp_path_factory.mktemp("clip") / "clip.mp4")
+
+
+def vbench(folder: Path, *words: object) -> subprocess.CompletedProcess[str]:
+    return run(folder, "evaluate", "vbench", *words)
+
+
+def generate(folder: Path, clip: Path, *samples: tuple[str, int], **facts: object) -> Path:
+    """A folder as `demo-t2v generate` makes it, of videos with these prompts and seeds."""
+    folder.mkdir()
+    content = clip.read_bytes()
+    lines = []
+    for number, (prompt, seed) in enumerate(samples):
+        file = f"{number}.mp4"
+        (folder / file).write_bytes(content)
+        entry = {"id": str(number), "prompt": prompt, "repeat": 0, "seed": seed, "file": file}
+        entry |= {"sha256": hashlib.sha256(content).hexdigest(), "model": "mine"}
+        lines.append(json.dumps(entry | {"model_hash": "f", "settings": {"fps": 8}} | facts))
+    (folder / "manifest.jsonl").write_text("\n".join(lines) + "\n")
+    return folder
+
+
+def read_name(name: str) -> tuple[str, int]:
+    """Prompt and index as VBench reads them from a name."""
+    prompt, index = re.fullmatch(r"(.*)-(\d+)", Path(name).stem, re.DOTALL).groups()
+    return prompt, int(index)
+
+
+def write_scores(file: Path, **dimensions: object) -> Path:
+    file.write_text(json.dumps(dimensions, indent=4))
+    return file
+
+
+def score(value: float, **videos: object) -> list[object]:
+    """A dimension's part of *_eval_results.json."""
+    return [
+        value,
+        [{"video_path": f"videos/{k}.mp4", "video_results": v} for k, v in videos.items()],
+    ]
+
+
+@given(st.text(alphabet=st.characters(codec="utf-8", exclude_categories=["Cc"],
+                                      exclude_characters='<>:"/\\|?*'), max_size=60),
+       st.integers(0, 10**6))  # fmt: skip
+def test_a_prompt_that_fits_is_the_name(prompt, index):
+    assert video_name(prompt, index) == f"{prompt}-{index}.mp4"
+    assert read_name(video_name(prompt, index)) == (prompt, index)
+
+
+@given(st.text(st.characters(), max_size=400), st.text(st.characters(), max_size=400))
+def test_each_name_is_one_that_file_systems_hold(one, other):
+    """Lone surrogates too, which a manifest can have."""
+    names = {video_name(one, 0), video_name(other, 0)}
+    assert len(names) == len({one, other})
+    for name in names:
+        assert len(name.encode()) <= 255
+        assert not re.search(r'[\x00-\x1f<>:"/\\|?*]', name)
+
+
+def test_videos_are_numbered_by_seed_and_keep_their_bytes(tmp_path, clip):
+    samples = [(prompt, seed) for seed in (7, 3, 11) for prompt in PROMPTS]
+    generate(tmp_path / "mine", clip, *samples)
+    done = vbench(tmp_path, "export", "mine", "--out", "vb")
+    assert (done.returncode, done.stderr) == (0, "")
+    export = json.loads((tmp_path / "vb" / "export.json").read_text())
+    assert [(v["prompt"], v["index"], v["seed"], v["name"]) for v in export["videos"][:3]] == [
+        ("a red bird", 0, 3, "6.mp4"),
+        ("a red bird", 1, 7, "0.mp4"),
+        ("a red bird", 2, 11, "12.mp4"),
+    ]
+    first = export["videos"][0]
+    assert (first["frames"], first["height"], first["width"], first["fps"]) == (2, 16, 16, 8)
+    videos = list((tmp_path / "vb" / "videos").iterdir())
+    assert {"a red bird-0.mp4", "A dog-3-2.mp4", "-1.mp4"} < {video.name for video in videos}
+    assert all(file.read_bytes() == clip.read_bytes() for file in videos)
+    assert (tmp_path / "vb/videos/a red bird-0.mp4").samefile(tmp_path / "mine" / "6.mp4")
+    prompts = json.loads((tmp_path / "vb" / "prompts.json").read_text())
+    assert sorted((prompts[video.name], read_name(video.name)[1]) for video in videos) == sorted(
+        (prompt, index) for prompt in PROMPTS for index in range(3)
+    )
+
+
+def test_a_file_system_without_links_has_copies(tmp_path, clip, monkeypatch):
+    monkeypatch.setattr(os, "link", Mock(side_effect=PermissionError))
+    export_videos(generate(tmp_path / "mine", clip, ("a", 1)), tmp_path / "vb")
+    assert (tmp_path / "vb" / "videos" / "a-0.mp4").read_bytes() == clip.read_bytes()
+
+
+def test_two_videos_of_one_name_are_one_line(tmp_path, clip, monkeypatch):
+    """As on a file system that does not distinguish capitals."""
+    lower = "demo_t2v.evaluation.vbench.video_name"
+    monkeypatch.setattr(lower, lambda prompt, index: f"{prompt.lower()}-{index}.mp4")
+    generate(tmp_path / "mine", clip, ("a dog", 1), ("A dog", 1))
+    done = vbench(tmp_path, "export", "mine", "--out", "vb")
+    assert_one_line(done, 2, "mine/1.mp4: another video has its name for VBench, 'a dog-0.mp4'")
+
+
+def test_the_commands_of_prompts_of_ones_own(tmp_path, clip):
+    """They run in an activated environment, where `deactivate` would end that one too."""
+    generate(tmp_path / "mine", clip, ("a dog", 0))
+    out = tmp_path / "my 'folder'"
+    script = vbench(tmp_path, "export", "mine", "--out", out).stdout
+    lines = script.splitlines()
+    assert "pip install vbench==0.1.5" in lines
+    assert not any("detectron2" in line for line in lines)
+    measured = [line for line in lines if line.startswith("vbench evaluate")]
+    assert [shlex.split(line)[5] for line in measured] == list(CUSTOM)
+    ending = " --mode custom_input --prompt_file prompts.json"
+    assert all(line.endswith(ending) for line in measured)
+    assert lines[-1].startswith("demo-t2v evaluate vbench import evaluation_results/*")
+
+    programs = tmp_path / "programs"
+    programs.mkdir()
+    for name in ("pip", "vbench", "demo-t2v", "python3.11"):
+        (programs / name).write_text(f'#!/bin/sh\necho "{name} in $PWD $VIRTUAL_ENV"\n')
+        (programs / name).chmod(0o755)
+    (tmp_path / "vbench-env/bin").mkdir(parents=True)
+    (tmp_path / "vbench-env/bin/activate").write_text("export VIRTUAL_ENV=vbench PATH=$PATH:\n")
+    environment = {"PATH": f"{programs}:{os.environ['PATH']}", "VIRTUAL_ENV": "ours"}
+    said = subprocess.check_output(
+        ["bash"], input=script, cwd=tmp_path, env=os.environ | environment, text=True
+    ).splitlines()
+    assert said[:3] == [f"python3.11 in {tmp_path} ours", *[f"pip in {tmp_path} vbench"] * 2]
+    assert set(said[3:-1]) == {f"vbench in {out} vbench"}
+    assert said[-1] == f"demo-t2v in {out} ours"
+
+
+def test_a_program_of_an_earlier_version_exports(tmp_path, clip):
+    from demo_t2v.evaluation.vbench.commands import vbench_commands
+    from demo_t2v.evaluation.vbench.suite import PromptSuite
+
+    generate(tmp_path / "mine", clip, ("a red bird", 0))
+    (tmp_path / "info.json").write_text('[{"prompt_en": "a red bird", "dimension": ["color"]}]')
+    suite = PromptSuite.read(tmp_path / "info.json")
+    assert suite.samples("a red bird") == 5
+    export = export_videos(tmp_path / "mine", tmp_path / "out", suite)
+    assert "vbench evaluate --videos_path videos --dimension color" in vbench_commands(
+        export, tmp_path
+    )
+
+
+@pytest.mark.parametrize("module", ["vbench", "vbench.scores"])
+def test_a_program_of_an_earlier_version_imports_results(module):
+    assert importlib.import_module(f"demo_t2v.evaluation.{module}").import_scores is import_scores
+
+
+def test_what_vbench_lacks_is_said(tmp_path, clip):
+    five = [("a red bird", seed) for seed in range(6)]
+    generate(tmp_path / "mine", clip, *five, ("a red dog", 0), ("still", 1), ("mine", 1))
+    dimensions = {"a red bird": ["color"], "a red dog": ["color"], "still": ["temporal_flickering"]}
+    dimensions["a cat"] = ["scene", "object_class"]
+    info = [{"prompt_en": prompt, "dimension": names} for prompt, names in dimensions.items()]
+    (tmp_path / "info.json").write_text(json.dumps(info))
+    done = vbench(tmp_path, "export", "mine", "--out", "vb", "--full-info", "info.json")
+    assert done.returncode == 0
+    assert done.stderr.splitlines() == [
+        "demo-t2v: no videos for object_class, scene",
+        "demo-t2v: temporal_flickering: fewer than 25 videos for 1 of 1 prompts, "
+        "the first is 'still'",
+        "demo-t2v: color: fewer than 5 videos for 1 of 2 prompts, the first is 'a red dog'",
+        "demo-t2v: not measured: 1 videos beyond the first ones of their prompts",
+        "demo-t2v: not measured: 1 prompts that are not VBench's, the first is 'mine'",
+    ]
+    lines = done.stdout.splitlines()
+    assert [line for line in lines if line.startswith("vbench")] == [
+        "vbench static_filter --videos_path videos",
+        "vbench evaluate --videos_path filter_results/filtered_videos "
+        "--dimension temporal_flickering",
+        "vbench evaluate --videos_path videos --dimension color",
+    ]
+    assert any("detectron2" in line for line in lines)
+    for index in range(5):
+        assert (tmp_path / "vb" / "videos" / f"a red bird-{index}.mp4").is_file()
+    write_scores(tmp_path / "x.json", color=score(1.0, **{"a red bird-0": 1.0}))
+    vbench(tmp_path, "import", "x.json", "--export", "vb", "--out", "r.json")
+    (metric,) = read_results(tmp_path / "r.json").metrics
+    assert "too few videos for 1 of 2 prompts" in metric.figure.notes
+    assert metric.depends_on["prompts"] == "VBench's"
+
+
+def test_results_of_vbench_become_ours(tmp_path, clip):
+    generate(tmp_path / "mine", clip, ("a dog", 4), ("a dog", 2), (LONG, 1))
+    vbench(tmp_path, "export", "mine", "--out", "vb")
+    (long,) = [n for n in os.listdir(tmp_path / "vb" / "videos") if n.startswith("a dog a")]
+    names = ["a dog-0", "a dog-1", long.removesuffix(".mp4")]
+    measured = {
+        "dynamic_degree": (2 / 3, dict(zip(names, (True, False, True), strict=True))),
+        "imaging_quality": (0.5, dict(zip(names, (40.0, 50.0, 60.0), strict=True))),
+        "subject_consistency": (0.93, dict(zip(names[1:], (0.9, 0.94), strict=True))),
+    }
+    for dimension, (value, videos) in measured.items():
+        write_scores(tmp_path / f"{dimension}.json", **{dimension: score(value, **videos)})
+    files = [f"{dimension}.json" for dimension in measured]
+    words = ["--export", "vb", "--vbench-version", "0.1.5", "--out", "r.json"]
+    done = vbench(tmp_path, "import", *files, *words)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert "imaging" in done.stdout
+    found = read_results(tmp_path / "r.json")
+    assert (found.folder, found.settings["fingerprint"]) == (str(tmp_path / "mine"), "f")
+    assert found.versions["vbench"] == "0.1.5"
+    # Sorted by seed: the file with seed 2 is "a dog-0".
+    assert [
+        (row["name"], row["prompt"], row["seed"], row["VBench imaging quality"])
+        for row in found.videos
+    ] == [("1.mp4", "a dog", 2, 0.4), ("0.mp4", "a dog", 4, 0.5), ("2.mp4", LONG, 1, 0.6)]
+    assert found.videos[0]["sha256"] == hashlib.sha256(clip.read_bytes()).hexdigest()
+    metrics = {metric.name: metric for metric in found.metrics}
+    figure = metrics["VBench dynamic degree"].figure
+    assert (figure.value, figure.count) == (2 / 3, 3)
+    assert figure.interval[0] < 2 / 3 < figure.interval[1]
+    assert metrics["VBench dynamic degree"].depends_on == {
+        "package": "vbench",
+        "version": "0.1.5",
+        "dimension": "dynamic_degree",
+        "prompts": "custom",
+    }
+    assert metrics["VBench dynamic degree"].better == ""  # more motion is not always better
+    assert metrics["VBench subject consistency"].better == "higher"
+    figure = metrics["VBench subject consistency"].figure
+    assert (figure.value, figure.interval) == (0.93, None)
+    assert "not the mean of the videos, 0.92" in figure.notes[0]
+    assert figure.notes[1] == "1 of 3 videos have no value"
+
+
+def test_the_videos_that_vbench_selects_are_not_missing(tmp_path, clip):
+    """Its filter leaves still ones for the dimension of flickering."""
+    generate(tmp_path / "mine", clip, ("a dog", 0), ("a cat", 0), ("a cow", 0))
+    vbench(tmp_path, "export", "mine", "--out", "vb")
+    still = {"a dog-0": 0.9, "a cat-0": 0.7}
+    write_scores(tmp_path / "x.json", temporal_flickering=score(0.8, **still))
+    vbench(tmp_path, "import", "x.json", "--export", "vb", "--out", "r.json")
+    (metric,) = read_results(tmp_path / "r.json").metrics
+    assert metric.figure.notes == ["still videos have 1"]
+
+
+def test_results_of_two_models_have_the_same_videos(tmp_path):
+    """Other videos have no colour, or stand still and are measured under other numbers."""
+    for model, value, level in (("one", "a-0", 0), ("two", "b-0", 99)):
+        own = write_clip(tmp_path / "own.mp4", level=level)
+        generate(tmp_path / model, own, ("a", 0), ("b", 0))
+        vbench(tmp_path, "export", model, "--out", f"{model}-vb")
+        still = {"video_path": f"filtered_videos/{value}.mp4", "video_results": 0.9}
+        scores = {"color": score(0.5, **{value: 0.5}), "temporal_flickering": [0.9, [still]]}
+        write_scores(tmp_path / f"{model}-scores.json", **scores)
+        words = [f"{model}-scores.json", "--export", f"{model}-vb", "--out", f"{model}.json"]
+        done = vbench(tmp_path, "import", *words)
+        assert done.returncode == 0, done.stderr
+    done = run(tmp_path, "evaluate", "report", "one.json", "two.json")
+    assert done.returncode == 0, done.stderr
+    rows = read_results(tmp_path / "one.json").videos
+    assert [(row["prompt"], row.get("VBench color")) for row in rows] == [("a", 0.5), ("b", None)]
+
+
+def test_results_without_the_export_have_the_prompts_of_the_names(tmp_path):
+    names = ("a dog-3-10", "a dog-3-9", "a cat")
+    scores = {"color": score(0.5, **dict.fromkeys(names, 0.5))}
+    scores["temporal_flickering"] = score(float("nan"), **dict.fromkeys(names, float("nan")))
+    write_scores(tmp_path / "x_eval_results.json", **scores)
+    done = vbench(tmp_path, "import", "x_eval_results.json", "--out", "r.json")
+    assert done.returncode == 0
+    found = read_results(tmp_path / "r.json")
+    assert found.videos == [
+        {"name": f"videos/{name}.mp4", "prompt": prompt, "VBench color": 0.5}
+        for name, prompt in zip(names[::-1], ("a cat", "a dog-3", "a dog-3"), strict=True)
+    ]
+    flickering, color = found.metrics
+    assert flickering.figure is None
+    assert flickering.not_computed == "VBench's value is not a number"
+    assert color.depends_on["version"] == "not stated"
+    assert color.figure.interval is None
+    assert color.figure.notes[1:] == ["no interval: all prompts have one value"]
+
+
+def edit_manifest(old: str, new: str):
+    """Replaces the last `old`."""
+
+    def edit(folder: Path) -> None:
+        manifest = folder / "manifest.jsonl"
+        manifest.write_text(new.join(manifest.read_text().rsplit(old, 1)))
+
+    return edit
+
+
+@pytest.mark.parametrize(
+    ("spoil", "problem"),
+    [
+        (lambda mine: (mine / "manifest.jsonl").unlink(), "manifest.jsonl: is missing or empty"),
+        (lambda mine: (mine / "1.mp4").unlink(), "mine/1.mp4: "),
+        (lambda mine: (mine / "0.mp4").write_text("no video"), "0.mp4: is no video that FFmpeg"),
+        (lambda mine: write_clip(mine / "0.mp4", level=255), "mine/0.mp4: is not the video that"),
+        (lambda mine: write_clip(mine / "0.mp4", frames=1), "0.mp4: has 1 frames; this takes at"),
+        (edit_manifest('"b"', '"a"'), "mine: 0.mp4 and 1.mp4 have one prompt and seed"),
+        (edit_manifest('"f"', '"g"'), "manifest.jsonl: 0.mp4 and 1.mp4 differ in model_hash"),
+        (edit_manifest('"seed": 1', '"seed": "one"'), "has no prompt and seed for 1.mp4"),
+        (edit_manifest("0.mp4", "0.gif"), "0.gif: VBench reads mp4; generate with --format mp4"),
+        (lambda mine: (mine.parent / "vb").mkdir(), "vb: already exists; give the name of a new"),
+    ],
+)
+def test_bad_folders_are_one_line(tmp_path, clip, spoil, problem):
+    spoil(generate(tmp_path / "mine", clip, ("a", 1), ("b", 1)))
+    done = vbench(tmp_path, "export", "mine", "--out", "vb")
+    assert_one_line(done, 2, problem)
+    assert not list(tmp_path.glob("vb/*"))
+
+
+@pytest.fixture(scope="module")
+def exported(tmp_path_factory, clip):
+    """A folder with videos, their export, and VBench's values of a dimension."""
+    folder = tmp_path_factory.mktemp("exported")
+    generate(folder / "mine", clip, ("a", 1))
+    vbench(folder, "export", "mine", "--out", "vb")
+    write_scores(folder / "y.json", scene=score(1, **{"a-0": 1}))
+    (folder / "export.json").write_text("{}")
+    return folder
+
+
+EXPORT = "export mine --out new --full-info x.json"
+IMPORT = "import y.json x.json --export vb"
+
+
+@pytest.mark.parametrize(
+    ("words", "content", "problem"),
+    [
+        (EXPORT, "{}", "x.json: is no VBench_full_info.json"),
+        (EXPORT, "no JSON", "x.json, line 1: is not valid JSON at `no JSON`"),
+        (EXPORT, '[{"prompt_en": "a", "dimension": ["beauty"]}]', "'beauty' is no dimension of"),
+        (EXPORT, '[{"prompt_en": "c", "dimension": ["color"]}]', "mine: has none of VBench's pro"),
+        (IMPORT, "no JSON", "x.json, line 1: is not valid JSON at `no JSON`"),
+        (IMPORT, "[]", "x.json: is no *_eval_results.json of VBench"),
+        (IMPORT, "{}", "x.json: is no *_eval_results.json of VBench"),
+        (IMPORT, '{"i2v_subject": [1, []]}', "'i2v_subject' is no dimension of VBench 0.1.5"),
+        (IMPORT, '{"color": 0.5}', "x.json: color is not VBench's [value, [videos]]"),
+        (IMPORT, {"color": [1, [{"video_path": "a"}]]}, "x.json: color is not VBench's [value, [v"),
+        (IMPORT, '{"color": [0.5, []]}', "x.json: color has no videos"),
+        (IMPORT, {"color": [1, 2 * score(1, a=1)[1]]}, "color has two values for 'videos/a.mp4'"),
+        (IMPORT, {"scene": score(1, a=1)}, "x.json: has scene, as y.json has; give one"),
+        (IMPORT, {"color": score(1, a=1)}, "videos/a.mp4: is no video of export.json"),
+        ("import none.json", "", "none.json: cannot be read (No such file or directory)"),
+        ("import y.json --export none", "", "none/export.json: cannot be read"),
+        ("import y.json --export .", "", "export.json: is not of `demo-t2v evaluate vbench exp"),
+    ],
+)
+def test_bad_files_are_one_line(exported, words, content, problem):
+    text = content if isinstance(content, str) else json.dumps(content)
+    (exported / "x.json").write_text(text)
+    assert_one_line(vbench(exported, *words.split()), 2, problem)

@@ -1,0 +1,447 @@
+"""Prompts from files and from standard input, and the seeds of their videos."""
+
+import contextlib
+import csv
+import io
+import json
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from unittest.mock import patch
+from zipfile import ZipFile
+
+import pyarrow
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+from pyarrow import parquet
+
+from demo_t2v.conditioning.motion_text import read_motion
+from demo_t2v.config import InferenceConfig
+from demo_t2v.core.errors import UserError
+from demo_t2v.inference.jobs import PromptRow, make_jobs, video_seed
+from demo_t2v.inference.prompt_files import read_prompts
+from helpers.program import ROOT
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _in_a_folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    with contextlib.chdir(tmp_path_factory.mktemp("prompts")):
+        yield
+
+
+def read(name: str, content: str | bytes) -> list[PromptRow]:
+    """The prompts of a file with this name and content; `-` is standard input."""
+    content = content.encode() if isinstance(content, str) else content
+    if name != "-":
+        Path(name).write_bytes(content)
+    with patch("sys.stdin", io.TextIOWrapper(io.BytesIO(content))):
+        return read_prompts(Path(name))
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "prompts"),
+    [
+        ("a.csv", 'id,prompt\n,a 6" ruler, bent', [("1", 'a 6" ruler, bent')]),
+        ("a.csv", 'id,prompt\n3,"say ""hi"", Ann"', [("3", 'say "hi", Ann')]),
+        ("a.csv", "prompt\na car, wet; red\n", [("1", "a car, wet; red")]),
+        ("a.csv", "\ufeffid,prompt\r\n1,a café\r\n,\r\n \r\n\r\n", [("1", "a café")]),
+        ("a.csv", "prompt,id\na car,7\n", [("7", "a car")]),
+        ("a.csv", " ID , Prompt ,\n1,a car,x", [("1", "a car")]),
+        # Plain lines, as in the lists of VBench and EvalCrafter.
+        ("a.txt", 'a "man"\r\nthe prompt\r\n\r\n', [("1", 'a "man"'), ("2", "the prompt")]),
+        ("a.txt", "id, prompt\ncat,a cat\n", [("cat", "a cat")]),
+        ("a.jsonl", '{"id": "b", "prompt": "a car, red", "more": 1}\n', [("b", "a car, red")]),
+        ("a.jsonl", '\ufeff{"prompt": "a \u2028 fish"}\r\n\r\n \n', [("1", "a \u2028 fish")]),
+        ("-", "id,prompt\n7,a car, red\n", [("7", "a car, red")]),
+        ("-", '{"id": "7", "prompt": "a"}\n{"prompt": "b"}\n', [("7", "a"), ("2", "b")]),
+        # As spreadsheets, editors and other programs save them.
+        ("a.csv", "id,prompt\n1,a\n , \n\n2,b\n", [("1", "a"), ("2", "b")]),
+        ("a.csv", "My prompts,\n\nid,prompt\n1,a\n", [("1", "a")]),
+        ("a.csv", '"Prompt";"id"\n"a, b";"1"\n', [("1", "a, b")]),
+        ("a.csv", "id\tprompt\n1\ta, b\n", [("1", "a, b")]),
+        ("a.csv", "\ufeffSEP=;\r\nid;prompt\r\n1;a, b\r\n", [("1", "a, b")]),
+        ("a.csv", 'id, prompt\n1, "a, b"\n2, a, b\n', [("1", "a, b"), ("2", "a, b")]),
+        ("a.csv", "id,prompt\n1,\u201ca, b\u201d\n2,\u201ea\u201c\n", [("1", "a, b"), ("2", "a")]),
+        ("a.csv", "prompt\n\u201cStop\u201d, he says\n", [("1", "\u201cStop\u201d, he says")]),
+        ("a.csv", 'id,prompt\n1, "Hi" he says\n2,b\n', [("1", '"Hi" he says'), ("2", "b")]),
+        ("a.csv", "video id,Caption\n1.0,a\n2.0,b\n,c\n", [("1", "a"), ("2", "b"), ("3", "c")]),
+        ("a.csv", "id,prompt\n1.0,a\n1.1,b\n", [("1.0", "a"), ("1.1", "b")]),
+        (
+            "a.csv",
+            "id,Motion-Prompt,prompt\n1,rises,a\n2,n/a,b\n",
+            [("1", "a", "rises"), ("2", "b")],
+        ),
+        ("a.csv", "id,prompt\r1,a\r2,b", [("1", "a"), ("2", "b")]),
+        ("a.txt", "id;prompt\ncat;a cat\n", [("cat", "a cat")]),
+        ("a.txt", "a cat\n\na dog, text\n", [("1", "a cat"), ("2", "a dog, text")]),
+        (
+            "a.txt",
+            "Prompt: a cat\nPrompt: a dog\n",
+            [("1", "Prompt: a cat"), ("2", "Prompt: a dog")],
+        ),
+        ("a.json", '[\n{"Prompt": "a"},\n{"prompt": "b", "ID": 7.0}]', [("1", "a"), ("7", "b")]),
+        ("a.json", '["a", "b"]', [("1", "a"), ("2", "b")]),
+        ("a.jsonl", '{"prompt": "a"},\n{"prompt": "b"},\n', [("1", "a"), ("2", "b")]),
+        ("a.csv", "prompt\na\xa0car\x00\n", [("1", "a car")]),
+        ("-", "a frog falls\na bell", [("1", "a frog falls"), ("2", "a bell")]),
+        ("a.csv", 'a frog falls\n"a bell, loud"', [("1", "a frog falls"), ("2", "a bell, loud")]),
+        ("a.txt", '"a frog, red",\n"a ""bell""",', [("1", "a frog, red"), ("2", 'a "bell"')]),
+        ("a.txt", "'a frog',\n\u201ca bell\u201d", [("1", "a frog"), ("2", "a bell")]),
+        ("a.txt", "a\u200b frog\n\ufeffa bell\x1a", [("1", "a frog"), ("2", "a bell")]),
+        ("a.txt", "\u2013 a frog\no\ta bell", [("1", "a frog"), ("2", "a bell")]),
+        ("a.txt", "1\ta frog\n2\ta bell", [("1", "a frog"), ("2", "a bell")]),
+        ("a.yaml", "- a frog\n- {id: 7, prompt: no}", [("1", "a frog"), ("7", "no")]),
+    ],
+)
+def test_prompts_are_read(name: str, text: str, prompts: list[tuple[str, str]]) -> None:
+    assert read(name, text) == prompts
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "line"),
+    [
+        ("a.csv", "", "is empty; it needs a column `prompt`"),
+        ("a.csv", "name,size\n1,2\n", "has no column `prompt`; the columns are name, size"),
+        ("a.csv", "id,prompt,seed\n1,a,-1\n", "column `seed` should be a whole number from 0"),
+        ("a.csv", f"id,prompt,seed\n1,a,{2**63}\n", "a whole number from 0 to 2^63 - 1, not '92"),
+        ("a.csv", "sep=;\nid,prompt\n1,a\n", "has no column `prompt`; the columns are id,prompt"),
+        ("a.csv", "id,prompt\n\n,\n", "has no prompts"),
+        ("a.csv", "id,prompt\n1,a\n2, \n", "row 2 (line 3): column `prompt` is empty"),
+        ("a.csv", "id,prompt\n1,a\n2\n", "row 2 (line 3): column `prompt` is empty"),
+        (
+            "a.csv",
+            "prompt;id\na; b;1\n",
+            "row 1 (line 2): has 3 columns, not 2; quote cells with semi",
+        ),
+        ("a.csv", "prompt,id\na, b,1\n", "row 1 (line 2): has 3 columns, not 2; quote"),
+        ("a.csv", 'id,prompt\n1,a\n2,"b\n3,c\n', "line 4: is not valid CSV"),
+        ("a.csv", 'id,prompt\n1,"a" b\n', "line 2: is not valid CSV"),
+        ("a.csv", f"prompt\n{'a car ' * 22_000}\n", "line 2: has a cell of more than 131,072"),
+        ("a.csv", b"id,prompt\n1,\xff\x00\x00", "is no text file"),
+        (
+            "a.csv",
+            "id,prompt\n1,schöne Flüße für Bären\n".encode() + b"\xff",
+            "UTF-8 text with damaged letters",
+        ),
+        (
+            "a.csv",
+            f"id,prompt\n{'a' * 10_001},a\n",
+            "column `id` has 10,001 characters; write at m",
+        ),
+        ("a.jsonl", '{"prompt": "a", "motion": ["%s"]}' % ("a" * 100_000), "write at most 100,000"),
+        ("a.txt", "a" * 99_999, "has 99,999 characters; write at most 10,000"),
+        ("a.jsonl", '{"prompt": "a"}\n{}\n', "row 2: column `prompt` is empty"),
+        ("a.jsonl", "[]", "has no prompts"),
+        ("a.jsonl", '{"prompt": "a"}\n3', "row 2: is no JSON object"),
+        (
+            "a.jsonl",
+            '{"prompt": "a"}\n{"prompt": "C:\\dir"}',
+            "line 2: is not valid JSON at `\\dir",
+        ),
+        ("a.json", '{"prompt": "C:\\dir"}', "a backslash in a text is written twice"),
+        (
+            "a.json",
+            '["a",\n"b\nc"]',
+            r'line 2: is not valid JSON at `"b`; a line break in a text is',
+        ),
+        ("a.json", "{'prompt': 'a'}", "texts have straight double quotes"),
+        ("a.json", '[{"prompt": "a}]', 'at `"a}]`; the quote of this text has no end'),
+        ("a.csv", "id,prompt,motion\n1,a,#REF!\n", "row 1 (line 2): column `motion` is #REF!"),
+        ("a.jsonl", '{"prompt": 3}', "row 1: column `prompt` should be text, not int"),
+        ("a.jsonl", '{"prompt": "a", "id": []}', "row 1: column `id` should be text, not list"),
+        ("a.jsonl", '{"prompt": "a \\ud83d"}', "`prompt` has half a character at position 3"),
+        ("a.jsonl", '{"prompt": "a", "motion": "\\ud83d"}', "`motion` has half a character"),
+        ("-", "caption_en\na\n", "input: has no column `prompt`; the columns are caption_en"),
+        # What other programs save, and what a failed download leaves.
+        ("a.txt", "{\\rtf1\\ansi\n\\f0 a frog}", "is formatted text; save it as plain text"),
+        ("a.txt", "\ufeff\n<!DOCTYPE html>\n<p>", "is a web page; download the file itself"),
+        ("a.txt", "version https://git-lfs.github.com/spec/v1\n", "is a pointer of Git LFS"),
+        ("a.txt", "['a frog', 'a bell']", "texts have straight double quotes"),
+        ("-", '{"prompt": ""}', "standard input, row 1: column `prompt` is empty"),
+        ("a.parquet", "PAR1 and no more", "cannot be read as Parquet"),
+        ("a.xlsx", b"PK\x03\x04 and no more", "is no workbook that can be read"),
+    ],
+    ids=lambda value: repr(value)[:50],
+)
+def test_a_bad_file(name: str, content: str | bytes, line: str) -> None:
+    with pytest.raises(UserError) as error:
+        read(name, content)
+    assert str(error.value).startswith("standard input" if name == "-" else name)
+    assert line in str(error.value)
+    assert "\n" not in str(error.value)
+    assert len(str(error.value)) < 300
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "prompts", "left_out"),
+    [
+        # Comments count as rows: the prompts have the ids that they had when these were prompts.
+        ("a.txt", "# night\na frog\n\n// snow\na bell", {"2": "a frog", "4": "a bell"}, "2 lines"),
+        ("a.txt", "#sunset\n#1 fan\n#\n## x", {"1": "#sunset", "2": "#1 fan"}, "2 lines"),
+        ("a.csv", "prompt\n# night\na frog\n", {"2": "a frog"}, "1 line "),
+        ("a.csv", "# of me, 2026\nid,prompt\n# 1,a\n2,b\n", {"2": "b"}, "1 line "),
+        ("a.txt", "a\n```\nb\n```\nc", {"1": "a", "3": "b", "5": "c"}, "2 "),
+        ("a.txt", "Two prompts:\n\n1. a\n2. b\n", {"2": "a", "3": "b"}, "1 line "),
+        ("a.txt", "Sure!\n\n1. a frog\n2. b\n\nEnjoy!", {"2": "a frog", "3": "b"}, "2 lines"),
+        ("a.txt", "a frog\n- b\n- c", {"1": "a frog", "2": "b", "3": "c"}, ""),
+        ("a.txt", "1. a frog\na bell\n2. c", {"1": "a frog", "2": "a bell", "3": "c"}, ""),
+        ("a.txt", "- a frog\n* [x] a bell", {"1": "a frog", "2": "a bell"}, ""),
+        ("a.txt", "3. Liga\n7. Himmel", {"1": "3. Liga", "2": "7. Himmel"}, ""),
+        ("a.md", "# All\n\n## Night\n- a frog\n", {"3": "a frog"}, "2 lines"),
+        ("a.csv", "```csv\nid,prompt\nx,a frog\n```\nEnjoy!", {"x": "a frog"}, ""),
+        ("a.txt", 'Sure!\n```json\n["a frog", "a bell"]\n```', {"1": "a frog", "2": "a bell"}, ""),
+        ("a.csv", "| id | prompt |\n|:--|:-:|\n| x | a \\| b |\n", {"x": "a | b"}, ""),
+        ("a.txt", "A table\n\n|prompt|\n|---|\n|a frog|\n\nEnjoy!", {"2": "a frog"}, "1 line "),
+        ("a.txt", "**Prompt 1:** a\n**Prompt 2:** a **red** car", {"1": "a", "2": "a red car"}, ""),
+        ("a.txt", "Prompts:\na frog\na bell", {"2": "a frog", "3": "a bell"}, "1 line "),
+        ("a.csv", "id,prompt\nx,a\n\ufeffid,prompt\ny,b", {"x": "a", "y": "b"}, "1 line "),
+        # As other programs write JSON.
+        ("a.json", '{"1": "a frog", "2": "a bell"}', {"1": "a frog", "2": "a bell"}, ""),
+        ("a.json", '{"x": {"prompt": "a"}, "y": {"prompt": "b"}}', {"x": "a", "y": "b"}, ""),
+        ("a.json", '{\n"prompts": [\n"a",\n"b"\n]\n}', {"1": "a", "2": "b"}, ""),
+        ("a.json", '{"v": 1, "rows": [{"id": "x", "text": "a"}]}', {"x": "a"}, ""),
+        ("a.json", '{"id": ["x", "y"], "prompt": ["a", "b"]}', {"x": "a", "y": "b"}, ""),
+        ("a.json", '{"prompt": {"0": "a"}, "id": {"0": "x"}}', {"x": "a"}, ""),
+        ("a.json", '["a // b, ]", // no\n/* no */ "c",\n]', {"1": "a // b, ]", "2": "c"}, ""),
+        ("a.jsonl", '# no\n{"prompt": "a"}\n{\n"prompt": "b"}', {"1": "a", "2": "b"}, ""),
+        ("a.json", '[{"prompt": "a", "id": NaN, "seed": NaN}]', {"1": "a"}, ""),
+        ("a.csv", "id,prompt\n1,#REF!\n,a\n3,#N/A\n#N/A,b", {"2": "a", "4": "b"}, "; a cell is"),
+    ],
+)  # fmt: skip
+def test_what_is_no_prompt(
+    name: str, text: str, prompts: dict[str, str], left_out: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert dict(read(name, text)) == prompts
+    said = [record.getMessage() for record in caplog.records]
+    assert f": left out {left_out}".replace("out ;", "out;") in said[0] if left_out else not said
+
+
+def test_a_text_in_curly_quotes_is_not_torn(caplog: pytest.LogCaptureFixture) -> None:
+    assert read("a.csv", "id,prompt\n1,\u201ca fish, slowly\u201d\n") == [("1", "a fish, slowly")]
+    assert not caplog.records
+
+
+def test_paths_that_cannot_be_read(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match=r"none\.csv: cannot be read \(No such file"):
+        read_prompts(Path("none.csv"))
+    with pytest.raises(UserError, match="cannot be read"):
+        read_prompts(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("text", "names", "line"),
+    [
+        ('id,prompt\nA,"a\nb"\na,c\n', ["A", "a-2"], "row 2 (line 4) is a-2"),
+        ("id,prompt\n2,a\n,c\n", ["2", "2-2"], "row 2 (line 3) is 2-2"),
+        ("id,prompt\n1,a\n1,b\n1,c\n1-2,d\n", ["1", "1-3", "1-4", "1-2"], "row 3 (line 4) is 1-4"),
+        ("id,prompt\n" + "1,a\n" * 6, ["1", *(f"1-{n}" for n in range(2, 7))], "and 2 more"),
+    ],
+)
+def test_repeated_ids_are_numbered(
+    caplog: pytest.LogCaptureFixture, text: str, names: list[str], line: str
+) -> None:
+    assert [name for name, _ in read("a.csv", text)] == names
+    (record,) = caplog.records
+    assert record.getMessage().startswith("a.csv: column `id` has repeated ids; row ")
+    assert line in record.getMessage()
+
+
+def test_only_repeated_ids_are_warned_of_and_only_by_the_first_process(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read("a.csv", "id,prompt\n1,a\n2,a\n")
+    monkeypatch.setenv("RANK", "1")
+    read("a.csv", "id,prompt\n1,a\n1,a\n")
+    assert not caplog.records
+
+
+def test_parquet() -> None:
+    rows = {"id": [7, None], "prompt": ["a car, red", "a fish"], "n": [1.0, 2.0]}
+    parquet.write_table(pyarrow.table(rows), "a.parquet")
+    assert read_prompts(Path("a.parquet")) == [("7", "a car, red"), ("2", "a fish")]
+    parquet.write_table(pyarrow.table({"size": ["a car"]}), "b.parquet")
+    with pytest.raises(UserError, match=r"parquet: has no column `prompt`; the columns are size"):
+        read_prompts(Path("b.parquet"))
+
+
+def test_the_examples_that_ship() -> None:
+    assert len(read_prompts(ROOT / "prompts" / "examples.csv")) == 8
+
+
+def test_seeds_depend_on_nothing_but_seed_id_and_repeat() -> None:
+    few = make_jobs([("b", "y")], repeat=2, seed=5)
+    many = make_jobs([("a", "x"), ("b", "z")], repeat=4, seed=5)
+    assert [job.seed for job in few] == [job.seed for job in many[4:6]]
+    assert len({job.seed for job in many}) == 8
+    assert video_seed(5, "b", 0) == 0xE079E5402D18  # recorded: old seeds keep their videos
+    assert video_seed(6, "b", 0) != video_seed(5, "b", 0)
+
+
+@pytest.mark.parametrize(
+    ("encoding", "text"),
+    [
+        ("utf-8-sig", "ein Bär"),
+        ("utf-16", "ein Bär"),
+        ("utf-16-le", "ein Bär"),
+        ("cp1252", "un café près de l'église"),
+        ("cp1253", "ένας βάτραχος πέφτει"),
+        ("cp932", "カエルが空から落ちる"),
+        ("gb18030", "一只青蛙从天上掉下来"),
+    ],
+)
+def test_encodings(encoding: str, text: str, caplog: pytest.LogCaptureFixture) -> None:
+    assert read("a.csv", f"id,prompt\r\n1,{text}\r\n".encode(encoding)) == [("1", text)]
+    said = [record.getMessage() for record in caplog.records]
+    assert [line.split(".")[1] for line in said] == (
+        [] if encoding.startswith("utf") else [f"csv: is not UTF-8 text; read as {encoding}"]
+    )
+
+
+def test_a_row_may_have_its_own_seed_and_negative_prompt() -> None:
+    largest = 2**63 - 1  # as for --seed
+    lines = ("prompt,Seed,negative prompt", f"a,{largest},blurry", "b,,", "c,nan,nan", "d,-,None")
+    first, *others = make_jobs(read("a.csv", "\n".join(lines)), repeat=1, seed=3)
+    assert (first.seed, first.negative_prompt) == (video_seed(largest, "1", 0), "blurry")
+    assert [job.seed for job in others] == [video_seed(3, name, 0) for name in "234"]
+    assert [job.negative_prompt for job in others] == [None] * 3
+
+
+def test_a_picture_is_found_by_a_path_of_windows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "pictures").mkdir()
+    (tmp_path / "pictures/cat.png").touch()
+    names = ("pictures\\cat.PNG", "~/pictures/cat.png", "gone.png")
+    (tmp_path / "a.json").write_text(json.dumps([{"prompt": "a", "image": n} for n in names]))
+    found = [row.image for row in read_prompts(tmp_path / "a.json")]
+    assert found == [f"{tmp_path}/{name}" for name in ("pictures/cat.png",) * 2 + ("gone.png",)]
+
+
+def test_a_column_that_nobody_wants_is_named_once(caplog: pytest.LogCaptureFixture) -> None:
+    read("a.csv", "id,prompt,Style,size\n1,a,b,c\n2,a,b,c\n")
+    assert [record.getMessage() for record in caplog.records] == [
+        "a.csv: not used: column `Style`, `size`"
+    ]
+
+
+def test_a_comma_that_tears_a_text_is_named(caplog: pytest.LogCaptureFixture) -> None:
+    read("a.csv", "id,prompt,motion\n1,a frog falls, slowly\n")
+    (record,) = caplog.records
+    assert "row 1 (line 2): 'slowly' is read as `motion`" in record.getMessage()
+    caplog.clear()
+    read("a.csv", "id, prompt, motion\n1, a frog, falls\n")
+    assert not caplog.records
+
+
+def workbook(rows: str, sheets: int = 1, hidden: int = 0) -> bytes:
+    """An Excel workbook whose sheets have these rows, as XML; the first ones are hidden."""
+    main = "http://schemas.openxmlformats.org/spreadsheetml/2006/main"
+    kinds = "http://schemas.openxmlformats.org/officeDocument/2006/relationships"
+    package = "http://schemas.openxmlformats.org/package/2006/relationships"
+    numbers = range(1, sheets + 1)
+    states = ["hidden"] * hidden + ["visible"] * sheets
+    listed = "".join(
+        f'<sheet name="S{n}" sheetId="{n}" r:id="r{n}" state="{state}"/>'
+        for n, state in zip(numbers, states, strict=False)
+    )
+    links = "".join(
+        f'<Relationship Id="r{n}" Type="{kinds}/worksheet" Target="worksheets/s{n}.xml"/>'
+        for n in numbers
+    )
+    stream = io.BytesIO()
+    with ZipFile(stream, "w") as file:
+        file.writestr(
+            "xl/workbook.xml",
+            f'<workbook xmlns="{main}" xmlns:r="{kinds}"><sheets>{listed}</sheets></workbook>',
+        )
+        file.writestr(
+            "xl/_rels/workbook.xml.rels",
+            f'<Relationships xmlns="{package}">{links}</Relationships>',
+        )
+        for n in numbers:
+            sheet = f'<worksheet xmlns="{main}"><sheetData>{rows}</sheetData></worksheet>'
+            file.writestr(f"xl/worksheets/s{n}.xml", sheet)
+    return stream.getvalue()
+
+
+@pytest.mark.parametrize("name", ["a.xlsx", "a.csv"])
+def test_workbooks(name: str, caplog: pytest.LogCaptureFixture) -> None:
+    def text(place: str, content: str) -> str:
+        return f'<c r="{place}" t="inlineStr"><is><t>{content}</t></is></c>'
+
+    rows = (
+        f"<row r='1'>{text('A1', 'My prompts')}</row>"
+        f"<row r='3'>{text('A3', 'ID')}{text('B3', 'Prompt')}</row>"
+        f"<row r='4'><c r='A4'><v>7</v></c>{text('B4', 'a, b')}</row>"
+    )
+    assert read(name, workbook(rows)) == [("7", "a, b")]
+    assert not caplog.records
+    comment = f"<row r='5'>{text('A5', '# snow')}</row><row r='6'>{text('B6', 'c')}</row>"
+    assert read(name, workbook(rows + comment)) == [("7", "a, b"), ("3", "c")]
+    assert "left out 1 line " in caplog.text
+    assert read(name, workbook(rows, sheets=2)) == [("7", "a, b")]
+    assert "only its first sheet is read, 'S1'" in caplog.text
+    assert read(name, workbook(rows, sheets=2, hidden=1)) == [("7", "a, b")]
+    assert "'S2'" not in caplog.text  # the only one that can be seen
+    locked = b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1" + "EncryptedPackage".encode("utf-16-le")
+    with pytest.raises(UserError, match=r"has a password; save it without one"):
+        read(name, locked)
+    without = patch.dict("sys.modules", python_calamine=None)
+    with without, pytest.raises(UserError, match=r"is an Excel workbook; save it as CSV, or run"):
+        read(name, workbook(rows))
+
+
+PIECES = (
+    *(b"prompt", b"id", b"seed", b"a car", b"1", b",", b";", b"\t", b"|", b'"', b"'", b"\n", b"\r"),
+    *(b" ", b"- ", b"1. ", b"# ", b"```", b"---", b"[", b"]", b"{", b"}", b":", b'{"prompt": "a"}'),
+    *(
+        b"\\|",
+        b"sep=;",
+        "\u201c".encode(),
+        b"#REF!",
+        b"\0",
+        b"\xff",
+        b"\xe9",
+        b"\xfe",
+        b"PK\3\4",
+        b"PAR1",
+    ),
+    *(b"\xef\xbb\xbf", "\u2028".encode(), b"id,prompt\n"),
+)
+names = st.sampled_from(["a.csv", "a.txt", "a.json", "a.jsonl", "a.md", "a.yaml"])
+
+
+@given(names, st.lists(st.sampled_from(PIECES), max_size=10).map(b"".join) | st.binary())
+@example("a.csv", b"prompt\na car in a caf\xe9")
+@example("a.yaml", b"null: a\n[a]: b")
+def test_any_file_has_prompts_or_is_refused(name: str, content: bytes) -> None:
+    try:
+        assert read(name, content)
+    except UserError as error:
+        (_,) = str(error).splitlines()
+
+
+texts = st.text(
+    st.characters(exclude_categories=["C", "Z"]) | st.sampled_from(" ,;\t\"'\n|"), min_size=1
+)
+
+
+@given(st.lists(texts.filter(str.strip), min_size=1), st.sampled_from(",;\t"))
+def test_what_a_program_writes_reads_back(prompts: Sequence[str], mark: str) -> None:
+    prompts = [f"a {prompt.strip()}" for prompt in prompts]
+    table = io.StringIO(newline="")
+    csv.writer(table, delimiter=mark).writerows([["id", "prompt"], *enumerate(prompts, 1)])
+    expected = [(str(number), prompt) for number, prompt in enumerate(prompts, 1)]
+    assert read("a.csv", table.getvalue()) == expected
+    assert read("a.json", json.dumps(prompts)) == expected
+
+
+def test_a_job_has_the_texts_of_its_row_or_else_of_the_configuration() -> None:
+    motion = ("0: rises", "4: falls")
+    config = InferenceConfig(motion=motion, negative_prompt="blur", speed="2px")
+    rows = [("1", "a car"), PromptRow(("2", "a car", "grows"), negative_prompt="snow")]
+    first, second = make_jobs(rows, 1, 0, config)
+    assert read_motion(first.motion) == read_motion(motion)
+    assert (first.negative_prompt, first.speed) == ("blur", "2px")
+    assert second.texts == ("a car", "grows", "snow", "2px")

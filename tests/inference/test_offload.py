@@ -1,0 +1,134 @@
+"""Saving memory changes no video: prompts encoded before, parts left out, parts offloaded."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from accelerate import cpu_offload
+from accelerate.hooks import ModelHook, add_hook_to_module, remove_hook_from_module
+from diffusers import DPMSolverMultistepScheduler
+from torch import nn
+
+from demo_t2v.config import InferenceConfig
+from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.runner import Runner
+from demo_t2v.model_zoo.memory import DENOISING, TEXT, Plan
+from demo_t2v.model_zoo.resolve import load_pipeline, resolve
+from demo_t2v.pipeline import DemoPipeline
+from helpers import in_process
+from helpers.pipelines import latents_of, seeded
+from helpers.program import messages
+
+PROMPTS = ["a car falls", "the fish grows"]
+
+
+@pytest.fixture
+def fresh(tiny_folder: Path) -> DemoPipeline:
+    """A pipeline that a test may change."""
+    return load_pipeline(str(tiny_folder), "cpu")
+
+
+def networks(pipeline: DemoPipeline) -> dict[str, nn.Module]:
+    return {k: v for k, v in pipeline.components.items() if isinstance(v, nn.Module)}
+
+
+@pytest.mark.parametrize("scale", [1.0, 3.0])
+def test_dropped_text_encoders_change_no_bit(tiny_folder: Path, scale: float) -> None:
+    """Also in the last batch, which is smaller, and with the scheduler of a preset."""
+    config = InferenceConfig(
+        device="cpu", preset="fast", guidance_scale=scale, batch_size=2, negative_prompt="snow"
+    )
+    jobs = make_jobs([("a", "a car falls"), ("b", "a fish"), ("c", "a pear")], repeat=1, seed=1)
+    model = resolve(str(tiny_folder))
+    complete = Runner.load(model, config)
+    assert complete.prompt_embeds == {}
+    assert isinstance(complete.pipeline.scheduler, DPMSolverMultistepScheduler)
+    lean = Runner.load(model, config, Plan(16, drop_text=True), jobs)
+    assert [getattr(lean.pipeline, name) for name in TEXT] == [None, None]
+    first, second = list(complete.videos(jobs)), list(lean.videos(jobs))
+    assert [video.job for video in second] == jobs
+    for one, other in zip(first, second, strict=True):
+        assert np.array_equal(one.frames, other.frames)
+
+
+def test_parts_are_left_out_and_the_rest_is_in_the_precision(tiny_folder: Path) -> None:
+    for without, others in ((TEXT, DENOISING), (DENOISING, TEXT)):
+        pipeline = resolve(str(tiny_folder)).load("cpu", "bfloat16", without=without)
+        assert all(getattr(pipeline, name) is None for name in without)
+        weights = [w for name in others for w in getattr(pipeline, name).parameters()]
+        assert {weight.dtype for weight in weights} == {torch.bfloat16}
+
+
+def test_every_network_is_called_for_before_its_weights_are_used(
+    tiny_pipeline: DemoPipeline,
+) -> None:
+    """What offloading hangs on: accelerate's hook comes first, in the order of the sequence."""
+    order: list[str] = []
+
+    class Arrival(ModelHook):
+        def __init__(self, name: str) -> None:
+            self.name = name
+
+        def pre_forward(self, _: nn.Module, *args: Any, **kwargs: Any) -> tuple[Any, Any]:
+            order.append(self.name)
+            return args, kwargs
+
+    projection = tiny_pipeline.unet.mid_block.attentions[0].transformer_blocks[0].attn2.to_k
+    for name, module in networks(tiny_pipeline).items():
+        add_hook_to_module(module, Arrival(name))
+    hook = projection.register_forward_pre_hook(lambda *_: order.append("keys"))
+    try:
+        tiny_pipeline("a car", num_inference_steps=1)
+    finally:
+        hook.remove()
+        for module in networks(tiny_pipeline).values():
+            remove_hook_from_module(module)
+    first = list(dict.fromkeys(order))
+    assert first.index("keys") == first.index("unet") + 1
+    first.remove("keys")
+    assert first == DemoPipeline.model_cpu_offload_seq.split("->")
+    assert set(first) == set(networks(tiny_pipeline))
+
+
+def test_model_offload_changes_no_video(tiny_pipeline: DemoPipeline, fresh: DemoPipeline) -> None:
+    """accelerate's hooks as on a GPU; here the device that they move weights to is the CPU."""
+    options = {"num_inference_steps": 1, "output_type": "np"}
+    expected = latents_of(tiny_pipeline, PROMPTS, **options)
+    fresh.enable_model_cpu_offload(device="cpu")
+    for _ in range(2):  # the hooks are set anew after a call
+        assert np.array_equal(latents_of(fresh, PROMPTS, **options), expected)
+    assert hasattr(fresh.unet, "_hf_hook")
+    states, negatives = fresh.encode_prompt(PROMPTS, negative_prompt="")
+    embeds = {"prompt_embeds": states, "negative_prompt_embeds": negatives}
+    assert np.array_equal(fresh(**embeds, generator=seeded(0, 1), **options).frames, expected)
+
+
+def test_offloading_every_layer_changes_no_video(
+    tiny_pipeline: DemoPipeline, fresh: DemoPipeline
+) -> None:
+    """Without a GPU the pipeline's own method would name the device cpu:0.
+
+    For accelerate that is another one than the weights' cpu.
+    """
+    modules = networks(fresh).values()
+    if torch.cuda.is_available():
+        fresh.enable_sequential_cpu_offload()
+    else:
+        for module in modules:
+            cpu_offload(module, torch.device("cpu"), offload_buffers=len(module._parameters) > 0)
+    options = {"num_inference_steps": 1, "output_type": "pt"}
+    frames, expected = (latents_of(one, PROMPTS, **options).cpu() for one in (fresh, tiny_pipeline))
+    torch.testing.assert_close(frames, expected, rtol=1e-3, atol=1e-3)
+    assert {w.device.type for module in modules for w in module.parameters()} == {"meta"}
+
+
+def test_max_memory_says_what_it_picked(tiny_folder: Path, tmp_path: Path) -> None:
+    words = ("generate", "a car", "--model", tiny_folder, "--steps", 1, "--device", "cpu")
+    done = in_process.run(tmp_path, *words, "--json", "--max-memory", "64GB")
+    assert done.returncode == 0, done.stderr
+    assert len(messages(done.stderr)) == 1
+    assert "all parts in memory, 16 frames decoded at once" in done.stderr
+    assert len(json.loads(done.stdout)["videos"]) == 1

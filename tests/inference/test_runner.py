@@ -1,0 +1,273 @@
+"""Videos in batches: prompts and seeds, batches that fail, short memory, and writing meanwhile."""
+
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+import torch
+from numpy.typing import NDArray
+from torch import nn
+from torch.utils.hooks import RemovableHandle
+
+from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.diffusion.schedulers import make_scheduler
+from demo_t2v.inference.jobs import Failure, Job, PromptRow, Video, make_jobs, split_batches
+from demo_t2v.inference.prompt_embeds import encode_prompts
+from demo_t2v.inference.runner import CancelledError, Runner, Step, out_of_memory
+from demo_t2v.model_zoo.convert.importer import modelscope_scheduler
+from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.pipeline import DemoPipeline
+from helpers.pipelines import changed, in_one_step
+
+JOBS = make_jobs([(name, f"a {name} falls") for name in "abcdefg"], repeat=1, seed=0)
+CONFIG = InferenceConfig(
+    device="cpu", num_frames=2, num_inference_steps=1, guidance_scale=3.0, batch_size=4
+)
+
+
+@pytest.fixture(scope="module")
+def embeds(tiny_pipeline: DemoPipeline) -> dict[tuple[str, str], Any]:
+    return encode_prompts(tiny_pipeline, JOBS, Runner(tiny_pipeline, CONFIG).config)
+
+
+@pytest.fixture
+def runner(tiny_pipeline: DemoPipeline, embeds: dict[tuple[str, str], Any]) -> Runner:
+    """Its prompts are encoded."""
+    return Runner(tiny_pipeline, CONFIG, embeds)
+
+
+def made(runner: Runner, jobs: Sequence[Job] = JOBS) -> tuple[list[Video], list[Failure], int]:
+    """The videos and the failures of a run, and the number of steps that it counted."""
+    steps: list[int] = []
+    batches = split_batches(jobs, runner.config.batch_size)
+    results = runner.run(batches, lambda result: result, steps.append)
+    failures = [result for result in results if isinstance(result, Failure)]
+    return [result for result in results if isinstance(result, Video)], failures, sum(steps)
+
+
+def test_videos_do_not_depend_on_their_batch_nor_on_overlap(runner: Runner) -> None:
+    videos, failures, steps = made(runner)
+    assert [video.job for video in videos] == JOBS
+    assert not failures
+    assert steps == len(JOBS)
+    assert videos[0].seconds > 0
+    first = videos[0].frames.astype(int)
+    assert first.shape == (2, 32, 32, 3)
+    (alone,) = runner.videos(JOBS[:1])
+    assert np.abs(first - alone.frames).max() <= 1
+    (other,) = runner.videos([replace(JOBS[0], seed=5)])
+    assert np.abs(first - other.frames).max() > 1
+    one_by_one, _, _ = made(replace(runner, max_pending=0))
+    assert all(np.array_equal(a.frames, b.frames) for a, b in zip(videos, one_by_one, strict=True))
+    assert (runner.device, runner.dtype) == ("cpu", "float32")
+
+
+def test_steps_are_counted_as_asked_for_where_the_scheduler_takes_more(
+    tiny_pipeline: DemoPipeline,
+) -> None:
+    config = CONFIG.model_copy(update={"num_inference_steps": 3})  # a stride of 333: four timesteps
+    counted: list[int] = []
+    seen: list[Step] = []
+    runner = Runner(changed(tiny_pipeline, scheduler=modelscope_scheduler()), config)
+    runner.denoise(JOBS[:2], counted.append, seen.append)
+    assert [(step.number, step.total) for step in seen] == [(n, 4) for n in range(1, 5)]
+    assert sum(counted) == 2 * 3
+    assert set(counted) == {0, 2}
+
+
+@pytest.mark.parametrize(
+    ("scheduler", "settings", "line"),
+    [
+        ("ddim", {"height": 33, "width": 32}, "height 33: "),
+        ("ddim", {"num_inference_steps": 220}, "220: too far from a divisor of 1000"),
+        ("lcm", {"num_inference_steps": 60}, "50"),
+    ],
+)
+def test_settings_are_checked_at_once(
+    tiny_pipeline: DemoPipeline, scheduler: str, settings: dict[str, int], line: str
+) -> None:
+    scheduler = make_scheduler(scheduler, in_one_step(tiny_pipeline).scheduler.config)
+    with pytest.raises(ConfigError, match=line):
+        Runner(changed(tiny_pipeline, scheduler=scheduler), CONFIG.model_copy(update=settings))
+
+
+def test_a_callback_gets_the_latents_and_can_end_the_run(
+    runner: Runner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    runner.config = runner.config.model_copy(update={"num_inference_steps": 2})
+    seen: list[Step] = []
+    together = list(runner.videos(JOBS[:2], on_step=seen.append))
+    assert [(step.number, step.total) for step in seen] == [(1, 2), (2, 2)]
+    assert {step.latents.shape for step in seen} == {step.clean.shape for step in seen}
+    assert seen[0].latents.shape == (2, 4, 2, 4, 4)
+    decoded = runner.pipeline.decode_latents(seen[-1].latents).detach().numpy()
+    assert np.abs(decoded[0] * 255 - together[0].frames).max() <= 1
+    monkeypatch.setattr(runner.pipeline, "decode_latents", lambda *_: pytest.fail("decoded"))
+
+    def end(step: Step) -> None:
+        raise CancelledError(step.number)
+
+    with pytest.raises(CancelledError, match="1"):
+        list(runner.videos(JOBS[:2], on_step=end))
+
+
+@pytest.mark.parametrize("encoded", [False, True])
+def test_motion_and_negative_prompts(tiny_pipeline: DemoPipeline, encoded: bool) -> None:
+    """With and without prompts that are encoded before."""
+    pipeline = in_one_step(tiny_pipeline)
+    pipelines = {prompt: changed(pipeline, negative_prompt=prompt) for prompt in ("", "snow")}
+
+    def video(of_the_model: str = "", **settings: object) -> NDArray[np.uint8]:
+        runner = Runner(pipelines[of_the_model], CONFIG.model_copy(update=settings))
+        jobs = make_jobs([("a", JOBS[0].prompt)], 1, 0, runner.config)
+        if encoded:
+            runner.prompt_embeds = encode_prompts(runner.pipeline, jobs, runner.config)
+        return next(runner.videos(jobs)).frames
+
+    plain, snow = video(), video(negative_prompt="snow")
+    assert (video(motion_prompt=JOBS[0].prompt, motion_strength=1.0) == plain).all()
+    assert (video(motion_prompt="it grows") != plain).any()
+    assert (video(motion_strength=0.0) != plain).any()
+    assert (snow != plain).any()
+    assert (video("snow") == snow).all()
+    assert (video("snow", negative_prompt="") == plain).all()
+
+
+def test_each_text_is_encoded_once_with_its_own_negative_prompt(
+    tiny_pipeline: DemoPipeline,
+) -> None:
+    config = CONFIG.model_copy(update={"negative_prompt": "a hat", "batch_size": 2})
+    rows = [PromptRow(("1", "a car"), negative_prompt="blurry")]
+    rows += [PromptRow((name, "a car")) for name in "23"]
+    embeds = encode_prompts(tiny_pipeline, make_jobs(rows, 1, 0, config), config)
+    assert [negative for _, _, negative, _ in embeds] == ["blurry", "a hat"]
+    expected, _ = tiny_pipeline.encode_prompt(["a car", "blurry", "a hat"])
+    for row, (states, negatives) in enumerate(embeds.values(), start=1):
+        assert states.content.shape == (1, 16, 24)
+        assert torch.allclose(states.content[0], expected.content[0], atol=1e-5)
+        assert negatives is not None
+        assert torch.allclose(negatives.content[0], expected.content[row], atol=1e-5)
+
+
+def test_a_prompt_that_fails_costs_no_other(runner: Runner) -> None:
+    runner.prompt_embeds = embeds = dict(runner.prompt_embeds)
+    del embeds[JOBS[1].texts]
+    states, negatives = embeds[JOBS[5].texts]
+    embeds[JOBS[5].texts] = (states.map(lambda t: t * float("nan")), negatives)
+    videos, failures, steps = made(runner)
+    assert [video.job.id for video in videos] == list("acdeg")
+    assert [(failure.entry["id"], failure.entry["reason"]) for failure in failures] == [
+        ("b", str(JOBS[1].texts)),  # its embeddings are missing
+        ("f", "the network's numbers overflowed: --dtype float32 has more range"),
+    ]
+    assert steps == len(JOBS) - 1  # the steps of failed attempts do not count
+    with pytest.raises(ArithmeticError, match="float32"):
+        list(runner.videos(JOBS[5:6]))
+
+
+@pytest.mark.parametrize("error", [OSError("gone"), CancelledError("enough")])
+def test_fatal_errors_end_the_run_at_once(runner: Runner, error: Exception) -> None:
+    fail = Mock(side_effect=error)
+    with (
+        runner.pipeline.unet.register_forward_pre_hook(fail),
+        pytest.raises(type(error), match=str(error)),
+    ):
+        made(runner)
+    fail.assert_called_once()
+
+
+def hungry(network: nn.Module, most: int) -> RemovableHandle:
+    """Have a network ask for more memory than any computer has, for more than so many rows."""
+
+    def ask(_: nn.Module, inputs: tuple[torch.Tensor, ...]) -> None:
+        if len(inputs[0]) > most:
+            torch.empty(1 << 56)
+
+    return network.register_forward_pre_hook(ask)
+
+
+def test_a_batch_that_does_not_fit_is_halved(runner: Runner) -> None:
+    rows: list[int] = []
+    unet, decoder = runner.pipeline.unet, runner.pipeline.vae.decoder
+    with (
+        unet.register_forward_pre_hook(lambda _, inputs: rows.append(len(inputs[0]))),
+        hungry(unet, 4),  # guidance doubles the rows
+        hungry(decoder, 3),
+    ):
+        videos, failures, steps = made(runner)
+        assert not failures
+        assert [video.job for video in videos] == JOBS
+        assert rows == [8, 4, 4, 6, 4, 2]  # four at once, then two and two; three, ...
+        assert steps == len(JOBS)
+        with pytest.raises(RuntimeError, match="allocate memory"):
+            made(replace(runner, max_pending=0, lockstep=True))  # no batch is made again
+
+
+def test_one_video_that_does_not_fit_is_a_failure(runner: Runner) -> None:
+    with hungry(runner.pipeline.vae.decoder, 0):
+        videos, (failure,), _ = made(runner, JOBS[:1])
+    assert not videos
+    assert out_of_memory(failure.error)
+
+
+@pytest.mark.parametrize("limit", [None, 10**9])
+def test_a_limit_for_the_memory_keeps_decoder_and_denoiser_apart(
+    tiny_folder: Path, limit: int | None
+) -> None:
+    """Without one, the second batch is denoised while the first one is decoded."""
+    config = CONFIG.model_copy(update={"max_memory": limit})
+    runner = Runner.load(resolve(str(tiny_folder)), config)
+    meeting, calls, met = threading.Barrier(2), list[str](), list[str]()
+
+    def call(name: str) -> None:
+        calls.append(name)
+        if calls.count(name) == (1 if name == "decoder" else 2):
+            with suppress(threading.BrokenBarrierError):
+                meeting.wait(0.5 if limit else 60)
+                met.append(name)
+
+    runner.pipeline.vae.decoder.register_forward_pre_hook(lambda *_: call("decoder"))
+    runner.pipeline.unet.register_forward_pre_hook(lambda *_: call("denoiser"))
+    runner.run([JOBS[:1], JOBS[1:2]], lambda video: video)
+    assert sorted(met) == ([] if limit else ["decoder", "denoiser"])
+
+
+def test_what_waits_is_bounded(runner: Runner) -> None:
+    gate, begun = threading.Event(), list[str]()
+
+    def batches() -> Iterator[Sequence[Job]]:
+        for job in JOBS:
+            begun.append(job.id)
+            yield [job]
+
+    taker = threading.Thread(target=runner.run, args=(batches(), lambda _: gate.wait(60)))
+    taker.start()
+    deadline = time.monotonic() + 60
+    while len(begun) < 3 and time.monotonic() < deadline:
+        time.sleep(0.01)
+    time.sleep(0.3)
+    assert begun == list("abc")  # the third has to wait, and nothing is begun behind it
+    gate.set()
+    taker.join()
+    assert begun == list("abcdefg")
+
+
+def test_errors_are_raised_and_what_was_begun_is_finished(runner: Runner) -> None:
+    finished = []
+
+    def finish(result: Video | Failure) -> None:
+        if result.job == JOBS[1]:
+            raise OSError("full")
+        finished.append(result.job)
+
+    with pytest.raises(OSError, match="full"):
+        runner.run([[job] for job in JOBS * 5], finish)
+    assert finished[0] == JOBS[0]
+    assert len(finished) < 5

@@ -1,0 +1,51 @@
+"""Files of the published size, through the command line."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from demo_t2v.model_zoo.convert.files import read_weights
+from demo_t2v.model_zoo.convert.key_maps import (
+    autoencoder_from_original,
+    denoiser_to_original,
+    modelscope_autoencoder,
+)
+from demo_t2v.model_zoo.convert.openclip import to_openclip
+from helpers.published_layout import BASE, DEMO, denoiser, write_published
+
+MEASURED = """
+import resource, subprocess, sys
+code = subprocess.call([sys.executable, "-m", "demo_t2v", *sys.argv[1:]], stdout=2)
+print(resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss * 1024)
+sys.exit(code)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="memory is counted as Linux does")
+def test_it_is_converted_whole_and_in_little_memory(tmp_path: Path) -> None:
+    files = write_published(tmp_path, *BASE[1:], *DEMO, full=True)
+    out = tmp_path / "model"
+    command = [sys.executable, "-c", MEASURED, "convert", str(tmp_path), str(out)]
+    ended = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended.stderr
+    written = sum(file.stat().st_size for file in out.rglob("*.safetensors"))
+    peak = int(ended.stdout)
+    print(f"peak {peak / 2**30:.2f} GiB, written {written / 2**30:.2f} GiB: {peak / written:.2f}")
+    assert peak < 1.3 * written
+
+    state = denoiser_to_original(read_weights(out / "unet"), denoiser(motion=True, full=True))
+    assert len(state) == 1896
+    with torch.device("meta"):
+        vae = modelscope_autoencoder()
+    for ours, theirs in (
+        (state, files["demo.pth"]),
+        (to_openclip(read_weights(out / "content_encoder")), files["open_clip_pytorch_model.bin"]),
+        (to_openclip(read_weights(out / "motion_encoder")), files["motion_encoder.pth"]),
+        (read_weights(out / "vae"), autoencoder_from_original(files["VQGAN_autoencoder.pth"], vae)),
+    ):
+        assert ours
+        assert [key for key in ours if not torch.equal(ours[key], theirs[key])] == []

@@ -1,0 +1,211 @@
+"""Where names lead: to folders, and to repositories on a hub that is a server of this machine."""
+
+import re
+import shutil
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import ClassVar
+
+import pytest
+import torch
+from huggingface_hub import constants
+
+from demo_t2v.core.errors import UserError
+from demo_t2v.core.weight_files import find_weight_file
+from demo_t2v.loaders.lora import adapter_file
+from demo_t2v.loaders.model_folder import BUILT_IN, ModelError
+from demo_t2v.loaders.motion_token_files import word_file
+from demo_t2v.model_zoo.convert.files import (
+    BASE_REPOSITORY,
+    DEMO_REPOSITORY,
+    PublishedFiles,
+)
+from demo_t2v.model_zoo.hub_download import download
+from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.pipeline import DemoPipeline
+from helpers import in_process
+from helpers.http_server import refuse, serve
+from helpers.hub import FolderHub, hub_at
+from helpers.pipelines import differ, latents_of, load_saved
+from helpers.program import assert_one_line
+
+
+@pytest.mark.parametrize("name", ["", "nowhere", "../nowhere", "a/b/c", "a b/c", "/no/where"])
+def test_names_that_lead_nowhere(name: str) -> None:
+    with pytest.raises(ModelError, match=r"is no model; use sprites, a folder .* or a hub"):
+        resolve(name)
+
+
+def config_file(source: str) -> Path:
+    return find_weight_file(source, "config.json", "model", UserError)
+
+
+@pytest.mark.parametrize("name", ["org", "org/folder", "org/file", "org/link"])
+@pytest.mark.parametrize(
+    "find",
+    [
+        adapter_file,
+        word_file,
+        config_file,
+        resolve,
+        lambda name: download(name, ["config.json"]),
+        DemoPipeline.from_pretrained,
+    ],
+)
+def test_a_path_that_exists_is_never_asked_of_the_hub(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, find: Callable[[str], object], name: str
+) -> None:
+    def ask(*_: object, **__: object) -> None:
+        raise AssertionError("the hub is asked")
+
+    for function in ("huggingface_hub.snapshot_download", "diffusers.DiffusionPipeline.download"):
+        monkeypatch.setattr(function, ask)
+    (tmp_path / "org" / "folder").mkdir(parents=True)
+    (tmp_path / "org" / "link").symlink_to("nowhere")
+    (tmp_path / "org" / "file").touch()
+    monkeypatch.chdir(tmp_path)
+    if name == "org/file" and find in (adapter_file, word_file, config_file):
+        assert find(name) == Path(name)  # its content is read later
+        return
+    with pytest.raises((UserError, OSError)) as error:
+        find(name)
+    assert name in str(error.value)
+
+
+class Hub(FolderHub):
+    """Refuses `org/403` with this code, and `cuts` times sends only half of demo.pth."""
+
+    cuts: ClassVar[int]
+
+    def do_GET(self) -> None:  # noqa: N802
+        if refused := re.search(r"org/(\d+)", self.path):
+            self.send_error(int(refused[1]))
+        else:
+            super().do_GET()
+
+    do_HEAD = do_GET  # noqa: N815
+
+    def content(self, file: Path) -> bytes:
+        content = file.read_bytes()
+        if self.command == "GET" and file.name == "demo.pth" and self.cuts:
+            Hub.cuts -= 1
+            return content[: len(content) // 2]
+        return content
+
+
+@pytest.fixture
+def hub(tmp_path: Path) -> Iterator[str]:
+    """The hub's address; it has a repository without a model."""
+    Hub.folder, Hub.sent, Hub.cuts = tmp_path / "hub", [], 0
+    (Hub.folder / "org/empty").mkdir(parents=True)
+    (Hub.folder / "org/empty/README.md").touch()
+    with serve(Hub) as address, hub_at(address, tmp_path):
+        yield address
+
+
+@pytest.mark.usefixtures("hub")
+def test_the_hub_has_no_such_model(tmp_path: Path) -> None:
+    for name, code, line in (
+        ("org/unknown", 2, "is neither a folder here nor a repository on the hub"),
+        ("org/na..me", 2, "is neither a folder here nor a repository"),
+        ("org/empty", 2, "is no diffusers model (no model_index.json)"),
+        ("org/401", 2, "is neither a folder here nor a repository on the hub that you may read"),
+        ("org/403", 2, "403 Forbidden"),
+        ("org/410", 2, "410 Gone"),
+        ("org/200", 1, "its answer is not a hub's; check HF_ENDPOINT and proxies"),
+        ("org/500", 1, "is not on this machine, and the hub does not give it"),
+    ):
+        done = in_process.run(tmp_path, "generate", "a car", "--model", name)
+        assert_one_line(done, code, f"{name}: ", line)
+
+
+def test_a_repository_is_as_good_as_a_folder(
+    tiny_folder: Path, tiny_pipeline: DemoPipeline, tmp_path: Path, hub: str
+) -> None:
+    folder = Path(shutil.copytree(tiny_folder, Hub.folder / "org/name"))
+    shutil.copy(BUILT_IN["sprites"] / "speed.json", folder)
+    (folder / "README.md").write_text("The card.")
+    files = {p.relative_to(folder).as_posix() for p in folder.rglob("*") if p.is_file()}
+    files -= {"README.md", "pipeline.py", "unet/demo_unet.py"}  # which this package does not read
+    pipeline = load_saved("org/name")
+    assert pipeline.speed_calibration is not None
+    assert pipeline.config._name_or_path == "org/name"
+    assert sorted(name for name, _ in Hub.sent) == sorted(files)
+    Hub.sent.clear()
+    stored = load_saved("org/name", local_files_only=True)
+    assert not Hub.sent
+    assert not differ(latents_of(stored), latents_of(tiny_pipeline))
+    with hub_at(hub, tmp_path / "again"):
+        assert resolve("org/name").speed_calibration is not None
+    assert sorted(name for name, _ in Hub.sent) == sorted(files)
+
+
+@pytest.mark.usefixtures("hub")
+def test_a_download_of_the_published_files_resumes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The importer refuses these, which have only the tensor by which it recognizes DEMO."""
+    for repository, names in (
+        (BASE_REPOSITORY, ("VQGAN_autoencoder.pth", "open_clip_pytorch_model.bin")),
+        (DEMO_REPOSITORY, ("demo.pth", "motion_encoder.pth")),
+    ):
+        (Hub.folder / repository).mkdir(parents=True)
+        for name in names:
+            torch.save({"middle_block.4.bias": torch.zeros(9)}, Hub.folder / repository / name)
+    generate = ("generate", "a dog runs", "--model", DEMO_REPOSITORY)
+    Hub.cuts = 99
+    with monkeypatch.context() as patch:
+        patch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1000))
+        done = in_process.run(tmp_path, "download", "demo")
+    assert (done.returncode, Hub.sent) == (2, [])
+    assert "the weights need 0.0 GB more on this disk" in done.stderr.splitlines()[-1]
+    monkeypatch.setattr(constants, "DOWNLOAD_CHUNK_SIZE", 100)  # the part of a chunk is dropped
+    done = in_process.run(tmp_path, "download", "demo")
+    assert done.returncode == 2, done.stderr
+    assert done.stderr.splitlines()[-1].startswith("demo-t2v: demo.pth: is not downloaded (")
+    assert f"{BASE_REPOSITORY}: licence CC BY-NC 4.0" in done.stderr
+    missing = "demo.pth is not downloaded; run `demo-t2v download demo`"
+    assert_one_line(in_process.run(tmp_path, *generate), 2, missing)
+    Hub.cuts, Hub.sent = 1, []
+    done = in_process.run(tmp_path, "download", "demo")
+    assert done.returncode == 0, done.stderr
+    names, starts = zip(*Hub.sent, strict=True)  # what was there is not asked for again
+    assert names == ("demo.pth", "demo.pth", "motion_encoder.pth")
+    assert starts[1] > 0  # nor is what had come
+    for command in (generate, ("convert", DEMO_REPOSITORY, "new")):
+        done = in_process.run(tmp_path, *command)
+        assert_one_line(done, 2, "demo.pth: is no video denoiser; it has no input_blocks.0.0.weig")
+    stored = Path(constants.HF_HUB_CACHE)
+    files = PublishedFiles.find(Hub.folder / DEMO_REPOSITORY)  # DEMO's own files are in it
+    assert files
+    assert [stored in file.parents for file in files] == [False, True, True, False]
+    (cached,) = stored.rglob("demo.pth")
+    damaged = cached.resolve()
+    damaged.write_bytes(b"")
+    line = f"; delete {damaged} and run `demo-t2v download`"
+    assert_one_line(in_process.run(tmp_path, *generate), 2, "demo.pth: is damaged", line)
+    damaged.unlink()
+    assert in_process.run(tmp_path, "download", "demo").returncode == 0
+    assert cached.stat().st_size > 0
+
+
+def test_without_a_network(tmp_path: Path) -> None:
+    """One line: no attempt is repeated, which would print more and take half a minute."""
+    adapter = ("generate", "a car", "--lora", "mine/adaptr")
+    with refuse() as address:
+        for variables in ({}, {"ALL_PROXY": address}, {"HF_HUB_OFFLINE": "1"}):
+            with hub_at(address, tmp_path, **variables):
+                done = in_process.run(tmp_path, *adapter)
+                line = "mine/adaptr: is not on this machine, and the hub does not give it"
+                assert_one_line(done, 1, line)
+        with hub_at(address, tmp_path):
+            done = in_process.run(tmp_path, "generate", "a car", "--model", "org/any")
+            assert_one_line(done, 1, "org/any: ", "the hub does not give it")
+            done = in_process.run(tmp_path, "download")
+    assert done.returncode == 2
+    last = done.stderr.splitlines()[-1]
+    for name in ("demo.pth", "motion_encoder.pth", "VQGAN_autoencoder.pth", "open_clip_pytorch"):
+        assert name in last
+    assert "https://huggingface.co/Ryan-PR/DEMO" in last
+    assert "into one folder, and give that folder to --model" in last

@@ -1,0 +1,202 @@
+"""Repositories on mirrors and without a network, and those with a single component."""
+
+import json
+import shutil
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from huggingface_hub import constants
+
+from demo_t2v.core import hub as hub_module
+from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.pipeline import DemoPipeline
+from helpers import in_process
+from helpers.http_server import refuse, serve
+from helpers.hub import FolderHub, hub_at
+from helpers.program import assert_one_line
+from helpers.tiny_clip import write_tiny_clip
+
+COMMIT = "1" * 40
+
+
+class Broken(FolderHub):
+    """Answers every request in the way that `fault` names."""
+
+    fault = ""
+    waited = False
+
+    def do_GET(self) -> None:  # noqa: N802
+        if self.fault == "silence":
+            self.connection.settimeout(20)
+            try:
+                self.connection.recv(1)  # ends when the client gives up
+            except TimeoutError:
+                Broken.waited = True
+        elif self.fault == "a page":
+            self._send(200, {"Content-Type": "text/html"}, b"<html>Please log in.</html>")
+        else:
+            self._send(int(self.fault), {})
+
+    do_HEAD = do_GET  # noqa: N815
+
+
+@pytest.fixture
+def cached(tiny_folder: Path, tmp_path: Path) -> Path:
+    """The snapshot of `org/name` in the hub's cache."""
+    repository = tmp_path / "hf/hub/models--org--name"
+    (repository / "refs").mkdir(parents=True)
+    (repository / "refs/main").write_text(COMMIT)
+    return Path(shutil.copytree(tiny_folder, repository / "snapshots" / COMMIT))
+
+
+FAULTS = ("silence", "a page", "500", "503", "429", "401", "404", "refused", "proxy", "no name")
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_cached_model_needs_no_network(
+    cached: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    """Nor patience, however long the client may wait."""
+    monkeypatch.setattr(hub_module, "SECONDS", 0.2)
+    monkeypatch.setattr(Broken, "fault", fault)
+    variables = {"HF_HUB_ETAG_TIMEOUT": "1500000000"}
+    with ExitStack() as stack:
+        if fault in ("refused", "proxy"):
+            address = stack.enter_context(refuse())
+            variables |= {"ALL_PROXY": address} if fault == "proxy" else {}
+        else:
+            address = stack.enter_context(serve(Broken))
+        if fault == "no name":
+            monkeypatch.setattr(socket, "getaddrinfo", _no_name)
+        stack.enter_context(hub_at(address, tmp_path, **variables))
+        assert constants.HF_HUB_ETAG_TIMEOUT == 1_500_000_000
+        assert resolve("org/name").folder == cached
+        assert DemoPipeline.download("org/name") == str(cached)
+    assert not Broken.waited
+
+
+def _no_name(*_: object, **__: object) -> None:
+    raise socket.gaierror(-3, "Temporary failure in name resolution")
+
+
+class Unlisted(FolderHub):
+    """Knows its repositories, but not their files."""
+
+    def _send_listing(self, _: Path) -> None:
+        self._send(200, {}, json.dumps({"id": "org/name", "sha": COMMIT}).encode())
+
+
+class Mirror(FolderHub):
+    """Has files, and no answer to any other request."""
+
+    def do_GET(self) -> None:  # noqa: N802
+        if self.path.startswith("/api/"):
+            self._send(404, {})
+        else:
+            super().do_GET()
+
+    do_HEAD = do_GET  # noqa: N815
+
+
+@pytest.fixture
+def hub(request: pytest.FixtureRequest, tiny_folder: Path, tmp_path: Path) -> Iterator[Path]:
+    """The folder of a hub with a model, two single components, and a repository without a model."""
+    folder = tmp_path / "hub"
+    shutil.copytree(tiny_folder, folder / "org/name")
+    shutil.copy(BUILT_IN["sprites"] / "speed.json", folder / "org/name")
+    shutil.copytree(BUILT_IN["sprites"] / "vae", folder / "org/vae")
+    write_tiny_clip(folder / "org/clip")
+    (folder / "org/empty").mkdir()
+    (folder / "org/empty/README.md").touch()
+    base = getattr(request, "param", FolderHub)
+    handler = type("Hub", (base,), {"folder": folder, "sent": []})
+    with serve(handler) as address, hub_at(address, tmp_path):
+        yield folder
+
+
+@pytest.mark.parametrize("hub", [FolderHub, Unlisted, Mirror], indirect=True)
+def test_a_mirror_without_lists_is_enough(hub: Path, tiny_pipeline: DemoPipeline) -> None:
+    """Also for weights in several files."""
+    shutil.rmtree(hub / "org/name/unet")
+    tiny_pipeline.unet.save_pretrained(hub / "org/name/unet", max_shard_size="100KB")
+    assert len(list((hub / "org/name/unet").glob("*.safetensors"))) > 1
+    found, source = (
+        {file.relative_to(folder).as_posix() for file in folder.rglob("*") if file.is_file()}
+        for folder in (resolve("org/name").folder, hub / "org/name")
+    )
+    assert found == {name for name in source if not name.endswith(".py")}
+
+
+TRAIN = """
+task: denoiser
+log_dir: run
+autoencoder: org/vae
+clip: org/clip
+train_dataset: {type: sprites, clips: 1}
+num_steps: 1
+batch_size: 1
+lr: 1.0e-3
+num_frames: 2
+regularization_weight: 0
+tensorboard: off
+model:
+  block_out_channels: [16, 16]
+  layers_per_block: 1
+  attention: [true, false]
+  attention_head_dim: 8
+  norm_num_groups: 4
+"""
+
+
+def test_a_training_with_single_components(hub: Path, tmp_path: Path) -> None:
+    """The denoiser's sizes that follow from them are theirs."""
+    (tmp_path / "train.yaml").write_text(TRAIN)
+    done = in_process.run(tmp_path, "train", "--config", "train.yaml")
+    assert done.returncode == 0, done.stderr
+    sizes = json.loads((tmp_path / "run/final/unet/config.json").read_text())
+    vae = json.loads((hub / "org/vae/config.json").read_text())
+    assert sizes["cross_attention_dim"] == 32
+    assert sizes["in_channels"] == vae["latent_channels"]
+
+
+@pytest.mark.parametrize(
+    ("named", "line"),
+    [
+        ("autoencoder=org/clip", "org/clip: holds clip; AutoencoderKL is needed here"),
+        ("autoencoder=hub/org/clip", "hub/org/clip: holds clip; AutoencoderKL is needed here"),
+        ("clip=org/vae", "org/vae: holds AutoencoderKL; clip or clip_text_model is needed here"),
+        ("clip=hub/org/vae", "hub/org/vae: holds AutoencoderKL; clip or clip_text_model is"),
+        ("clip=org/empty", "org/empty: the hub's repository is no diffusers model"),
+        ("clip=org/removed", "org/removed: is neither a folder here nor a repository on the hub"),
+    ],
+)
+@pytest.mark.usefixtures("hub")
+def test_components_that_do_not_fit(tmp_path: Path, named: str, line: str) -> None:
+    (tmp_path / "train.yaml").write_text(TRAIN)
+    done = in_process.run(tmp_path, "train", "--config", "train.yaml", named)
+    assert_one_line(done, 2, line)
+    assert not (tmp_path / "run/checkpoints").exists()
+
+
+def test_an_interrupted_update_leaves_the_last_model(
+    cached: Path, tmp_path: Path, tiny_folder: Path
+) -> None:
+    """The hub has another commit, and breaks off in the middle of its weights."""
+
+    class Half(FolderHub):
+        folder = tiny_folder
+        sent = []  # noqa: RUF012
+
+        def content(self, file: Path) -> bytes:
+            content = super().content(file)
+            return content[: len(content) // 2] if file.suffix == ".safetensors" else content
+
+    with serve(Half) as address, hub_at(address, tmp_path):
+        assert resolve("org/name").folder == cached
+    assert Half.sent
+    with hub_at(address, tmp_path, HF_HUB_OFFLINE="1"):
+        assert resolve("org/name").folder == cached

@@ -1,0 +1,98 @@
+"""Adapters in files for other programs: diffusers' own pipeline, and ComfyUI."""
+
+import json
+from copy import deepcopy
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from diffusers import TextToVideoSDPipeline, UNet3DConditionModel
+from peft import PeftModel
+from safetensors.torch import load_file, save_file
+
+from demo_t2v.loaders.lora import add_lora, layers_of
+from demo_t2v.model_zoo.convert.lora_export import export_adapter
+from demo_t2v.models.unet import DemoUNet
+from demo_t2v.pipeline import DemoPipeline
+from helpers import in_process
+from helpers.diffusers_folder import write_text_to_video_folder
+from helpers.pipelines import changed
+from helpers.program import assert_one_line
+from helpers.tiny_networks import shake, tiny_unet
+
+KEYS = Path(__file__).parents[1] / "data/modelscope_unet_keys.json"
+THEIRS = {"attention": (True, False), "norm_num_groups": 8, "block_out_channels": (32, 64)}
+THEIRS |= {"num_input_heads": 8}
+"""The sizes of the network that `write_text_to_video_folder` saves."""
+
+
+def adapter(pipeline: DemoPipeline, target: Any, folder: Path) -> DemoPipeline:
+    """A pipeline with an adapter of rank 4 and alpha 8, which is also in `folder`."""
+    encoder = deepcopy(pipeline.motion_encoder)
+    made = changed(pipeline, unet=tiny_unet(**THEIRS), motion_encoder=encoder)
+    add_lora(made.unet, made.motion_encoder, target, rank=4, alpha=8)
+    shake(made.unet, seed=2)
+    made.save_lora_weights(folder)
+    return made
+
+
+def test_diffusers_pipeline_has_the_layers_that_it_shares(
+    tiny_pipeline: DemoPipeline, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    made = adapter(tiny_pipeline, "network", tmp_path / "own")
+    export_adapter(tmp_path / "own", tmp_path / "out", unet=tiny_unet(**THEIRS, motion=False))
+    write_text_to_video_folder(tmp_path / "base")
+    network = UNet3DConditionModel.from_pretrained(tmp_path / "base/unet")
+    pipe = TextToVideoSDPipeline(
+        vae=tiny_pipeline.vae, text_encoder=tiny_pipeline.content_encoder, unet=deepcopy(network),
+        tokenizer=tiny_pipeline.tokenizer, scheduler=tiny_pipeline.scheduler,
+    )  # fmt: skip
+    pipe.unet = PeftModel.from_pretrained(pipe.unet, tmp_path / "out")
+    made_video = pipe("a car", height=32, width=32, num_frames=2, num_inference_steps=1)
+    assert made_video.frames.shape == (1, 2, 32, 32, 3)
+    merged, trained = pipe.unet.merge_and_unload(), dict(made.unet.named_parameters())
+    for layer in layers_of(network):
+        before, after = (each.get_parameter(f"{layer}.weight") for each in (network, merged))
+        up, down = (trained[f"{layer}.lora_{which}.default.weight"] for which in "BA")
+        update = 2 * (up.flatten(1) @ down.flatten(1)).view(before.shape)
+        torch.testing.assert_close(after, before + update, rtol=1e-3, atol=1e-5)
+    assert "layers are left out, which only DEMO has" in caplog.text
+
+
+def test_comfyui_finds_each_layer_of_modelscopet2v(tmp_path: Path) -> None:
+    """It looks for `lora_unet_` and the weight's name, with `_` for each `.`."""
+    with torch.device("meta"):
+        network = DemoUNet(motion=False)
+    state = {}
+    for layer in layers_of(network):
+        out, into, *kernel = network.get_parameter(f"{layer}.weight").shape
+        state[f"unet.{layer}.lora_A.weight"] = torch.ones(1, into, *kernel)
+        state[f"unet.{layer}.lora_B.weight"] = torch.ones(out, 1, *[1] * len(kernel))
+    save_file(state, tmp_path / "a.safetensors")
+    done = in_process.run(tmp_path, "convert", "a.safetensors", "out", "--dtype", "float16")
+    assert done.returncode == 0, done.stderr
+    found = load_file(tmp_path / "out/comfyui.safetensors")
+    assert {tensor.dtype for name, tensor in found.items() if "alpha" not in name} == {torch.half}
+    shapes = json.loads(KEYS.read_text())
+    matrices = {name: shape for name, shape in shapes.items() if len(shape) > 1}
+    for name, (out, into, *kernel) in matrices.items():
+        module = name.removesuffix(".weight").replace(".op", ".0.op")  # its blocks are lists
+        key = "lora_unet_" + module.replace(".", "_")
+        assert found.pop(f"{key}.alpha") == 1
+        assert found.pop(f"{key}.lora_up.weight").numel() == out
+        assert found.pop(f"{key}.lora_down.weight").numel() == into * torch.Size(kernel).numel()
+    assert not found
+
+
+def test_what_others_do_not_have_is_refused(tiny_pipeline: DemoPipeline, tmp_path: Path) -> None:
+    adapter(tiny_pipeline, "motion", tmp_path / "motion")
+    adapter(tiny_pipeline, "all", tmp_path / "all")
+    for words, message in (
+        (["motion"], "adapts only what DEMO adds, which other programs do not have; train one"),
+        (["all"], "is no adapter of ModelScopeT2V's network; these are not the network's tensors"),
+        (["all", "--start-motion"], "--start-motion: is for a base model, and all is an adapter"),
+    ):
+        done = in_process.run(tmp_path, "convert", words[0], "out", *words[1:])
+        assert_one_line(done, 2, message)
+    assert not (tmp_path / "out").exists()

@@ -1,0 +1,86 @@
+"""One model for each name, and one treatment of the options that a model has no use for."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from demo_t2v.conditioning.motion_text import log_once
+from demo_t2v.config import InferenceConfig
+from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.runner import Runner
+from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.pipeline import DemoPipeline
+from helpers import in_process
+from helpers.pipelines import changed
+from helpers.tiny_networks import without_motion
+
+
+def test_folders_with_the_name_of_a_built_in_model(
+    tmp_path: Path, tiny_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In Python a model there goes first, as in diffusers; `--model` means the built-in one."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "sprites").mkdir()
+    (tmp_path / "sprites/clip.mp4").touch()
+    assert DemoPipeline.from_pretrained("sprites").unet.config.sample_frames == 16
+    shutil.copytree(tiny_folder, tmp_path / "sprites", dirs_exist_ok=True)
+    assert DemoPipeline.from_pretrained("sprites").unet.config.sample_frames == 4
+    assert resolve("sprites").folder == BUILT_IN["sprites"]
+    assert resolve("./sprites").defaults.frames == 4
+
+
+@pytest.fixture
+def base(tiny_pipeline: DemoPipeline, tmp_path: Path) -> DemoPipeline:
+    """A model without a motion branch, also in the folder `base`."""
+    pipeline = changed(tiny_pipeline, unet=without_motion(tiny_pipeline.unet), motion_encoder=None)
+    pipeline.save_pretrained(tmp_path / "base")
+    log_once.cache_clear()
+    return pipeline
+
+
+@pytest.mark.parametrize("way", ["flag", "file", "evaluation", "runner", "pipeline"])
+def test_an_option_without_an_effect_is_named_once(
+    base: DemoPipeline, tmp_path: Path, caplog: pytest.LogCaptureFixture, way: str
+) -> None:
+    (tmp_path / "a.yaml").write_text("motion_strength: 2\nmodel: base\n")
+    (tmp_path / "protocol.yaml").write_text("name: a\nversion: 1\nprompts: a.csv\n")
+    (tmp_path / "a.csv").write_text("id,prompt,motion\n1,a car falls,it rises\n")
+    given = ("--model", "base", "--motion-strength", "2")
+    match way:
+        case "flag":
+            done = in_process.run(tmp_path, "generate", "a car falls", "--repeat", "2", *given)
+        case "file":
+            done = in_process.run(tmp_path, "generate", "a car falls", "--config", "a.yaml")
+        case "evaluation":
+            done = in_process.run(tmp_path, "evaluate", "protocol.yaml", *given)
+        case "runner":
+            config = InferenceConfig(device="cpu", motion_strength=2)
+            assert len([*Runner(base, config).videos(make_jobs([("1", "a car")], 1, 0))]) == 1
+        case _:
+            base("a car falls", motion_strength=2, output_type="latent")
+    if way in ("flag", "file", "evaluation"):
+        assert done.returncode == 0, done.stderr
+    assert caplog.messages.count("motion_strength: has no effect with this model") == 1
+    others = caplog.messages.count("motion_prompt: has no effect with this model")
+    assert others == (way == "evaluation")
+
+
+def test_a_size_is_refused_before_weights_are_read(tmp_path: Path, tiny_folder: Path) -> None:
+    folder = shutil.copytree(tiny_folder, tmp_path / "model")
+    for file in folder.rglob("*.safetensors"):
+        file.write_text("damaged")
+    line = "height 40: must be a multiple of 16, such as 32 or 48"
+    in_process.assert_refused(
+        tmp_path, line, "generate", "a car", "--model", "model", "--height", "40"
+    )
+
+
+def test_settings_are_completed_once(tiny_folder: Path) -> None:
+    """What is complete stays as it is, also where its values are not the model's."""
+    model = resolve(str(tiny_folder))
+    complete = model.complete(InferenceConfig(num_frames=3))
+    assert (complete.num_frames, complete.height, complete.negative_prompt) == (3, 32, "")
+    changed_size = complete.model_copy(update={"height": 64})
+    assert model.complete(changed_size) is changed_size

@@ -1,0 +1,162 @@
+"""OpenCLIP's towers and tokenizer, and the published autoencoder, against recorded figures."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+import torch
+from diffusers import AutoencoderKL
+from torch import Tensor
+from transformers import CLIPConfig, CLIPModel, CLIPTextConfig, CLIPTokenizer
+
+from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.model_zoo.convert.key_maps import (
+    AUTOENCODER_PREFIX,
+    autoencoder_from_original,
+    infer_autoencoder,
+)
+from demo_t2v.model_zoo.convert.openclip import (
+    clip_from_openclip,
+    clip_tokenizer,
+    infer_clip,
+    infer_text_encoder,
+    text_from_openclip,
+    to_openclip,
+)
+from demo_t2v.models.state_dicts import StateDictError
+from demo_t2v.models.text import penultimate_states, token_ids
+from demo_t2v.models.tokenizer import OpenCLIPTokenizer
+from demo_t2v.training.data.features import load_tokenizer
+from helpers.golden import DATA, make_input, recorded, relative_error, weight
+from helpers.published_layout import autoencoder_shapes
+
+
+@pytest.fixture(scope="module")
+def theirs() -> dict[str, Tensor]:
+    """OpenCLIP's tensors of both towers: narrow ones, with heads as wide as those of ViT-H-14."""
+    text = {"hidden_size": 128, "intermediate_size": 512, "num_hidden_layers": 3}
+    text |= {"vocab_size": 50, "max_position_embeddings": 12, "num_attention_heads": 2}
+    vision = {"hidden_size": 160, "intermediate_size": 640, "num_hidden_layers": 2}
+    vision |= {"image_size": 28, "patch_size": 14, "num_attention_heads": 2}
+    with torch.device("meta"):
+        towers = CLIPModel(CLIPConfig(text_config=text, vision_config=vision, projection_dim=16))
+    return {name: weight(name, w.shape) for name, w in to_openclip(towers.state_dict()).items()}
+
+
+@torch.no_grad()
+def test_converted_towers_compute_the_recorded_figures(theirs: dict[str, Tensor]) -> None:
+    figures = recorded("openclip_small.safetensors")
+    encoder, both = infer_text_encoder(theirs).eval(), infer_clip(theirs).eval()
+    encoder.load_state_dict(text_from_openclip(theirs, encoder))
+    both.load_state_dict(clip_from_openclip(theirs, both))
+    ids = figures["ids"]
+    towers = both(input_ids=ids, pixel_values=make_input("images", (2, 3, 28, 28)))
+    ours = {
+        "penultimate": penultimate_states(encoder, ids),
+        "last": encoder(input_ids=ids).last_hidden_state,
+        "text": towers.text_embeds,
+        "image": towers.image_embeds,
+    }
+    for name, tensor in ours.items():
+        assert relative_error(tensor, figures[name]) < 1e-5, name
+
+
+def test_tensors_come_back_as_they_were(theirs: dict[str, Tensor]) -> None:
+    old = theirs | {"attn_mask": torch.zeros(12, 12)}  # a constant in older files
+    back = to_openclip(clip_from_openclip(old, infer_clip(old)))
+    text = to_openclip(text_from_openclip(old, infer_text_encoder(old)))
+    assert back.keys() == theirs.keys()
+    left = {name for name in theirs if not name.startswith("visual.")} - text.keys()
+    assert left == {"text_projection", "logit_scale"}
+    for name, tensor in [*back.items(), *text.items()]:
+        assert torch.equal(tensor, theirs[name]), name
+
+
+def test_wrong_tensors_are_named(theirs: dict[str, Tensor]) -> None:
+    state = theirs | {"extra": torch.zeros(1)}
+    state["transformer.resblocks.0.attn.in_proj_bias"] = torch.zeros(3)
+    del state["ln_final.bias"]
+    line = r"1 missing: ln_final\.bias; 1 surplus: extra; 1 misshapen: .* \(3,\) should be \(384,"
+    with pytest.raises(StateDictError, match=line):
+        text_from_openclip(state, infer_text_encoder(state))
+
+
+def test_tokens_are_the_recorded_ones() -> None:
+    """Recorded from open_clip's SimpleTokenizer, version 3.3.0."""
+    tokens = json.loads((DATA / "openclip_tokens.json").read_text(encoding="utf-8"))
+    settings = CLIPTextConfig(pad_token_id=0)
+    assert token_ids(clip_tokenizer(), list(tokens), settings).tolist() == list(tokens.values())
+
+
+def test_text_is_cleaned_as_in_openclip(tmp_path: Path) -> None:
+    """200 prompts, recorded as above: quotes, HTML, mojibake, full width, special tokens, ..."""
+    tokens = json.loads((DATA / "openclip_cleaning.json").read_text(encoding="utf-8"))
+    assert len(tokens) == 200
+    tokenizer = clip_tokenizer()
+    tokenizer.save_pretrained(tmp_path)
+    for each in (tokenizer, OpenCLIPTokenizer.from_pretrained(tmp_path), load_tokenizer(tmp_path)):
+        ids = each(list(tokens), max_length=77, truncation=True).input_ids
+        assert dict(zip(tokens, ids, strict=True)) == tokens
+    alone = tokenizer("\u201cA&amp;amp;B\u201d", add_special_tokens=False).input_ids
+    assert alone == tokenizer('"a&b"', add_special_tokens=False).input_ids
+
+
+def test_the_built_in_model_keeps_its_tokenizer() -> None:
+    ours = load_tokenizer(BUILT_IN["sprites"] / "tokenizer")
+    assert type(ours) is CLIPTokenizer
+    assert ours("a&amp;b").input_ids != ours("a&b").input_ids
+
+
+CONV_IN = AUTOENCODER_PREFIX + "encoder.conv_in.weight"
+SAMPLER_BIAS = AUTOENCODER_PREFIX + "encoder.down.0.downsample.conv.bias"
+QUERY = AUTOENCODER_PREFIX + "encoder.mid.attn_1.q.weight"
+
+
+@pytest.fixture(scope="module")
+def original() -> dict[str, Tensor]:
+    """Tensors of the published names, a quarter as wide."""
+    return {name: torch.empty(shape) for name, shape in autoencoder_shapes(32).items()}
+
+
+@pytest.fixture(scope="module")
+def network(original: dict[str, Tensor]) -> AutoencoderKL:
+    with torch.device("meta"):
+        return infer_autoencoder(original)
+
+
+@torch.no_grad()
+def test_a_converted_autoencoder_computes_the_recorded_figures() -> None:
+    state = {
+        name: weight(name.removeprefix(AUTOENCODER_PREFIX), shape)
+        for name, shape in autoencoder_shapes(128).items()
+    }
+    expected = recorded("vae_full.safetensors")
+    with torch.device("meta"):
+        network = infer_autoencoder(state).eval()
+    network.load_state_dict(autoencoder_from_original(state, network), assign=True)
+    moments = network.encode(make_input("image", (1, 3, 64, 64))).latent_dist.parameters
+    decoded = network.decode(make_input("z", (1, 4, 8, 8))).sample
+    assert relative_error(moments, expected["moments"]) < 1e-4
+    assert relative_error(decoded, expected["decoded"]) < 1e-4
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ({QUERY: None}, "1 missing: encoder.mid_block.attentions.0.to_q.weight"),
+        ({AUTOENCODER_PREFIX + "encoder.extra": torch.zeros(1)}, "1 surplus: encoder.extra"),
+        ({QUERY: torch.zeros(128, 128, 3, 3)}, "to_q.weight (128, 1152) should be (128, 128)"),
+        ({CONV_IN: None}, "missing: encoder.conv_in.weight"),
+        ({SAMPLER_BIAS: None}, "missing: encoder.down_blocks.0.downsamplers.0.conv.bias"),
+    ],
+)
+def test_a_wrong_tensor_is_named_in_one_line(
+    original: dict[str, Tensor],
+    network: AutoencoderKL,
+    change: dict[str, Tensor | None],
+    expected: str,
+) -> None:
+    changed = {name: w for name, w in (original | change).items() if w is not None}
+    with pytest.raises(StateDictError, match=rf"^.*{re.escape(expected)}.*\Z"):
+        autoencoder_from_original(changed, network)

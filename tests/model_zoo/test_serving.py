@@ -1,0 +1,200 @@
+"""What servers of diffusers' pipelines do with a model, step by step.
+
+SGLang 0.5.23 and vLLM-Omni 0.30 load a folder by diffusers' own class, pass the arguments that the
+signature of the call names, or all if it takes any, and ask for frames.
+"""
+
+import errno
+import inspect
+import json
+import os
+import shutil
+import sys
+from pathlib import Path
+from typing import Any
+
+import diffusers
+import numpy as np
+import pytest
+import torch
+from diffusers import DiffusionPipeline
+from PIL import Image
+
+from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.model_zoo.server_folder import write_server_folder
+from demo_t2v.motion_pipelines import WanMotionPipeline
+from demo_t2v.pipeline import DemoPipeline, DemoVideoPipeline
+from helpers import in_process
+from helpers.tiny_video_models import wan_components
+
+PROMPT, MOTION = "a frog in the sky", [[0, "a frog falls"], [2, "a frog moves up"]]
+
+
+def load_by_sglang(folder: Path) -> Any:
+    options = {"torch_dtype": torch.float32, "trust_remote_code": True, "revision": None}
+    with pytest.raises(AttributeError, match="has no attribute"):
+        DiffusionPipeline.from_pretrained(str(folder), **options)
+    return DiffusionPipeline.from_pretrained(str(folder), **options, custom_pipeline=str(folder))
+
+
+def load_by_vllm_omni(folder: Path) -> Any:
+    """With the --diffusers-load-kwargs of docs/serving.md."""
+    options = {"trust_remote_code": True, "custom_pipeline": "pipeline"}
+    return DiffusionPipeline.from_pretrained(str(folder), torch_dtype=torch.float32, **options)
+
+
+def index(folder: Path) -> dict[str, Any]:
+    tree: dict[str, Any] = json.loads((folder / "model_index.json").read_text())
+    return tree
+
+
+@pytest.fixture(scope="module")
+def served(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The built-in model's folder for servers."""
+    place = tmp_path_factory.mktemp("served")
+    done = in_process.run(place, "convert", "sprites", "served", "--for-servers")
+    assert (done.returncode, done.stdout, done.stderr) == (0, "served\n", "")
+    return place / "served"
+
+
+def test_servers_make_the_frames_of_the_command_line(served: Path, tmp_path: Path) -> None:
+    words = ["--steps", "1", "--frames", "4", "--format", "png", "--out", "made"]
+    timeline = [word for frame, text in MOTION for word in ("--motion", f"{frame}: {text}")]
+    done = in_process.run(tmp_path, "generate", PROMPT, *timeline, *words)
+    assert done.returncode == 0, done.stderr
+    made = json.loads((tmp_path / "made/manifest.jsonl").read_text())
+    files = sorted((tmp_path / "made" / made["file"]).glob("*.png"))
+    written = np.stack([np.asarray(Image.open(file)) for file in files]).astype(int)
+
+    def request(output_type: str) -> dict[str, Any]:
+        return {
+            "prompt": PROMPT,
+            "motion_prompt": MOTION,
+            "num_inference_steps": 1,
+            "num_frames": 4,
+            "generator": torch.Generator().manual_seed(made["seed"]),
+            "output_type": output_type,
+        }
+
+    pipeline = load_by_sglang(served)
+    assert "video" in type(pipeline).__name__.lower()
+    pipeline.vae.enable_slicing()
+    with torch.no_grad():
+        frames = pipeline(**request("pt")).frames
+    assert frames.shape == (1, 4, 3, 128, 128)
+    pixels = (frames[0].movedim(1, -1) * 255).round().int().numpy()
+    assert np.abs(pixels - written).max() <= 1
+
+    pipeline = load_by_vllm_omni(served)
+    pipeline.enable_vae_tiling()
+    # It gives all its values that the signature names, these without a request.
+    own = {"eta": 0.0, "num_videos_per_prompt": 1}
+    assert own.keys() <= inspect.signature(pipeline.__call__).parameters.keys()
+    with torch.inference_mode():
+        (pictures,) = pipeline(**request("pil"), **own).frames
+    assert np.abs(np.stack([np.asarray(each) for each in pictures]) - written).max() <= 1
+
+
+def test_a_request_with_an_unknown_argument(tiny_folder: Path) -> None:
+    """Servers drop what a signature does not name, unless it takes any argument."""
+    demo = DiffusionPipeline.from_pretrained(tiny_folder, trust_remote_code=True)
+    for pipeline in (demo, WanMotionPipeline(**wan_components())):
+        parameters = inspect.signature(pipeline.__call__).parameters
+        assert {"prompt", "num_frames", "num_videos_per_prompt", "motion_prompt"} <= {*parameters}
+        assert any(each.kind is each.VAR_KEYWORD for each in parameters.values())
+        line = r"^motion_promt: is no argument of this pipeline; did you mean motion_prompt\?$"
+        with pytest.raises(TypeError, match=line):
+            pipeline(prompt=PROMPT, motion_promt=MOTION)
+
+
+def test_frames_for_servers_may_come_in_a_tuple(tiny_pipeline: DemoPipeline) -> None:
+    pipeline = DemoVideoPipeline(**tiny_pipeline.components)
+    options = {"num_frames": 2, "num_inference_steps": 1, "output_type": "pt"}
+    (frames, *_) = pipeline(prompt="a car", return_dict=False, **options)
+    assert frames.shape == (1, 2, 3, 32, 32)
+
+
+def test_the_weights_are_links(served: Path) -> None:
+    model = BUILT_IN["sprites"]
+    weights = sorted(file.relative_to(model) for file in model.rglob("*.safetensors"))
+    assert weights == sorted(file.relative_to(served) for file in served.rglob("*.safetensors"))
+    for file in weights:
+        assert (served / file).samefile(model / file)
+    assert index(served) == index(model) | {"_class_name": "DemoPipeline"}
+    assert resolve(str(served)).defaults == resolve("sprites").defaults
+
+
+def test_an_adapted_model_is_complete(tmp_path: Path) -> None:
+    assert in_process.run(tmp_path, "convert", "sprites-fast", "fast", "--for-servers").stderr == ""
+    assert index(tmp_path / "fast")["num_inference_steps"] == 4
+    assert (tmp_path / "fast/unet/diffusion_pytorch_model.safetensors").is_file()
+
+
+def test_a_model_in_the_cache_of_the_hub(tiny_folder: Path, tmp_path: Path) -> None:
+    """Its files are symbolic links, which end with the cache."""
+    shutil.copytree(tiny_folder, tmp_path / "blobs")
+    model = Path(shutil.copytree(tmp_path / "blobs", tmp_path / "model", copy_function=os.symlink))
+    write_server_folder(model, tmp_path / "served")
+    shutil.rmtree(tmp_path / "blobs")
+    assert load_by_sglang(tmp_path / "served").unet.config.motion
+
+
+def test_weights_of_a_variant(tiny_folder: Path, tmp_path: Path) -> None:
+    """SGLang asks for no variant. The denoiser is in several files."""
+    pipeline = DemoPipeline.from_pretrained(tiny_folder)
+    pipeline.save_pretrained(tmp_path / "half", variant="fp16", max_shard_size="100KB")
+    write_server_folder(tmp_path / "half", tmp_path / "served")
+    assert len(list((tmp_path / "served/unet").glob("*-of-*.safetensors"))) > 1
+    loaded = load_by_sglang(tmp_path / "served")
+    for name, weight in pipeline.unet.state_dict().items():
+        assert torch.equal(weight, loaded.unet.state_dict()[name])
+
+
+def test_wan_gets_motion_prompts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    WanMotionPipeline(**wan_components()).save_pretrained(tmp_path / "wan")
+    write_server_folder(tmp_path / "wan", tmp_path / "served")
+    assert resolve(str(tmp_path / "served")).defaults == resolve(str(tmp_path / "wan")).defaults
+    for load in (load_by_sglang, load_by_vllm_omni):
+        # diffusers gives the `pipeline.py` of all folders one module; a server has one folder.
+        monkeypatch.delitem(sys.modules, "diffusers_modules.local.pipeline", raising=False)
+        pipeline = load(tmp_path / "served")
+        assert type(pipeline) is WanMotionPipeline
+        assert not hasattr(diffusers, type(pipeline).__name__)
+
+
+def test_folders_that_cannot_be_written(tiny_folder: Path, tmp_path: Path) -> None:
+    model = Path(shutil.copytree(tiny_folder, tmp_path / "model"))
+    before = sorted(model.rglob("*"))
+    (tmp_path / "link").symlink_to("model")
+    (tmp_path / "taken").touch()
+    for out, line in {
+        "model": "model: already exists; give the name of a new folder",
+        "model/served": "model/served: lies in the folder of the model; name one outside of it",
+        "link/served": "link/served: lies in the folder of the model; name one outside of it",
+        "taken/served": "taken: a file is in the way of this folder",
+    }.items():
+        in_process.assert_refused(tmp_path, line, "convert", "model", out, "--for-servers")
+    for option in ("--start-motion", "--published"):
+        line = f"{option}: cannot be combined with --for-servers"
+        in_process.assert_refused(
+            tmp_path, line, "convert", "model", "out", "--for-servers", option
+        )
+    assert sorted(model.rglob("*")) == before
+
+
+def test_another_file_system_gets_copies(
+    tiny_folder: Path,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    def link(*_: Any) -> None:
+        raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
+
+    monkeypatch.setattr(os, "link", link)
+    write_server_folder(tiny_folder, tmp_path / "served")
+    (line,) = caplog.messages
+    assert line.startswith(f"{tmp_path / 'served'}: has copies of the weights, ")
+    weights = "unet/diffusion_pytorch_model.safetensors"
+    assert (tmp_path / "served" / weights).read_bytes() == (tiny_folder / weights).read_bytes()

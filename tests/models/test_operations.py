@@ -1,0 +1,157 @@
+"""What the denoiser's layers compute, and how much: no figure may grow unnoticed.
+
+A change that computes less lowers the figure: run the test, and write what it prints. A change
+that computes more says in its commit what the growth is for.
+"""
+
+import runpy
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from demo_t2v.model_zoo.resolve import load_pipeline
+from demo_t2v.models.attention import ROWS_AT_ONCE, Attention, FeedForward, Linear
+from demo_t2v.models.unet import DemoUNetOutput
+from demo_t2v.pipeline import DemoPipeline
+
+TIMING = Path(__file__).parents[2] / "benchmarks/timing.py"
+count_flops = runpy.run_path(str(TIMING))["count_flops"]
+
+# FLOPs (a product and a sum are two) and operator calls of one forward pass for one sample of the
+# network's own size.
+FORWARD_PASS = 3_987_056_640, 838
+
+# Forward passes of one default video of the built-in model, and the samples in them: two, with
+# prompt and negative prompt, in each of six steps with guidance, and one in each of two without.
+DEFAULT_VIDEO = 8, 14
+
+
+class Operators(TorchDispatchMode):
+    """Counts calls of operators that compute or copy (views do neither), and finds the number of
+    elements of the largest tensor that one takes.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.calls = self.largest = 0
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        self.calls += not func.is_view
+        sizes = [each.numel() for each in args if isinstance(each, torch.Tensor)]
+        self.largest = max([self.largest, *sizes])
+        return func(*args, **(kwargs or {}))
+
+
+@pytest.fixture(scope="module")
+def built_in() -> DemoPipeline:
+    return load_pipeline("sprites", device="cpu", dtype="float32")
+
+
+@torch.no_grad()
+def test_a_forward_pass_of_the_built_in_denoiser(built_in: DemoPipeline) -> None:
+    sizes = built_in.unet.config
+    side = sizes.sample_size
+    sample = torch.zeros(1, sizes.in_channels, sizes.sample_frames, side, side)
+    states = torch.zeros(1, 77, sizes.cross_attention_dim)
+
+    def run() -> None:
+        built_in.unet(sample, 500, states, states)
+
+    flops: int = count_flops(run)
+    with Operators() as operators:
+        run()
+    assert flops <= FORWARD_PASS[0], (flops, operators.calls)
+    assert operators.calls <= FORWARD_PASS[1], (flops, operators.calls)
+
+
+def test_the_forward_passes_of_a_default_video(
+    built_in: DemoPipeline, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    samples: list[int] = []
+
+    def counted(sample: torch.Tensor, *_: Any, **__: Any) -> DemoUNetOutput:
+        samples.append(len(sample))
+        return DemoUNetOutput(torch.zeros_like(sample))
+
+    monkeypatch.setattr(built_in.unet, "forward", counted)
+    built_in("a car moves to the left", output_type="latent")
+    assert 0 < len(samples) <= DEFAULT_VIDEO[0], samples
+    assert sum(samples) <= DEFAULT_VIDEO[1], samples
+
+
+def pair(bias: bool = True, dtype: torch.dtype = torch.float32) -> tuple[Linear, nn.Linear]:
+    """Our layer and torch's, with the same weights."""
+    ours, theirs = Linear(12, 20, bias=bias, dtype=dtype), nn.Linear(12, 20, bias=bias, dtype=dtype)
+    theirs.load_state_dict(ours.state_dict())
+    return ours, theirs
+
+
+@pytest.mark.parametrize("shape", [(12,), (1, 12), (5, 12), (2, 3, 12), (2, 3, 4, 12)])
+@pytest.mark.parametrize("bias", [True, False])
+def test_values_and_gradients_are_those_of_torch(shape: tuple[int, ...], bias: bool) -> None:
+    layers = pair(bias)
+    inputs = [torch.randn(shape, requires_grad=True)]
+    inputs.append(inputs[0].detach().clone().requires_grad_())
+    outputs = [layer(x) for layer, x in zip(layers, inputs, strict=True)]
+    assert outputs[0].is_contiguous()
+    torch.testing.assert_close(outputs[0], outputs[1])
+    for output in outputs:
+        output.square().sum().backward()
+    torch.testing.assert_close(inputs[0].grad, inputs[1].grad)
+    for one, other in zip(layers[0].parameters(), layers[1].parameters(), strict=True):
+        torch.testing.assert_close(one.grad, other.grad)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("bias", [True, False])
+@torch.no_grad()
+def test_an_input_of_any_layout_is_multiplied_by_one_weight(dtype: torch.dtype, bias: bool) -> None:
+    ours, theirs = (layer.requires_grad_(False) for layer in pair(bias, dtype))
+    x = torch.randn(12, 4, 3, dtype=dtype).permute(2, 1, 0)
+    torch.testing.assert_close(ours(x), theirs(x), rtol=2e-2, atol=2e-2)
+    # One weight, and one for each of three elements.
+    for layer, largest in ((ours, 240), (theirs, 720)):
+        with Operators() as operators:
+            layer(x)
+        assert operators.largest == largest
+
+
+class Quantized(Tensor):
+    """A weight that has matrix products and no slices, as those of torchao."""
+
+    @classmethod
+    def __torch_function__(cls, function: Any, *args: Any) -> Any:
+        assert function is not Tensor.__getitem__
+        return super().__torch_function__(function, *args)
+
+
+@torch.no_grad()
+def test_quantized_weights_have_their_own_product() -> None:
+    ours, theirs = pair()
+    ours.weight = nn.Parameter(ours.weight.as_subclass(Quantized), requires_grad=False)
+    x = torch.randn(3, 12)
+    torch.testing.assert_close(ours(x).as_subclass(Tensor), theirs(x))
+
+
+def test_a_feed_forward_layer_computes_each_row_alone() -> None:
+    layer = FeedForward(4)
+    x = torch.randn(2, ROWS_AT_ONCE, 4)[:, 5:]
+    torch.testing.assert_close(layer(x), layer.net(x))
+
+
+def test_training_in_bf16_has_the_gradients_of_fp32() -> None:
+    layer, gradients = Attention(16, heads=2, head_dim=8, cross_attention_dim=None), []
+    x = torch.randn(3, 5, 16)
+    for mixed in (False, True):
+        layer.zero_grad()
+        with torch.autocast("cpu", dtype=torch.bfloat16, enabled=mixed):
+            output = layer(x)
+        assert output.dtype == (torch.bfloat16 if mixed else torch.float32)
+        output.float().square().sum().backward()
+        gradients.append({name: weight.grad for name, weight in layer.named_parameters()})
+    for name, gradient in gradients[0].items():
+        torch.testing.assert_close(gradients[1][name], gradient, rtol=5e-2, atol=5e-2, msg=name)

@@ -1,0 +1,319 @@
+"""The denoiser: published figures, and what must hold whatever the weights are."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import torch
+from diffusers.models.attention_dispatch import attention_backend
+from einops import rearrange
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from demo_t2v.model_zoo.convert.key_maps import denoiser_from_original, denoiser_to_original
+from demo_t2v.models.attention import TransformerBlock
+from demo_t2v.models.unet import DemoUNet
+from helpers.golden import make_input, manifest, recorded, relative_error, weight
+from helpers.tiny_networks import tiny_unet, without_motion
+
+
+@pytest.fixture(autouse=True)
+def _no_gradients() -> Iterator[None]:
+    with torch.no_grad():
+        yield
+
+
+@pytest.fixture(scope="module")
+def unet() -> DemoUNet:
+    return tiny_unet()
+
+
+def published_state(unet: DemoUNet) -> dict[str, Tensor]:
+    """Weights made from the published names, in the published shapes, for `unet`'s sizes."""
+    published = denoiser_to_original(unet.state_dict(), unet)
+    return {key: weight(key, tensor.shape) for key, tensor in published.items()}
+
+
+def published_network(**sizes: object) -> DemoUNet:
+    with torch.device("meta"):
+        unet = DemoUNet(**sizes).eval()
+    state = denoiser_from_original(published_state(unet), unet)
+    unet.load_state_dict(state, assign=True)
+    return unet
+
+
+def test_a_small_network_matches_the_recorded_figures() -> None:
+    unet = published_network(
+        block_out_channels=(64, 128, 256, 256), attention_head_dim=32, num_input_heads=2
+    )
+    figures = recorded("unet_small.safetensors")
+    output = unet(
+        make_input("x", (2, 4, 8, 16, 16)),
+        torch.tensor([10, 500]),
+        make_input("content", (2, 77, 1024)),
+        make_input("motion", (2, 77, 1024)),
+        eot_index=torch.tensor([5, 9]),
+    )
+    assert relative_error(output.sample, figures["eps"]) < 1e-4
+    assert len(output.eot_attention) == 16
+    for number, ours in enumerate(output.eot_attention):
+        assert relative_error(ours, figures[f"eot_attention.{number:02d}"]) < 1e-4
+
+
+@pytest.mark.slow
+def test_the_full_network_matches_the_recorded_figures() -> None:
+    output = published_network()(
+        make_input("full.x", (1, 4, 4, 16, 16)),
+        torch.tensor([321]),
+        make_input("full.content", (1, 77, 1024)),
+        make_input("full.motion", (1, 77, 1024)),
+    )
+    assert relative_error(output.sample, recorded("unet_full.safetensors")["eps"]) < 1e-4
+
+
+@pytest.mark.parametrize(
+    ("keys_json", "motion"), [("demo_unet_keys.json", True), ("modelscope_unet_keys.json", False)]
+)
+def test_every_published_name_and_shape_has_its_place(keys_json: str, motion: bool) -> None:
+    with torch.device("meta"):
+        unet = DemoUNet(motion=motion)
+        published = {key: torch.empty(shape) for key, shape in manifest(keys_json).items()}
+    converted = denoiser_from_original(published, unet)
+    assert {k: v.shape for k, v in converted.items()} == {
+        k: v.shape for k, v in unet.state_dict().items()
+    }
+    back = denoiser_to_original(converted, unet)
+    assert {k: v.shape for k, v in back.items()} == {k: v.shape for k, v in published.items()}
+    # Dropout is in convolutions alone: one in a residual block, three in a temporal convolution.
+    rates = {name: m.p for name, m in unet.named_modules() if isinstance(m, nn.Dropout)}
+    assert set(rates.values()) == {0.1}
+    assert len(rates) == 22 * 4
+    assert all(".resnets." in name or ".temp_convs." in name for name in rates)
+
+
+def test_conversion_names_missing_surplus_and_misshapen_tensors(unet: DemoUNet) -> None:
+    state = published_state(unet)
+    bias = state.pop("out.2.bias")
+    with pytest.raises(ValueError, match=r"out\.2\.bias"):
+        denoiser_from_original(state, unet)
+    with pytest.raises(ValueError, match=r"out\.2\.bias"):
+        denoiser_from_original(state | {"out.2.bias": torch.zeros(5)}, unet)
+    with pytest.raises(ValueError, match=r"surplus\.weight"):
+        denoiser_from_original(state | {"out.2.bias": bias, "surplus.weight": bias}, unet)
+
+
+def inputs(batch: int = 2) -> tuple[Tensor, Tensor, Tensor]:
+    """Latents, content states and motion states."""
+    generator = torch.Generator().manual_seed(0)
+    shapes = [(batch, 4, 4, 4, 4), (batch, 7, 24), (batch, 7, 24)]
+    latents, content, motion = (torch.randn(shape, generator=generator) for shape in shapes)
+    return latents, content, motion
+
+
+@pytest.mark.parametrize(("dtype", "error"), [(torch.float16, 1e-2), (torch.bfloat16, 5e-2)])
+def test_half_precision(unet: DemoUNet, dtype: torch.dtype, error: float) -> None:
+    ends = torch.tensor([2, 6])
+    exact = unet(inputs()[0], 7, *inputs()[1:], eot_index=ends)
+    x, content, motion = (each.to(dtype) for each in inputs())
+    output = tiny_unet().to(dtype)(x, 7, content, motion, eot_index=ends)
+    pairs = [(output.sample, exact.sample)]
+    pairs += zip(output.eot_attention, exact.eot_attention, strict=True)
+    for found, expected in pairs:
+        assert found.dtype == dtype
+        assert relative_error(found.float(), expected) < error
+
+
+def test_without_its_motion_branch_it_is_the_base_network(unet: DemoUNet) -> None:
+    x, content, motion = inputs()
+    base = without_motion(unet)(x, 7, content).sample
+    assert torch.equal(unet(x, 7, content, motion, motion_strength=0.0).sample, base)
+    assert not torch.allclose(unet(x, 7, content, motion).sample, base, atol=1e-2)
+    silent = tiny_unet()
+    for name, parameter in silent.named_parameters():
+        if "motion_attentions" in name and ".proj_out." in name:
+            parameter.zero_()
+    assert torch.equal(silent(x, 7, content, motion).sample, base)
+
+
+def test_both_texts_can_be_one_argument(unet: DemoUNet) -> None:
+    x, content, motion = inputs()
+    conditioning = unet.prepare_conditioning(content, motion)
+    assert torch.equal(
+        unet(x, 7, conditioning=conditioning).sample, unet(x, 7, content, motion).sample
+    )
+
+
+def test_diffusers_selects_the_attention_s_backend(
+    unet: DemoUNet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fused, attention = [], F.scaled_dot_product_attention
+
+    def observed(**tensors: Any) -> Tensor:
+        fused.append(torch.backends.cuda.flash_sdp_enabled())
+        return attention(**tensors)
+
+    monkeypatch.setattr(F, "scaled_dot_product_attention", observed)
+    x, content, motion = inputs()
+    expected = unet(x, 7, content, motion).sample
+    assert all(fused)
+    with attention_backend():  # restores the one before
+        unet.set_attention_backend("_native_math")
+        fused.clear()
+        assert torch.allclose(unet(x, 7, content, motion).sample, expected, atol=1e-4)
+    assert fused
+    assert not any(fused)
+
+
+def test_motion_states_for_each_frame(unet: DemoUNet) -> None:
+    x, content, motion = inputs()
+
+    def run(states: Tensor, ends: Tensor | None) -> tuple[Tensor, ...]:
+        output = unet(x, 500, content, states, eot_index=ends)
+        return output.sample, *(output.eot_attention or ())
+
+    ends = torch.tensor([2, 6])
+    one = run(motion, ends)
+    assert [tuple(each.shape) for each in one[1:]] == [
+        (2, 4, 4, 4), (2, 2, 2, 4), (2, 2, 2, 4), (2, 2, 2, 4), (2, 2, 2, 4), (2, 4, 4, 4),
+        (2, 4, 4, 4),
+    ]  # fmt: skip
+    assert all(((each > 0) & (each < 1)).all() for each in one[1:])
+    torch.testing.assert_close(run(motion, None)[0], one[0])  # maps do not change the result
+    repeated = run(motion[:, None].expand(-1, 4, -1, -1), ends[:, None].expand(-1, 4))
+    for first, second in zip(one, repeated, strict=True):
+        torch.testing.assert_close(first, second)
+    changed = torch.stack([motion] * 2 + [motion.flip(0)] * 2, dim=1)
+    assert relative_error(run(changed, None)[0], one[0]) > 1e-3
+
+
+def test_a_frame_attends_to_its_own_states() -> None:
+    block = TransformerBlock(16, 2, 8, 24)
+    x, states = torch.randn(2 * 3, 4, 16), torch.randn(2, 4, 5, 24)  # 2 samples, 3 positions
+    ends = torch.tensor([[0, 1, 2, 3], [4, 3, 2, 1]])
+    query = block.norm2(x)
+    attended, token_map = block._cross_attention(query, states, ends)
+    for sample, frame in ((0, 0), (0, 3), (1, 2)):
+        own = states[sample, frame][None]
+        rows = query[3 * sample : 3 * sample + 3, frame][None]
+        alone, alone_map = block.attn2.with_map(rows, own, ends[sample, frame][None])
+        torch.testing.assert_close(attended[3 * sample : 3 * sample + 3, frame], alone[0])
+        torch.testing.assert_close(token_map.view(2, 3, 4)[sample, :, frame], alone_map[0])
+
+
+def test_no_sample_depends_on_its_batch(unet: DemoUNet) -> None:
+    x, content, motion = inputs(3)
+    together = unet(x, torch.tensor([1, 50, 900]), content, motion).sample
+    alone = unet(x[1:2], 50, content[1:2], motion[1:2]).sample
+    torch.testing.assert_close(together[1:2], alone, rtol=1e-4, atol=1e-5)
+
+
+@torch.enable_grad()
+def test_gradient_checkpointing_gives_the_same_gradients() -> None:
+    x, content, motion = inputs()
+    gradients = []
+    for checkpointing in (False, True):
+        unet = tiny_unet()
+        if checkpointing:
+            unet.enable_gradient_checkpointing()
+        unet(x, 7, content, motion).sample.square().mean().backward()
+        gradients.append([p.grad for p in unet.parameters()])
+    assert len(gradients[0]) > 100
+    for plain, checkpointed in zip(*gradients, strict=True):
+        torch.testing.assert_close(plain, checkpointed)
+
+
+def test_without_its_temporal_layers_it_is_an_image_network() -> None:
+    unet = tiny_unet(motion=False, temporal=False)
+    x, content, _ = inputs()
+    clip = unet(x, 7, content).sample
+    torch.testing.assert_close(clip[:, :, 1:2], unet(x[:, :, 1:2], 7, content).sample)
+
+
+def test_demo_starts_as_the_image_network_that_it_is_made_of() -> None:
+    image = tiny_unet(motion=False, temporal=False)
+    video = DemoUNet.from_base(image, motion=True, temporal=True).eval()
+    x, content, motion = inputs()
+    expected = image(x, 7, content).sample
+    torch.testing.assert_close(video(x, 7, content, motion).sample, expected)
+
+
+def test_a_frame_embedding_changes_nothing_until_it_is_trained(unet: DemoUNet) -> None:
+    embedded = DemoUNet.from_config({**unet.config, "frame_embedding": True}).eval()
+    embedded.load_state_dict(unet.state_dict(), strict=False)
+    x, content, motion = inputs()
+    assert torch.equal(embedded(x, 7, content, motion).sample, unet(x, 7, content, motion).sample)
+
+
+@pytest.mark.parametrize("embedded", [False, True])
+def test_a_frame_embedding_tells_frames_apart_that_look_alike(embedded: bool) -> None:
+    unet = tiny_unet(motion=False, temporal=False, frame_embedding=embedded)
+    x, content, _ = inputs()
+    clip = unet(x[:1, :, :1].expand(2, -1, 3, -1, -1), 7, content).sample
+    assert torch.allclose(clip[:, :, 0], clip[:, :, 2], atol=1e-5) is not embedded
+    assert not torch.allclose(clip[0], clip[1], atol=1e-5)  # the texts differ
+    alone = unet(x[:1, :, :1].expand(-1, -1, 3, -1, -1), 7, content[1:]).sample
+    torch.testing.assert_close(clip[1:], alone)  # each sample has all places
+
+
+def test_a_still_has_its_place_in_the_clip() -> None:
+    unet = tiny_unet(motion=False, temporal=False, frame_embedding=True)
+    x, content, _ = inputs()
+    clip, places = unet(x, 7, content).sample, torch.tensor([[3, 0], [1, 2]])
+    stills = torch.stack([sample[:, place] for sample, place in zip(x, places, strict=True)])
+    found = unet(stills, 7, content, places=places).sample
+    torch.testing.assert_close(found, torch.stack([clip[0][:, [3, 0]], clip[1][:, [1, 2]]]))
+
+
+def test_a_new_network_starts_without_its_transformers(unet: DemoUNet) -> None:
+    """Every transformer's output is zero at first, so the states change nothing yet."""
+    new = DemoUNet.from_config(unet.config).eval()
+    x, content, motion = inputs()
+    assert torch.equal(new(x, 7, content, motion).sample, new(x, 7, 2 * content, -motion).sample)
+
+
+def test_sizes(unet: DemoUNet) -> None:
+    _, content, motion = inputs()
+    assert unet(torch.randn(2, 4, 9, 6, 2), 7, content, motion).sample.shape == (2, 4, 9, 6, 2)
+    for height, width in ((3, 4), (4, 5), (1, 1)):
+        with pytest.raises(ValueError, match="multiples of 2"):
+            unet(torch.zeros(2, 4, 4, height, width), 7, content, motion)
+
+
+@pytest.mark.parametrize("batch", [1, 2])
+def test_all_convolutions_of_a_cpu_have_one_memory_layout(batch: int) -> None:
+    unet, layouts = tiny_unet(), []
+    for module in unet.modules():
+        if isinstance(module, nn.Conv2d | nn.Conv3d):
+            module.register_forward_pre_hook(
+                lambda _, args: layouts.append(
+                    args[0].is_contiguous(memory_format=torch.channels_last)
+                )
+            )
+    _, content, motion = inputs(batch)
+    unet(torch.randn(batch, 4, 4, 8, 8), 7, content, motion)
+    assert len(layouts) > 40
+    assert all(layouts)
+
+
+def test_hooks_may_copy_the_lists_that_blocks_get(unet: DemoUNet) -> None:
+    """As those of DeepSpeed (ZeRO-3) and FSDP2 do."""
+    x, content, motion = inputs()
+    hooked = tiny_unet()
+    for block in hooked.blocks:
+        block.register_forward_pre_hook(
+            lambda _, args: tuple(list(a) if isinstance(a, list) else a for a in args)
+        )
+    assert torch.equal(hooked(x, 7, content, motion).sample, unet(x, 7, content, motion).sample)
+
+
+def test_patches_are_one_position_of_the_network() -> None:
+    folded = tiny_unet(in_channels=2, out_channels=2, patch_size=2)
+    plain = tiny_unet(in_channels=8, out_channels=8)
+    plain.load_state_dict(folded.state_dict())
+    latents, text = torch.randn(1, 2, 4, 8, 8), torch.randn(1, 5, 24)
+    rows = rearrange(latents, "b c f (h p) (w q) -> b (c p q) f h w", p=2, q=2)
+    expected = plain(rows, 7, text, text).sample
+    expected = rearrange(expected, "b (c p q) f h w -> b c f (h p) (w q)", p=2, q=2)
+    assert torch.allclose(folded(latents, 7, text, text).sample, expected, atol=1e-6)
+    with pytest.raises(ValueError, match="multiples of 4"):
+        folded(latents[..., :6], 7, text, text)

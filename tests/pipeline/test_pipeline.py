@@ -1,0 +1,393 @@
+"""The pipeline: prompts in, frames out, whatever the weights are."""
+
+import json
+import math
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from copy import deepcopy
+from dataclasses import replace
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+import diffusers
+import numpy as np
+import pytest
+import torch
+from diffusers.callbacks import PipelineCallback
+from torch import Tensor, nn
+
+from demo_t2v.conditioning.vocabulary import Vocabulary
+from demo_t2v.diffusion.guidance import make_guidance
+from demo_t2v.inference.modular_blocks import DemoBlocks
+from demo_t2v.model_zoo.model import model_of, read_defaults
+from demo_t2v.model_zoo.resolve import load_pipeline
+from demo_t2v.pipeline import DemoPipeline
+from helpers.pipelines import (
+    changed,
+    differ,
+    in_one_step,
+    latents_of,
+    load_saved,
+    seeded,
+    with_effective_motion,
+)
+from helpers.tiny_networks import without_motion
+
+PROMPTS = ["a car falls", "the fish grows"]
+
+
+@contextmanager
+def inputs_of(module: nn.Module) -> Iterator[list[Tensor]]:
+    """The first input of every call of `module`."""
+    seen: list[Tensor] = []
+    hook = module.register_forward_pre_hook(lambda _, args: seen.append(args[0]))
+    yield seen
+    hook.remove()
+
+
+@pytest.fixture(scope="module")
+def pipeline(tiny_pipeline: DemoPipeline) -> DemoPipeline:
+    return in_one_step(tiny_pipeline)
+
+
+@pytest.fixture(scope="module")
+def base_pipeline(pipeline: DemoPipeline) -> DemoPipeline:
+    """The same weights without what DEMO adds."""
+    return changed(pipeline, unet=without_motion(pipeline.unet), motion_encoder=None)
+
+
+@torch.no_grad()
+def test_forms_of_the_frames(pipeline: DemoPipeline) -> None:
+    def call(**options: Any) -> Any:
+        return pipeline(PROMPTS, generator=seeded(0, 1), **options)
+
+    frames = call().frames
+    assert (frames.dtype, frames.shape) == (np.float32, (2, 4, 32, 32, 3))
+    assert 0 <= frames.min() < frames.max() <= 1
+    tensor = call(output_type="pt").frames
+    assert np.array_equal(tensor.numpy(), frames)
+    latents = call(output_type="latent").frames
+    assert latents.shape == (2, 4, 4, 4, 4)
+    assert np.array_equal(pipeline.decode_latents(latents).numpy(), frames)
+    (videos,) = call(output_type="pil", return_dict=False)
+    assert [len(video) for video in videos] == [4, 4]
+    assert np.array_equal(np.asarray(videos[1][2]), (frames[1, 2] * 255).round().astype(np.uint8))
+
+
+def test_sizes_are_honoured(pipeline: DemoPipeline) -> None:
+    frames = pipeline("a car", num_frames=3, height=16, width=48, generator=seeded(0)).frames
+    assert frames.shape == (1, 3, 16, 48, 3)
+
+
+def test_a_saved_pipeline_has_its_defaults(
+    pipeline: DemoPipeline, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    defaults = {"negative_prompt": "snow", "guidance_interval": (0.0, 0.6), "guidance_scale": 4.0}
+    defaults["num_inference_steps"] = 2  # at the noise levels 0.999 and 0.499
+    expected = latents_of(pipeline, PROMPTS, **defaults)
+    own = changed(pipeline, **defaults)
+    assert torch.equal(latents_of(own, PROMPTS), expected)
+    own.save_pretrained(tmp_path)
+    capfd.readouterr()
+    loaded = load_pipeline(str(tmp_path), "cpu")
+    assert capfd.readouterr().err == ""
+    again = DemoPipeline(**loaded.components)
+    for one in (loaded, again):
+        assert {name: one.config[name] for name in defaults} == defaults
+    assert model_of(loaded).defaults == read_defaults(tmp_path)
+    assert torch.equal(latents_of(loaded, PROMPTS), expected)
+    for option in ({"negative_prompt": ""}, {"guidance_interval": (0.0, 1.0)}):
+        assert differ(latents_of(loaded, PROMPTS, **option), expected)
+    # A call needs padding and truncation, which the saved tokenizer does not have.
+    saved = json.loads((tmp_path / "tokenizer" / "tokenizer.json").read_text(encoding="utf-8"))
+    assert (saved["truncation"], saved["padding"]) == (None, None)
+    # Older folders have neither of these two defaults.
+    file = tmp_path / "model_index.json"
+    index = json.loads(file.read_text())
+    del index["negative_prompt"], index["guidance_interval"]
+    file.write_text(json.dumps(index))
+    older = model_of(load_saved(tmp_path)).defaults
+    assert older == read_defaults(tmp_path)
+    assert (older.negative_prompt, older.guidance_interval) == ("", (0.0, 1.0))
+
+
+def test_it_runs_in_half_precision(tiny_folder: Path) -> None:
+    loaded = load_saved(tiny_folder, dtype=torch.bfloat16)
+    assert loaded.unet.dtype == loaded.vae.dtype == torch.bfloat16
+    frames = loaded("a car falls", num_inference_steps=1).frames
+    assert frames.dtype == np.float32
+    assert np.isfinite(frames).all()
+
+
+def test_the_base_pipeline(
+    pipeline: DemoPipeline, base_pipeline: DemoPipeline, tmp_path: Path
+) -> None:
+    """It has no motion encoder, and makes the videos of the strength 0."""
+    base_pipeline.save_pretrained(tmp_path)
+    loaded = load_saved(tmp_path)
+    assert loaded.motion_encoder is None
+    assert not (tmp_path / "motion_encoder").exists()
+    latents = latents_of(loaded)
+    assert torch.equal(latents_of(base_pipeline, motion_prompt="snow"), latents)
+    assert torch.equal(latents_of(pipeline, motion_strength=0.0), latents)
+    assert differ(latents_of(pipeline), latents)
+    for scales in ({"motion_guidance_scale": 5.0}, {"bypass_guidance_scale": 1.0}):
+        with pytest.raises(ValueError, match="the model has no motion branch"):
+            latents_of(base_pipeline, **scales)
+
+
+def test_a_pipeline_from_another_one(pipeline: DemoPipeline) -> None:
+    source = changed(pipeline)
+    source.motion_words = {"hop": torch.ones(1, 24)}
+    source.vocabulary = Vocabulary(["a", "car", "falls"], ["a car falls"])
+    other = DemoPipeline.from_pipe(source)
+    assert other.motion_words == source.motion_words
+    assert other.vocabulary == source.vocabulary
+
+
+def test_the_seed_is_the_video(pipeline: DemoPipeline) -> None:
+    first = latents_of(pipeline, generator=seeded(5)[0])
+    assert torch.equal(latents_of(pipeline, generator=seeded(5)), first)
+    assert differ(latents_of(pipeline, generator=seeded(6)), first)
+    noise = torch.randn(1, 4, 4, 4, 4, generator=seeded(5)[0])
+    assert torch.equal(latents_of(pipeline, latents=noise), first)
+
+
+@pytest.mark.parametrize(
+    ("name", "calls"), [("EulerAncestralDiscreteScheduler", 2), ("HeunDiscreteScheduler", 3)]
+)
+def test_schedulers_of_diffusers(
+    tiny_pipeline: DemoPipeline, name: str, calls: int, capfd: pytest.CaptureFixture[str]
+) -> None:
+    """No video depends on its batch, and the progress bar comes to its end."""
+    scheduler = getattr(diffusers, name).from_config(tiny_pipeline.scheduler.config)
+    pipeline = changed(tiny_pipeline, scheduler=scheduler, num_inference_steps=2)
+    pipeline.set_progress_bar_config(disable=False)
+    with inputs_of(pipeline.unet) as seen:
+        latents = latents_of(pipeline, PROMPTS, motion_prompt=["x", "y"])
+    assert len(seen) == calls
+    written = capfd.readouterr().err
+    assert f"0/{calls}" in written
+    assert f"{calls}/{calls}" in written
+    alone = latents_of(pipeline, PROMPTS[1], motion_prompt="y", generator=seeded(1))
+    torch.testing.assert_close(latents[1:], alone, rtol=1e-4, atol=1e-4)
+    assert differ(latents[:1], alone)
+
+
+def test_eta_adds_noise_of_the_generator(pipeline: DemoPipeline) -> None:
+    noisy = latents_of(pipeline, eta=1.0)
+    assert differ(noisy, latents_of(pipeline, eta=0.0))
+    assert torch.equal(latents_of(pipeline, eta=1.0), noisy)
+
+
+def test_timesteps_of_the_caller(tiny_pipeline: DemoPipeline) -> None:
+    scheduler = diffusers.EulerDiscreteScheduler.from_config(tiny_pipeline.scheduler.config)
+    pipeline = changed(tiny_pipeline, scheduler=scheduler)
+    latents_of(pipeline, timesteps=[900, 20])
+    assert pipeline.scheduler.timesteps.tolist() == [900, 20]
+
+
+@torch.no_grad()
+def test_decoding_in_chunks_changes_nothing(pipeline: DemoPipeline) -> None:
+    expected = pipeline(PROMPTS, generator=seeded(0, 1)).frames
+    for chunk, batches in ((1, [1] * 8), (3, [3, 3, 2]), (100, [8])):
+        with inputs_of(pipeline.vae.decoder) as seen:
+            frames = pipeline(PROMPTS, generator=seeded(0, 1), decode_chunk_size=chunk).frames
+        assert [len(batch) for batch in seen] == batches
+        np.testing.assert_allclose(frames, expected, rtol=0, atol=1e-5)
+
+
+def test_a_callback_gets_the_tensors_of_each_step(
+    tiny_pipeline: DemoPipeline, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The clean latents are those that the scheduler itself estimates."""
+
+    class Watch(PipelineCallback):
+        tensor_inputs = ("latents", "clean")
+
+        def callback_fn(self, pipeline: Any, step: int, timestep: Any, tensors: Any) -> Any:
+            steps.append((step, int(timestep), pipeline.num_timesteps))
+            seen.append((tensors["latents"], tensors["clean"]))
+            return {}
+
+    def step(*inputs: Any, **options: Any) -> Any:
+        output = original(*inputs, **options)
+        made.append((output.prev_sample, output.pred_original_sample))
+        return output
+
+    steps, seen, made = [], [], []
+    expected = latents_of(tiny_pipeline)
+    original = tiny_pipeline.scheduler.step
+    monkeypatch.setattr(tiny_pipeline.scheduler, "step", step)
+    assert torch.equal(latents_of(tiny_pipeline, callback_on_step_end=Watch()), expected)
+    assert steps == [(0, 667, 3), (1, 334, 3), (2, 1, 3)]
+    torch.testing.assert_close(seen, made)
+
+
+def test_a_callback_may_change_the_latents_and_interrupt(pipeline: DemoPipeline) -> None:
+    def stop(pipeline: DemoPipeline, step: int, _: Tensor, tensors: dict[str, Tensor]) -> dict:
+        pipeline._interrupt = step == 1
+        return {"latents": tensors["latents"] * 0 + step}
+
+    with inputs_of(pipeline.unet) as seen:
+        stopped = latents_of(pipeline, callback_on_step_end=stop, num_inference_steps=4)
+        assert torch.equal(stopped, torch.ones(1, 4, 4, 4, 4))
+        assert pipeline.interrupt
+        assert len(seen) == 2
+        latents_of(pipeline, num_inference_steps=2)
+        assert len(seen) == 4  # the next call is complete
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"height": 40}, "height 40: must be a multiple of 16, such as 32 or 48"),
+        ({"width": 0}, "width 0: must be a multiple of 16, such as 16 or 32"),
+        ({"num_frames": 0}, "num_frames 0: must be at least 1"),
+        ({"num_inference_steps": 0}, "num_inference_steps 0: must be at least 1"),
+        ({"num_videos_per_prompt": 0}, "num_videos_per_prompt 0: must be at least 1"),
+        ({"motion_prompt": ["a", "b"]}, "motion_prompt: 2 given for 1 prompts"),
+        ({"motion_prompt": [(0, "a"), (9, "b")]}, "frame 9 is beyond the clip; its last frame is"),
+        ({"negative_prompt": ["a", "b"]}, "negative_prompt: 2 given for 1 prompts"),
+        ({"generator": 3}, "must be a torch.Generator, as in torch.Generator().manual_seed(3)"),
+        ({"generator": seeded(1, 2)}, "generator: 2 given for 1 videos"),
+        ({"num_videos_per_prompt": 2, "generator": seeded(1)}, "generator: 1 given for 2 videos"),
+        ({"prompt": []}, "prompt: none given"),
+        ({"latents": torch.zeros(1, 4, 4, 4, 8)}, "must be (1, 4, 4, 4, 4)"),
+        ({"output_type": "gif"}, "output_type 'gif': must be np or pt or pil or latent"),
+        ({"callback_on_step_end_tensor_inputs": ["vae"]}, "'vae': must be latents or clean"),
+        ({"timesteps": [9], "num_inference_steps": 1}, "must come without num_inference_steps"),
+        ({"motion_strength": math.nan}, "motion_strength nan: must be finite"),
+        ({"motion_prompt": "0: a; 2: b", "motion_crossfade": math.nan}, "motion_crossfade nan: "),
+        ({"motion_prompt": "0: a; 0.2s: b", "fps": 0}, "'0.2s' needs fps"),
+    ],
+)
+def test_what_does_not_fit_is_refused_in_one_line(
+    pipeline: DemoPipeline, options: dict[str, Any], message: str
+) -> None:
+    line = rf"^.*{re.escape(message)}.*\Z"
+    with inputs_of(pipeline.unet) as seen, pytest.raises(ValueError, match=line):
+        pipeline(**{"prompt": "a car", **options})
+    assert not seen
+
+
+def test_only_frames_need_a_decoder(pipeline: DemoPipeline) -> None:
+    without = changed(pipeline, vae=None)
+    assert torch.equal(latents_of(without), latents_of(pipeline))
+    with pytest.raises(ValueError, match="vae: is missing; give output_type='latent'"):
+        without("a car")
+
+
+def test_modular_diffusers(pipeline: DemoPipeline, tmp_path: Path) -> None:
+    pipeline.save_pretrained(tmp_path)
+    modular = DemoBlocks().init_pipeline(str(tmp_path))
+    modular.load_components(dtype=torch.float32)
+    options = {"prompt": PROMPTS, "output_type": "latent", "generator": seeded(0, 1)}
+    assert torch.equal(modular(**options, output="videos"), latents_of(pipeline, PROMPTS))
+
+
+def test_without_a_precision_all_networks_have_the_same(
+    pipeline: DemoPipeline, tmp_path: Path
+) -> None:
+    deepcopy(pipeline).to(torch.float16).save_pretrained(tmp_path, True, "fp16")
+    parts = load_saved(tmp_path).components.values()
+    assert {part.dtype for part in parts if isinstance(part, nn.Module)} == {torch.float32}
+
+
+@pytest.mark.parametrize(
+    ("scales", "batches"),
+    [
+        ({"guidance_scale": 1.0}, [2]),
+        ({"guidance_scale": 1.1}, [4]),
+        ({"motion_guidance_scale": 5.0, "bypass_guidance_scale": 0.5}, [6, 2]),
+        # At the noise levels 0.999, 0.749, 0.499 and 0.249.
+        ({"num_inference_steps": 4, "guidance_interval": (0.499, 0.75)}, [2, 4, 4, 2]),
+    ],
+)
+def test_samples_in_each_run_of_the_network(
+    pipeline: DemoPipeline, scales: dict[str, Any], batches: list[int]
+) -> None:
+    with inputs_of(pipeline.unet) as seen:
+        latents_of(pipeline, PROMPTS, **scales)
+    assert [len(latents) for latents in seen] == batches
+
+
+@torch.no_grad()
+def test_guidance_combines_the_predictions_of_each_prompt(pipeline: DemoPipeline) -> None:
+    positive, negative = pipeline.encode_prompt("a car falls", negative_prompt="snow")
+    noise, timestep = torch.randn(1, 4, 4, 4, 4), torch.tensor(500)
+
+    def predict(content: Any, motion: Any, strength: float = 1.0) -> Tensor:
+        states = replace(motion, content=content.content)
+        denoise = pipeline.prepare_denoiser(states, None, make_guidance(1.0), strength)
+        return denoise(noise, timestep)
+
+    neither, both = predict(negative, negative), predict(positive, positive)
+    content, bypass = predict(positive, negative), predict(positive, positive, strength=0.0)
+    expected = neither + 2 * (content - neither) + 4 * (both - content) + 3 * (both - bypass)
+    guider = make_guidance(2.0, motion_guidance_scale=4.0, bypass_guidance_scale=3.0)
+    guided = pipeline.prepare_denoiser(positive, negative, guider)(noise, timestep)
+    torch.testing.assert_close(guided, expected, rtol=1e-4, atol=1e-4)
+    each = [neither, both, content, bypass]
+    assert all(differ(one, other) for one, other in product(each, each) if one is not other)
+
+
+def test_each_encoder_has_its_prompts(pipeline: DemoPipeline) -> None:
+    states, negatives = pipeline.encode_prompt(PROMPTS, ["rises", "falls"], ["snow", "a pear"])
+    (content, none), (motion, _), (negative, _) = (
+        pipeline.encode_prompt(texts) for texts in (PROMPTS, ["rises", "falls"], ["snow", "a pear"])
+    )
+    assert none is None
+    found = [states.content, states.motion, negatives.content, negatives.motion]
+    expected = [content.content, motion.motion, negative.content, negative.motion]
+    torch.testing.assert_close(found, expected)
+    assert torch.equal(states.eot_index, motion.eot_index)
+    assert differ(content.content, content.motion)  # the encoders have weights of their own
+
+
+@pytest.mark.parametrize("scale", [1.0, 3.0])
+def test_encoded_prompts_are_as_good_as_prompts(pipeline: DemoPipeline, scale: float) -> None:
+    """Also of a pipeline without encoders, and for several videos of each prompt."""
+    texts = {"prompt": PROMPTS, "motion_prompt": ["rises", "falls"]}
+    texts["negative_prompt"] = ["snow", "a pear"]
+    options = {"guidance_scale": scale, "output_type": "latent"}
+    thrice = {name: [text for text in texts[name] for _ in range(3)] for name in texts}
+    expected = pipeline(**thrice, generator=seeded(*range(6)), **options).frames
+    options["num_videos_per_prompt"] = 3
+    found = pipeline(**texts, generator=seeded(*range(6)), **options).frames
+    assert torch.equal(found, expected)
+    states, negatives = pipeline.encode_prompt(*texts.values())
+    without = changed(pipeline, content_encoder=None, motion_encoder=None)
+    embeds = {"prompt_embeds": states, "negative_prompt_embeds": negatives if scale > 1 else None}
+    found = without(**embeds, generator=seeded(*range(6)), **options).frames
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-5)
+    with pytest.raises(ValueError, match="has no text encoders; give prompt_embeds"):
+        without(PROMPTS)
+
+
+def test_seconds_of_a_timeline_are_those_of_the_call(tiny_pipeline: DemoPipeline) -> None:
+    pipeline = with_effective_motion(in_one_step(tiny_pipeline))
+    frames = latents_of(pipeline, motion_prompt="0: rises; 2: falls")
+    seconds = "0s: rises; 0.5s: falls"
+    assert torch.equal(latents_of(pipeline, motion_prompt=seconds, fps=4), frames)
+    assert differ(latents_of(pipeline, motion_prompt=seconds, fps=2), frames)
+
+
+def test_texts_that_do_not_go_together(pipeline: DemoPipeline) -> None:
+    states, negatives = pipeline.encode_prompt(PROMPTS, negative_prompt="")
+    embeds = {"prompt_embeds": states, "negative_prompt_embeds": negatives}
+    half = negatives.map(lambda tensor: tensor[:1])
+    wrong: list[tuple[dict[str, Any], str]] = [
+        ({**embeds, "prompt": PROMPTS}, "must come without prompt"),
+        ({**embeds, "motion_prompt": PROMPTS}, "must come without prompt, motion_prompt"),
+        ({**embeds, "negative_prompt": "snow"}, "must come without"),
+        ({"prompt_embeds": states}, "guidance needs negative_prompt_embeds"),
+        ({**embeds, "negative_prompt_embeds": half}, "1 given for 2 prompts"),
+        ({"prompt": PROMPTS, "negative_prompt_embeds": negatives}, "must come with prompt_embeds"),
+        ({}, "prompt: none given"),
+    ]
+    for options, message in wrong:
+        with pytest.raises(ValueError, match=rf"^.*{message}.*\Z"):
+            pipeline(**options)

@@ -1,0 +1,74 @@
+"""The benchmarks run, with settings so small that their times say nothing, and judge rightly."""
+
+import importlib
+import runpy
+import shlex
+import sys
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from demo_t2v.synthetic.sprites.renderer import MOTIONS, SPEEDS, Trajectory, render, trajectory
+from helpers.program import PYTHON, ROOT
+
+FOLDER = ROOT / "benchmarks"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("command", "shown"),
+    [
+        ("score.py --rounds 1 'model=TINY cache=deep num_inference_steps=2'", "cache=deep"),
+        ("timeline.py --videos 1 --segments 3 --frames 24", "flicker"),
+        ("prompt_to_file.py --rounds 1", "imports"),
+        ("output_folder.py --videos 3", "3 videos, one new video: "),
+        ("autoencoder.py --clips 1", "1 real clips: thing right in 1, motion right in 1"),
+        ("autoencoder.py --images ROOT/docs/web.png", "web: "),
+    ],
+)
+def test_it_runs(
+    command: str,
+    shown: str,
+    tmp_path: Path,
+    tiny_folder: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(FOLDER)  # of the modules that they share
+    command = command.replace("TINY", str(tiny_folder)).replace("ROOT", str(ROOT))
+    monkeypatch.setattr(sys, "argv", shlex.split(command))
+    monkeypatch.setattr(sys, "executable", PYTHON)
+    runpy.run_path(str(FOLDER / sys.argv[0]), run_name="__main__")
+    assert shown in capsys.readouterr().out
+
+
+def test_timelines_of_the_sprite_world_are_right(monkeypatch: pytest.MonkeyPatch) -> None:
+    """And wrong for a timeline with another motion in one of its segments."""
+    monkeypatch.syspath_prepend(FOLDER)
+    timeline = importlib.import_module("timeline")
+    rng = np.random.default_rng(0)
+    motions = [motion for motion in MOTIONS if "spins" not in motion]
+    cases = timeline.draw_cases(motions, 12, 2)
+    seen = [timeline.recognize_segments(draw_timeline(case, rng), (0, 8), 16) for case in cases]
+    accepted = np.array([[[m in found for m in motions] for found in each] for each in seen])
+    asked = np.array([[[m == own for m in motions] for own in case.motions] for case in cases])
+    assert accepted[asked].reshape(-1, 2).all(axis=1).mean() >= 0.95
+    assert accepted[~asked].mean() <= 0.1
+
+
+def draw_timeline(case: Any, rng: np.random.Generator) -> np.ndarray:
+    """Eight frames of each motion, from a random phase on, where the one before it ended."""
+    poses = np.zeros((0, 4))
+    for motion in case.motions:
+        begin = rng.uniform(0, 0.2 if motion == "falls" else 2)  # later, it has fallen
+        speed, during = str(rng.choice(SPEEDS)), (begin, begin + 8 / 15)
+        path = np.stack([*vars(trajectory(motion, speed, rng, 9, during)).values()], axis=1)
+        if len(poses):
+            path[:, :3] += poses[-1, :3] - path[0, :3]
+        poses = np.concatenate([poses, path[1:]])
+    middle = (poses[:, :3].max(axis=0) + poses[:, :3].min(axis=0)) / 2
+    poses[:, :3] += (0.5, 0.5, 0.43) - middle
+    return render(case.thing, case.background, Trajectory(*poses.T), 64)

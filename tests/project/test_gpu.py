@@ -1,0 +1,160 @@
+"""The program on a GPU, which is pretended: what it makes there is what it makes on the CPU."""
+
+import json
+import re
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from numpy.typing import NDArray
+from PIL import Image
+from yaml import safe_dump
+
+from demo_t2v.model_zoo.memory import OVERHEAD, RESERVE
+from demo_t2v.motion_pipelines import LTXMotionPipeline, WanMotionPipeline
+from helpers import in_process
+from helpers.numbered_videos import write_numbered
+from helpers.program import ENVIRONMENT, ON_GPU, PYTHON, ROOT, TIMEOUT, run
+from helpers.stages import AUTOENCODER, CLIP, DENOISER, SHARED
+from helpers.tiny_video_models import ltx_components, wan_components
+
+
+def frames(folder: Path) -> NDArray[np.float64]:
+    """All frames of all videos, which are folders of PNG files."""
+    files = sorted(folder.rglob("*.png"))
+    return np.stack([np.asarray(Image.open(file), float) for file in files])
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "--steps 4 --frames 7 --motion 0:rises --motion 4:falls --motion-crossfade 2 --cache deep",
+        "--steps 16 --content-guidance 2 --motion-guidance 5 --bypass-guidance 1 --cache forecast",
+        "--steps 2 --scheduler euler_a --offload model",
+        "--steps 2 --scheduler dpm++ --offload sequential",
+    ],
+)
+def test_videos_are_those_of_the_cpu(place: Path, words: str) -> None:
+    shared = ("generate", "--prompts", "three.csv", "--model", "model", "--format", "png")
+    shared += ("--dtype", "float32", *words.split())
+    made = run(place, *shared, "--out", "gpu", command=ON_GPU)
+    assert made.returncode == 0, made.stderr
+    on_cpu = ("--out", "cpu", "--device", "cpu", "--offload", "none")
+    assert in_process.run(place, *shared, *on_cpu).returncode == 0
+    assert np.abs(frames(place / "gpu") - frames(place / "cpu")).max() <= 1
+
+
+MODELS = {"autoencoder": "autoencoder/final", "clip": "clip/final", "latents": "latents"}
+ON_DEMO = DENOISER | MODELS | {"base": "demo/final", "model": {}}
+LARGER = AUTOENCODER["model"] | {
+    "down_block_types": ["DownEncoderBlock2D"] * 4,
+    "up_block_types": ["UpDecoderBlock2D"] * 4,
+    "block_out_channels": [8] * 4,
+}
+TRAININGS: dict[str, dict[str, Any]] = {
+    "autoencoder": AUTOENCODER,
+    "student": {
+        "task": "student", "teacher": "autoencoder/final", "train": "decoder", "resolution": 64,
+        "model": LARGER,
+    },
+    "clip": CLIP,
+    "motion_encoder": {"task": "motion_encoder", "clip": "clip/final", "resolution": 8},
+    "demo": DENOISER | MODELS | {"model": DENOISER["model"] | {"motion": True}},
+    "adapter": ON_DEMO | {
+        "lora": {"rank": 2}, "mixed_precision": "bf16", "gradient_checkpointing": True,
+    },
+    "distilled": ON_DEMO | {
+        "distillation": {"solver_steps": 1}, "num_inference_steps": 2, "guidance_scale": 1,
+        "text_motion_weight": 0, "regularization_weight": 0,
+    },
+}  # fmt: skip
+"""Each task and each kind of denoiser. They start from the models before them, so that their losses
+depend on what those learned."""
+COMMANDS = """
+import json, sys
+from pathlib import Path
+from fake_gpu import install
+install()
+from demo_t2v.training.data import chunks
+from helpers import in_process, stages  # whose tokenizer learns from fewer captions
+chunks.CHUNK = 5  # as `small_chunks`
+for words in json.loads(sys.argv[1]):
+    done = in_process.run(Path(), *words)
+    print(done.stderr, flush=True)
+    assert done.returncode == 0, words
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("small_chunks")
+def test_trainings_have_the_losses_of_the_cpu(tmp_path: Path) -> None:
+    """Those on the GPU share a process, which takes long to start."""
+    commands = []
+    for name, stage in TRAININGS.items():
+        steps = {"num_steps": 1, "batch_size": 2, "lr": 1e-3, "warmup_steps": 0}
+        config = SHARED | stage | steps | {"log_dir": name, "tensorboard": None}
+        (tmp_path / f"{name}.yaml").write_text(safe_dump(config))
+        commands.append(("train", "--config", f"../{name}.yaml"))
+    write_numbered(tmp_path / "clip.mp4", 8, size=(32, 32))
+    word = ("--name", "hop", "--model", "demo/final", "--steps", "1")
+    commands.append(("learn-motion", "../clip.mp4", *word))
+    for device in ("gpu", "cpu"):
+        (tmp_path / device).mkdir()
+    on_gpu = subprocess.run(
+        [PYTHON, "-c", COMMANDS, json.dumps(commands)],
+        cwd=tmp_path / "gpu",
+        env=ENVIRONMENT | {"PYTHONPATH": f"{ROOT}/src:{ROOT}/tests:{ROOT}/scripts/gpu"},
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT,
+        check=False,
+    )
+    assert on_gpu.returncode == 0, on_gpu.stdout + on_gpu.stderr
+    on_cpu = "".join(in_process.run(tmp_path / "cpu", *words).stderr for words in commands)
+    found, expected = (
+        [float(loss) for loss in re.findall(r"\bloss (\S+)", text)]
+        for text in (on_gpu.stdout, on_cpu)
+    )
+    assert len(expected) == len(commands)
+    assert found == pytest.approx(expected, rel=1e-2)
+
+
+@pytest.mark.parametrize("offload", ["none", "sequential"])
+@pytest.mark.parametrize(
+    ("pipeline", "components"),
+    [(WanMotionPipeline, wan_components), (LTXMotionPipeline, ltx_components)],
+)
+def test_other_models_run(tmp_path: Path, pipeline: Any, components: Any, offload: str) -> None:
+    pipeline(**components()).save_pretrained(tmp_path / "model")
+    size = ("--frames", 17, "--height", 32, "--width", 32, "--steps", 1, "--format", "png")
+    motions = ("--motion", "0:rises", "--motion", "9:falls", "--offload", offload)
+    done = run(tmp_path, "generate", "a car", "--model", "model", *size, *motions, command=ON_GPU)
+    assert done.returncode == 0, done.stderr
+    assert frames(tmp_path / "outputs").shape == (17, 32, 32, 3)
+
+
+def counted(case: str) -> list[dict[str, int]]:
+    """The rows of `scripts/gpu/memory.py`, in bytes."""
+    command = [PYTHON, f"{ROOT}/scripts/gpu/memory.py", "--json", case]
+    done = subprocess.run(
+        command, env=ENVIRONMENT, capture_output=True, text=True, timeout=TIMEOUT, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    rows = [json.loads(line) for line in done.stdout.splitlines()]
+    assert len(rows) >= 3
+    return rows
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("model", ["DEMO", "Wan 2.1 1.3B", "Wan 2.1 14B", "LTX-Video"])
+def test_plans_have_what_is_counted_and_at_most_a_third_more(model: str) -> None:
+    for row in counted(model):
+        assert row["counted"] <= row["planned"] <= 4 / 3 * row["counted"], row
+
+
+@pytest.mark.slow
+def test_the_settings_of_an_adapter_leave_room_for_kernels_and_fragments() -> None:
+    for row in counted("training"):
+        assert OVERHEAD["gpu"] * row["counted"] + RESERVE["gpu"] < row["planned"], row

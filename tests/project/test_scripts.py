@@ -1,0 +1,344 @@
+"""The scripts: DeepSpeed's launchers, the training of the built-in model, and its run on a GPU."""
+
+import importlib
+import json
+import re
+import shlex
+import shutil
+import socket
+import subprocess
+import sys
+import tarfile
+from dataclasses import replace
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+import torch
+import yaml
+from safetensors.torch import load_file
+
+import compare_encoders
+from demo_t2v.config import load
+from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.training.config import AnyTraining
+from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT
+from launch import split, with_free_port
+
+GENERATE = "generate --config configs/t2v_inference_deepspeed.yaml"
+STAGES = ["autoencoder", "clip", "motion-encoder", "stills", "base", "demo", "decoder", "encoder"]
+STAGES += ["fast"]
+
+
+def run_script(name: str, *words: str, **environment: str) -> subprocess.CompletedProcess[str]:
+    """Run a shell script of the folder `scripts`."""
+    return subprocess.run(
+        ["bash", str(ROOT / "scripts" / name), *words],
+        env=ENVIRONMENT | environment,
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT,
+        check=False,
+    )
+
+
+def write_program(file: Path, lines: str) -> None:
+    """Write a shell script that can be executed."""
+    file.write_text(f"#!/bin/sh\n{lines}\n")
+    file.chmod(0o755)
+
+
+@pytest.mark.parametrize(
+    ("script", "words", "options", "own"),
+    [
+        ("inference", "", "", GENERATE),
+        ("inference", "--", "", GENERATE),
+        ("inference", "--include=localhost:0", "--include=localhost:0", GENERATE),
+        ("inference", "-- batch_size=1", "", f"{GENERATE} batch_size=1"),
+        ("inference", "-- --prompts a.csv out=b", "", "generate --prompts a.csv out=b"),
+        ("train", "", "", "train --config configs/t2v_train_deepspeed.yaml"),
+        ("train", "--num_gpus 2 -- --cfg a seed=1", "--num_gpus 2", "train --cfg a seed=1"),
+    ],
+)
+def test_arguments_of_the_launcher(script: str, words: str, options: str, own: str) -> None:
+    text = (ROOT / f"scripts/{script}_deepspeed.sh").read_text()
+    first = shlex.split(text.splitlines()[-1])[1:-1]  # between `deepspeed` and "$@"
+    assert split([*first, *words.split()]) == (options.split(), own.split())
+    inside = ["--include=localhost:0", *first]  # written into the script
+    assert split(inside)[0] == ["--include=localhost:0"]
+
+
+def test_a_second_launcher_takes_another_port() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = str(taken.getsockname()[1])
+        _, other, last = with_free_port(["--master_port", port, "--x"])
+        assert (other != port, last) == (True, "--x")
+    assert with_free_port(["--master_port", other]) == ["--master_port", other]
+    assert len({tuple(with_free_port(["--x"])) for _ in range(4)}) > 1  # at once, without a name
+
+
+def test_without_deepspeed(tmp_path: Path) -> None:
+    for program in ("bash", "dirname"):
+        (tmp_path / program).symlink_to(str(shutil.which(program)))
+    done = run_script("train_deepspeed.sh", PATH=str(tmp_path))
+    assert done.returncode == 2
+    assert done.stderr == "demo-t2v: needs DeepSpeed; run `pip install -r requirements.txt`\n"
+
+
+@pytest.mark.slow
+def test_the_stages_resume_after_sigterm_and_end_with_a_card(tmp_path: Path) -> None:
+    out = tmp_path / "sprites"
+    command = [PYTHON, "scripts/train_sprites.py", "--out", str(out), "--score", "1", "1"]
+    command += ["num_steps=2", "batch_size=4", "num_frames=4", "log_interval=1", "warmup_steps=1"]
+    command += ["tensorboard=null", "fast.num_steps=1", "fast.distillation.solver_steps=1"]
+    options = {"cwd": ROOT, "env": ENVIRONMENT, "stderr": subprocess.PIPE, "text": True}
+    with subprocess.Popen([*command, "clip.num_steps=2000"], **options) as stopped:
+        for line in stopped.stderr:
+            if line.startswith("  step 3 of 2000"):
+                stopped.terminate()
+    assert stopped.returncode == 143
+    assert {folder.name for folder in out.iterdir()} == {"autoencoder", "clip"}
+    done = subprocess.run([*command, "decoder.crop_steps=1"], **options)
+    assert done.returncode == 0, done.stderr
+    for number, stage in enumerate(STAGES, start=1):
+        head = f"stage {number} of {len(STAGES)}, {stage} ("
+        lines = [line for line in done.stderr.splitlines() if line.startswith(head)]
+        assert [line.endswith(": finished") for line in lines] == [number == 1], stage
+    assert "step 2 of 2, loss " in done.stderr
+    assert "min left here, about " in done.stderr
+    assert "demo 2" in (out / "final" / "README.md").read_text()
+    for name in ("score", "score-fast"):
+        scores = json.loads((out / f"{name}.json").read_text())
+        assert len(scores["subjects"][0]["videos"]) == 2
+    fast = json.loads((out / "final-fast" / "model_index.json").read_text())
+    assert (fast["num_inference_steps"], fast["guidance_scale"]) == (4, 1)
+
+
+@pytest.fixture
+def script(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
+    """`scripts/train_sprites.py` as a module."""
+    monkeypatch.syspath_prepend(ROOT / "scripts")
+    return importlib.import_module("train_sprites")
+
+
+CLIP = str(ROOT / "configs/sprites/clip.yaml")
+
+
+@pytest.mark.parametrize(
+    ("name", "words", "message"),
+    [
+        ("train_sprites", ("--device", "tpu"), "invalid choice: 'tpu'"),
+        ("train_sprites", ("autoencoder.num_steps=0",), "num_steps"),
+        ("train_sprites", ("nonsense=1",), "nonsense"),
+        ("train_sprites", ("--minutes", "0"), "--minutes: must be more than 0"),
+        ("train_sprites", ("--minutes", "2", "--processes", "2"), "is for one process"),
+        ("train_sprites", ("--minutes", "2", "nonsense=1"), "nonsense"),
+        ("train_pace", (CLIP,), "give log_dir=FOLDER, a new folder"),
+        ("train_pace", (CLIP, "log_dir=trained"), "log_dir: trained has a training; name a new"),
+        ("train_pace", (CLIP, "log_dir=new", "num_stepz=1"), "unknown key num_stepz"),
+    ],
+)
+@pytest.mark.usefixtures("script")
+def test_bad_arguments_end_with_2_and_one_line(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    name: str,
+    words: tuple[str, ...],
+    message: str,
+) -> None:
+    (tmp_path / "trained/final").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")  # the program changes it
+    monkeypatch.setattr(sys, "argv", [name, *words])
+    with pytest.raises(SystemExit) as end:
+        importlib.import_module(name).main()
+    assert end.value.code == 2
+    assert message in capsys.readouterr().err.splitlines()[-1]
+
+
+def test_the_pace_divides_the_minutes_among_the_stages(
+    tmp_path: Path, script: ModuleType, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stages = [replace(stage, minutes=1) for stage in script.SPRITES[:3]]
+    pace = {stage.name: {"seconds_per_step": 0.5, "set_up": 2.0} for stage in stages}
+    (tmp_path / "pace.json").write_text(json.dumps(pace))
+    clock = [100.0]
+    monkeypatch.setattr(script.time, "monotonic", lambda: clock[0])
+    budget = script.Budget(stages, tmp_path, "cpu", 3, [])
+    # 58 s of steps. As in the configuration, 2000 of 2600 steps see windows, and 100 warm up.
+    assert {"num_steps=116", "warmup_steps=4", "crop_steps=89"} <= set(budget.plan(0))
+    # The first stage took two minutes: the others have half a minute each.
+    clock[0] += 120
+    assert budget.plan(1)[0] == "num_steps=56"
+    # A stage that was stopped has the same steps when it continues.
+    clock[0] += 1000
+    assert script.Budget(stages, tmp_path, "cpu", 3, []).plan(1) == budget.plan(1)
+    # A finished stage takes no time again. 320 of 800 steps are the last phase.
+    (tmp_path / "autoencoder" / "final").mkdir(parents=True)
+    later = script.Budget(stages, tmp_path, "cpu", 3, []).plan(2)
+    assert {"num_steps=236", "decay_steps=94"} <= set(later)
+
+
+def test_gpu_overrides_apply_to_every_stage(tmp_path: Path, script: ModuleType) -> None:
+    for stages in script.RECIPES.values():
+        given = [*script.overrides_for("cuda", stages), "num_workers=14"]
+        for stage in stages:
+            overrides = script.overrides_of(stage, tmp_path, given)
+            config = load(AnyTraining, stage.config, overrides)
+            assert config.mixed_precision == "bf16"
+            assert config.num_workers == 14
+            # Clips that a step encodes are not cached, or the training is refused.
+            assert not (getattr(config, "encode_in_step", False) and config.latents)
+        assert sum(stage.gpu_percent for stage in stages) == 100
+
+
+@pytest.mark.parametrize("amx", [False, True])
+def test_a_cpu_with_products_in_bf16_uses_them(
+    tmp_path: Path, script: ModuleType, monkeypatch: pytest.MonkeyPatch, amx: bool
+) -> None:
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"amx_bf16": amx})
+    in_bf16 = set()
+    given = script.overrides_for("cpu", script.SPRITES)
+    for stage in script.SPRITES:
+        overrides = script.overrides_of(stage, tmp_path, given)
+        if load(AnyTraining, stage.config, overrides).mixed_precision == "bf16":
+            in_bf16.add(stage.name)
+    others = {stage.name for stage in script.SPRITES} - {"clip", "motion-encoder"}
+    assert in_bf16 == (others if amx else set())
+
+
+def gpu_run(out: Path, **variables: str) -> subprocess.CompletedProcess[str]:
+    """Rehearse the run on the CPU."""
+    known = {"PYTHON": PYTHON, "DEVICE": "cpu", "WHEELS": str(out / "none")}
+    known |= {"MODEL": str(BUILT_IN["sprites"])}
+    return run_script("gpu/run.sh", str(out), **known | variables)
+
+
+def ends(report: str) -> dict[str, str]:
+    """How each part ended, by its name."""
+    return dict(re.findall(r"^(\S+) +\d+  (.+)$", report, re.MULTILINE))
+
+
+def test_a_part_of_the_gpu_run_that_takes_too_long_is_cut(tmp_path: Path) -> None:
+    """Here `timeout` gives each part one second, and the check of the environment takes longer."""
+    write_program(tmp_path / "timeout", f'shift 2; exec {shutil.which("timeout")} 1 "$@"')
+    slow = f'case "$*" in *gpu/check*) sleep 300 ;; *) exec {PYTHON} "$@" ;; esac'
+    write_program(tmp_path / "python", slow)
+    path = f"{tmp_path}:{ENVIRONMENT['PATH']}"
+    done = gpu_run(tmp_path / "out", PARTS="environment", PYTHON=f"{tmp_path}/python", PATH=path)
+    assert done.stdout == (tmp_path / "out" / "report.txt").read_text()
+    assert ends(done.stdout) == {"environment": "cut after 60 s"}
+
+
+def test_without_time_no_part_of_the_gpu_run_begins(tmp_path: Path) -> None:
+    done = gpu_run(tmp_path, LIMIT="10", PARTS="environment fp16")
+    parts = ("environment", "fp16")
+    assert ends(done.stdout) == dict.fromkeys(parts, "not begun: no time left")
+
+
+def test_the_gpu_run_checks_the_environment(tmp_path: Path) -> None:
+    """The whole run has one with nothing missing."""
+    done = gpu_run(tmp_path, PARTS="environment", DEVICE="cuda", CUDA_VISIBLE_DEVICES="")
+    assert ends(done.stdout)["environment"].startswith("failed with code 1")
+    assert "\nmissing: a GPU that torch sees\n" in done.stdout
+
+
+def test_the_gpu_run_has_wheels_of_the_tested_versions() -> None:
+    script = (ROOT / "scripts" / "gpu/wheels.sh").read_text()
+    lines = (ROOT / "constraints.txt").read_text().splitlines()
+    known = {line.lower().partition("==")[0] for line in lines}
+    names = re.findall(r"names\+?='\|?([^']*)'", script)
+    wanted = set("|".join(names).split("|"))
+    assert wanted - {"ftfy", "wcwidth"} <= known
+    assert {"diffusers", "pydantic", "pydantic_core"} <= wanted
+
+
+@pytest.mark.slow
+def test_the_whole_gpu_run_in_small_where_one_part_fails(tmp_path: Path) -> None:
+    """The limits of the parts are for a GPU; a slow processor gets more time."""
+    out = tmp_path / "out"
+    write_program(tmp_path / "timeout", f'shift 2; exec {shutil.which("timeout")} 1500 "$@"')
+    done = gpu_run(
+        out,
+        PATH=f"{tmp_path}:{ENVIRONMENT['PATH']}",
+        LIMIT="3000",
+        TRAINING="1",
+        REST="900",
+        SCORE="1 1",
+        STEPS="2",
+        TRAIN="batch_size=0",
+        RECIPE="batch_size=2 num_frames=4 tensorboard=null fast.distillation.solver_steps=1",
+        DENOISER="--widths 64 64 --side 8 --frames 2 --dtype float32",
+        PARTS="environment bf16 8GB train-step training pack denoiser",
+    )
+    found = ends(done.stdout)
+    assert found.pop("train-step").startswith("failed with code 2: ")
+    assert set(found) == {"environment", "bf16", "8GB", "training", "pack", "denoiser"}
+    assert set(found.values()) == {"well"}, done.stdout
+    files = {file.name: file.stat().st_size for file in out.iterdir()}
+    names = {"report.txt", "results.tar.gz", "model-unet.tar", "model-rest.tar"}
+    assert set(files) == names
+    assert max(files.values()) < 16 << 20
+    for name in names - {"report.txt"}:
+        with tarfile.open(out / name) as packed:
+            packed.extractall(out / "home", filter="data")
+    for file in (out / "home").rglob("*.safetensors"):
+        assert {tensor.dtype for tensor in load_file(file).values()} == {torch.float16}, file
+    pipe = DemoPipeline.from_pretrained(out / "home")
+    assert pipe.vae.config.sample_size == 128
+    card = (out / "home" / "README.md").read_text()
+    assert "128x128 pixels" in card
+    assert yaml.safe_load(card.split("---")[1])["license"] == "mit"
+    for name in ("score", "score-fast"):
+        scores = json.loads((out / f"home/run/{name}.json").read_text())
+        assert len(scores["subjects"][0]["videos"]) == 2
+    known = json.loads((out / "home/environment.json").read_text())
+    assert (known["missing"], known["torch"]) == ([], torch.__version__)
+    plan = json.loads((out / "home/run/plan.json").read_text())
+    assert plan["demo"][0] == "num_steps=1"
+    assert json.loads((out / "home/full_size-bf16.json").read_text())["all_finite"] is True
+    denoiser = json.loads((out / "home/denoiser.json").read_text())
+    assert denoiser["variants"].keys() == {"demo", "diffusers base"}
+    assert 0 < denoiser["shares"]["aten::copy_"] < 1
+    stages, _, speed = done.stdout.partition("forward pass")
+    assert re.search(r"\ndemo +[\d.]+ +\d+% .*\ndiffusers base .* 1\.00\n.*aten::copy_ \d+%", speed)
+    lines = [line.split() for line in stages.splitlines()]
+    assert [line[-2] for line in lines if line[:1] == ["demo"]] == ["1"]  # the last step
+    assert "real clips, trained pairs: motion 100.0%, thing 100.0% of 1 videos" in done.stdout
+
+
+def test_programs_keep_their_bytecode_in_a_container(tmp_path: Path) -> None:
+    """Images of Python turn it off, and `make` installs packages without it."""
+    (tmp_path / "package.py").touch()
+    container = ENVIRONMENT | {"PYTHONDONTWRITEBYTECODE": "1", "PYTHONPATH": str(tmp_path)}
+    python = f"{tmp_path}/venv/bin/python"
+    make = ("make", "--silent", f"VENV={tmp_path}/venv", f"PYTHON={sys.executable}", python)
+    subprocess.run(make, cwd=ROOT, env=container, check=True, timeout=TIMEOUT)
+    subprocess.run([python, "-c", "import package"], env=container, check=True, timeout=TIMEOUT)
+    assert len(list(tmp_path.glob("__pycache__/package.*.pyc"))) == 1
+
+
+@pytest.mark.slow
+def test_the_comparison_of_encoders_in_small(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    monkeypatch.setattr(compare_encoders, "THREADS", 1)  # others have the cores of the tests
+    monkeypatch.setattr(compare_encoders, "THINGS", ("car",))
+    monkeypatch.setattr(compare_encoders, "MOTIONS", ("left", "up"))
+    networks = {
+        name: compare_encoders.NETWORKS[name]
+        for name in ("one encoder", "two encoders, all losses")
+    }
+    monkeypatch.setattr(compare_encoders, "NETWORKS", networks)
+    words = "--out", str(tmp_path), "--steps", "1", "--seeds", "1"
+    monkeypatch.setattr(sys, "argv", ["compare_encoders.py", *words])
+    compare_encoders.main()
+    log, table = capsys.readouterr().out.split("| network |")
+    assert "two encoders, all losses, seed 0: step 1, loss" in log
+    rows = [line.split(" | ") for line in table.splitlines()[2:]]
+    assert [row[0] for row in rows] == [f"| {name}" for name in networks]
+    compare_encoders.main()
+    assert capsys.readouterr().out == f"| network |{table}"  # nothing is trained again

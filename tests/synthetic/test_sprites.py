@@ -1,0 +1,274 @@
+"""The sprite world: what a clip's truth and caption say is what its pixels show.
+
+The thing's opacity is measured in finished frames: of a clip drawn before a dark and before a
+bright background, a covered pixel is the same in both, a free one differs as the backgrounds do.
+"""
+
+import itertools
+from collections import Counter
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from PIL import Image
+
+from demo_t2v.synthetic.sprites.captions import caption, motion_phrase
+from demo_t2v.synthetic.sprites.renderer import (
+    BACKGROUNDS,
+    CELL,
+    COLUMNS,
+    MOTIONS,
+    SHEET,
+    SPEEDS,
+    THINGS,
+    render,
+    render_background,
+    trajectory,
+)
+from demo_t2v.synthetic.sprites.sampling import draw_clip, draw_pose, held_out
+
+SIDE = 64
+things, motions, speeds = (st.sampled_from(sorted(x)) for x in (THINGS, MOTIONS, SPEEDS))
+backgrounds, seeds = st.sampled_from(sorted(BACKGROUNDS)), st.integers(0, 2**32 - 1)
+few = settings(max_examples=12)
+
+
+def opacity(thing, path, side=SIDE):
+    """How much of each pixel is covered, (F, side, side), measured in finished frames."""
+    dark, bright = (render(thing, b, path, side).astype(float) for b in ("at night", "in the snow"))
+    gap = render_background("in the snow", side) - render_background("at night", side)
+    return np.clip(1 - (bright - dark).sum(-1) / gap.sum(-1), 0, 1)
+
+
+def centres(alpha):
+    """Centres of mass (F, 2) as x, y in fractions of the side."""
+    grid = (np.arange(alpha.shape[-1]) + 0.5) / alpha.shape[-1]
+    mass = alpha.sum((1, 2))
+    return np.stack([(alpha.sum(1) @ grid) / mass, (alpha.sum(2) @ grid) / mass], axis=1)
+
+
+def cell(thing):
+    """The thing's own picture in the sheet, (CELL, CELL, 4) in [0, 1]."""
+    row, column = divmod(THINGS.index(thing), COLUMNS)
+    sheet = np.asarray(Image.open(SHEET).convert("RGBA"))
+    tile = sheet[row * CELL : (row + 1) * CELL, column * CELL : (column + 1) * CELL]
+    return tile / 255.0
+
+
+def turns(values):
+    """How often a curve turns back."""
+    return np.count_nonzero(np.diff(np.sign(np.diff(values))))
+
+
+def test_every_thing_and_every_wording_is_another():
+    cells = np.stack([cell(thing) for thing in THINGS])
+    assert (cells[..., 3].mean((1, 2)) > 0.15).all()
+    seen = cells[..., :3] * cells[..., 3:]
+    for one, other in itertools.combinations(range(len(THINGS)), 2):
+        difference = np.abs(seen[one] - seen[other]).mean()
+        assert difference > 0.05, (THINGS[one], THINGS[other])
+    wordings = list(itertools.chain.from_iterable(MOTIONS.values()))
+    assert len(set(wordings)) == len(wordings)
+
+
+def test_one_fifth_of_the_pairs_is_held_out_from_every_thing_and_every_motion():
+    table = np.array([[held_out(thing, motion) for motion in MOTIONS] for thing in THINGS])
+    assert abs(table.mean() - 0.2) < 0.005
+    for axis in (0, 1):
+        assert table.any(axis).all()
+        assert not table.all(axis).any()
+
+
+def test_a_thing_and_a_motion_can_be_drawn_more_often():
+    """Held-out pairs are never drawn."""
+    rng = np.random.default_rng(0)
+    drawn = [draw_clip(rng, 8, 1, emphasis={"shakes": 4, "pig": 9}) for _ in range(1000)]
+    assert not any(held_out(clip.thing, clip.motion) for clip in drawn)
+    # 4 in 21 and 9 in 40: 190 and 225 of 1000, give or take five standard deviations.
+    for names, name, expected, others in (
+        ([clip.motion for clip in drawn], "shakes", 190, MOTIONS),
+        ([clip.thing for clip in drawn], "pig", 225, THINGS),
+    ):
+        count = Counter(names)
+        assert count.keys() == set(others)
+        assert abs(count.pop(name) - expected) < 66
+        assert max(count.values()) < 90
+
+
+def test_a_clip_is_its_seed_and_a_still_one_of_its_frames():
+    one, same, other = (draw_clip(np.random.default_rng(seed)) for seed in (3, 3, 4))
+    assert one.frames.dtype == np.uint8
+    assert one.frames.shape == (16, 64, 64, 3)
+    assert np.array_equal(one.frames, same.frames)
+    assert one.caption == same.caption
+    assert not np.array_equal(one.frames, other.frames)
+    still = draw_clip(np.random.default_rng(3), still=True)
+    assert still.frames.shape == (1, 64, 64, 3)
+    shown = [i for i, frame in enumerate(one.frames) if np.array_equal(frame, still.frames[0])]
+    assert still.truth.x[0] in one.truth.x[shown]
+    assert (still.thing, still.motion) == (one.thing, one.motion)
+
+
+@few
+@given(things, motions, speeds, seeds)
+def test_the_truth_is_where_the_pixels_are(thing, motion, speed, seed):
+    path = trajectory(motion, speed, np.random.default_rng(seed))
+    alpha = opacity(thing, path)
+    own = cell(thing)[..., 3]
+    offset = centres(own[None])[0] - 0.5  # from the cell's middle, in cells
+    turn = np.radians(path.angle)
+    x = path.x + path.size * (offset[0] * np.cos(turn) - offset[1] * np.sin(turn))
+    y = path.y + path.size * (offset[0] * np.sin(turn) + offset[1] * np.cos(turn))
+    reach = path.size * np.sqrt(0.5)
+    inside = (np.minimum(path.x, path.y) > reach) & (np.maximum(path.x, path.y) < 1 - reach)
+    distance = np.hypot(*(centres(alpha) - np.stack([x, y], 1)).T) * SIDE  # pixels
+    size = np.sqrt(alpha.mean((1, 2)) / own.mean())
+    assert (distance[inside] < 0.5).all()
+    assert (np.abs(size - path.size)[inside] * SIDE < 0.75).all()
+    assert (size > 0.6 * path.size).all()  # it never leaves the frame
+
+
+@few
+@given(things, motions, speeds, backgrounds, seeds)
+def test_every_resolution_shows_the_same(thing, motion, speed, background, seed):
+    path = trajectory(motion, speed, np.random.default_rng(seed)).frame(7)
+    small, large = (render(thing, background, path, side)[0].astype(float) for side in (64, 128))
+    shrunk = large.reshape(64, 2, 64, 2, 3).mean((1, 3))
+    assert np.abs(small - shrunk).mean() < 3  # of 255
+
+
+@pytest.mark.parametrize("speed", SPEEDS)
+def test_paths_are_as_their_motions_say(speed):
+    """The pixels follow the paths, as tested above."""
+    paths = {name: trajectory(name, speed, np.random.default_rng(0)) for name in MOTIONS}
+    for motion, path in paths.items():
+        names = motion.split("-")
+        if names[0] in ("left", "right", "up", "down"):
+            x, y = np.diff(path.x), np.diff(path.y)
+            assert (np.sign(x) == ("right" in names) - ("left" in names)).all()
+            assert (np.sign(y) == ("down" in names) - ("up" in names)).all()
+            assert len(names) == 1 or np.abs(x) == pytest.approx(np.abs(y))
+
+    fall = paths["falls"].y
+    landed = np.argmax(fall == fall[-1])
+    assert fall[0] < 0.4
+    assert fall[-1] > 0.7
+    assert (np.diff(fall[:landed], n=2) > 0).all()  # it accelerates
+
+    bounce = paths["bounces"]
+    assert turns(bounce.y) >= 2
+    assert np.ptp(bounce.y) > 0.3
+    assert np.ptp(bounce.x) == 0
+
+    for motion, sign in (("spins clockwise", 1), ("spins counter-clockwise", -1)):
+        assert (sign * np.diff(paths[motion].angle) > 2).all()
+    for motion, sign in (("grows", 1), ("shrinks", -1)):
+        size = paths[motion].size
+        assert (sign * np.diff(size) > 0).all()
+        assert size.max() > 1.2 * size.min()
+
+    circle = paths["circles"]
+    x, y = circle.x - circle.x[0], circle.y - circle.y[0] - 0.2  # it starts at the top
+    assert np.hypot(x, y) == pytest.approx(0.2)
+    assert (x[:-1] * y[1:] - y[:-1] * x[1:] > 0).all()  # y down: clockwise is positive
+
+    swing = paths["swings"]
+    aside = swing.x - swing.x[0]
+    assert aside.min() < -0.15
+    assert aside.max() > 0.15
+    assert swing.y[0] == swing.y.max()  # it is lowest in the middle
+
+    shake = paths["shakes"]
+    assert 0.05 < np.ptp(shake.x) < 0.2
+    assert np.ptp(shake.y) == 0
+    assert turns(shake.x) >= 4
+    assert all(np.ptp(values) == 0 for values in vars(paths["still"]).values())
+
+
+def test_quickly_is_quicker_than_slowly():
+    for motion in MOTIONS.keys() - {"still"}:
+        fastest = []
+        for speed in ("slowly", "", "quickly"):
+            path = trajectory(motion, speed, np.random.default_rng(5))
+            pose = np.stack([path.x, path.y, path.size, path.angle / 90], 1)
+            fastest.append(np.abs(np.diff(pose, axis=0)).sum(1).max())
+        assert fastest == sorted(set(fastest))
+
+
+def test_pictures_turn_clockwise():
+    path = trajectory("spins clockwise", "", np.random.default_rng(1))
+    alpha = opacity("guitar", path)
+    grid = (np.arange(SIDE) + 0.5) / SIDE
+    axes = []
+    for frame, (cx, cy) in zip(alpha, centres(alpha), strict=True):
+        dx, dy = grid[None, :] - cx, grid[:, None] - cy
+        xx, yy, xy = ((frame * d).sum() for d in (dx * dx, dy * dy, dx * dy))
+        axes.append(np.degrees(np.arctan2(2 * xy, xx - yy)) / 2)  # y down: clockwise is positive
+    turned = (np.diff(axes) + 90) % 180 - 90
+    assert turned == pytest.approx(np.diff(path.angle), abs=4)
+
+
+@few
+@given(things, motions, speeds, backgrounds, seeds)
+def test_a_caption_names_the_thing_its_motion_its_speed_and_the_place(
+    thing, motion, speed, background, seed
+):
+    text = caption(thing, motion, speed, background, np.random.default_rng(seed))
+    assert background in text
+    assert thing in text
+    assert any(wording in text for wording in MOTIONS[motion])
+    assert (speed in text) if motion != "still" else ("slowly" not in text)
+    assert "  " not in text
+    words = text.split()
+    article = words[words.index(thing.split()[0]) - 1]
+    assert article in ("the", "an" if thing[0] in "aeiou" else "a")
+
+
+def test_captions_of_one_clip_vary():
+    """Without a generator it is the plainest one."""
+    said = caption("octopus", "up", "quickly", "at night")
+    assert said == "an octopus moves up quickly at night"
+    assert caption("car", "still", "slowly", "on the sand") == "a car stands still on the sand"
+    rng = np.random.default_rng(0)
+    said = {caption("duck", "up", "slowly", "in the sky", rng) for _ in range(200)}
+    assert len(said) >= 12
+
+
+def test_what_does_not_exist_is_an_error():
+    rng = np.random.default_rng(0)
+    with pytest.raises(KeyError):
+        trajectory("explodes", "", rng)
+    with pytest.raises(ValueError):  # noqa: PT011 - the tuple's own
+        trajectory("falls", "briskly", rng)
+
+
+def test_poses_show_every_angle_and_name_no_motion():
+    drawn = [draw_pose(np.random.default_rng(n), 16, 3) for n in range(400)]
+    angles = np.array([clip.truth.angle[0] for clip in drawn])
+    assert 0.25 < (angles == 0).mean() < 0.42
+    assert np.histogram(angles[angles != 0], 6, (-180, 180))[0].min() > 20
+    for clip in drawn:
+        assert (clip.frames == clip.frames[:1]).all()
+        article = "an" if clip.thing[0] in "aeiou" else "a"
+        assert clip.caption == f"{article} {clip.thing} {clip.background}"
+
+
+def test_the_motion_phrase_is_the_caption_without_thing_and_place():
+    for words, phrase in {
+        "a car moves to the left slowly in the sky": "moves to the left slowly",
+        "in the snow, the ice cream is swinging quickly": "is swinging quickly",
+        "an octopus slowly turns clockwise on the sand": "slowly turns clockwise",
+        "a duck at night": "",
+    }.items():
+        assert motion_phrase(words) == phrase
+    with pytest.raises(ValueError, match="is no caption of the sprite world"):
+        motion_phrase("a horse runs")
+
+
+@given(seeds)
+def test_every_caption_has_a_motion_phrase_of_its_motion(seed):
+    clip = draw_clip(np.random.default_rng(seed), 8, 1)
+    phrase = motion_phrase(clip.caption)
+    assert any(wording in phrase for wording in MOTIONS[clip.motion])
+    assert clip.thing not in phrase

@@ -1,0 +1,76 @@
+"""The judge of the world `toys`, on clips that the world draws and on others."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+from PIL import Image, ImageFilter
+
+from demo_t2v.data.video import write_video
+from demo_t2v.evaluation.errors import EvaluationError
+from demo_t2v.evaluation.synthetic.score import VideoScore, accuracies, read_report
+from demo_t2v.evaluation.synthetic.toy_prompts import ToyPrompt, list_toy_prompts
+from demo_t2v.synthetic.toys.classifier import classify_toys
+from demo_t2v.synthetic.toys.renderer import Act, background, perform, render
+from helpers.in_process import run
+
+WALK = ToyPrompt("1", "a dog walks left", "dog", "walk", "", "park", False, 3, "left")
+
+
+def test_the_worlds_own_videos_are_right_and_others_are_not() -> None:
+    """Also where they are blurred and noisy, as those of a model."""
+    prompts = list_toy_prompts(14, 4)
+    assert [prompt.held_out for prompt in prompts] == [False] * 14 + [True] * 4
+    rng = np.random.default_rng(0)
+    for prompt in prompts:
+        soft = [
+            Image.fromarray(frame).filter(ImageFilter.GaussianBlur(1.5))
+            for frame in prompt.draw(16, 128)
+        ]
+        noisy = np.stack(soft) + rng.normal(size=(16, 128, 128, 3)) * 8
+        seen = prompt.see(np.clip(noisy, 0, 255).astype(np.uint8))
+        assert all(VideoScore.of(prompt, seen).right.values()), (prompt, seen)
+        other = ToyPrompt(**vars(prompt) | {"thing": "?", "motion": "?", "background": "?"})
+        assert not any(VideoScore.of(other, seen).right.values())
+
+
+def test_direction_and_scene_count_where_they_are_asked_for() -> None:
+    frames = WALK.draw(16, 64)
+    assert WALK.see(frames)["seen_motion"] == "walk"
+    other = replace(WALK, direction="right").draw(16, 64)
+    assert WALK.see(other)["seen_motion"] == "walk to the right"
+    anything = ToyPrompt("1", "a dog", "dog", "", "", "", False, 3)
+    assert all(VideoScore.of(anything, anything.see(frames)).right.values())
+
+
+def test_each_part_of_a_video_has_its_act() -> None:
+    acts = [Act("run", "right"), Act("jump", start=7)]
+    track = perform("cat", acts)
+    found = classify_toys(render(track, "beach", night=True, resolution=64), [0, 7])
+    assert (found.figure, found.scene, found.night) == ("cat", "beach", True)
+    assert [(part.act.action, part.act.direction) for part in found.acts] == [
+        ("run", "right"),
+        ("jump", ""),
+    ]
+
+
+def test_no_figure_is_none() -> None:
+    empty = background("city", False, 64).astype(np.uint8)
+    found = classify_toys(np.broadcast_to(empty, (8, *empty.shape)))
+    assert (found.figure, found.acts, found.scene) == (None, [], "city")
+    seen = WALK.see(np.broadcast_to(empty, (8, *empty.shape)))
+    assert (seen["seen_thing"], seen["seen_motion"], seen["deviation"]) == (None, None, None)
+    with pytest.raises(EvaluationError, match="cannot be matched"):
+        classify_toys(np.zeros((8, 16, 16, 3), np.uint8))
+
+
+def test_a_folder_of_videos_from_the_command_line(tmp_path: Path) -> None:
+    for prompt in list_toy_prompts(2, 0):
+        write_video(prompt.draw(16, 64), tmp_path / f"{prompt.id}.mp4", 8, "mp4")
+    pairs = ("--world", "toys", "--trained", 2, "--held-out", 0)
+    done = run(tmp_path, "evaluate", "sprites", "--videos", ".", *pairs, "--out", "r.json")
+    assert (done.returncode, done.stderr) == (0, "")
+    assert accuracies(read_report(tmp_path / "r.json").subjects[0].videos)["both"].right == 2

@@ -1,0 +1,280 @@
+"""Distillation of a few-step student: targets, training, the saved model."""
+
+import importlib
+import json
+import math
+import re
+import shutil
+import subprocess
+import sys
+from copy import deepcopy
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from diffusers import DDIMScheduler
+from safetensors.torch import load_file
+
+from demo_t2v.config import ConfigError
+from demo_t2v.core.errors import UserError
+from demo_t2v.diffusion.distillation import (
+    clean_target,
+    distillation_loss,
+    next_alpha_bar,
+    solve,
+    student_scheduler,
+)
+from demo_t2v.diffusion.schedulers import check_scheduler, make_scheduler, set_timesteps
+from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.loaders.lora import WEIGHT_NAME, merge_lora
+from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.model_zoo.resolve import ModelError, load_pipeline, resolve
+from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.training.tasks.pretrained import make_noise_scheduler
+from demo_t2v.training.trainer import train
+from helpers import in_process
+from helpers.pipelines import differ, latents_of
+from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT
+from helpers.stages import DENOISER, load, prepared_task
+
+NOISE = {"num_train_timesteps": 1000, "prediction_type": "v_prediction"}
+NOISE |= {"beta_start": 0.00085, "beta_end": 0.04, "beta_schedule": "scaled_linear"}
+STUDENT = {"num_inference_steps": 2, "guidance_scale": 1, "distillation": {"solver_steps": 2}}
+
+
+def test_the_student_steps_evenly_through_the_first_part_of_the_teachers_noise() -> None:
+    scheduler = student_scheduler(NOISE, 0.8, 4)
+    check_scheduler(scheduler)
+    scheduler.set_timesteps(4)
+    assert scheduler.timesteps.tolist() == [799, 599, 399, 199]
+    whole = DDIMScheduler(**NOISE)
+    torch.testing.assert_close(scheduler.alphas_cumprod, whole.alphas_cumprod[:800])
+    assert [next_alpha_bar(scheduler, step).item() for step in range(4)] == [
+        *(scheduler.alphas_cumprod[t].item() for t in (599, 399, 199)),
+        1,
+    ]
+    uneven = student_scheduler(NOISE, 0.8, 3)
+    set_timesteps(uneven, 3, None, torch.device("cpu"))
+    assert uneven.timesteps.tolist() == [797, 531, 265]
+    uneven.set_timesteps(3)  # as in training
+    assert uneven.timesteps.tolist() == [797, 531, 265]
+    with pytest.raises(ValueError, match="squaredcos_cap_v2: must be linear or scaled_linear"):
+        student_scheduler({**NOISE, "beta_schedule": "squaredcos_cap_v2"}, 0.8, 4)
+
+
+def gaussian_velocity(scheduler: Any, deviation: float) -> Any:
+    """The exact denoiser of data from N(0, deviation^2): E[x0 | x] = a d^2 / (a^2 d^2 + s^2) x."""
+
+    def predict(latents: torch.Tensor, timestep: torch.Tensor) -> torch.Tensor:
+        alpha_bar = scheduler.alphas_cumprod[timestep]
+        a, s = alpha_bar.sqrt(), (1 - alpha_bar).sqrt()
+        clean = a * deviation**2 / (alpha_bar * deviation**2 + 1 - alpha_bar) * latents
+        return (a * latents - clean) / s  # from x0 = a x - s v
+
+    return predict
+
+
+@pytest.mark.parametrize("step", range(4))
+def test_for_gaussian_data_the_target_is_the_solution_of_the_ode(step: int) -> None:
+    """The flow of N(0, d^2) scales x by the ratio of the standard deviations at both ends."""
+    deviation, solver_steps = 0.7, 50
+    scheduler = student_scheduler(NOISE, 0.8, 4)
+    scheduler.set_timesteps(4)
+    solver = make_scheduler("dpm++", scheduler.config)
+    solver.set_timesteps(4 * solver_steps)
+    latents = torch.linspace(-2, 2, 5)
+    predict = gaussian_velocity(scheduler, deviation)
+    solution = solve(predict, latents, solver, step * solver_steps, solver_steps)
+    timestep = scheduler.timesteps[step]
+    alpha_bar, following = scheduler.alphas_cumprod[timestep], next_alpha_bar(scheduler, step)
+    spread = [math.sqrt(a * deviation**2 + 1 - a) for a in (alpha_bar.item(), following.item())]
+    torch.testing.assert_close(solution, latents * spread[1] / spread[0], rtol=0.01, atol=0)
+    # A student that predicts the target steps to where the teacher's solution ends.
+    target = clean_target(latents, solution, alpha_bar, following)
+    velocity = (alpha_bar.sqrt() * latents - target) / (1 - alpha_bar).sqrt()
+    after = scheduler.step(velocity, timestep, latents).prev_sample
+    torch.testing.assert_close(after, solution, rtol=1e-4, atol=1e-5)
+    # The loss is the squared error over the noise's variance.
+    loss = distillation_loss(target + 2, target, alpha_bar)
+    torch.testing.assert_close(loss, 4 / (1 - alpha_bar))
+
+
+def student_stage(stages: Path, name: str, *overrides: str, **more: Any) -> Any:
+    """Two steps of a student of the DEMO in `stages`."""
+    times = {"num_steps": 2, "ema_decay": 0.5}
+    weights = {"p_zero": 0, "text_motion_weight": 0, "regularization_weight": 0}
+    base = {"base": str(stages / "demo/final"), "model": {"motion": True}}
+    stage = DENOISER | times | weights | base | STUDENT | more
+    return load(stages, stage, name, *overrides)
+
+
+@pytest.mark.usefixtures("small_chunks")
+def test_only_the_denoiser_learns(stages: Path) -> None:
+    whole = student_stage(stages, "student")
+    task = prepared_task(whole)
+    start = {name: weight.clone() for name, weight in task.model.state_dict().items()}
+    teacher = {name: weight.clone() for name, weight in task.teacher.unet.state_dict().items()}
+    lines = list(train(task, whole))
+    assert {"step_1", "step_2", "distillation", "video_motion"} <= lines[0].keys()
+    moved = {name for name, w in task.model.state_dict().items() if not torch.equal(start[name], w)}
+    assert {name.partition(".")[0] for name in moved} == {"unet"}
+    assert all(torch.equal(w, teacher[n]) for n, w in task.teacher.unet.state_dict().items())
+
+    saved = load_pipeline(str(whole.log_dir / "final"), dtype="float32")
+    assert (saved.config.num_inference_steps, saved.config.guidance_scale) == (2, 1)
+    saved.scheduler.set_timesteps(2)
+    assert saved.scheduler.timesteps.tolist() == [799, 399]
+    assert not torch.equal(latents_of(saved), latents_of(saved, motion_strength=0.0))
+
+    # Further training adds the noise that the student knows.
+    further = load(stages, {**DENOISER, "base": str(whole.log_dir / "final")}, "further")
+    alphas_cumprod = make_noise_scheduler(further).alphas_cumprod
+    torch.testing.assert_close(alphas_cumprod, saved.scheduler.alphas_cumprod)
+
+
+@pytest.mark.usefixtures("small_chunks")
+def test_the_loss_is_zero_where_the_student_agrees_with_its_teacher(stages: Path) -> None:
+    """One step of the solver, which is DDIM's, without guidance. A changed student learns back."""
+    options = {"solver_steps": 1, "guidance_scale": 1, "p_real": 0.5, "p_other_motion": 0.5}
+    sizes = "model={motion: true, dropout: 0}"
+    task = prepared_task(student_stage(stages, "agrees", sizes, distillation=options))
+    batch = task.batch(range(2))
+    assert task.loss(batch)[1]["distillation"] < 1e-8
+    with torch.no_grad():
+        for weight in task.unet.parameters():
+            weight.add_(torch.randn_like(weight), alpha=0.05)
+    optimizer, losses = torch.optim.Adam(task.unet.parameters(), lr=3e-3), []
+    for _ in range(4):
+        loss, _ = task.loss(batch)
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        losses.append(loss.item())
+    assert losses[-1] < 0.9 * losses[0]
+
+
+@pytest.mark.usefixtures("small_chunks")
+def test_an_adapter_is_saved_alone_and_is_a_model(
+    stages: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    lora = {"target": "network", "rank": 3, "alpha": 6}
+    config = student_stage(stages, "student-adapter", "num_steps=1", lora=lora)
+    task = prepared_task(config)
+    trained = {name for name, weight in task.model.named_parameters() if weight.requires_grad}
+    layers = {name.partition(".lora_")[0] for name in trained}
+    assert {"unet.conv_in", "unet.conv_out", "unet.down_blocks.0.temp_convs.0.conv1.2"} <= layers
+    for name, weight in task.model.named_parameters():
+        if ".lora_B." in name:  # zero at first
+            torch.nn.init.normal_(weight, std=0.1)
+    list(train(task, config))
+    folder = config.log_dir / "final"
+    assert {file.name for file in folder.rglob("*") if file.is_file()} == {
+        "model_index.json", "scheduler_config.json", WEIGHT_NAME,
+    }  # fmt: skip
+    model = resolve(str(folder))
+    assert model.defaults.steps == 2
+    merged, adapted = latents_of(model.load(dtype="float32")), latents_of(task.pipeline())
+    torch.testing.assert_close(merged, adapted, rtol=1e-3, atol=1e-3)
+    assert differ(merged, latents_of(task.teacher, num_inference_steps=2, guidance_scale=1))
+    # A training reads all networks from one folder, also elsewhere, and it is the same model.
+    shutil.copytree(folder, tmp_path / "copy")
+    complete = resolve(str(tmp_path / "copy"), to_train=True)
+    assert complete.base is None
+    assert complete.fingerprint == resolve(str(folder)).fingerprint == model.fingerprint
+    assert torch.equal(latents_of(complete.load(dtype="float32")), merged)
+    # What the caller gives stays as it is.
+    network, scheduler = deepcopy(task.teacher.unet), DDIMScheduler()
+    before = network.conv_in.weight.clone()
+    given = {"unet": network, "scheduler": scheduler, "num_inference_steps": 9}
+    own = DemoPipeline.from_pretrained(folder, **given)
+    assert own.unet is network
+    assert torch.equal(network.conv_in.weight, before)
+    assert own.scheduler is scheduler
+    assert own.config.num_inference_steps == 9
+    # Shipped, it is half as large, and its base is the built-in model.
+    monkeypatch.syspath_prepend(ROOT / "scripts/assets")
+    importlib.import_module("ship_sprites").ship_adapter(folder, tmp_path / "shipped")
+    shipped = json.loads((tmp_path / "shipped/model_index.json").read_text())
+    assert (tmp_path / "shipped" / shipped["base_model"]).samefile(BUILT_IN["sprites"])
+    tensors = load_file(tmp_path / "shipped/unet" / WEIGHT_NAME)
+    assert {tensor.dtype for tensor in tensors.values()} == {torch.float16}
+    # Errors: a network that is not the adapter's, and a base that is nowhere.
+    with pytest.raises(UserError, match="surplus: unet"):
+        merge_lora(task.condition.motion_encoder, folder / "unet", "unet")
+    index = json.loads((folder / "model_index.json").read_text())
+    index["base_model"] = "nowhere"
+    (folder / "model_index.json").write_text(json.dumps(index))
+    with pytest.raises(ModelError, match="base_model nowhere is no folder of a complete model"):
+        resolve(str(folder))
+
+
+@pytest.mark.usefixtures("small_chunks")
+@pytest.mark.parametrize(
+    ("word", "message"),
+    [
+        ("base=null", "distillation: needs a trained model to learn from: give base"),
+        ("freeze_unet=true", "distillation: .*leave out freeze_unet"),
+        ("min_snr_gamma=5", "distillation: .*leave out min_snr_gamma"),
+        ("distillation.solver_steps=0", "distillation.solver_steps: Input should be greater"),
+        ("distillation.highest_noise_level=0", "highest_noise_level: Input should be greater"),
+        ("distillation.p_real=2", "distillation.p_real: Input should be less"),
+        ("distillation.motion_strength=[2, 1]", "motion_strength: 2.0 should be at most 1.0"),
+        ("seed=-1", "seed: Input should be greater"),
+        ("guidance_scale=4", "guidance_scale: a distilled student needs no guidance; write 1"),
+        ("guidance_scale=null", "guidance_scale: a distilled student needs no guidance; write 1"),
+        ("guidance_interval=[0.5, 1]", "guidance_interval: a distilled student needs no guidance"),
+        ("num_inference_steps=null", "num_inference_steps is missing; write the student's steps"),
+        ("num_inference_steps=900", "900 steps of 2 solver_steps are more than the 800 timesteps"),
+        ("batch_size=1", "distillation.p_other_motion: takes the motion prompt of another clip"),
+        ("text_motion_weight=0.1", "text_motion_weight: is for denoisers"),
+        ("regularization_weight=0.1", "regularization_weight: is for denoisers"),
+        ("lora={target: all}", "lora.target: a distilled student needs network, not all"),
+        ("beta_end=0.01", "is not the base's, .*; a student has the base's"),
+    ],
+)
+def test_configurations_that_are_refused(stages: Path, word: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        prepared_task(student_stage(stages, "refused", word))
+
+
+@pytest.mark.slow
+def test_the_built_in_student_is_quiet_and_takes_four_steps_without_guidance(
+    tmp_path: Path,
+) -> None:
+    """Also while a new interpreter imports what it needs, and where there can be no cache."""
+    (tmp_path / "file").touch()
+    words = ["generate", "a frog falls", "--model", "sprites-fast", "--frames", "1"]
+    words += ["--motion-prompt", "it rises"]
+    options = {"cwd": tmp_path, "env": ENVIRONMENT | {"XDG_CACHE_HOME": str(tmp_path / "file")}}
+    options |= {"capture_output": True, "text": True, "timeout": TIMEOUT}
+    for out, python in (("first", sys.executable), ("second", PYTHON)):
+        done = subprocess.run([python, "-m", "demo_t2v", *words, "--out", out], **options)
+        assert done.returncode == 0, done.stderr
+        report = r"1 made \(sprites-fast, \d+ s, peak memory [\d.]+[GM]iB\)\n"
+        assert re.fullmatch(report, done.stderr)
+        assert len(done.stdout.splitlines()) == 1
+        (entry,) = read_manifest(tmp_path / out).values()
+        settings = entry["settings"]
+        assert (settings["num_inference_steps"], settings["guidance_scale"]) == (4, 1)
+
+
+def test_an_adapted_folder_without_its_adapter_is_refused(tmp_path: Path) -> None:
+    """Else the base model would pass for its student."""
+    index = json.loads((BUILT_IN["sprites-fast"] / "model_index.json").read_text())
+    index["base_model"] = str(BUILT_IN["sprites"])
+    (tmp_path / "model_index.json").write_text(json.dumps(index))
+    with pytest.raises(ModelError, match="scheduler: cannot be read"):
+        DemoPipeline.from_pretrained(tmp_path)
+
+
+def test_toys_needs_no_adapter_for_four_steps(tmp_path: Path) -> None:
+    fast = DemoPipeline.from_pretrained("toys-fast")
+    assert (fast.config.num_inference_steps, fast.config.guidance_scale) == (4, 1.0)
+    assert fast.vocabulary is not None
+    words = ["generate", "a dog runs", "--model", "toys-fast", "--frames", "4", "--out", "fast"]
+    done = in_process.run(tmp_path, *words)
+    assert done.returncode == 0, done.stderr
+    (entry,) = read_manifest(tmp_path / "fast").values()
+    assert entry["model"] == "toys-fast"

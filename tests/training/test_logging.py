@@ -1,0 +1,294 @@
+"""Curves and sample videos of a run on TensorBoard: real event files, read back."""
+
+import errno
+import io
+import subprocess
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+from torch import nn
+
+from demo_t2v.config import ConfigError
+from demo_t2v.data.video import write_video
+from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.synthetic.sprites.renderer import Trajectory, render
+from demo_t2v.training import sample_videos
+from demo_t2v.training.config import DenoiserTraining
+from demo_t2v.training.logging import RunLogger, WeightsAndBiases
+from demo_t2v.training.sample_videos import (
+    PREVIEW_FPS,
+    Preview,
+    SampleVideos,
+    make_previews,
+)
+from demo_t2v.training.tasks import make_task
+from demo_t2v.training.trainer import train
+from helpers.pipelines import changed, load_saved
+from helpers.program import ENVIRONMENT, TIMEOUT, free_port
+from helpers.tiny_adapter import adapter_training
+from helpers.tiny_training import TORCHRUN, zero
+
+
+def denoiser(folder: Path, **keys: Any) -> DenoiserTraining:
+    return DenoiserTraining(
+        task="denoiser", log_dir=folder / "runs" / "demo", tensorboard=folder / "tensorboard_log",
+        autoencoder=folder, clip=folder, train_dataset={"type": "sprites", "clips": 1},
+        num_steps=9, batch_size=1, lr=1e-3, **keys,
+    )  # fmt: skip
+
+
+def log(config: Any, lines: Iterable[dict[str, float]], task: Any = None) -> EventAccumulator:
+    """The events of a run after these lines."""
+    with RunLogger(task, config) as logger:
+        for line in lines:
+            logger.log(line)
+    return EventAccumulator(str(config.tensorboard / config.log_dir.name)).Reload()
+
+
+def test_a_resumed_run_replaces_the_points_of_repeated_steps(tmp_path: Path) -> None:
+    """Each figure of a line is a point of its curve."""
+    config = denoiser(tmp_path)
+    log(config, ({"step": step, "loss": 1.0, "lr": 1e-3} for step in (2, 4, 6)))
+    time.sleep(1)  # the files are read in the order of the seconds in their names
+    events = log(config, ({"step": step, "loss": 0.5, "lr": 1e-3} for step in (4, 6)))
+    assert set(events.Tags()["scalars"]) == {"train/loss", "train/lr"}
+    points = events.Scalars("train/loss")
+    assert [(p.step, p.value) for p in points] == [(2, 1.0), (4, 0.5), (6, 0.5)]
+
+
+@pytest.mark.parametrize(
+    ("keys", "steps", "shown"),
+    [
+        ({"fsdp": True}, (2, 4, 5, 6), [4, 6]),  # with the line behind; one process shards nothing
+        ({"log_interval": 1}, (5, 6, 7), [6]),  # a run that goes on: not before they are due
+        ({"preview_interval": 99}, (2, 9), [9]),  # the last step
+    ],
+)
+def test_previews_are_made_after_every_interval(
+    tiny_pipeline: DemoPipeline,
+    tmp_path: Path,
+    keys: dict[str, Any],
+    steps: tuple[int, ...],
+    shown: list[int],
+) -> None:
+    config = denoiser(tmp_path, preview_prompts=("a car falls",), **{"preview_interval": 3} | keys)
+    network = nn.ModuleDict({"unet": tiny_pipeline.unet}).train()
+    task = SimpleNamespace(model=network, pipeline=lambda: tiny_pipeline)
+    state = torch.get_rng_state()
+    try:
+        events = log(config, ({"step": step, "loss": 1.0} for step in steps), task)
+        assert network.training
+    finally:
+        network.eval()
+    assert torch.equal(torch.get_rng_state(), state)
+    for name in ("motion", "base"):
+        videos = events.Images(f"video/a car falls/{name}")
+        assert [video.step for video in videos] == shown
+        assert Image.open(io.BytesIO(videos[0].encoded_image_string)).n_frames == 4
+        assert [p.step for p in events.Scalars(f"flow/a car falls/{name}")] == shown
+
+
+def test_nothing_is_opened_without_a_line(tmp_path: Path) -> None:
+    with RunLogger(None, denoiser(tmp_path)):  # type: ignore[arg-type]
+        pass
+    assert not (tmp_path / "tensorboard_log").exists()
+
+
+def test_a_missing_package_is_one_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "wandb", None)
+    with pytest.raises(ConfigError, match="wandb: is not installed; pip install wandb"):
+        log(denoiser(tmp_path, wandb="videos"), [])
+
+
+def test_weights_and_biases_shows_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It takes no figures of an earlier step, which samples of a checkpoint have."""
+    logged: list[tuple[int, dict[str, Any]]] = []
+    run = SimpleNamespace(log=lambda figures, step: logged.append((step, figures)))
+    module = SimpleNamespace(init=lambda **_: run, Video=lambda file, **_: file.read()[:3])
+    monkeypatch.setitem(sys.modules, "wandb", module)
+    board = WeightsAndBiases(denoiser(tmp_path, wandb="videos"))
+    board.add(4, {"train/loss": 1.0})
+    board.show(2, Preview("a/base", np.zeros((2, 16, 16, 3), np.uint8), 1.0, 2.0))
+    sample = {"video/a/base": b"GIF", "flow/a/base": 1.0, "flicker/a/base": 2.0}
+    assert logged == [(4, {"train/loss": 1.0}), (4, sample)]
+
+
+class OneVideo:
+    """A pipeline without a motion branch whose every video is the same."""
+
+    motion_encoder = None
+
+    def __init__(self, video: np.ndarray) -> None:
+        self.video = video
+
+    def __call__(self, _: str, **_options: Any) -> Any:
+        return SimpleNamespace(frames=[self.video])
+
+
+def preview_of(video: np.ndarray) -> Preview:
+    """The preview of a video (F, H, W, 3) in [0, 1]."""
+    (preview,) = make_previews(OneVideo(video.astype(np.float32)), ["a"], 0)  # type: ignore[arg-type]
+    return preview
+
+
+def test_flow_and_flicker_measure_the_motion_of_a_video() -> None:
+    steps = np.arange(6)
+    flat = np.ones(6)
+    moving = Trajectory(0.3 + steps * 2 / 64, 0.5 * flat, 0.5 * flat, 0 * flat)
+    standing = Trajectory(0.5 * flat, 0.5 * flat, 0.5 * flat, 0 * flat)
+    moved, stood = (
+        preview_of(render("pig", "at night", path, 64) / np.float32(255))
+        for path in (moving, standing)
+    )
+    # The pig covers some 15 % of the picture: 2 pixels there, none elsewhere.
+    assert 0.1 < moved.flow < 1
+    assert moved.flicker > 1
+    assert stood.flow == pytest.approx(0, abs=1e-6)
+    assert stood.flicker == 0
+    black_and_white = np.stack([np.zeros((8, 8, 3)), np.ones((8, 8, 3))])
+    assert preview_of(black_and_white).flicker == pytest.approx(255)
+    assert preview_of(black_and_white[:1]).flow == 0
+
+
+def test_every_prompt_is_shown_with_and_without_motion(tiny_pipeline: DemoPipeline) -> None:
+    pipeline = changed(tiny_pipeline, num_inference_steps=1)
+    first = list(make_previews(pipeline, ["a car", "a pig"], seed=3))
+    assert [p.name for p in first] == ["a car/motion", "a car/base", "a pig/motion", "a pig/base"]
+    again = next(make_previews(pipeline, ["a car"], seed=3))
+    assert np.array_equal(first[0].frames, again.frames)
+    assert not np.array_equal(first[0].frames, first[2].frames)
+
+
+def sampled(model: Path, folder: Path, **keys: Any) -> DenoiserTraining:
+    """A training with samples of one prompt after four steps."""
+    prompts = {"preview_prompts": ("a pig falls",), "preview_interval": 4, "save_ckp_interval": 4}
+    return adapter_training(model, folder, **prompts | keys)
+
+
+def trained(config: DenoiserTraining) -> list[dict[str, float]]:
+    """The log lines of a training whose samples are made."""
+    task, lines = make_task(config), []
+    with RunLogger(task, config) as logger:
+        for line in train(task, config, "auto", logger.begin, logger.seconds_left):
+            logger.log(line)
+            lines.append(line)
+    return lines
+
+
+def samples(config: DenoiserTraining) -> dict[str, bytes]:
+    return {file.name: file.read_bytes() for file in sorted(config.log_dir.glob("samples/*"))}
+
+
+@pytest.mark.slow
+def test_samples_are_files_also_where_weights_are_sharded(
+    tiny_folder: Path, tmp_path: Path
+) -> None:
+    """Before the first step, of the checkpoint on the way, and of the adapter in `final/`."""
+    config = sampled(tiny_folder, tmp_path, ema_decay=0.9)
+    trained(config)
+    made, kinds = samples(config), ("base", "motion")
+    names = [f"0000000{step}-a-pig-falls-{kind}.mp4" for step in (0, 4, 8) for kind in kinds]
+    assert [*made] == names
+    assert len(set(made.values())) == 4  # the adapter changes the motion branch alone
+    for step, adapter in (("00000004", "checkpoints/00000004"), ("00000008", "final")):
+        pipeline = load_saved(tiny_folder)
+        pipeline.load_lora_weights(config.log_dir / adapter)
+        first = next(make_previews(pipeline, config.preview_prompts, config.seed))
+        write_video(first.frames, tmp_path / "first.mp4", PREVIEW_FPS, "mp4")
+        assert (tmp_path / "first.mp4").read_bytes() == made[f"{step}-a-pig-falls-motion.mp4"]
+
+    for name in names[4:]:
+        (config.log_dir / "samples" / name).unlink()
+    sharded = config.model_copy(update={"deepspeed_config": zero(tmp_path)})
+    shown = SampleVideos(make_task(config), sharded).after(5)
+    assert [step for step, _ in shown] == [8, 8]  # the last checkpoint
+    assert samples(config) == made
+
+
+@pytest.mark.slow
+def test_processes_that_share_the_weights_have_samples(tiny_folder: Path, tmp_path: Path) -> None:
+    config = sampled(tiny_folder, tmp_path, num_steps=2, fsdp=True)
+    file = tmp_path / "train.yaml"
+    file.write_text(config.model_dump_json(exclude_unset=True))
+    words = [*TORCHRUN, str(free_port()), "-m", "demo_t2v", "train", "--config", str(file)]
+    done = subprocess.run(words, env=ENVIRONMENT, capture_output=True, text=True, timeout=TIMEOUT)
+    assert done.returncode == 0, done.stderr
+    assert {name[:8] for name in samples(config)} == {"00000000", "00000002"}, done.stderr
+
+
+def test_a_training_that_goes_on_has_its_first_samples(tiny_folder: Path, tmp_path: Path) -> None:
+    trained(sampled(tiny_folder, tmp_path, num_steps=4))
+    longer = sampled(tiny_folder, tmp_path)
+    for file in longer.log_dir.glob("samples/*"):
+        file.unlink()
+    trained(longer)
+    assert {name[:8] for name in samples(longer)} == {"00000008"}
+
+
+def test_samples_of_steps_that_are_repeated_are_set_aside(tmp_path: Path) -> None:
+    config = denoiser(tmp_path)
+    folder = config.log_dir / "samples"
+    folder.mkdir(parents=True)
+    for name in ("00000000-a", "00000004-a", "00000008-a", "my-own"):
+        (folder / f"{name}.mp4").touch()
+    assert not [*SampleVideos(SimpleNamespace(), config).begin(4)]  # type: ignore[arg-type]
+    assert {file.stem for file in folder.glob("*.mp4")} == {"00000000-a", "00000004-a", "my-own"}
+    assert not [*SampleVideos(SimpleNamespace(), config).begin(0)]  # type: ignore[arg-type]
+    assert {file.stem for file in folder.glob("*.mp4")} == {"my-own"}
+    assert len([*(folder / "old").iterdir()]) == 3
+
+
+def test_the_remaining_time_counts_the_samples(
+    tiny_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They take 100 s each time here: after four steps, and at the end."""
+    now = 0.0
+
+    def make(*_: object) -> Iterator[Preview]:
+        nonlocal now
+        now += 100
+        yield from ()
+
+    monkeypatch.setattr(sample_videos, "make_previews", make)
+    monkeypatch.setattr(sample_videos, "time", SimpleNamespace(monotonic=lambda: now))
+    lines = trained(sampled(tiny_folder, tmp_path))
+    assert [line["seconds_left"] // 100 for line in lines] == [2, 2, 1, 1]
+
+
+def test_no_training_ends_for_want_of_a_sample_or_a_curve(
+    tiny_folder: Path,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    errors = [
+        torch.OutOfMemoryError("CUDA out of memory.\nTry this"),
+        OSError(errno.ENOSPC, "No space left on device", "a.mp4"),
+        MemoryError(),
+    ]
+
+    def fail(*_: object) -> Iterator[Preview]:
+        raise errors.pop(0)
+
+    monkeypatch.setattr(sample_videos, "make_previews", fail)
+    (tmp_path / "file").touch()
+    config = sampled(tiny_folder, tmp_path, tensorboard=tmp_path / "file/logs")
+    assert [line["step"] for line in trained(config)] == [2, 4, 6, 8]
+    assert (config.log_dir / "final").is_dir()
+    said = [record.getMessage() for record in caplog.records if record.name.endswith(".logging")]
+    assert [line.partition("left out this time: ")[2] for line in said if "left" in line] == [
+        "CUDA out of memory.",
+        "[Errno 28] No space left on device: 'a.mp4'",
+        "MemoryError",
+    ]
+    (board,) = [line for line in said if "left" not in line]
+    assert board.startswith("TensorBoard gets no more curves, but ")

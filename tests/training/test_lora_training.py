@@ -1,0 +1,192 @@
+"""Training of an adapter alone, on a base that stays as it is."""
+
+import json
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from demo_t2v.config import ConfigError
+from demo_t2v.core.errors import UserError
+from demo_t2v.loaders.lora import WEIGHT_NAME, adapter_file
+from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.training.trainer import train
+from helpers import in_process, stages
+from helpers.pipelines import changed, latents_of, load_saved
+from helpers.program import ENVIRONMENT, TIMEOUT, assert_one_line, free_port
+from helpers.tiny_networks import tiny_unet
+from helpers.tiny_training import TORCHRUN
+
+
+@pytest.fixture(scope="module")
+def base(tiny_pipeline: DemoPipeline, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A model whose denoiser has one level."""
+    folder = tmp_path_factory.mktemp("base")
+    unet = tiny_unet(block_out_channels=(16,), attention=(True,))
+    changed(tiny_pipeline, unet=unet).save_pretrained(folder)
+    return folder
+
+
+def adapter_stage(base: Path, folder: Path, name: str, *overrides: str) -> Any:
+    """Four steps of an adapter on the model in `base`, a checkpoint after two."""
+    times = {"num_steps": 4, "save_ckp_interval": 2, "ema_decay": 0.5, "log_interval": 1}
+    stage = {**stages.DENOISER, **times, "model": {}, "regularization_weight": 0}
+    stage |= {"text_motion_weight": 0}
+    stage |= {"train_dataset": {"type": "sprites", "clips": 2}, "lora": {"rank": 2, "alpha": 4}}
+    stage |= dict.fromkeys(("base", "clip", "autoencoder"), str(base)) | {"latents": None}
+    return stages.load(folder, stage, name, *overrides)
+
+
+def test_training_changes_the_adapter_only_and_resumes_bit_exactly(
+    base: Path, tmp_path: Path
+) -> None:
+    whole = adapter_stage(base, tmp_path, "whole")
+    task = stages.prepared_task(whole)
+    start = {name: weight.clone() for name, weight in task.model.state_dict().items()}
+    list(train(task, whole))
+    moved = {name for name, w in task.model.state_dict().items() if not torch.equal(start[name], w)}
+    assert moved == {name for name in start if ".lora_" in name}
+    assert {name.partition(".")[0] for name in moved} == {"unet", "motion_encoder"}
+    assert [file.name for file in (whole.log_dir / "final").iterdir()] == [WEIGHT_NAME]
+    stored = load_file(whole.log_dir / "checkpoints/00000004/weights.safetensors")
+    assert stored.keys() == moved
+
+    checkpoint = whole.log_dir / "checkpoints/00000004" / WEIGHT_NAME
+    assert checkpoint.read_bytes() == (whole.log_dir / "final" / WEIGHT_NAME).read_bytes()
+
+    stages.assert_resumes(adapter_stage(base, tmp_path, "parts"), whole)
+
+    pipeline = load_saved(base)
+    before = latents_of(pipeline)
+    pipeline.load_lora_weights(whole.log_dir / "final")
+    assert torch.equal(latents_of(pipeline), latents_of(task.pipeline()))
+    assert not torch.equal(latents_of(pipeline), before)
+
+
+def test_a_training_starts_from_a_finished_adapter(base: Path, tmp_path: Path) -> None:
+    """Of the same layers, rank and alpha."""
+    first = adapter_stage(base, tmp_path, "first", "num_steps=1")
+    list(train(stages.prepared_task(first), first))
+    start = f"lora.pretrained={first.log_dir}/final"
+    stages.prepared_task(adapter_stage(base, tmp_path, "second", start)).export(tmp_path)
+    ours, theirs = (load_file(at / WEIGHT_NAME) for at in (tmp_path, first.log_dir / "final"))
+    assert ours.keys() == theirs.keys()
+    assert all(torch.equal(ours[name], theirs[name]) for name in ours)
+    for override, message in (
+        ("lora.rank=3", r"lora\.pretrained: .* has the rank 2, not 3; write lora\.rank: 2"),
+        ("lora.alpha=2", "has the alpha 4, not 2; write lora.alpha: 4"),
+        ("lora.target=network", "layers of the target motion, not network; write lora.target: mot"),
+        (f"lora.pretrained={tmp_path}/none", "none"),
+    ):
+        with pytest.raises(UserError, match=message):
+            stages.prepared_task(adapter_stage(base, tmp_path, "other", start, override))
+
+
+def test_a_deleted_checkpoint_s_adapter_can_still_be_read(base: Path, tmp_path: Path) -> None:
+    """Until the next checkpoint, as a program has found it and loads its model first."""
+    often = ("save_ckp_interval=1", "keep_last=1")
+    config = adapter_stage(base, tmp_path, "often", *often)
+    for line in train(stages.prepared_task(config), config):
+        step, saved = int(line["step"]), config.log_dir / "checkpoints"
+        there = [folder.name for folder in sorted(saved.iterdir())]
+        assert there == [f"{number:08}" for number in (step - 1, step) if number]
+        assert adapter_file(saved / there[0]).is_file()
+    assert len([*(saved / there[0]).iterdir()]) == 1
+
+
+def test_an_equal_adapter_stays_as_it_is(base: Path, tmp_path: Path) -> None:
+    """Earlier versions ordered its metadata at random, and videos know it by its hash."""
+    config = adapter_stage(base, tmp_path, "again", "num_steps=1")
+    stages.run(config)
+    file = config.log_dir / "final" / WEIGHT_NAME
+    size = int.from_bytes(file.read_bytes()[:8], "little")
+    header = json.loads(file.read_bytes()[8 : 8 + size])
+    header["__metadata__"] = dict(reversed(header["__metadata__"].items()))
+    text = json.dumps(header, separators=(",", ":")).encode().ljust(size)
+    reordered = file.read_bytes()[:8] + text + file.read_bytes()[8 + size :]
+    file.write_bytes(reordered)
+    stages.run(config)
+    assert file.read_bytes() == reordered
+    for damaged in (reordered[:-1] + b"1", reordered[:99], b""):
+        file.write_bytes(damaged)
+        stages.run(config)
+        assert file.read_bytes()[8 + size :] == reordered[8 + size :]
+
+
+@pytest.mark.parametrize(
+    ("override", "message"),
+    [
+        ("base=null", "lora: needs a trained denoiser to adapt: give base"),
+        ("freeze_unet=true", "lora: .*leave out freeze_unet"),
+        ("stop_grad_index=1", "lora: .*leave out stop_grad_index"),
+        ("pretrained_motion_encoder=a", "lora: .*leave out pretrained_motion_encoder"),
+    ],
+)
+def test_what_contradicts_an_adapter_is_refused(
+    tmp_path: Path, override: str, message: str
+) -> None:
+    with pytest.raises(ConfigError, match=message):
+        adapter_stage(tmp_path, tmp_path, "adapter", override)
+
+
+def test_an_adapter_of_single_frames_has_no_motion_losses(base: Path, tmp_path: Path) -> None:
+    adapter_stage(base, tmp_path, "still")
+    for key, words in (
+        ("video_motion_weight", "train stills=true"),
+        ("text_motion_weight", "train num_frames=1 video_motion_weight=0 text_motion_weight=0.1"),
+        ("video_motion_weight", "data encode num_frames=1 latents=new"),
+    ):
+        done = in_process.run(tmp_path, *words.split(), "--config", "still.yaml")
+        assert_one_line(done, 2, f"{key}: single frames do not move; write 0")
+    assert {file.name for file in tmp_path.iterdir()} == {"still.yaml"}
+
+
+def test_frozen_weights_take_two_bytes_in_mixed_precision(base: Path, tmp_path: Path) -> None:
+    """The loss is that of float32 weights, which autocast rounds."""
+    task = stages.prepared_task(adapter_stage(base, tmp_path, "half", "mixed_precision=bf16"))
+    task.model.eval()
+    halved = [weight for weight in task.model.parameters() if weight.dtype == torch.bfloat16]
+    assert len(halved) > 50
+    batch = task.batch(range(2))
+    with torch.autocast("cpu", torch.bfloat16):
+        loss = task.loss(batch)[0]
+        for weight in halved:
+            weight.data = weight.data.float()
+        assert task.loss(batch)[0] == loss
+
+
+@pytest.mark.parametrize("word", ["stills=true", "num_frames=1"])
+def test_an_adapter_is_trained_on_single_frames(base: Path, tmp_path: Path, word: str) -> None:
+    single = ("video_motion_weight=0", "num_steps=1", word)
+    (line,) = stages.run(adapter_stage(base, tmp_path, "single", *single))
+    assert line["step"] == 1
+
+
+def test_a_base_without_motion_is_adapted_as_a_whole_or_not(
+    tiny_pipeline: DemoPipeline, tmp_path: Path
+) -> None:
+    still = tmp_path / "still"
+    changed(tiny_pipeline, unet=tiny_unet(motion=False), motion_encoder=None).save_pretrained(still)
+    with pytest.raises(UserError, match="has no motion transformers"):
+        stages.prepared_task(adapter_stage(still, tmp_path, "motion"))
+    with pytest.raises(ConfigError, match=r"model: motion is true, but .* has no such layers"):
+        stages.prepared_task(adapter_stage(still, tmp_path, "motion", "model={motion: true}"))
+    task = stages.prepared_task(adapter_stage(still, tmp_path, "all", "lora={target: all}"))
+    trained = [name for name, weight in task.model.named_parameters() if weight.requires_grad]
+    assert {(name.partition(".")[0], ".lora_" in name) for name in trained} == {("unet", True)}
+
+
+def test_two_processes_train_the_adapter_that_one_does(base: Path, tmp_path: Path) -> None:
+    same = ("model={dropout: 0}", "num_steps=2", "train_dataset.clips=5", "validation_clips=3")
+    one, two = (adapter_stage(base, tmp_path, name, *same) for name in ("one", "two"))
+    words = [*TORCHRUN, str(free_port()), "-m", "demo_t2v", "train", "--config", "two.yaml", *same]
+    done = subprocess.run(
+        words, cwd=tmp_path, env=ENVIRONMENT, capture_output=True, text=True, timeout=TIMEOUT
+    )
+    assert done.returncode == 0, done.stderr
+    stages.run(one)
+    for ours, theirs in zip(stages.metrics(two.log_dir), stages.metrics(one.log_dir), strict=True):
+        assert ours == pytest.approx(theirs, rel=1e-3)

@@ -1,0 +1,358 @@
+"""Samples of every kind of data set: cached, computed, streamed, or made by other processes."""
+
+import gc
+import json
+import os
+import weakref
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from diffusers import AutoencoderKL
+from PIL import Image
+from transformers import CLIPModel, CLIPTextModel
+from transformers.models.clip.image_processing_pil_clip import CLIPImageProcessorPil
+
+from demo_t2v.config import ConfigError
+from demo_t2v.core.errors import UserError
+from demo_t2v.data.clips import ClipError
+from demo_t2v.data.image_preprocessing import ImagePreprocessing
+from demo_t2v.losses.optical_flow import lucas_kanade, resize_flow, video_flow
+from demo_t2v.models.text import penultimate_states
+from demo_t2v.synthetic.sprites.clips import SpriteClips
+from demo_t2v.synthetic.sprites.sampling import draw_clip
+from demo_t2v.training.data import samples as data_samples
+from demo_t2v.training.data.feature_cache import encode_clips, prepare
+from demo_t2v.training.data.features import FeatureExtractor, required_features
+from demo_t2v.training.data.prefetch import Prefetcher
+from demo_t2v.training.data.samples import Sample, SampleSource, open_samples
+from demo_t2v.training.data.sources import open_source
+from demo_t2v.training.distributed.engines import make_engine
+from demo_t2v.training.trainer import train
+from helpers.datasets import CLIPS, LATENTS, PARTS, configure
+from helpers.stages import (
+    AUTOENCODER,
+    CLIP,
+    DENOISER,
+    assert_same_weights,
+    load,
+    metrics,
+    prepared_task,
+)
+from helpers.tiny_task import TinyTask, run
+from helpers.tiny_training import checkpointed
+
+pytestmark = pytest.mark.usefixtures("small_chunks")
+
+
+def assert_same(ours: Any, theirs: Any) -> None:
+    """Of samples and of batches, each value is the same."""
+    if isinstance(theirs, torch.Tensor):
+        assert torch.equal(ours, theirs)
+    elif isinstance(theirs, tuple | list):
+        for pair in zip(ours, theirs, strict=True):
+            assert_same(*pair)
+    elif isinstance(theirs, str) or theirs is None:
+        assert ours == theirs
+    else:
+        assert_same(tuple(vars(ours).values()), tuple(vars(theirs).values()))
+
+
+def test_a_sample_has_the_outputs_of_its_networks(world: Path, tmp_path: Path) -> None:
+    extractor = FeatureExtractor(required_features(configure(world, tmp_path)))
+    clip = SpriteClips(CLIPS, resolution=32, frames=4).clip(4, 0)
+    sample = Sample.of(clip.caption, extractor(clip, PARTS))
+    pixels = torch.from_numpy(clip.frames).permute(0, 3, 1, 2).float() / 127.5 - 1  # (F, 3, H, W)
+    vae = AutoencoderKL.from_pretrained(world / "vae")
+    content = CLIPTextModel.from_pretrained(world / "content_encoder")
+    whole = CLIPModel.from_pretrained(world / "clip")
+    with torch.no_grad():
+        latents = (0.7 * vae.encode(pixels).latent_dist.mean).transpose(0, 1)
+        flow = video_flow(lucas_kanade, pixels.transpose(0, 1)[None])[0]
+        states = penultimate_states(content, sample.tokens[None])[0]
+        image = whole.get_image_features(pixel_values=pixels[2:3]).pooler_output[0]
+    expected = {"latents": latents, "flow": flow, "content": states, "image": image}
+    for name, tensor in expected.items():
+        assert getattr(sample, name).dtype == torch.float32
+        torch.testing.assert_close(getattr(sample, name), tensor, rtol=2e-3, atol=2e-3)
+    assert flow.abs().max() > 0.2
+
+
+def test_flows_are_stored_small(world: Path, tmp_path: Path) -> None:
+    config = configure(world, tmp_path, "sprites", "resolution=64")
+    extractor = FeatureExtractor(required_features(config))
+    clip = SpriteClips(CLIPS, resolution=64, frames=4).clip(3, 0)
+    video = torch.from_numpy(clip.frames).permute(3, 0, 1, 2)[None].float() / 127.5 - 1
+    flow = resize_flow(video_flow(lucas_kanade, video)[0], (32, 32))
+    stored = extractor(clip, ["flow"])["flow"]
+    torch.testing.assert_close(stored.float(), flow, rtol=2e-3, atol=2e-3)
+
+
+def test_images_are_preprocessed_for_clip(tmp_path: Path) -> None:
+    frame = draw_clip(np.random.default_rng(0), 50, 1).frames[0]
+    square = torch.from_numpy(frame).permute(2, 0, 1)[None]
+    plain = ImagePreprocessing.read(tmp_path, 50)(square)
+    torch.testing.assert_close(plain, square / 127.5 - 1)
+    for size, crop in ((32, 32), (64, 60)):
+        processor = CLIPImageProcessorPil(
+            size={"shortest_edge": size}, crop_size={"height": crop, "width": crop}
+        )
+        processor.save_pretrained(tmp_path)
+        expected = processor(Image.fromarray(frame), return_tensors="pt").pixel_values
+        ours = ImagePreprocessing.read(tmp_path, 1)(square)
+        assert ours.shape == expected.shape == (1, 3, crop, crop)
+        # Within one of 255 steps of a channel, whose deviation is about a quarter.
+        assert (ours - expected).abs().max() < 0.016
+        assert (ours - expected).abs().mean() < 0.001
+
+
+@pytest.mark.parametrize("size", [48, {"shortest_edge": 48}, {"height": 48, "width": 48}])
+def test_sizes_are_read_as_all_versions_of_transformers_write_them(
+    tmp_path: Path, size: int | dict[str, int]
+) -> None:
+    saved = {"size": size, "image_mean": [0.5] * 3, "image_std": [0.5] * 3}
+    file = tmp_path / "preprocessor_config.json"
+    for crop in ({}, {"crop_size": None}, {"crop_size": size}):
+        file.write_text(json.dumps(saved | crop))
+        assert ImagePreprocessing.read(tmp_path, 32) == ImagePreprocessing.plain(48)
+    file.write_text(json.dumps(saved | {"size": {"height": 48, "width": 64}}))
+    with pytest.raises(UserError, match=r"preprocessor_config\.json: has the size .* squares"):
+        ImagePreprocessing.read(tmp_path, 32)
+
+
+def open_prepared(config: Any) -> SampleSource:
+    prepare(config)
+    return open_samples(config)
+
+
+def epoch(samples: SampleSource, number: int = 0) -> list[Sample]:
+    return [samples.sample(place) for place in range(number * CLIPS, (number + 1) * CLIPS)]
+
+
+@pytest.mark.parametrize("kind", ["sprites", "webvid", "custom"])
+def test_cached_samples_equal_computed_ones(
+    world: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    monkeypatch.syspath_prepend(world)
+    cached = epoch(open_prepared(configure(world, tmp_path, kind)))
+    computed = epoch(open_samples(configure(world, tmp_path, kind, "latents=null")))
+    assert_same(cached, computed)
+    again = epoch(open_samples(configure(world, tmp_path, kind, "seed=1")))
+    assert [sample.caption for sample in again] != [sample.caption for sample in cached]
+
+
+def test_samples_are_made_as_in_the_first_versions(world: Path, tmp_path: Path) -> None:
+    config = configure(world, tmp_path, "sprites", *LATENTS)
+    expected = epoch(open_prepared(config), 1)
+    with pytest.deprecated_call():
+        cached = data_samples.CachedSamples(encode_clips(config), config.seed)
+        source = open_source(config, config.train_dataset)
+        extractor = FeatureExtractor(required_features(config))
+        computed = data_samples.ComputedSamples(source, extractor, config.seed, 0)
+        order = data_samples.EpochOrder(config.seed, CLIPS)
+    assert_same(epoch(cached, 1), expected)
+    assert_same(epoch(computed, 1), expected)
+    assert sorted(order(number) for number in range(CLIPS)) == [(0, clip) for clip in range(CLIPS)]
+
+
+def test_each_epoch_cuts_other_clips_without_a_cache(world: Path, tmp_path: Path) -> None:
+    config = configure(world, tmp_path, "webvid", "latents=null", *LATENTS)
+    samples = open_samples(config)
+    first, second = ({i.caption: i.latents for i in epoch(samples, n)} for n in (0, 1))
+    assert first.keys() == second.keys()
+    assert sum(not torch.equal(first[key], second[key]) for key in first) > len(first) / 2
+    assert_same(samples.sample(9), open_samples(config).sample(9))
+
+
+def test_streamed_samples_equal_cached_ones(world: Path, tmp_path: Path) -> None:
+    config = configure(world, tmp_path, "shards", "latents=null", *LATENTS)
+    cached = epoch(open_prepared(configure(world, tmp_path, "shards", *LATENTS)))
+    stream = open_samples(config)
+    streamed = epoch(stream) + epoch(stream, 1)
+    known = {sample.latents.numpy().tobytes(): sample for sample in cached}
+    assert len(known) == CLIPS
+    for sample in streamed[:CLIPS]:
+        assert_same(sample, known[sample.latents.numpy().tobytes()])
+    # The same place is the same sample: asked again, from the middle, or with a state.
+    assert_same(stream.sample(2 * CLIPS - 1), streamed[-1])
+    assert_same(stream.sample(3), streamed[3])
+    state = json.loads(json.dumps(stream.state_dict()))
+    resumed = open_samples(config)
+    resumed.load_state_dict(state)
+    assert resumed.state_dict() == state
+    assert_same(resumed.sample(4), streamed[4])
+    assert_same(open_samples(config).sample(CLIPS + 2), streamed[CLIPS + 2])
+
+
+def test_each_process_has_a_stream_of_its_own(
+    world: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = configure(world, tmp_path, "shards", "latents=null", *LATENTS)
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    seen = []
+    for rank in (0, 1):
+        monkeypatch.setenv("RANK", str(rank))
+        samples = open_samples(config)
+        seen += [samples.sample(place).caption for place in range(rank, CLIPS, 2)]
+    assert len(set(seen)) == CLIPS
+    with pytest.raises(ConfigError, match="batch_size: 3 is no multiple of 2 processes"):
+        open_samples(config.model_copy(update={"batch_size": 3}))
+
+
+def test_a_stream_can_be_trained_on(world: Path, tmp_path: Path) -> None:
+    config = configure(world, tmp_path, "shards", "latents=null", "num_steps=1")
+    (line,) = train(prepared_task(config), config)
+    assert np.isfinite(line["loss"])
+    assert not (tmp_path / "latents").exists()
+
+
+def batches(task: Any, config: Any, step: int = 0) -> list[Any]:
+    """The micro-batches of a run from one step on."""
+    engine = make_engine(task, config)
+    with Prefetcher(engine, step, step * config.batch_size) as batches:
+        return [batch for _ in range(step, config.num_steps) for batch, _last in batches.step()]
+
+
+def test_an_interrupted_run_with_workers_takes_the_same_steps(tmp_path: Path) -> None:
+    """With several micro-batches and bad samples."""
+    settings = {"gradient_accumulation": 2, "poison": (9, 19), "optimizer": "muon"}
+    alone = checkpointed(tmp_path, **settings)
+    beside = alone.model_copy(update={"num_workers": 2, "log_dir": tmp_path / "beside"})
+    run(alone)
+    stopped = train(TinyTask(beside), beside)
+    list(islice(stopped, 3))
+    stopped.close()
+    run(beside)
+    assert metrics(beside.log_dir) == metrics(alone.log_dir)
+    assert_same_weights(beside.log_dir / "final", alone.log_dir / "final")
+
+
+@pytest.mark.parametrize(
+    ("stage", "words"),
+    [
+        (AUTOENCODER, []),
+        (CLIP, []),
+        (DENOISER, ["latents=null"]),
+        (DENOISER, ["model.motion=true", "p_motion_phrase=0.5"]),
+    ],
+    ids=["autoencoder", "clip", "base", "demo"],
+)
+def test_the_samples_of_every_stage_are_the_same_with_workers(
+    stages: Path, stage: dict[str, Any], words: list[str]
+) -> None:
+    alone = load(stages, stage, "workers", *words, "num_steps=2", "gradient_accumulation=2")
+    beside = alone.model_copy(update={"num_workers": 2})
+    task = prepared_task(beside)
+    made = batches(task, beside)
+    assert len(made) == 4
+    assert_same(made, batches(task, alone))
+    assert_same(batches(task, beside, step=1), made[2:])
+
+
+class CollectingTask(TinyTask):
+    """Its batches collect garbage."""
+
+    def batch(self, numbers: range) -> Any:
+        gc.collect()
+        return super().batch(numbers)
+
+
+class Resource:
+    """What only the process that opened it may close."""
+
+    def __init__(self) -> None:
+        self.owner, self.cycle = os.getpid(), self
+
+    def __del__(self) -> None:
+        if os.getpid() != self.owner:
+            os._exit(1)
+
+
+def test_workers_do_not_finalize_the_garbage_of_the_run(tmp_path: Path) -> None:
+    config = checkpointed(tmp_path, num_steps=2, num_workers=2)
+    gc.unfreeze()  # the commands of other tests have frozen what was there
+    gc.disable()
+    try:
+        closed = weakref.ref(Resource())
+        list(train(CollectingTask(config), config))
+        assert closed() is not None
+    finally:
+        gc.enable()
+    gc.collect()
+    assert closed() is None
+
+
+def test_what_is_wrong_with_the_data_is_said_in_one_line(
+    world: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.syspath_prepend(world)
+    own = {"type": "custom", "class": "own_clips:Rows", "args": {"videos": 3, "wrong": 1}}
+    config = configure(world, tmp_path, own, *LATENTS, "latents=null", "num_workers=1")
+    with pytest.raises(ClipError, match=r"^own_clips:Rows: the frames of video 1 are .*\Z"):
+        batches(prepared_task(config), config)
+
+
+def test_what_workers_cannot_make_is_refused(
+    world: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shards = configure(world, tmp_path, "shards", "latents=null", "num_workers=2")
+    with pytest.raises(ConfigError, match="num_workers: a stream of shards has one reader"):
+        prepared_task(shards)
+    monkeypatch.setattr(data_samples, "process_device", lambda: "cuda:0")
+    words = [*LATENTS, "latents=null", "num_workers=2"]
+    with pytest.raises(ConfigError, match="cannot use the GPU, which computes latents; write"):
+        prepared_task(configure(world, tmp_path, "sprites", *words))
+    prepared_task(configure(world, tmp_path, "sprites", *words, "encode_in_step=true"))
+
+
+@pytest.mark.parametrize(
+    ("words", "frames"),
+    [([], 4), (["stills=true", "model.temporal=false"], 1)],
+    ids=["clips", "stills"],
+)
+def test_clips_encoded_in_the_step_are_those_encoded_before(
+    stages: Path, words: list[str], frames: int
+) -> None:
+    """But for rounding; and no network is computed where the samples are made."""
+    before = load(stages, DENOISER, "encoded", "latents=null", *words)
+    now = before.model_copy(update={"encode_in_step": True})
+    ours, theirs = prepared_task(now), prepared_task(before)
+    made, known = ours.batch(range(3)), theirs.batch(range(3))
+    assert made.latents.numel() == 0
+    assert made.frames.dtype == torch.uint8
+    assert made.frames.shape == (3, frames, 32, 32, 3)
+    latents = ours.with_latents(made).latents
+    torch.testing.assert_close(latents, known.latents, atol=2e-3, rtol=2e-3)
+    for name in ("noise", "timesteps", "content_ids", "motion_ids", "has_motion_prompt"):
+        assert torch.equal(getattr(made, name), getattr(known, name)), name
+    losses = []
+    for task, batch in ((ours, made), (theirs, known)):
+        torch.manual_seed(0)  # of dropout
+        losses.append(task.loss(batch)[0].item())
+    assert losses[0] == pytest.approx(losses[1], rel=1e-5)
+
+
+def test_a_run_in_bf16_encodes_in_full_precision_with_workers(stages: Path) -> None:
+    words = ["latents=null", "encode_in_step=true", "num_workers=2", "num_steps=1"]
+    config = load(stages, DENOISER, "in-step", *words, "mixed_precision=bf16")
+    task = prepared_task(config)
+    encode, seen = task.with_latents, []
+
+    def watched(batch: Any) -> Any:
+        seen.append((batch, encode(batch)))
+        return seen[-1][1]
+
+    task.with_latents = watched
+    assert len(list(train(task, config))) == 1
+    (batch, encoded), *_ = seen
+    assert torch.equal(encoded.latents, encode(batch).latents)
+
+
+def test_kept_clips_cannot_be_encoded_in_the_step(stages: Path) -> None:
+    config = load(stages, DENOISER, "both", "encode_in_step=true")
+    for use in (prepared_task, encode_clips):
+        with pytest.raises(ConfigError, match=r"^encode_in_step: the clips in latents"):
+            use(config)

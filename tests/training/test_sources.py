@@ -1,0 +1,303 @@
+"""Clips of data sets and shards; what is wrong with them is one line, or passed over."""
+
+import csv
+import io
+import json
+import sys
+import tarfile
+from collections import Counter
+from collections.abc import Iterator
+from itertools import chain, islice, pairwise
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from demo_t2v.config import ConfigError
+from demo_t2v.data.clips import CaptionedClip, ClipError, VideoClips
+from demo_t2v.data.clips.shards import ShardedClips, write_shards
+from demo_t2v.training.data.chunks import clip_descriptions, open_chunks
+from demo_t2v.training.data.feature_cache import encode_clips
+from demo_t2v.training.data.sources import open_source
+from helpers import program
+from helpers.datasets import LATENTS, configure
+from helpers.numbered_videos import damage, numbers, write_numbered
+
+pytestmark = pytest.mark.usefixtures("small_chunks")
+
+
+def webvid(folder: Path, *rows: str, **more: Any) -> dict[str, Any]:
+    """A data set of `folder`, which has one good video and a short one."""
+    write_numbered(folder / "good.mp4", 30)
+    write_numbered(folder / "short.mp4", 3)
+    lines = ["videoid,name", *(f"{row},caption of {row}" for row in rows)]
+    (folder / "a.csv").write_text("\n".join(lines) + "\n")
+    named = {"csv_path": str(folder / "a.csv"), "video_dir": str(folder)}
+    return {"type": "webvid", **named, "sample_fps": 10, **more}
+
+
+def test_only_bad_videos_end_with_one_line(world: Path, tmp_path: Path) -> None:
+    config = configure(world, tmp_path, webvid(tmp_path, "short", max_bad_share=1), *LATENTS)
+    with pytest.raises(ClipError, match=r"^.*none of 100 videos .*has 3 frames, a clip takes 4\Z"):
+        encode_clips(config)
+
+
+@pytest.mark.parametrize("kind", ["webvid", "shards"])
+def test_short_videos_repeat_frames_where_that_is_asked_for(
+    world: Path, tmp_path: Path, kind: str
+) -> None:
+    """The world's videos have 30 frames."""
+    config = configure(world, tmp_path, kind, "num_frames=40", *LATENTS)
+    with pytest.raises(ClipError, match=r"has 30 frames|no clip could be used"):
+        encode_clips(config)
+    asked = configure(world, tmp_path, kind, "num_frames=40", "train_dataset.repeat_frames=true")
+    frames = next(open_chunks(asked).clips(0)).frames
+    assert len(frames) == 40
+    assert sum(np.array_equal(one, other) for one, other in pairwise(frames)) == 10
+
+
+@pytest.fixture
+def importable(world: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The world, whose module with a class for clips can be imported."""
+    monkeypatch.syspath_prepend(world)
+    return world
+
+
+def test_a_class_of_one_s_own_is_told_to_repeat_frames(importable: Path, tmp_path: Path) -> None:
+    config = configure(importable, tmp_path, "custom", "train_dataset.repeat_frames=true")
+    source: Any = open_source(config, config.train_dataset)
+    assert source.source.sampling.repeat_frames is True
+
+
+def test_clips_that_were_encoded_before_stay_of_use(world: Path, tmp_path: Path) -> None:
+    config = configure(world, tmp_path, "webvid")
+    known = json.loads(clip_descriptions(config, open_chunks(config))[-1])[0]
+    assert known.keys() == {
+        "data_seed", "type", "video_dir", "path_column", "caption_column", "sample_fps", "captions"
+    }  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("kind", "override", "message"),
+    [
+        ("sprites", "type=frames", "train_dataset: Input tag 'frames' .* expected tags: 'sprites'"),
+        ("sprites", "clip=3", "unknown key train_dataset.clip; did you mean train_dataset.clip"),
+        ("sprites", "clips=0", "train_dataset.clips: Input should be greater"),
+        ("sprites", "emphasis={hops: 2}", "train_dataset.emphasis: .*no thing or motion 'hops'"),
+        ("custom", "class=no:Rows", "train_dataset.class: no:Rows: there is no module no"),
+        ("custom", "class=own_clips:R", "train_dataset.class: own_clips:R: own_clips has no R"),
+        ("custom", "class=own_clips.Rows", "train_dataset.class: should be package.module:Name"),
+        ("custom", "args={n: 1}", "train_dataset.args: own_clips:Rows does not accept them"),
+        ("custom", "args={videos: 0}", "own_clips:Rows: has no videos"),
+        ("custom", "args={videos: 4, wrong: 2}", r"frames of video 2 are uint8 \(4, 16, 16"),
+        ({"type": "webvid", "csv_path": "a"}, "clips=3", "train_dataset.video_dir: Field required"),
+        ({}, "clips=3", "train_dataset.type: Field required"),
+    ],
+)
+def test_data_sets_that_cannot_be_used(
+    importable: Path, tmp_path: Path, kind: Any, override: str, message: str
+) -> None:
+    with pytest.raises((ConfigError, ClipError), match=message):
+        encode_clips(configure(importable, tmp_path, kind, f"train_dataset.{override}", *LATENTS))
+
+
+SMALL = {"frames": 4, "fps": 10.0, "resolution": 32}
+COUNT = 11
+ONCE = {f"a.b/{n}.x": 1 for n in range(COUNT)}
+
+
+@pytest.fixture(scope="module")
+def clips(tmp_path_factory: pytest.TempPathFactory) -> VideoClips:
+    """Eleven videos, their keys with dots and slashes, of one folder."""
+    folder = tmp_path_factory.mktemp("data")
+    (folder / "a.b").mkdir()
+    rows = [(f"a.b/{n}.x", f"caption {n}, 猫") for n in range(COUNT)]
+    for n in range(COUNT):
+        write_numbered(folder / "a.b" / f"{n}.x.mp4", 30 + n)
+    with (folder / "a.csv").open("w", encoding="utf-8", newline="") as stream:
+        csv.writer(stream).writerows([("videoid", "name"), *rows])
+    return VideoClips(folder / "a.csv", folder, **SMALL)
+
+
+@pytest.fixture(scope="module")
+def shards(clips: VideoClips, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Three shards: two of four videos and one of three."""
+    folder = tmp_path_factory.mktemp("shards") / "of [clips]"
+    sizes = sorted(clips.video(row)[1].stat().st_size for row in range(COUNT))
+    assert write_shards(clips, folder, megabytes=sum(sizes[-3:]) * 1.001e-6) == COUNT
+    return folder
+
+
+def same(one: list[CaptionedClip], other: list[CaptionedClip]) -> bool:
+    return [c.key for c in one] == [c.key for c in other] and all(
+        np.array_equal(a.frames, b.frames) for a, b in zip(one, other, strict=True)
+    )
+
+
+def test_what_a_shard_holds(clips: VideoClips, shards: Path) -> None:
+    files = sorted(shards.iterdir())
+    assert [file.name for file in files] == [f"{n:05d}.tar" for n in range(3)]
+    found = {}
+    names = []
+    for file in files:
+        with tarfile.open(file) as tar:
+            names += tar.getnames()
+            for video, text in zip(*[iter(tar.getmembers())] * 2, strict=True):
+                sample = json.loads(tar.extractfile(text).read())
+                found[sample["key"]] = (sample["caption"], tar.extractfile(video).read())
+    assert names == [name for n in range(COUNT) for name in (f"{n:09d}.mp4", f"{n:09d}.json")]
+    expected = {key: (text, f.read_bytes()) for key, f, text in map(clips.video, range(COUNT))}
+    assert found == expected
+    assert list(found) != list(expected)  # shuffled
+
+
+def test_writing_is_deterministic_and_all_or_nothing(clips: VideoClips, tmp_path: Path) -> None:
+    for name in "ab":
+        write_shards(clips, tmp_path / name, megabytes=0.02, seed=3)
+    one, other = ([f.read_bytes() for f in sorted((tmp_path / n).iterdir())] for n in "ab")
+    assert one == other
+    with pytest.raises(ClipError, match="a: already exists; name a new folder"):
+        write_shards(clips, tmp_path / "a")
+    with pytest.raises(OSError, match="File name too long"):
+        write_shards(clips, tmp_path / ("c" * 300))
+    assert sorted(f.name for f in tmp_path.iterdir()) == ["a", "b"]
+
+
+def test_an_epoch_has_every_clip_once_and_its_own_order(shards: Path) -> None:
+    stream = ShardedClips(shards, threads=3, **SMALL)
+    epochs = [list(stream) for _ in range(3)]
+    assert stream.epoch == 3
+    for epoch in epochs:
+        assert Counter(c.key for c in epoch) == ONCE
+        for clip in epoch:
+            number = clip.key.removeprefix("a.b/").removesuffix(".x")
+            assert clip.caption == f"caption {number}, 猫"
+            start = numbers(clip.frames)[0]
+            assert numbers(clip.frames) == [start, start + 3, start + 6, start + 9]
+    assert len({tuple(c.key for c in epoch) for epoch in epochs}) > 1  # there are six orders
+    first, second = ({c.key: numbers(c.frames)[0] for c in epoch} for epoch in epochs[:2])
+    assert sum(first[key] != second[key] for key in first) > COUNT / 2
+    assert same(epochs[0], list(ShardedClips(shards, **SMALL)))
+    assert not same(epochs[0], list(ShardedClips(shards, seed=1, **SMALL)))
+
+
+def two_epochs(stream: ShardedClips) -> Iterator[CaptionedClip]:
+    """What a stream has left of its first two epochs."""
+    while stream.epoch < 2:
+        yield from stream
+
+
+@pytest.mark.parametrize(("world_size", "rank"), [(1, 0), (2, 1)])
+def test_a_stream_goes_on_where_it_stopped(shards: Path, world_size: int, rank: int) -> None:
+    """Also when three shards cannot be dealt out evenly, and with clips decoded ahead."""
+    node = {"rank": rank, "world_size": world_size, "threads": 2, **SMALL}
+    whole = list(two_epochs(ShardedClips(shards, **node)))
+    epoch = len(whole) // 2
+    for given in (0, 1, epoch, epoch + 2):
+        stream = ShardedClips(shards, **node)
+        begun = list(islice(two_epochs(stream), given))
+        resumed = ShardedClips(shards, **node)
+        resumed.load_state_dict(json.loads(json.dumps(stream.state_dict())))
+        assert same(begun + list(two_epochs(resumed)), whole), given
+
+
+@pytest.mark.parametrize("world_size", [2, 3])
+def test_nodes_share_an_epoch(shards: Path, world_size: int) -> None:
+    parts = [
+        [c.key for c in ShardedClips(shards, rank=rank, world_size=world_size, **SMALL)]
+        for rank in range(world_size)
+    ]
+    assert Counter(chain(*parts)) == ONCE
+    assert min(len(part) for part in parts) >= COUNT // world_size - 1
+
+
+def add(tar: tarfile.TarFile, name: str, content: bytes) -> None:
+    entry = tarfile.TarInfo(name)
+    entry.size = len(content)
+    tar.addfile(entry, io.BytesIO(content))
+
+
+def test_bad_samples_are_left_out_counted_and_listed(tmp_path: Path) -> None:
+    good = write_numbered(tmp_path / "a.mp4", 30).read_bytes()
+    bad = damage(write_numbered(tmp_path / "b.mp4", 30), 0, 29).read_bytes()
+    named = json.dumps({"key": "k", "caption": "c", "width": 64}).encode()
+    with tarfile.open(tmp_path / "0.tar", "w") as tar:
+        for name, video, text in (
+            ("good", good, named),
+            ("damaged", bad, named),
+            ("empty", b"", named),
+            ("mute", good, json.dumps({"key": "k"}).encode()),
+        ):
+            add(tar, f"{name}.mp4", video)
+            add(tar, f"{name}.json", text)
+        add(tar, "lonely.json", named)
+        add(tar, "last.json", named)
+        add(tar, "last.mp4", good)
+    stream = ShardedClips(tmp_path, **SMALL)
+    assert [c.caption for c in stream] == ["c", "c"]
+    assert (stream.bad.tried, stream.bad.failed) == (6, 4)
+    assert set(stream.bad.reasons) == {"damaged", "empty", "mute", "lonely"}
+    assert stream.bad.reasons["mute"] == "has no JSON with `key` and `caption`"
+    assert stream.bad.reasons["lonely"] == "has no mp4"
+
+
+def test_shards_of_other_programs_have_texts(tmp_path: Path) -> None:
+    """Alone, or beside a JSON with other facts."""
+    video = write_numbered(tmp_path / "a.mp4", 30).read_bytes()
+    with tarfile.open(tmp_path / "0.tar", "w") as tar:
+        for name, facts in (("000", None), ("001", {"url": "a", "fps": 30}), ("002", None)):
+            add(tar, f"{name}.mp4", video)
+            if facts:
+                add(tar, f"{name}.json", json.dumps(facts).encode())
+            add(tar, f"{name}.txt", b" \n" if name == "002" else f"a cat {name}, \u732b\n".encode())
+    stream = ShardedClips(tmp_path, **SMALL)
+    assert [(clip.key, clip.caption) for clip in stream] == [
+        ("000", "a cat 000, 猫"),
+        ("001", "a cat 001, 猫"),
+    ]
+    assert stream.bad.reasons == {"002": "has no txt with its caption"}
+
+
+def test_what_cannot_be_streamed(
+    shards: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with pytest.raises(ClipError, match=r"has no shards, files that end in \.tar"):
+        ShardedClips(tmp_path, **SMALL)
+    content = (shards / "00000.tar").read_bytes()
+    (tmp_path / "cut.tar").write_bytes(content[: len(content) // 2])
+    with pytest.raises(ClipError, match="a shard is damaged"):
+        list(ShardedClips(tmp_path, **SMALL))
+    monkeypatch.setitem(sys.modules, "datasets", None)
+    with pytest.raises(ClipError, match=r"shards need datasets: pip install '.* 'datasets"):
+        ShardedClips(shards, **SMALL)
+
+
+def test_missing_videos_are_left_out_of_shards(clips: VideoClips, tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text("videoid,name\ngone,a\na.b/3.x,b\n,c\n", encoding="utf-8")
+    folder = clips.video(0)[1].parent.parent
+    some = VideoClips(tmp_path / "a.csv", folder, **SMALL)
+    assert write_shards(some, tmp_path / "shards") == 1
+    assert some.bad.reasons == {"gone": "No such file or directory", "row 3": "has no path"}
+    assert [c.key for c in ShardedClips(tmp_path / "shards", **SMALL)] == ["a.b/3.x"]
+    (tmp_path / "b.csv").write_text("videoid,name\ngone,a\n", encoding="utf-8")
+    none = VideoClips(tmp_path / "b.csv", folder, **SMALL)
+    with pytest.raises(ClipError, match=r"b\.csv: no video is there: gone \(No such file"):
+        write_shards(none, tmp_path / "none")
+    assert not (tmp_path / "none").exists()
+
+
+@pytest.mark.parametrize("latents", ["null", "latents"])
+def test_a_training_names_what_it_leaves_out_once(
+    world: Path, tmp_path: Path, latents: str
+) -> None:
+    """In several epochs, also where two workers meet the same video."""
+    data = webvid(tmp_path, "good", "short", "gone", "lost")
+    configure(world, tmp_path, data)
+    words = (*LATENTS, f"latents={latents}", "num_steps=8", "num_workers=2")
+    words += ("encode_in_step=true",) if latents == "null" else ()
+    done = program.run(tmp_path, "train", "--config", "train.yaml", *words)
+    assert done.returncode == 0, done.stderr
+    missing = f"2 of 4 videos are missing in {tmp_path}: gone, lost"
+    assert done.stderr.count("gone") == done.stderr.count(missing) == 1
+    assert done.stderr.count("short: has 3 frames, a clip takes 4") == 1

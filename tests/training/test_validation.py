@@ -1,0 +1,45 @@
+"""The loss of clips that are not trained on."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from demo_t2v.config import ConfigError
+from demo_t2v.data.clips.buckets import Shape
+from demo_t2v.training.data.order import ClipOrder
+from demo_t2v.training.data.samples import hold_out
+from demo_t2v.training.tasks import make_task
+from demo_t2v.training.trainer import train
+from helpers.tiny_adapter import adapter_training
+
+
+def test_held_out_clips_are_never_trained_on() -> None:
+    """Clips 1, 3 and 5 of seven usable ones: evenly spaced, whatever the data set."""
+    square = Shape(4, 32, 32)
+    shapes = [[square, None, square, square], [square] * 4]
+    rest, held_out = hold_out(shapes, 3)
+    assert held_out == [(0, 2), (1, 0), (1, 2)]
+    order = ClipOrder(0, 2, rest, (1, 1))
+    trained = {(place.dataset, place.clip) for place in map(order, range(60))}
+    assert trained == {(0, 0), (0, 3), (1, 1), (1, 3)}
+    assert hold_out(shapes, 0) == (shapes, [])
+    with pytest.raises(ConfigError, match="validation_clips: 7 of 7 clips leave none to train on"):
+        hold_out(shapes, 7)
+
+
+def test_the_validation_loss_changes_with_the_weights_alone(
+    tiny_folder: Path, tmp_path: Path
+) -> None:
+    """Without a learning rate it is a constant, and the training's loss is not."""
+    config = adapter_training(tiny_folder, tmp_path, validation_clips=2, lr=1e-30)
+    still = [*train(make_task(config), config)]
+    assert len({line["loss"] for line in still}) == 4
+    (constant,) = {line["validation_loss"] for line in still}
+    config = adapter_training(tiny_folder, tmp_path / "learning", validation_clips=2)
+    lines = [*train(make_task(config), config)]
+    assert len({constant, *(line["validation_loss"] for line in lines)}) == 5
+    stored = (config.log_dir / "metrics.jsonl").read_text().splitlines()
+    assert [json.loads(line)["validation_loss"] for line in stored] == [
+        line["validation_loss"] for line in lines
+    ]

@@ -1,0 +1,106 @@
+"""What a training starts from is complete, or what is missing is named."""
+
+import json
+import re
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from demo_t2v.data.image_preprocessing import ImagePreprocessing
+from demo_t2v.loaders.model_folder import ModelError
+from helpers.damage import spoil
+from helpers.stages import CLIP, DENOISER, load, prepared_task
+
+
+@pytest.fixture
+def base(tiny_folder: Path, tmp_path: Path) -> Path:
+    return Path(shutil.copytree(tiny_folder, tmp_path / "base"))
+
+
+def task(folder: Path, *words: str) -> Any:
+    """The task of a training that starts from one model's folder in every respect."""
+    places = (f"{key}={folder}" for key in ("base", "clip", "autoencoder"))
+    losses = ("video_motion_weight=0.1", "text_motion_weight=0", "regularization_weight=0")
+    stage = {**DENOISER, "model": {}}
+    return prepared_task(
+        load(folder.parent, stage, "run", *places, "latents=null", *losses, *words)
+    )
+
+
+def drop(name: str) -> Callable[[Path], None]:
+    def change(folder: Path) -> None:
+        path = folder / name
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+
+    return change
+
+
+def without_noise(folder: Path) -> None:
+    settings = json.loads((folder / SCHEDULER).read_text())
+    del settings["beta_end"]
+    (folder / SCHEDULER).write_text(json.dumps(settings))
+
+
+def lacking(part: str) -> Callable[[Path], None]:
+    return lambda folder: spoil(folder, part, lambda tensors: tensors.popitem())
+
+
+SCHEDULER = "scheduler/scheduler_config.json"
+
+
+@pytest.mark.parametrize(
+    ("change", "line"),
+    [
+        (drop("tokenizer/tokenizer.json"), "{base}/tokenizer: has no tokenizer.json"),
+        (drop("tokenizer"), "clip: {base}: holds no tokenizer/tokenizer_config.json"),
+        (drop("motion_encoder"), "{base}/motion_encoder: is missing, but the base has motion"),
+        (drop("content_encoder/model.safetensors"), "{base}/content_encoder: cannot be loaded"),
+        (drop("content_encoder/config.json"), "clip: {base}: holds no content_encoder/config.json"),
+        (drop("unet/config.json"), "base: {base}: holds no unet/config.json"),
+        (drop("unet/diffusion_pytorch_model.safetensors"), "{base}/unet: cannot be loaded"),
+        (drop(SCHEDULER), "{base}/" + SCHEDULER + ": has no prediction_type and no beta_end"),
+        (without_noise, "has no beta_end for the base's noise"),
+        (lacking("unet"), "{base}/unet: 1 tensors are missing"),
+        (lacking("content_encoder"), "{base}/content_encoder: 1 tensors are missing"),
+        (lacking("motion_encoder"), "{base}/motion_encoder: 1 tensors are missing"),
+    ],
+)
+def test_what_is_missing_is_named(change: Callable[[Path], None], line: str, base: Path) -> None:
+    change(base)
+    with pytest.raises((ValueError, OSError), match=re.escape(line.format(base=base))) as error:
+        task(base)
+    assert "\n" not in str(error.value)
+
+
+def test_the_autoencoder_is_complete_when_clips_are_encoded(base: Path) -> None:
+    """A configuration can state the noise that no file of the base states."""
+    (base / SCHEDULER).unlink()
+    trained = task(base, "prediction_type=epsilon", "beta_end=0.02")
+    noise = trained.noise_scheduler.config
+    assert (noise.prediction_type, noise.beta_end) == ("epsilon", 0.02)
+    lacking("vae")(base)
+    with pytest.raises(ModelError, match=f"{base}/vae: 1 tensors are missing"):
+        trained.batch(range(2))
+    drop("vae/diffusion_pytorch_model.safetensors")(base)
+    with pytest.raises(ModelError, match=f"{base}/vae: cannot be loaded"):
+        trained.batch(range(2))
+
+
+def test_a_clip_stage_from_a_tokenizer_that_is_not_complete(base: Path) -> None:
+    (base / "tokenizer/tokenizer.json").unlink()
+    with pytest.raises(ModelError, match=r"tokenizer: has no tokenizer\.json"):
+        prepared_task(load(base.parent, CLIP, "image", f"text={base}"))
+
+
+def test_preprocessing_is_saved_and_a_missing_file_is_said(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    ImagePreprocessing.plain(48).save(tmp_path)
+    assert ImagePreprocessing.read(tmp_path, 32) == ImagePreprocessing.plain(48)
+    assert caplog.messages == []
+    (tmp_path / "preprocessor_config.json").unlink()
+    assert ImagePreprocessing.read(tmp_path, 32) == ImagePreprocessing.plain(32)
+    assert "preprocessor_config.json: is missing; images are scaled to 32" in caplog.messages[0]

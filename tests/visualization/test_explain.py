@@ -1,0 +1,161 @@
+"""`demo-t2v explain`: frames, flow, attention and the effect of a second motion prompt."""
+
+import shlex
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from PIL import Image
+
+from demo_t2v.config import InferenceConfig
+from demo_t2v.data.clips.whole_clips import spread_indices
+from demo_t2v.data.video import write_video
+from demo_t2v.inference.jobs import Job
+from demo_t2v.inference.runner import Runner
+from demo_t2v.visualization.explanation import (
+    COLUMNS,
+    Explanation,
+    draw_explanation,
+    explain_prompt,
+    explain_video,
+    with_motion,
+)
+from demo_t2v.visualization.frame_overlays import draw_attention, draw_flow
+from helpers import in_process
+from helpers.pipelines import in_one_step, with_effective_motion
+from helpers.program import assert_one_line
+
+JOB = Job("1", "a car falls", 0, 7)
+
+
+@pytest.fixture(scope="module")
+def runner(tiny_pipeline):
+    pipeline = in_one_step(with_effective_motion(tiny_pipeline))
+    return Runner(pipeline, InferenceConfig(device="cpu", num_inference_steps=1))
+
+
+def test_a_prompt_has_the_frames_of_generate(runner):
+    found = explain_prompt(runner, JOB, "a pear grows")
+    assert found.other_frames is not None
+    for frames, motion in ((found.frames, None), (found.other_frames, "a pear grows")):
+        (video,) = runner.videos([Job("1", JOB.prompt, 0, JOB.seed, motion)])
+        assert np.abs(frames.astype(int) - video.frames).max() <= 1
+    assert found.attention.shape[0] == len(found.frames)
+    assert 0 <= found.attention.min() <= found.attention.max() <= 1
+    expected = np.abs(found.frames.astype(float) - found.other_frames).mean(axis=-1) / 255
+    assert np.allclose(found.difference, expected, atol=1e-6)
+    assert found.difference.max() > 0
+
+
+def test_the_second_motion_is_the_negative_prompt_unless_given():
+    job = replace(JOB, motion="it falls", negative_prompt="snow", speed="1.4x")
+    assert with_motion(job, None) == replace(job, motion="snow", speed=None)
+    assert with_motion(job, "") == replace(job, motion="", speed=None)
+    assert with_motion(job, "0: rises; 2: falls") == replace(job, motion="0: rises; 2: falls")
+
+
+def test_a_video_keeps_its_frames(runner):
+    frames = np.random.default_rng(0).integers(0, 256, (4, 32, 32, 3), np.uint8)
+    found = explain_video(runner, frames, JOB, "a pear grows")
+    assert (found.frames == frames).all()
+    assert found.other_frames is None
+    assert found.attention.shape == found.difference.shape
+    assert 0 <= found.attention.min() <= found.attention.max() <= 1
+    assert found.difference.max() > 0
+    same = explain_video(runner, frames, JOB, JOB.prompt)
+    assert same.difference.max() < 1e-5
+    assert (same.attention == found.attention).all()
+
+
+@pytest.mark.parametrize(("frames", "columns", "other"), [(16, COLUMNS, True), (3, 2, False)])
+def test_the_picture_has_a_row_for_each_answer(frames, columns, other):
+    video = np.full((frames, 32, 32, 3), (90, 10, 200), np.uint8)
+    maps = np.zeros((frames, 4, 4), np.float32)
+    second = np.full_like(video, (10, 90, 200)) if other else None
+    picture = draw_explanation(Explanation(video, maps, maps, second), "a car falls", "it grows")
+    pixels = np.asarray(picture)
+    side = 160
+    own = (pixels == (90, 10, 200)).all(axis=-1)
+    assert own.sum() == 2 * columns * side * side  # frames, and the same without arrows
+    assert ((pixels == (10, 90, 200)).all(axis=-1)).sum() == other * columns * side * side
+    assert picture.height > (5 if other else 4) * side
+    assert (pixels[:40] < 100).any()
+
+
+@pytest.fixture
+def place(tmp_path, tiny_folder):
+    (tmp_path / "model").symlink_to(tiny_folder)
+    write_video(np.zeros((6, 48, 48, 3), np.uint8), tmp_path / "clip.mp4", 8, "mp4")
+    (tmp_path / "broken.mp4").write_bytes(b"no video")
+    return tmp_path
+
+
+WORDS = ("explain", "--model", "model", "--steps", "1")
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("a car falls", "--against", "0: rises; 2: falls", "--guidance", "3"),
+        ("clip.mp4", "--prompt", "a car falls", "--motion", "0: falls", "--motion", "2: grows"),
+    ],
+)
+def test_the_command_line(place, words):
+    done = in_process.run(place, *WORDS, *words, "--out", "new/why.png")
+    assert (done.returncode, done.stdout) == (0, "new/why.png\n"), done.stderr
+    with Image.open(place / "new" / "why.png") as picture:
+        assert picture.format == "PNG"
+    assert len(list((place / "new").iterdir())) == 1
+
+
+@pytest.mark.parametrize(
+    ("words", "line"),
+    [
+        ("clip.mp4", "clip.mp4: the prompt of this video is needed; write `demo-t2v explain"),
+        ("model", "model: the prompt of this video is needed"),
+        ("model --prompt car", "model: is a folder without pictures"),
+        ("none.mp4 --prompt car", "none.mp4: cannot be read"),
+        ("broken.mp4 --prompt car", "broken.mp4: "),
+        ("car --prompt car", "a prompt and --prompt are both given"),
+        ("' '", "the prompt is empty"),
+        ("car --out why.jpg", "--out why.jpg: should be a .png file"),
+        ("car --motion-strength 0", "motion_strength: 0 switches the motion branch off"),
+        ("car --frames 1", "num_frames: should be at least 2, not 1"),
+        ("clip.mp4 --prompt car --frames 5", "a given video is one window; write at most 4"),
+        ("car --against '0: rises; 9: falls'", "frame 9 is beyond the clip"),
+        ("car --model sprites-base", "sprites-base: has no motion branch"),
+    ],
+)
+def test_bad_input(place, words, line):
+    before = sorted(place.iterdir())
+    assert_one_line(in_process.run(place, *WORDS, *shlex.split(words)), 2, line)
+    assert sorted(place.iterdir()) == before
+
+
+def test_arrows_point_along_the_motion() -> None:
+    """A bright square moves to the right: its arrows lie on the right."""
+    video = np.full((2, 64, 64, 3), 30, np.uint8)
+    video[0, 20:40, 35:55] = video[1, 20:40, 38:58] = 220
+    picture = np.asarray(draw_flow([video]).convert("RGB"), int)
+    plain = np.asarray(Image.fromarray(video[0]).resize((160, 160)), int)
+    drawn = np.abs(picture - plain).sum(axis=-1) > 60
+    assert drawn.any()
+    assert not drawn[:, :20].any()
+    still = np.asarray(draw_flow([np.stack([video[0]] * 2)]).convert("RGB"), int)
+    assert np.abs(still - plain).max() == 0
+
+
+def test_attention_is_bright() -> None:
+    frames = np.full((4, 32, 32, 3), 128, np.uint8)
+    attention = np.zeros((4, 4, 4), np.float32)
+    attention[:, 0, 0] = 1
+    picture = np.asarray(draw_attention(frames, [attention]).convert("L"), int)
+    assert picture[5, 5] > picture[150, 150] + 80
+    flat = draw_attention(frames, [np.ones((4, 4, 4), np.float32)])
+    assert np.ptp(np.asarray(flat.convert("L"))[:, :160]) == 0
+
+
+def test_indices_are_spread() -> None:
+    assert spread_indices(2, 2) == [0, 1]
+    assert spread_indices(16, 6) == [0, 3, 6, 9, 12, 15]
+    assert spread_indices(4, 6) == [0, 1, 1, 2, 2, 3]

@@ -1,0 +1,362 @@
+"""Limits and checks of the page's form, and the command line of a request."""
+
+import shlex
+import subprocess
+from dataclasses import replace
+
+import pytest
+
+from demo_t2v.conditioning.speed import SpeedCalibration, SpeedWords
+from demo_t2v.conditioning.vocabulary import Vocabulary
+from demo_t2v.config import InferenceConfig
+from demo_t2v.config.inference import PRESETS, inference_options
+from demo_t2v.core.errors import UserError
+from demo_t2v.core.messages import printable
+from demo_t2v.inference.grid import Grid
+from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.workload import Workload
+from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.web.examples import (
+    EXAMPLES,
+    TOY_EXAMPLES,
+    example_prompts,
+    example_videos,
+    surprise,
+)
+from demo_t2v.web.fields import Bound, RequestError
+from demo_t2v.web.request import SAMPLING, SETTINGS, GenerationRequest, Limits
+from demo_t2v.web.timeline_editor import row_error
+from helpers import in_process
+
+
+@pytest.fixture(scope="module")
+def limits(tiny_pipeline):
+    return Limits.of(tiny_pipeline, InferenceConfig())
+
+
+OPTIONS = dict(zip(SETTINGS, (7, 2, 3, 4, 32, 32, 8, 2.5), strict=True))
+REQUEST = GenerationRequest("generate", "a car falls", "", OPTIONS)
+
+
+def test_limits_follow_from_the_model(limits):
+    assert limits.fields["num_frames"] == Bound(2, 8, 4)
+    assert limits.fields["width"] == Bound(32, 64, 32, 16)
+    starts = [limits.fields[name].start for name in ("num_inference_steps", "guidance_scale")]
+    assert starts == [3, 3.0]
+
+
+def test_a_form_becomes_a_request(limits):
+    form = limits.values(seed=7.0, repeat_times=2, motion_strength=0.5, motion_crossfade=0)
+    request = limits.read_form("decompose", "  a car <3\nfalls > 2 ", "spins", *form)
+    assert (request.prompt, request.motion_prompt) == ("a car <3 falls > 2", "spins")
+    assert request.handles == {"motion_strength": 0.5}  # a handle at its start is not set
+    assert request.strengths == [0.5]
+    assert (request.seed, request.options["repeat_times"]) == (7, 1)
+    assert isinstance(request.seed, int)
+    assert limits.read_form("decompose", *limits.form(request)) == request
+    plain = limits.read_form("generate", "a car falls", "spins", *form)
+    assert (plain.motion_prompt, plain.handles, plain.options["repeat_times"]) == ("", {}, 2)
+    assert limits.read_form("compare", "a car", "", *form).strengths == [0.0, 1.0]
+
+
+def test_each_request_without_a_seed_has_a_new_one(limits, tiny_pipeline):
+    for empty in ({}, {"seed": None}, {"seed": -1}):  # -1 as in other programs
+        values = limits.values(**empty)
+        seeds = {limits.read_form("generate", "a car", "", *values).seed for _ in range(3)}
+        assert len(seeds) == 3
+        assert all(0 <= seed < 2**32 for seed in seeds)
+    given = Limits.of(tiny_pipeline, InferenceConfig(seed=0))
+    assert given.read_form("generate", "a car", "", *given.values()).seed == 0
+
+
+def test_a_handle_that_is_not_set_leaves_the_option_alone(limits):
+    assert set(limits.handles) <= set(inference_options())
+    base = InferenceConfig()
+    untouched = limits.read_form("decompose", "a car", "", *limits.values(guidance_scale=5.0))
+    config = untouched.config(base, 1.0)
+    assert {name: getattr(config, name) for name in limits.handles} == {
+        name: getattr(base, name) for name in limits.handles
+    }
+    moved = limits.read_form("decompose", "a car", "", *limits.values(content_guidance_scale=0.5))
+    assert moved.config(base, 1.0).content_guidance_scale == 0.5
+    assert "--content-guidance 0.5" in moved.command(base)
+    # The first value of a handle counts beside another guidance scale.
+    start = limits.fields["content_guidance_scale"].start
+    values = limits.values(guidance_scale=5.0, content_guidance_scale=start)
+    kept = limits.read_form("decompose", "a car", "", *values)
+    assert kept.config(base, 1.0).guidance["content_guidance_scale"] == start
+    assert limits.read_form("decompose", *limits.form(kept)) == kept
+
+
+def test_speed_is_a_factor_within_the_model_s_calibration(tiny_pipeline, monkeypatch):
+    assert "speed" not in Limits.of(tiny_pipeline, InferenceConfig()).handles
+    words = SpeedWords("slowly", "quickly", ())
+    factors = (0.68, 1.0, 1.42)
+    calibration = SpeedCalibration(words, (-1.0, 0.0, 1.0), (0.01, 0.02, 0.03), factors)
+    monkeypatch.setattr(tiny_pipeline, "speed_calibration", calibration)
+    limits = Limits.of(tiny_pipeline, InferenceConfig())
+    bound = limits.fields["speed"]
+    assert (bound.low, bound.start, bound.high) == pytest.approx((0.7, 1.0, 1.4))
+    request = limits.read_form("decompose", "a car", "", *limits.values(speed=1.2))
+    assert request.config(InferenceConfig(), 1.0).speed == "1.2x"
+    assert shlex.split(request.command(InferenceConfig()))[-1] == "--speed=1.2x"
+
+
+@pytest.mark.parametrize(
+    ("form", "message"),
+    [
+        ({"prompt": " \n "}, "Describe what the video should show"),
+        ({"prompt": None}, "Describe what the video should show"),
+        ({"prompt": "x" * 301}, "The prompt is longer than 300 characters"),
+        ({"prompt": "a car <IMG src=x>"}, "The prompt contains a tag"),
+        ({"prompt": "a \x00 car"}, "The prompt contains characters"),
+        ({"prompt": "a \ud800 car"}, "The prompt contains characters"),
+        ({"num_inference_steps": 0}, "Steps: choose from 1 to 100"),
+        ({"num_frames": 9}, "Frames: choose from 2 to 8"),
+        ({"width": 40}, "Width: choose a multiple of 16"),
+        ({"seed": -2}, "Seed: choose from 0 to 9007199254740991"),
+        ({"num_inference_steps": 2.5}, "Steps: choose a whole number"),
+        ({"seed": "1; rm"}, "Seed: choose from"),
+        ({"motion_strength": float("nan")}, "Motion strength: choose from"),
+        ({"cache_interval": 0}, "Cache interval: choose from 1 to 8"),
+        ({"scheduler": "flow"}, "Scheduler: choose one of model's own, dpm++, ddim"),
+        ({"cache": ["deep"]}, "Cache: choose one of none, deep, forecast"),
+        ({"guidance_interval": None}, "Guidance interval: should be two noise levels, as in 0.3-1"),
+        ({"guidance_interval": "1-0.3"}, "Guidance interval: should have the lower noise level"),
+        ({"guidance_interval": "0-nan"}, "Guidance interval: "),
+        ({"guidance_interval": "0-2\n"}, "Guidance interval: "),
+        ({"prompt": "a car <hop>"}, "The prompt contains a tag"),  # a loaded motion word
+        ({"motion": "<hop> <b>spins"}, "The motion prompt contains a tag"),
+        ({"motion": "1: rises; 2: falls"}, "timeline: begins at frame 1; it must begin at frame 0"),
+        ({"motion": "0: rises; 4: falls"}, "timeline: frame 4 is beyond the clip; its last"),
+        ({"motion": "0: rises; 3: falls", "motion_crossfade": 2}, "timeline: the segment at frame"),
+        ({"prompt": "", "motions": "falls"}, "0 content prompts: write 1 to 3, one a line."),
+        ({"motions": None}, "0 motion prompts: write 1 to 3, one a line."),
+        ({"motions": " \n "}, "0 motion prompts: write 1 to 3, one a line."),
+        ({"prompt": "a\nb\nc\nd", "motions": "falls"}, "4 content prompts: write 1 to 3"),
+        ({"prompt": "a\n" + "x" * 301, "motions": "falls"}, "The content prompt 2 is longer than"),
+        ({"prompt": "a car <hop>", "motions": "falls"}, "The content prompt 1 contains a tag"),
+        ({"motions": "falls\n<b>spins"}, "The motion prompt 2 contains a tag"),
+        ({"motions": "falls\n0: falls; 4: rises"}, "motion prompt 2: timeline: frame 4 is beyond"),
+        ({"motions": "falls:x + rises:1"}, "motion prompt 1: blend"),
+    ],
+)
+def test_bad_forms_are_refused(limits, form, message):
+    """`motion` is the motion prompt of the tab `decompose`, `motions` are those of a grid."""
+    tab = "grid" if "motions" in form else "decompose" if "motion" in form else "generate"
+    texts = form.get("prompt", "a car"), form.get("motion", form.get("motions", ""))
+    values = dict(zip(limits.fields, limits.values(), strict=True))
+    values |= {name: value for name, value in form.items() if name in values}
+    with pytest.raises(RequestError) as error:
+        limits.read_form(tab, *texts, *values.values(), motion_words=("hop",))
+    assert str(error.value).startswith(message)
+    assert "\n" not in str(error.value)
+
+
+def test_advanced_settings_apply_to_all_tabs(limits):
+    settings = {
+        "scheduler": "ddim",
+        "guidance_interval": (0.25, 1.0),
+        "cache": "deep",
+        "cache_interval": 3,
+    }
+    values = limits.values(**settings)
+    base = InferenceConfig(scheduler="heun", cache="forecast")
+    for tab in ("generate", "compare", "decompose", "grid"):
+        request = limits.read_form(tab, "a car", "it falls" if tab == "grid" else "", *values)
+        assert request.options.items() >= settings.items()
+        config = request.config(base, 1.0)
+        assert {key: getattr(config, key) for key in settings} == settings
+        assert limits.read_form(tab, *limits.form(request)) == request
+        for line in request.command(base).splitlines():
+            words = "--scheduler=ddim --guidance-interval=0.25-1 --cache=deep --cache-interval 3"
+            assert words in line
+
+
+def test_the_form_begins_with_the_servers_options(tiny_pipeline):
+    base = InferenceConfig(scheduler="ddim", cache="deep", cache_interval=12)
+    limits = Limits.of(tiny_pipeline, base)
+    shown = dict(zip(limits.fields, limits.values(), strict=True))
+    assert (shown["scheduler"], shown["cache"], shown["cache_interval"]) == ("ddim", "deep", 12)
+    unchanged = limits.read_form("generate", "a car", "", *limits.values())
+    assert set(unchanged.options) == set(SETTINGS)
+    assert "--scheduler=ddim --cache=deep --cache-interval 12" in unchanged.command(base)
+    values = limits.values(scheduler=None, cache=None)
+    without = limits.read_form("generate", "a car", "", *values)
+    assert without.config(base, 1.0).scheduler is None
+    assert without.config(base, 1.0).cache is None
+    assert "--scheduler" not in without.command(base)
+    assert "--cache=" not in without.command(base)
+
+
+@pytest.mark.parametrize("preset", PRESETS)
+def test_a_preset_sets_what_it_sets_on_the_command_line(limits, tiny_folder, preset):
+    values = dict(zip(limits.fields, limits.values(), strict=True))
+    values |= zip(SAMPLING, limits.preset_values(preset), strict=True)
+    request = limits.read_form("generate", "a car", "", *values.values())
+    model = resolve(str(tiny_folder))
+    expected = model.complete(InferenceConfig(preset=preset))
+    assert model.complete(request.config(InferenceConfig(), 1.0)) == expected.model_copy(
+        update={"seed": request.seed}
+    )
+    assert limits.preset(*limits.preset_values(preset)) == preset
+
+
+def test_no_preset_is_selected_where_none_fits(limits):
+    steps, *others = limits.preset_values("fast")
+    assert limits.preset(steps + 1, *others) is None
+    assert limits.preset(steps, "ddim", "0.") is None
+
+
+def test_a_model_without_guidance_has_no_presets(tiny_pipeline, monkeypatch):
+    config = tiny_pipeline.config
+    without = type(config)({**config, "guidance_scale": 1.0})
+    monkeypatch.setattr(tiny_pipeline, "_internal_dict", without)
+    assert Limits.of(tiny_pipeline, InferenceConfig()).presets == {}
+
+
+def test_loaded_motion_words_are_no_tags(limits):
+    words = {"motion_words": ("hop", "b")}
+    request = limits.read_form("decompose", "a car", "it <hop>", *limits.values(), **words)
+    assert request.motion_prompt == "it <hop>"
+    base = InferenceConfig(motion_word=("hop.safetensors",))
+    assert "'--motion-prompt=it <hop>'" in request.command(base)
+    assert request.command(base).endswith("--motion-word=hop.safetensors")
+
+
+def test_a_time_without_an_effect_is_named(limits):
+    lines = []
+    limits.read_form("decompose", "a car", "[1: falls]", *limits.values(), notify=lines.append)
+    assert lines == ["timeline: no motion is given before frame 1, so 'falls' is there, too"]
+
+
+def test_a_grid_has_a_prompt_a_line(limits):
+    texts = (" a frog\n\n-a = b  car \n", "0: rises; 0.25s: falls\r\nrises:0.5 + falls:0.5")
+    form = limits.values(seed=7, repeat_times=2, motion_strength=0.5)
+    request = limits.read_form("grid", *texts, *form)
+    assert request.grid == Grid(
+        [("1", "a frog"), ("2", "-a = b car")],
+        [("1", "0: rises; 0.25s: falls"), ("2", "rises:0.5 + falls:0.5")],
+    )
+    assert (request.options["repeat_times"], request.handles) == (1, {})
+    assert limits.read_form("grid", *limits.form(request)) == request
+    assert "--content= -a = b car" in shlex.split(request.command(InferenceConfig()))
+
+
+def test_a_command_has_what_differs_from_the_defaults():
+    """The tests of sessions run the commands of all tabs."""
+    line = REQUEST.command(InferenceConfig())
+    assert line == (
+        "demo-t2v generate 'a car falls' --seed 7 --repeat 2 --steps 3 "
+        "--frames 4 --width 32 --height 32 --fps 8 --guidance 2.5"
+    )
+    base = InferenceConfig(model="a b", lora="x.safetensors", dtype="bfloat16")
+    assert REQUEST.command(base) == f"{line} '--model=a b' --lora=x.safetensors --dtype=bfloat16"
+
+
+def test_a_command_has_the_visitor_s_picture():
+    """Its name there, and not its place on the server."""
+    request = replace(REQUEST, options=OPTIONS | {"image": "/tmp/gradio/4f/my frog.png"})
+    words = shlex.split(request.command(InferenceConfig()))
+    assert any(word.endswith("my frog.png") for word in words)
+    assert not any("/" in word for word in words)
+
+
+TEXTS = (
+    *("x.yaml", "prompts.csv", "my prompts.txt", "a car. It falls.", "v1.5", "README.md falls"),
+    *("-", "--steps", "--steps=3", "\u2014steps", "\u2013-steps=3", "steps=3", "a.b = c"),
+    *("~", "~/x", "~root", "$HOME `id` $(id)", "!! !a", "# * ? [a] {a,b} & | > /", "%s %d"),
+    *('it\'s "so"', "'", "\u201cfrog\u201d", "C:\\new\\table", "falls\\"),
+    *(
+        "\U0001f388 rises",
+        "a \U0001f469\u200d\U0001f680",
+        "\u0646\u0645\u06cc\u200c\u062e\u0648\u0627\u0647\u0645",
+    ),
+    *("a \u202ecar\u202c", "it's \\ \u200f\u05d0", "no", "null", "3", "0x10", "[a]", "{a}", "a: b"),
+)
+
+
+def shell_words(lines, folder):
+    """The words of each command line as a shell gives them to the program."""
+    lines = (f"{line}; printf '\\1'" for line in lines)
+    script = "\n".join(("demo-t2v() { printf '%s\\0' \"$@\"; }", *lines))
+    done = subprocess.run(["bash", "-c", script], cwd=folder, capture_output=True, check=True)
+    assert not done.stderr
+    return [words.split("\0")[:-1] for words in done.stdout.decode().split("\1")[:-1]]
+
+
+def test_a_command_has_the_texts_of_its_request(limits, tmp_path, monkeypatch):
+    """Also those that look like options, keys, files and folders, or mean something to a shell."""
+    for file in ("x.yaml", "prompts.csv", "my prompts.txt"):
+        (tmp_path / file).write_text("prompt\na frog\n")
+    read = []
+
+    def prepare(_, jobs, *__):
+        read.append(jobs)
+        raise UserError("enough")
+
+    monkeypatch.setattr(Workload, "prepare", prepare)
+    forms = [form for text in TEXTS for form in (("decompose", text, text), ("grid", text, text))]
+    few = {"seed": 7, "repeat_times": 1}  # the program takes a hundredth of a second for each word
+    requests = [
+        replace(limits.read_form(*form, *limits.values(seed=7)), options=few) for form in forms
+    ]
+    commands = [request.command(InferenceConfig()) for request in requests]
+    for request, command, words in zip(
+        requests, commands, shell_words(commands, tmp_path), strict=True
+    ):
+        assert printable(command) == command
+        done = in_process.run(tmp_path, *words)
+        assert done.stderr == "demo-t2v: enough\n", command
+        jobs = request.grid.jobs(7) if request.grid else make_jobs([("1", *request.texts)], 1, 7)
+        assert read.pop() == jobs
+
+
+@pytest.mark.parametrize(
+    ("rows", "crossfade", "error"),
+    [
+        ([], 0, (None, "")),
+        ([(0, "rises"), (8, "falls"), (None, "")], 0, (None, "")),
+        ([(0, "rises"), (8, "falls")], 8, (None, "")),
+        ([(1, "rises"), (0, "falls")], 0, (0, "begins at frame 1; it must begin at frame 0")),
+        ([(0, "rises"), (None, ""), (8, " ")], 0, (2, "the motion prompt at frame 8 is empty")),
+        ([(0, "rises"), (None, "falls")], 0, (1, "this motion has no frame")),
+        ([(0, "rises"), (16, "falls")], 0, (1, "frame 16 is beyond the clip; its last frame is")),
+        ([(0, "rises"), (8, "falls; 9: grows")], 0, (1, "`;` ends a motion; write")),
+        ([(0, "rises"), (8, "falls"), (12, "grows")], 5, (2, "the segment at frame 8 has 4")),
+    ],
+)
+def test_the_first_wrong_row_of_a_timeline_is_named(rows, crossfade, error):
+    row, line = row_error(rows, 16, crossfade) or (None, "timeline: ")
+    assert row == error[0]
+    assert line.startswith(f"timeline: {error[1]}")
+
+
+@pytest.mark.parametrize("examples", [EXAMPLES, TOY_EXAMPLES], ids=["sprites", "toys"])
+def test_examples_are_small_and_have_their_videos(examples):
+    assert 6 <= len(examples) <= 8
+    assert {example.file for example in examples} == set(examples[0].folder.iterdir())
+    assert sum(example.file.stat().st_size for example in examples) <= 600_000
+    assert examples[0].tab == "generate"  # the page opens with it
+
+
+def test_a_surprise_is_another_prompt_that_is_drawn_well():
+    known = ["a car falls", "a frog spins", "a pig grows"]
+    assert surprise(Vocabulary([], known), "a car falls") == "a pig grows"
+    assert surprise(Vocabulary([], known[1:2]), "") == "a frog spins"
+    assert surprise(Vocabulary([], []), "a car") == "a car"
+
+
+def test_only_the_shipped_models_have_example_videos():
+    assert example_videos(InferenceConfig()) == EXAMPLES
+    assert example_videos(InferenceConfig(model="toys")) == TOY_EXAMPLES
+    changes = {
+        "model": "sprites-base",
+        "lora": "x.safetensors",
+        "scheduler": "ddim",
+        "cache": "deep",
+    }
+    for name, value in changes.items():
+        config = InferenceConfig(**{name: value})
+        assert example_videos(config) == ()
+        assert example_prompts(config)

@@ -1,0 +1,395 @@
+"""Generations of the page on a small pipeline of random weights: results, events, history."""
+
+import shlex
+import threading
+import time
+import weakref
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from unittest.mock import Mock
+
+import gradio as gr
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+
+from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.data.video import read_video
+from demo_t2v.model_zoo.resolve import load_pipeline
+from demo_t2v.web import generation, visitor
+from demo_t2v.web.examples import example_videos
+from demo_t2v.web.generation import StepUpdate, recorded_steps
+from demo_t2v.web.history import HISTORY_LENGTH, GenerationResult, History
+from demo_t2v.web.page import Page
+from demo_t2v.web.request import SETTINGS, GenerationRequest
+from demo_t2v.web.server import open_session
+from demo_t2v.web.session import GenerationSession
+from demo_t2v.web.visitor import Visitors, Work
+from helpers import in_process
+from helpers.pipelines import seeded
+
+OPTIONS = dict(zip(SETTINGS, (7, 1, 2, 4, 32, 32, 8, 2.5), strict=True))
+REQUEST = GenerationRequest("generate", "a car falls", "", OPTIONS)
+
+
+def changed(request, **changes):
+    """A request with another tab, other texts or other options."""
+    own = {
+        name: changes.pop(name) for name in ("tab", "prompt", "motion_prompt") if name in changes
+    }
+    return replace(request, **own, options={**request.options, **changes})
+
+
+DECOMPOSE = changed(REQUEST, tab="decompose")
+ADVANCED = {"scheduler": "euler", "guidance_interval": (0.5, 1.0), "cache": "deep"}
+REQUESTS = {
+    "advanced settings": changed(
+        REQUEST, repeat_times=2, num_inference_steps=3, cache_interval=3, **ADVANCED
+    ),
+    "motion prompt": changed(DECOMPOSE, motion_prompt='"swings" slowly', motion_strength=0.5),
+    "timeline": changed(
+        DECOMPOSE,
+        motion_prompt="0: a car grows; 0.5s: a car falls",
+        fps=4,
+        motion_crossfade=2,
+        motion_guidance_scale=4.0,
+    ),
+    "compare": changed(REQUEST, tab="compare", prompt="-a = 'b' $HOME", width=48),
+    "grid": changed(
+        REQUEST,
+        tab="grid",
+        prompt="a car in the sky\na frog\na fish",
+        motion_prompt="a fish moves up\n0: it falls; 0.25s: it grows",
+    ),
+}
+FIRST = gr.SelectData(None, {"index": 0, "value": None})
+
+
+@contextmanager
+def new_session(pipeline, folder, **options):
+    """A session of the pipeline, which gets its scheduler back."""
+    scheduler = pipeline.scheduler
+    config = InferenceConfig(model=pipeline.config._name_or_path, device="cpu")
+    yield GenerationSession(pipeline, config, folder, **options)
+    pipeline.scheduler = scheduler
+
+
+@pytest.fixture(scope="module")
+def pipeline(tiny_folder):
+    return load_pipeline(str(tiny_folder), "cpu")
+
+
+@pytest.fixture
+def session(pipeline, tmp_path):
+    with new_session(pipeline, tmp_path) as session:
+        yield session
+
+
+@pytest.fixture
+def page(session):
+    with gr.Blocks(analytics_enabled=False):
+        return Page(session)
+
+
+@pytest.fixture(scope="module")
+def results(pipeline, tmp_path_factory):
+    """Updates and result of each of REQUESTS."""
+    with new_session(pipeline, tmp_path_factory.mktemp("results")) as session:
+        return {name: generate_all(session, request) for name, request in REQUESTS.items()}
+
+
+def generate_all(session, request):
+    """An update of each step, without repetitions, and the result."""
+    *updates, result = session.generate(request)
+    assert isinstance(result, GenerationResult)
+    steps = {}
+    for update in updates:
+        steps.setdefault(update.step, update)
+    return list(steps.values()), result
+
+
+def frames(result, number=0):
+    return read_video(result.videos[number].mp4)[0]
+
+
+def counts(updates):
+    return [(update.step, update.total) for update in updates]
+
+
+def test_updates_count_steps_and_have_previews(session):
+    request = changed(REQUEST, repeat_times=2, num_inference_steps=12)
+    updates, result = generate_all(session, request)
+    assert counts(updates) == [(n, 12) for n in range(1, 13)]
+    assert [len(update.previews) for update in updates] == [0] * 5 + [2] + [0] * 6
+    assert updates[5].previews[0].startswith("data:image/gif;base64,")
+    assert len(result.videos) == 2
+    assert result.picture is None
+    for number, files in enumerate(result.videos):
+        assert frames(result, number).shape == (4, 32, 32, 3)
+        assert len(read_video(files.gif)[0]) == 4
+        assert files.mp4.parent == result.folder
+    assert (frames(result, 0) != frames(result, 1)).any()
+
+
+def test_a_video_depends_on_its_request_alone(session):
+    """Advanced settings last for one request."""
+    requests = (REQUEST, changed(REQUEST, **ADVANCED), changed(REQUEST, seed=8), REQUEST)
+    first, advanced, other_seed, again = (generate_all(session, each)[1] for each in requests)
+    assert first.folder != again.folder
+    assert first.videos[0].mp4.read_bytes() == again.videos[0].mp4.read_bytes()
+    assert (frames(first) != frames(advanced)).any()
+    assert (frames(first) != frames(other_seed)).any()
+
+
+@pytest.mark.parametrize("name", REQUESTS)
+def test_the_command_line_makes_the_same_frames(results, tmp_path, name):
+    _, result = results[name]
+    files = []
+    for line in result.command.splitlines():
+        program, *words = shlex.split(line)
+        assert program == "demo-t2v"
+        done = in_process.run(tmp_path, *words)
+        assert done.returncode == 0, done.stderr
+        made = [tmp_path / file for file in done.stdout.splitlines()]
+        files += made[-1:] if name == "grid" else made  # its cells precede it
+    assert len(files) == len(result.videos)
+    for number, file in enumerate(files):
+        assert (read_video(file)[0] == frames(result, number)).all()
+
+
+def test_comparing_shows_both_and_their_flow(results):
+    updates, result = results["compare"]
+    assert counts(updates) == [(n, 4) for n in (1, 2, 3, 4)]
+    assert len(result.videos) == 2
+    assert (frames(result, 0) != frames(result, 1)).any()
+    with Image.open(result.picture) as picture:
+        assert picture.height > 2 * 150
+
+
+def test_a_grid_is_made_in_batches(page, results):
+    updates, result = results["grid"]
+    assert counts(updates) == [(n, 4) for n in (1, 2, 3, 4)]
+    assert read_video(result.videos[0].gif)[0].shape == frames(result).shape
+    assert result.files_exist
+    history = History((result,))
+    start = "a car in the sky / a frog / a fish · seed 7 · 2 steps · “a fish moves up / 0: it"
+    assert history.gallery()[0][1].startswith(start)
+    tabs, *loaded = load(page, result)
+    assert tabs.selected == "grid"
+    assert {result.request.prompt, result.request.motion_prompt} <= set(map(str, loaded))
+
+
+def test_attention_leaves_the_video_unchanged(session):
+    assert [recorded_steps(steps) for steps in (1, 3, 16)] == [[1], [1, 2], [4, 8, 12, 15]]
+    for steps, rows in ((1, 1), (2, 2)):
+        request = changed(REQUEST, tab="attention", num_inference_steps=steps)
+        _, result = generate_all(session, request)
+        with Image.open(result.picture) as picture:
+            assert abs(picture.height - 164 * rows) < 10
+        plain = generate_all(session, changed(request, tab="generate"))[1]
+        assert (frames(plain) == frames(result)).all()
+
+
+def test_the_attention_of_a_long_video_is_that_of_its_windows(session, pipeline, monkeypatch):
+    """The pipeline computes the same maps in its own forward passes."""
+    request = changed(REQUEST, tab="attention", num_frames=6)
+    drawn = []
+    monkeypatch.setattr(generation, "draw_attention", lambda _, maps: drawn.extend(maps) or Mock())
+    generate_all(session, request)
+    (job,) = generation.make_jobs([("1", request.prompt)], 1, request.seed)
+    options = {"num_frames": 6, "num_inference_steps": 2, "guidance_scale": 2.5}
+    output = pipeline(request.prompt, generator=seeded(job.seed), output_attention=True, **options)
+    np.testing.assert_allclose(drawn[0], output.attention[0, 1], atol=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("model", ["toys", "sprites"])
+def test_the_model_makes_the_example_videos(tmp_path, monkeypatch, model):
+    monkeypatch.setenv("GRADIO_TEMP_DIR", str(tmp_path))  # `open_session` sets it for good
+    config = InferenceConfig(model=model, device="cpu")
+    session = open_session(config, tmp_path)
+    for example in example_videos(config):
+        result = generate_all(session, example.request(session.limits))[1]
+        made, shipped = frames(result).astype(int), read_video(example.file)[0]
+        assert made.shape == shipped.shape
+        assert abs(made - shipped).mean() < 2, example.name  # other CPUs round otherwise
+
+
+def test_a_cache_that_does_not_fit_is_refused(session, tmp_path, monkeypatch):
+    message = "HeunDiscreteScheduler calls the network several times"
+    unfit = {"scheduler": "heun", "cache": "deep"}
+    with pytest.raises(ConfigError, match=message):
+        generate_all(session, changed(REQUEST, **unfit))
+    monkeypatch.setenv("GRADIO_TEMP_DIR", str(tmp_path))  # `open_session` sets it for good
+    with pytest.raises(ConfigError, match=message):
+        open_session(session.config.model_copy(update=unfit), tmp_path)
+
+
+def test_closing_stops_within_two_steps(session, pipeline, tmp_path, monkeypatch):
+    step, decode = Mock(wraps=pipeline.scheduler.step), Mock(wraps=pipeline.decode_latents)
+    monkeypatch.setattr(pipeline.scheduler, "step", step)
+    monkeypatch.setattr(pipeline, "decode_latents", decode)
+    updates = session.generate(changed(REQUEST, num_inference_steps=100))
+    for _ in range(2):
+        next(updates)
+    before = step.call_count
+    decode.reset_mock()  # the previews until now
+    updates.close()
+    deadline = time.monotonic() + 60
+    while list(tmp_path.iterdir()):
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+    assert step.call_count <= before + 2
+    assert not decode.called
+    assert generate_all(session, REQUEST)[1]  # and the next one is whole
+
+
+def test_failures_leave_no_files(session, pipeline, tmp_path, monkeypatch):
+    with pytest.raises(ConfigError, match="must be a multiple of"):
+        list(session.generate(changed(REQUEST, width=33)))
+    monkeypatch.setattr(pipeline.unet.conv_out.bias, "data", torch.full((4,), torch.nan))
+    with pytest.raises(ArithmeticError):
+        list(session.generate(changed(REQUEST, num_inference_steps=1)))
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_a_stop_after_the_last_step_leaves_no_files(session, pipeline, tmp_path, monkeypatch):
+    last, stopped = threading.Event(), threading.Event()
+
+    def decode(*_):
+        last.set()
+        assert stopped.wait(60)
+        return torch.zeros(1, 4, 32, 32, 3)
+
+    monkeypatch.setattr(pipeline, "decode_latents", decode)
+    updates = session.generate(REQUEST)
+    while not last.is_set():
+        next(updates)
+    # The page can stop a generator at a yield only, so it goes on while videos are decoded.
+    assert isinstance(next(updates), StepUpdate)
+    updates.close()
+    stopped.set()
+    session.close()  # waits until the work has ended
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_a_generation_ends_without_its_page(session, tmp_path, monkeypatch):
+    monkeypatch.setattr(visitor, "_ALONE", 0)
+    results = []
+    request = changed(REQUEST, num_inference_steps=100)
+    work = Work(partial(session.generate, request), results.append)
+    while work.is_running:
+        time.sleep(0.01)
+    session.close()  # waits until the work has ended
+    assert work.last is None
+    assert results == list(tmp_path.iterdir()) == []
+
+
+def test_a_closed_session_ends_quietly(session, tmp_path):
+    updates = session.generate(changed(REQUEST, num_inference_steps=100))
+    next(updates)
+    session.close()
+    assert all(isinstance(update, StepUpdate) for update in updates)
+    assert list(tmp_path.iterdir()) == []
+
+
+def final_status(page):
+    """The status line at the end of a run."""
+    values = page.session.limits.values(num_inference_steps=1)
+    *_, last = page.run("generate", "visitor", "a car falls", "", *values)
+    assert not last[1].visible  # Stop
+    return str(last[0])
+
+
+def load(page, result):
+    """Updates after a click on the only result of a visitor."""
+    page.visitors["visitor"].history = History((result,))
+    return page.load_result("visitor", FIRST)
+
+
+def test_a_missing_folder_does_not_block_later_requests(page, tmp_path, caplog):
+    away = tmp_path.rename(tmp_path.with_name("away"))
+    assert "No such file or directory" in final_status(page)
+    (record,) = caplog.records
+    assert record.name == "demo_t2v.web.session"
+    assert record.exc_info
+    away.rename(tmp_path)
+    assert generate_all(page.session, REQUEST)[1]
+
+
+def test_the_page_shows_errors(page, pipeline, tmp_path, monkeypatch):
+    tensors = []
+
+    def fail(error, *_, **__):
+        held = torch.zeros(9)
+        tensors.append(weakref.ref(held))
+        raise error
+
+    for error, message in (
+        (torch.OutOfMemoryError("CUDA out of memory. Tried ..."), "Not enough memory: choose"),
+        (MemoryError(), "Not enough memory: choose"),
+        (RuntimeError("MPS backend out of memory (MPS allocated: 9 GB)"), "Not enough memory"),
+        (NotImplementedError("Conv3D is not supported on MPS\nAsk us"), "device mps: has no"),
+        (ArithmeticError("it overflowed: --dtype float32 has more range"), "it overflowed</p>"),
+        (RuntimeError("no kernel.\nMore of it"), "The generation failed: no kernel.</p>"),
+    ):
+        monkeypatch.setattr(pipeline.unet, "forward", partial(fail, error))
+        status = final_status(page)
+        assert message in status
+        assert "--" not in status  # a visitor has no flags
+        assert list(tmp_path.iterdir()) == []
+        if "memory" in message:
+            assert tensors[-1]() is None
+
+
+def test_history_has_the_newest_results(results, tmp_path, monkeypatch):
+    """Its files last until its visitor has left."""
+    _, result = results["motion prompt"]
+    history = History()
+    folders = [tmp_path / str(number) for number in range(HISTORY_LENGTH + 3)]
+    for number, folder in enumerate(folders):
+        folder.mkdir()
+        history = history.add(replace(result, folder=folder, request=changed(REQUEST, seed=number)))
+    seeds = [entry.request.seed for entry in history.results]
+    assert seeds == list(range(HISTORY_LENGTH + 2, 2, -1))
+    assert [folder.exists() for folder in folders] == [False] * 3 + [True] * HISTORY_LENGTH
+    assert history.gallery()[0][1] == f"a car falls · seed {HISTORY_LENGTH + 2} · 2 steps"
+    visitors = Visitors()
+    for number, key in enumerate(("open", "left")):
+        visitors.enter(key, str(number))
+        visitors[key].history = history if key == "left" else History()
+    visitors.leave("1")
+    visitors.enter("new", "2")
+    assert "left" in visitors  # the page may reload
+    monkeypatch.setattr(visitor, "_KEPT", -1)
+    visitors.enter("new", "2")
+    assert ("left" in visitors, "open" in visitors) == (False, True)
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_a_result_without_files_loads_its_settings(page, results):
+    _, result = results["compare"]
+    status = str(load(page, result))
+    assert '<p role="status">' in status
+    assert "deleted" not in status
+    incomplete = replace(result, picture=Path("deleted.webp"))
+    tabs, preset, prompt, *updates = load(page, incomplete)
+    assert (tabs.selected, preset, prompt.value) == ("compare", None, result.request.prompt)
+    assert "videos are deleted" in str(updates)
+    assert '<p role="status">' not in str(updates)
+
+
+def test_the_decorator_wraps_the_generation(pipeline, tmp_path):
+    """ZeroGPU's decorator has the GPU from the first to the last yield."""
+    seen = []
+
+    def decorate(function):
+        return lambda request: (seen.append(update) or update for update in function(request))
+
+    with new_session(pipeline, tmp_path, decorate=decorate) as session:
+        assert seen == []
+        assert list(session.generate(REQUEST)) == seen
+    assert isinstance(seen[-1], GenerationResult)
