@@ -1,0 +1,10 @@
+"""Run `scripts/assets/draw_toys.py`. Earlier releases documented this path."""
+
+import runpy
+import sys
+from pathlib import Path
+
+if __name__ == "__main__":
+    script = Path(__file__).parent / "assets/draw_toys.py"
+    sys.path[0] = str(script.parent)
+    runpy.run_path(str(script), run_name="__main__")

@@ -1,0 +1,3 @@
+#!/usr/bin/env bash
+# Runs scripts/gpu/run.sh. Earlier releases documented this path.
+exec bash "$(dirname "${BASH_SOURCE[0]}")/gpu/run.sh" "$@"
