@@ -22,7 +22,7 @@ from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.errors import UserError
 from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.model_zoo.resolve import resolve
-from demo_t2v.training.config import AnyTraining, find_models
+from demo_t2v.training.config import AnyTrainConfig, find_models
 from demo_t2v.training.requirements import check_requirements
 
 COMMANDS = ("generate", "train")
@@ -59,7 +59,7 @@ def check(command: str, option: str, *words: str) -> None:
     if option not in ("--config", "--cfg") or not all(map(KEY_AND_VALUE.fullmatch, words[1:])):
         return  # the processes themselves check other words
     logging.disable()  # the first process logs the same
-    kind = InferenceConfig if command == "generate" else AnyTraining
+    kind = InferenceConfig if command == "generate" else AnyTrainConfig
     config = load(kind, Path(words[0]), words[1:])
     logging.disable(logging.NOTSET)
     if command == "generate":

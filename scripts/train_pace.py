@@ -26,8 +26,8 @@ import torch
 
 from demo_t2v.config import ConfigError, load
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.core.messages import quieten_libraries
-from demo_t2v.training.config import AnyTraining, TrainConfig, find_models
+from demo_t2v.core.messages import silence_library_logs
+from demo_t2v.training.config import AnyTrainConfig, TrainConfig, find_models
 from demo_t2v.training.data.feature_cache import prepare
 from demo_t2v.training.tasks import make_task
 from demo_t2v.training.trainer import train
@@ -73,7 +73,7 @@ def write_json(file: Path, tree: Any) -> None:
 def checked(parser: argparse.ArgumentParser, file: str, overrides: Sequence[str]) -> TrainConfig:
     """The configuration of a training; exits if it is wrong or would write into another one."""
     try:
-        config: TrainConfig = find_models(load(AnyTraining, Path(file), overrides))
+        config: TrainConfig = find_models(load(AnyTrainConfig, Path(file), overrides))
     except ConfigError as error:
         parser.error(str(error))
     if not any(override.startswith("log_dir=") for override in overrides):
@@ -101,7 +101,7 @@ def main() -> None:
         jobs.append([]) if word == "--" else jobs[-1].append(word)
     if not jobs or not all(jobs) or args.steps < 1:
         parser.error("give -- and a configuration's file, and at least one step")
-    quieten_libraries()
+    silence_library_logs()
     device = torch.cuda.get_device_name() if torch.cuda.is_available() else "CPU"
     figures: dict[str, Any] = {"device": device, "torch": torch.__version__}
     figures["jobs"] = []

@@ -35,11 +35,11 @@ from diffusers import AutoencoderKL
 
 from demo_t2v.config import ConfigError, load
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.core.messages import quieten_libraries
+from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.evaluation.synthetic.prompts import HELD_OUT, TRAINED
 from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.synthetic import World
-from demo_t2v.training.config import AnyTraining, TrainConfig
+from demo_t2v.training.config import AnyTrainConfig, TrainConfig
 from demo_t2v.training.data.feature_cache import prepare
 from demo_t2v.training.distributed.base import TrainingStopped
 from demo_t2v.training.tasks import make_task
@@ -242,7 +242,7 @@ class Budget:
             complete = pace.keys() == {stage.name for stage in self._stages}
             for stage in () if complete else self._stages:
                 overrides = overrides_of(stage, Path(folder), self._overrides)
-                pace[stage.name] = measure(load(AnyTraining, stage.config, overrides), steps)
+                pace[stage.name] = measure(load(AnyTrainConfig, stage.config, overrides), steps)
                 log(f"pace of {stage.name}: {json.dumps(pace[stage.name])}")
                 write_json(file, pace)
         return pace
@@ -257,7 +257,7 @@ class Budget:
             seconds_per_step = pace["seconds_per_step"] * self._slowdown
             steps = max(1, int((fraction * left - pace["set_up"]) / seconds_per_step))
             overrides = overrides_of(stage, self._out, self._overrides)
-            config: TrainConfig = load(AnyTraining, stage.config, overrides)
+            config: TrainConfig = load(AnyTrainConfig, stage.config, overrides)
             scaled = config.over(steps).model_dump()
             phases = ("num_steps", "warmup_steps", "decay_steps", "crop_steps")
             self.plans[stage.name] = [f"{key}={scaled[key]}" for key in phases if key in scaled]
@@ -276,7 +276,7 @@ class Budget:
         Later stages are planned with the pace of the last line, which other programs may have
         slowed down.
         """
-        config: TrainConfig = load(AnyTraining, stage.config, overrides)
+        config: TrainConfig = load(AnyTrainConfig, stage.config, overrides)
         gc.collect()  # frees the previous stage
         try:
             prepare(config)
@@ -327,7 +327,7 @@ def train(
 
 def steps_of(stage: Stage, overrides: Sequence[str]) -> int:
     """The number of steps of a stage. Raises ConfigError for bad overrides."""
-    return load(AnyTraining, stage.config, overrides).num_steps  # type: ignore[no-any-return]
+    return load(AnyTrainConfig, stage.config, overrides).num_steps  # type: ignore[no-any-return]
 
 
 def span(minutes: float) -> str:
@@ -396,7 +396,7 @@ def main() -> None:
             parser.error("--minutes: must be more than 0, and is for one process")
         if not gpu:
             os.environ["CUDA_VISIBLE_DEVICES"] = ""
-        quieten_libraries()
+        silence_library_logs()
         args.out.mkdir(parents=True, exist_ok=True)
     try:
         for stage in stages:  # bad overrides are refused before anything runs

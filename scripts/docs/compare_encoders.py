@@ -37,7 +37,7 @@ from torch.nn import functional as F
 
 from demo_t2v.config import load
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.core.messages import quieten_libraries
+from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.data.clips import CaptionedClip
 from demo_t2v.data.video import Sampling
 from demo_t2v.evaluation.statistics import estimate_mean
@@ -49,9 +49,9 @@ from demo_t2v.synthetic.sprites.classifier import classify_video
 from demo_t2v.synthetic.sprites.renderer import render, trajectory
 from demo_t2v.synthetic.sprites.sampling import held_out
 from demo_t2v.training.config import (
-    AnyTraining,
-    DenoiserTraining,
-    MotionEncoderTraining,
+    AnyTrainConfig,
+    DenoiserTrainConfig,
+    MotionEncoderTrainConfig,
     find_models,
 )
 from demo_t2v.training.data.feature_cache import prepare
@@ -117,7 +117,7 @@ class FewClips:
 class EncoderOfClips(MotionEncoderTask):
     """The training of the base's text encoder on clips. What it says of things stays the same."""
 
-    def __init__(self, config: MotionEncoderTraining) -> None:
+    def __init__(self, config: MotionEncoderTrainConfig) -> None:
         super().__init__(config)
         self.before = load_encoder(config.clip / "content_encoder").requires_grad_(False)
         self.encoder.load_state_dict(self.before.state_dict())
@@ -151,18 +151,18 @@ def train_encoders(out: Path, steps: int) -> None:
     keys = {"num_steps": steps, "batch_size": 64, "decay_steps": steps // 2, "threads": THREADS}
     if not (out / "motion-encoder" / "final").exists():
         own = {"clip": BASE, "lr": 1e-3, "log_dir": out / "motion-encoder"}
-        config = find_models(load(AnyTraining, CONFIGS / "motion-encoder.yaml", (), keys | own))
+        config = find_models(load(AnyTrainConfig, CONFIGS / "motion-encoder.yaml", (), keys | own))
         show("encoder of clips", train(EncoderOfClips(config), config))
     if not (out / "clip" / "final").exists():
         own = {"text": BASE, "log_dir": out / "clip"}
-        config = find_models(load(AnyTraining, CONFIGS / "clip.yaml", (), keys | own))
+        config = find_models(load(AnyTrainConfig, CONFIGS / "clip.yaml", (), keys | own))
         show("image tower", train(make_task(config), config))
 
 
 def train_network(name: str, seed: int, folder: Path, out: Path, steps: int) -> DemoPipeline:
     """Train one network; returns its pipeline."""
     config = find_models(
-        DenoiserTraining(
+        DenoiserTrainConfig(
             task="denoiser",
             autoencoder=BASE,
             clip=out / "clip" / "final",
@@ -246,7 +246,7 @@ def main() -> None:
     args = parser.parse_args()
     if args.device == "cpu":
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
-    quieten_libraries()
+    silence_library_logs()
     train_encoders(args.out, min(500, args.steps))
     found: dict[str, list[dict[str, float]]] = {name: [] for name in NETWORKS}
     for seed, name in product(range(args.seeds), NETWORKS):

@@ -23,7 +23,7 @@ from demo_t2v.data.clips.whole_clips import read_frames
 from demo_t2v.diffusion.schedulers import make_flow_scheduler
 from demo_t2v.inference.pipeline_calls import own_arguments
 from demo_t2v.loaders.model_folder import ModelError
-from demo_t2v.model_zoo.model import Model, model_of
+from demo_t2v.model_zoo.model import ModelInfo, model_of
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.motion_pipelines import (
     LTXConditionMotionPipeline,
@@ -53,9 +53,11 @@ NEGATIVE, SHAKING = "ce96e0324e4b54ce", "\u955c\u5934\u6643\u52a8\uff0c"
 WAN, PICTURE = {"_class_name": "WanPipeline"}, {"_class_name": "WanImageToVideoPipeline"}
 
 
-def model(index: dict[str, Any], transformer: dict[str, int], scheduler: Any = CONVERTED) -> Model:
+def model(
+    index: dict[str, Any], transformer: dict[str, int], scheduler: Any = CONVERTED
+) -> ModelInfo:
     denoiser = transformer | {"patch_size": (1, 2, 2)}
-    return Model(index, denoiser, VAE, "wan", scheduler=scheduler)
+    return ModelInfo(index, denoiser, VAE, "wan", scheduler=scheduler)
 
 
 @pytest.mark.parametrize(
@@ -83,7 +85,7 @@ def model(index: dict[str, Any], transformer: dict[str, int], scheduler: Any = C
     ],
 )
 def test_published_settings(
-    published: Model,
+    published: ModelInfo,
     size: tuple[int, ...],
     steps: int,
     guidance: tuple[float, float | None],

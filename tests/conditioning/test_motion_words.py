@@ -27,7 +27,7 @@ from demo_t2v.model_zoo.memory import Plan
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.training.config import MotionWordTraining
+from demo_t2v.training.config import MotionWordTrainConfig
 from demo_t2v.training.motion_words import MotionWordTask, learn_motion_word
 from helpers import in_process, program
 from helpers.numbered_videos import numbers, picture, write_numbered
@@ -203,7 +203,7 @@ def test_a_model_without_a_motion_branch(file: Path, pipeline: DemoPipeline) -> 
     base = DemoPipeline(**pipeline.components | {"motion_encoder": None, "unet": unet})
     with pytest.raises(MotionWordError, match="has no motion branch to read motion words"):
         base.load_motion_word(file)
-    config = MotionWordTraining(log_dir=Path("runs"), name="hop")
+    config = MotionWordTrainConfig(log_dir=Path("runs"), name="hop")
     with pytest.raises(MotionWordError, match="has no motion branch to learn"):
         MotionWordTask(config, base, torch.zeros(1, 4, 4, 4, 4))
 
@@ -261,7 +261,7 @@ def test_clips_that_are_refused(tmp_path: Path) -> None:
 def test_learning_lowers_the_loss_and_changes_the_vectors_only(
     pipeline: DemoPipeline, tmp_path: Path
 ) -> None:
-    config = MotionWordTraining(log_dir=tmp_path, name="hop", content="a car", lr=0.1)
+    config = MotionWordTrainConfig(log_dir=tmp_path, name="hop", content="a car", lr=0.1)
     rng = torch.Generator().manual_seed(0)
     task = MotionWordTask(config, pipeline, torch.randn(2, 4, 4, 4, 4, generator=rng))
     before = {name: weight.clone() for name, weight in pipeline.unet.state_dict().items()}
@@ -282,7 +282,7 @@ def test_learning_lowers_the_loss_and_changes_the_vectors_only(
 
 
 def test_samples_depend_on_their_numbers_only(pipeline: DemoPipeline, tmp_path: Path) -> None:
-    config = MotionWordTraining(log_dir=tmp_path, name="hop", batch_size=4)
+    config = MotionWordTrainConfig(log_dir=tmp_path, name="hop", batch_size=4)
     task = MotionWordTask(config, pipeline, torch.randn(4, 4, 4, 4, 4))
     whole, half = task.batch(range(4, 8)), task.batch(range(6, 8))
     assert torch.equal(whole.noise[2:], half.noise)
@@ -301,7 +301,7 @@ def test_samples_depend_on_their_numbers_only(pipeline: DemoPipeline, tmp_path: 
 
 def test_an_interrupted_run_resumes(clip: Path, tiny_folder: Path, tmp_path: Path) -> None:
     steps = {"num_steps": 2, "log_interval": 1, "save_ckp_interval": 1}
-    config = MotionWordTraining(log_dir=tmp_path / "runs", name="hop", **steps)
+    config = MotionWordTrainConfig(log_dir=tmp_path / "runs", name="hop", **steps)
 
     def learn(out: str) -> Iterator[dict[str, float]]:
         return learn_motion_word(config, resolve(str(tiny_folder)), [clip], tmp_path / out)

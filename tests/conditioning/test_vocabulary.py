@@ -9,7 +9,7 @@ import torch
 from demo_t2v.conditioning.vocabulary import MAX_WORDS, Vocabulary, VocabularyError
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.training.config import DenoiserTraining
+from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.tasks.pretrained import seen_words
 
 SMALL = Vocabulary.of(["a car falls", "a frog falls", "a frog rises"], {"toad": "frog"})
@@ -114,7 +114,7 @@ def test_a_training_adds_its_captions(tmp_path: Path) -> None:
     data = {"type": "webvid", "csv_path": tmp_path / "captions.csv", "video_dir": tmp_path}
     needed = {"task": "denoiser", "log_dir": tmp_path, "num_steps": 1, "batch_size": 1, "lr": 1}
     folders = dict.fromkeys(("autoencoder", "clip"), tmp_path)
-    config = DenoiserTraining(**needed, **folders, train_dataset=data)
+    config = DenoiserTrainConfig(**needed, **folders, train_dataset=data)
     alone = seen_words(config)
     assert alone is not None
     assert alone.words == ["a", "dragon", "falls"]

@@ -14,7 +14,7 @@ from demo_t2v.config import ConfigError, InferenceConfig, canonical_keys, load
 from demo_t2v.config.inference import InferDataset, flag, inference_options
 from demo_t2v.core.errors import UserError
 from demo_t2v.evaluation.protocol import EvaluationProtocol
-from demo_t2v.training.config import AnyTraining
+from demo_t2v.training.config import AnyTrainConfig
 
 ROOT = Path(__file__).parents[2]
 
@@ -76,7 +76,7 @@ def test_an_override_changes_one_of_two_yaml_aliases(tmp_path: Path) -> None:
     file = tmp_path / "clip.yaml"
     tower = "{text_config: &tower {hidden_size: 8}, vision_config: *tower}"
     file.write_text(f"task: clip\nlog_dir: a\nnum_steps: 1\nbatch_size: 1\nlr: 1\nmodel: {tower}\n")
-    config = load(AnyTraining, file, ["model.text_config.hidden_size=4"])
+    config = load(AnyTrainConfig, file, ["model.text_config.hidden_size=4"])
     sizes = {"text_config": {"hidden_size": 4}, "vision_config": {"hidden_size": 8}}
     assert config.model == sizes
 
@@ -334,7 +334,7 @@ def test_any_override_is_read_or_refused(folder: Path, key: str, text: str) -> N
 @given(key=keys, text=values)
 def test_any_file_is_read_or_refused(folder: Path, key: str, text: str) -> None:
     loaded(InferenceConfig, write(folder, f"{key}: {text}"))
-    loaded(AnyTraining, write(folder, text))
+    loaded(AnyTrainConfig, write(folder, text))
 
 
 @given(key=keys, text=st.text(st.characters(exclude_categories=["C"]), min_size=1))
@@ -363,7 +363,7 @@ def test_words_and_places_of_a_training(tmp_path: Path) -> None:
         "train_dataset:\n  type: custom\n  class: a:B\n"
         "  args: {1: on, day: 2024-02-30, q: 'no', deep: [{2: 0.5}]}\n"
     )
-    config = load(AnyTraining, write(tmp_path, DENOISER + text))
+    config = load(AnyTrainConfig, write(tmp_path, DENOISER + text))
     expected = {
         "mixed_precision": "no", "wandb": None, "tensorboard": None, "stills": True,
         "encode_text": False, "preview_prompts": ("no", "1"), "log_dir": Path("2026-11-28"),
@@ -380,15 +380,15 @@ def test_what_is_switched_off(tmp_path: Path, word: str) -> None:
     keys = {"tensorboard": None, "wandb": None, "deepspeed_config": None, "base": None}
     lines = "".join(f"{key}: {word}\n" for key in keys)
     file = write(tmp_path, SPRITES + lines)
-    assert load(AnyTraining, file).model_dump(include=set(keys)) == keys
+    assert load(AnyTrainConfig, file).model_dump(include=set(keys)) == keys
     file = write(tmp_path, SPRITES)
     overrides = [f"{key}={word}" for key in keys]
-    assert load(AnyTraining, file, overrides).model_dump(include=set(keys)) == keys
+    assert load(AnyTrainConfig, file, overrides).model_dump(include=set(keys)) == keys
     assert load(InferenceConfig, None, [f"lora={word}"]).lora is None
 
 
 def test_quoted_words_are_names(tmp_path: Path) -> None:
-    config = load(AnyTraining, write(tmp_path, SPRITES + "tensorboard: 'off'\nwandb: \"no\"\n"))
+    config = load(AnyTrainConfig, write(tmp_path, SPRITES + "tensorboard: 'off'\nwandb: \"no\"\n"))
     assert (config.tensorboard, config.wandb) == (Path("off"), "no")
 
 
@@ -442,7 +442,7 @@ def test_home_in_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert load(InferenceConfig, None, (), {"out": "~"}).out == "/home/ada"
     data = "train_dataset: {type: webvid, csv_path: ~/c, video_dir: ~/v}\nlatents: ~/latents\n"
     overrides = ["log_dir=~/log_dir", "base=~/base"]
-    config = load(AnyTraining, write(tmp_path, DENOISER + data), overrides)
+    config = load(AnyTrainConfig, write(tmp_path, DENOISER + data), overrides)
     expected = {key: Path(f"/home/ada/{key}") for key in ("log_dir", "base", "latents")}
     assert config.model_dump(include=set(expected)) == expected
     assert config.train_dataset.csv_path == Path("/home/ada/c")
@@ -477,7 +477,7 @@ def test_home_in_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 )
 def test_a_bad_training(tmp_path: Path, text: str, line: str) -> None:
     with pytest.raises(ConfigError) as error:
-        load(AnyTraining, write(tmp_path, text))
+        load(AnyTrainConfig, write(tmp_path, text))
     assert line in str(error.value)
     assert "\n" not in str(error.value)
 
@@ -489,4 +489,4 @@ def test_every_configuration_that_ships_loads(file: Path) -> None:
     if file.parent.name == "evaluation":
         load(EvaluationProtocol, file)
     else:
-        load(AnyTraining if trains else InferenceConfig, file)
+        load(AnyTrainConfig if trains else InferenceConfig, file)

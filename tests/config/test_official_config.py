@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from demo_t2v.config import ConfigError, InferenceConfig, load
-from demo_t2v.training.config import AnyTraining, DenoiserTraining
+from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from helpers.program import ROOT
 from helpers.released_checkout import DEEPSPEED, INFERENCE, NEGATIVE, TRAINING, write_configurations
 
@@ -75,8 +75,8 @@ def test_the_json_of_an_inference(
 
 
 def test_the_published_training(files: tuple[Path, Path], caplog: pytest.LogCaptureFixture) -> None:
-    config = load(AnyTraining, files[1])
-    assert isinstance(config, DenoiserTraining)
+    config = load(AnyTrainConfig, files[1])
+    assert isinstance(config, DenoiserTrainConfig)
     model = Path(f"models/modelscopet2v/text2video_pytorch_model.pth,{VAE},{CLIP}")
     assert (config.base, config.clip, config.autoencoder) == (model, model, model)
     asked = {"type", "csv_path", "video_dir", "repeat_frames"}
@@ -117,7 +117,7 @@ def test_each_process_adds_to_the_batch_and_the_first_warns(
 ) -> None:
     monkeypatch.setenv("WORLD_SIZE", "8")
     monkeypatch.setenv("RANK", "3")
-    assert load(AnyTraining, files[1]).batch_size == 4 * 4 * 8
+    assert load(AnyTrainConfig, files[1]).batch_size == 4 * 4 * 8
     assert caplog.messages == []
 
 
@@ -135,7 +135,7 @@ def test_overrides_take_the_keys_of_both(files: tuple[Path, Path]) -> None:
     config = load(InferenceConfig, files[0], ["pretrained=sprites", "out=d", "dtype=bfloat16"])
     assert (config.model, config.out, config.dtype) == ("sprites", "d", "bfloat16")
     overrides = ["num_steps=2", "train_dataset.video_folder=v", "train_dataset.sample_fps=4"]
-    config = load(AnyTraining, files[1], [*overrides, "flow=raft"])
+    config = load(AnyTrainConfig, files[1], [*overrides, "flow=raft"])
     assert config.num_steps == 2  # in steps: the key is this project's too
     assert (config.train_dataset.video_dir, config.train_dataset.sample_fps) == (Path("v"), 4)
 
@@ -143,14 +143,14 @@ def test_overrides_take_the_keys_of_both(files: tuple[Path, Path]) -> None:
 def test_a_training_goes_on_from_demo(files: tuple[Path, Path]) -> None:
     denoiser, encoder = "models/demo/demo.pth", "models/demo/motion_encoder.pth"
     overrides = ["Pretrain.from_modelscope=false", f"Pretrain.resume_checkpoint={denoiser}"]
-    config = load(AnyTraining, files[1], [*overrides, f"motion_encoder.pretrained={encoder}"])
+    config = load(AnyTrainConfig, files[1], [*overrides, f"motion_encoder.pretrained={encoder}"])
     assert config.base == config.clip == Path(f"{denoiser},{VAE},{CLIP},{encoder}")
 
 
 def test_without_deepspeed_the_training_is_as_the_json_says(
     files: tuple[Path, Path], caplog: pytest.LogCaptureFixture
 ) -> None:
-    config = load(AnyTraining, files[1], ["deepspeed_config=null"])
+    config = load(AnyTrainConfig, files[1], ["deepspeed_config=null"])
     (note,) = [text for text in caplog.messages if "without DeepSpeed" in text]
     assert "not used of ds_configs/ds_config_train.json: " in note
     for key in ("optimizer.params.betas", "scheduler.type", "scheduler.params.cycle_max_lr"):
@@ -160,10 +160,10 @@ def test_without_deepspeed_the_training_is_as_the_json_says(
     assert (config.lr, config.batch_size) == (5e-5, 16)  # the file says it still
     Path("ds_configs/ds_config_train.json").unlink()
     with pytest.raises(ConfigError, match=r"ds_config_train\.json: cannot be read \(No such file"):
-        load(AnyTraining, files[1])
+        load(AnyTrainConfig, files[1])
     with pytest.raises(ConfigError, match="batch_size: Field required"):
-        load(AnyTraining, files[1], ["deepspeed_config=null"])
-    config = load(AnyTraining, files[1], ["deepspeed_config=null", "batch_size=2", "lr=0.1"])
+        load(AnyTrainConfig, files[1], ["deepspeed_config=null"])
+    config = load(AnyTrainConfig, files[1], ["deepspeed_config=null", "batch_size=2", "lr=0.1"])
     assert (config.batch_size, config.gradient_accumulation) == (2, 1)
 
 
@@ -172,16 +172,16 @@ def test_the_json_s_other_forms(files: tuple[Path, Path]) -> None:
     plain = {k: v for k, v in DEEPSPEED.items() if k not in ("scheduler", "gradient_clipping")}
     adam = {"type": "Adam", "params": {"lr": 1e-4, "weight_decay": 0.1}}
     file.write_text(json.dumps(plain | {"gradient_accumulation_steps": "auto", "optimizer": adam}))
-    config = load(AnyTraining, files[1])
+    config = load(AnyTrainConfig, files[1])
     assert (config.gradient_accumulation, config.batch_size, config.num_steps) == (1, 4, 1_000_000)
     assert (config.lr, config.weight_decay, config.grad_clip) == (1e-4, 0.1, 1.0)
     assert (config.lr_schedule, config.warmup_steps) == ("constant", 0)
     file.write_text("{")
     with pytest.raises(ConfigError, match=r"ds_config_train\.json, line 1: is not valid JSON"):
-        load(AnyTraining, files[1])
+        load(AnyTrainConfig, files[1])
     file.write_text("[]")
     with pytest.raises(ConfigError, match="batch_size: Field required"):
-        load(AnyTraining, files[1])
+        load(AnyTrainConfig, files[1])
 
 
 def changed(tree: dict[str, Any], dotted: str, value: Any) -> dict[str, Any]:
@@ -222,7 +222,9 @@ def test_what_would_change_results_is_refused(
     files: tuple[Path, Path], trees: Sequence[dict[str, Any]], key: str, value: Any, line: str
 ) -> None:
     for tree in trees:
-        kind, file = (InferenceConfig, files[0]) if tree is INFERENCE else (AnyTraining, files[1])
+        kind, file = (
+            (InferenceConfig, files[0]) if tree is INFERENCE else (AnyTrainConfig, files[1])
+        )
         file.write_text(json.dumps(changed(tree, key, value)))
         with pytest.raises(ConfigError, match=rf"^{file}: {key}.*{re.escape(line)}.*\Z"):
             load(kind, file)
@@ -234,7 +236,7 @@ def test_unknown_keys_and_sizes_that_are_no_square(files: tuple[Path, Path]) -> 
         load(InferenceConfig, files[0])
     files[1].write_text(json.dumps(changed(TRAINING, "train_dataset.resolution", [256, 448])))
     with pytest.raises(ConfigError, match=r"resolution: should be a square, as in .256, 256., got"):
-        load(AnyTraining, files[1])
+        load(AnyTrainConfig, files[1])
 
 
 def test_what_a_file_leaves_out_is_as_in_the_published_code(tmp_path: Path) -> None:
@@ -251,9 +253,9 @@ def test_the_shipped_files_have_the_published_values(
     files: tuple[Path, Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """But for the weights' other files, which are found, and the folder of the videos."""
-    published = load(InferenceConfig, files[0]), load(AnyTraining, files[1])
+    published = load(InferenceConfig, files[0]), load(AnyTrainConfig, files[1])
     monkeypatch.chdir(ROOT)
-    shipped = load(InferenceConfig, files[0]), load(AnyTraining, files[1])
+    shipped = load(InferenceConfig, files[0]), load(AnyTrainConfig, files[1])
     model, base = "models/demo/demo.pth", "models/modelscopet2v/text2video_pytorch_model.pth"
     assert shipped[0] == published[0].model_copy(
         update={"model": model, "out": "inference"}
@@ -278,7 +280,7 @@ def test_a_file_of_one_s_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
         ),
     ):
         file.write_text(json.dumps(tree | {"train_dataset": dataset, "flow": "lucas_kanade"}))
-        config = load(AnyTraining, file, ["lr=0.1"])
+        config = load(AnyTrainConfig, file, ["lr=0.1"])
         assert config.train_dataset.model_dump(include=expected) == expected
         assert (config.flow, config.base, config.clip) == ("lucas_kanade", *[Path("a.pth")] * 2)
 

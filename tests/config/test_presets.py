@@ -9,15 +9,15 @@ from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import PresetName, video_settings
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.inference.workload import Workload
-from demo_t2v.model_zoo.model import Model
+from demo_t2v.model_zoo.model import ModelInfo
 from helpers import in_process
 
 
-def model(**changes: Any) -> Model:
+def model(**changes: Any) -> ModelInfo:
     """A model of 16 frames of 256x256 pixels."""
     index = {"num_inference_steps": 50, "guidance_scale": 9.0, "guidance_interval": [0.2, 0.9]}
     denoiser = {"sample_frames": 16, "sample_size": 32, "block_out_channels": [1, 1]}
-    return Model(index | changes, denoiser, {"block_out_channels": [1, 1, 1, 1]})
+    return ModelInfo(index | changes, denoiser, {"block_out_channels": [1, 1, 1, 1]})
 
 
 MODEL = model()

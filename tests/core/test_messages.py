@@ -104,9 +104,9 @@ def test_a_machine_without_torchvision(tmp_path: Path) -> None:
     """transformers reads pictures without it, which needs no message."""
     code = """if True:
         import sys
-        from demo_t2v.core.messages import quieten_libraries
+        from demo_t2v.core.messages import silence_library_logs
         sys.modules["torchvision"] = None
-        quieten_libraries()
+        silence_library_logs()
         from transformers import CLIPImageProcessor
         assert CLIPImageProcessor"""
     done = subprocess.run(

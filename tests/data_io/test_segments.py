@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from demo_t2v.data.clips import VideoClips
-from demo_t2v.data.clips.segments import Pieces
+from demo_t2v.data.clips.segments import SegmentedClips
 from demo_t2v.data.video import Sampling
 from demo_t2v.training.data import feature_cache
 from demo_t2v.training.data.feature_cache import encode_clips
@@ -59,7 +59,7 @@ def test_the_pieces_show_the_whole_video(
 
 
 def test_each_epoch_has_all_pieces_and_other_ones(clips: Path) -> None:
-    source = Pieces(VideoClips(clips, clips, **SMALL, split=True, max_bad_share=1))
+    source = SegmentedClips(VideoClips(clips, clips, **SMALL, split=True, max_bad_share=1))
     assert len(source) == len(source.shapes()) == 11 + 1 + 1
     starts = []
     for seed in range(4):

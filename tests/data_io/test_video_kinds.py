@@ -15,7 +15,7 @@ from av.video.reformatter import Interpolation, VideoReformatter
 from numpy.typing import NDArray
 
 from demo_t2v.data.video import Sampling, sample_video
-from demo_t2v.data.video.decoding import Footage
+from demo_t2v.data.video.decoding import VideoReader
 from helpers.video_kinds import KINDS, RATE, write_kind
 
 os.environ.setdefault("SVT_LOG", "1")  # errors only
@@ -43,7 +43,7 @@ def decoded(file: Path, timed: bool) -> tuple[list[Fraction], NDArray[np.uint8]]
 def check_clips(file: Path, timed: bool = True) -> None:
     """Assert that the first and the last possible clip and two others show the right frames."""
     times, pictures = decoded(file, timed)
-    with closing(Footage(file)) as video:
+    with closing(VideoReader(file)) as video:
         seconds, rate = (video.last - video.first) * video.time_base, video.rate
     assert rate is not None
     assert seconds == times[-1] - times[0]

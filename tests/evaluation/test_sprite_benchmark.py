@@ -190,7 +190,7 @@ def test_several_processes_score_the_videos(tmp_path, monkeypatch):
     """The next test starts real ones; forks of this one have done their imports."""
     fork = multiprocessing.get_context("fork")
     monkeypatch.setattr(processes, "get_context", lambda _: fork)
-    monkeypatch.setattr(processes, "LEAST", 1)
+    monkeypatch.setattr(processes, "MIN_ITEMS_PER_PROCESS", 1)
     for prompt in PROMPTS[:2]:
         save(tmp_path, prompt.id, clip(prompt))
     done: list[None] = []
@@ -205,7 +205,7 @@ def test_several_processes_score_the_videos(tmp_path, monkeypatch):
 @needs_proc
 def test_ctrl_c_is_one_line_also_while_processes_begin(tmp_path):
     """As from a terminal, all processes get the signal; the new ones are importing."""
-    for prompt in list_prompts()[: 2 * processes.LEAST]:
+    for prompt in list_prompts()[: 2 * processes.MIN_ITEMS_PER_PROCESS]:
         save(tmp_path / "videos", f"{prompt.id}.gif", np.zeros((8, 32, 32, 3), np.uint8), 8, "gif")
     program = "import os, runpy; os.setsid(); print(os.getpid(), flush=True); "
     program += "runpy.run_module('demo_t2v', run_name='__main__', alter_sys=True)"

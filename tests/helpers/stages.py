@@ -12,7 +12,7 @@ import yaml
 from safetensors.torch import load_file
 
 from demo_t2v import config as configs
-from demo_t2v.training.config import AnyTraining
+from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.data.feature_cache import prepare
 from demo_t2v.training.tasks import clip, make_task
 from demo_t2v.training.tasks.autoencoder import draw_stills
@@ -62,7 +62,7 @@ def load(folder: Path, stage: dict[str, Any], log_dir: str, *overrides: str) -> 
         paths |= {"latents": str(folder / "latents")}
     file = folder / f"{log_dir}.yaml"
     file.write_text(yaml.safe_dump({**SHARED, **paths, **stage}))
-    return configs.load(AnyTraining, file, overrides)
+    return configs.load(AnyTrainConfig, file, overrides)
 
 
 def prepared_task(config: Any) -> Any:

@@ -9,7 +9,7 @@ import pytest
 
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.messages import log_once
-from demo_t2v.inference.default_model import with_model
+from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.inference.jobs import make_jobs
 
 
@@ -17,7 +17,7 @@ def chosen(out: Path, *prompts: str, **options: Any) -> str:
     """The model for these prompts and options."""
     config = load(InferenceConfig, None, (), {"out": str(out), **options})
     jobs = make_jobs([(str(number), text) for number, text in enumerate(prompts)], 1, 0, config)
-    return with_model(config, jobs).model
+    return select_default_model(config, jobs).model
 
 
 @pytest.mark.parametrize(

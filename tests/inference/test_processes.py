@@ -26,7 +26,7 @@ from demo_t2v.core.atomic_io import digest
 from demo_t2v.inference.backends.processes import Coordinator
 from demo_t2v.inference.backends.ray_data import with_absolute_paths
 from demo_t2v.inference.manifest import MANIFEST
-from demo_t2v.training.config import AnyTraining, fit_device
+from demo_t2v.training.config import AnyTrainConfig, fit_device
 from helpers import in_process
 from helpers.processes import children, command_line, compiles, needs_proc, started
 from helpers.program import (
@@ -371,7 +371,7 @@ def test_launched_training_without_a_gpu(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     words = ["task=clip", "log_dir=a", "num_steps=1", "batch_size=1", "lr=1"]
-    plain = load_config(AnyTraining, None, words)
+    plain = load_config(AnyTrainConfig, None, words)
     halved = plain.model_copy(update={"mixed_precision": "fp16"})
     assert fit_device(plain) is plain
     assert not caplog.records

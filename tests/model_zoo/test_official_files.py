@@ -17,7 +17,7 @@ from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo.convert import importer
 from demo_t2v.model_zoo.convert.files import PublishedFiles, read_torch_file
 from demo_t2v.model_zoo.resolve import resolve
-from demo_t2v.training.config import AnyTraining, find_models
+from demo_t2v.training.config import AnyTrainConfig, find_models
 from helpers import in_process
 from helpers.program import assert_one_line
 from helpers.published_layout import lightning_checkpoint, write_torch_file
@@ -147,7 +147,7 @@ def test_files_are_converted_once(monkeypatch: pytest.MonkeyPatch) -> None:
     assert one == two
     assert resolve("models/demo").folder == one.folder
     config = load(
-        AnyTraining,
+        AnyTrainConfig,
         None,
         ["task=denoiser", "log_dir=run", "num_steps=1", "batch_size=1", "lr=1", "resolution=64"],
         {"autoencoder": "mine", "clip": "models/modelscopet2v", "base": "models/demo"}

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from demo_t2v.diffusion.guidance import classifier_free_guidance, make_guidance
-from demo_t2v.diffusion.sampling import sample, take_steps
+from demo_t2v.diffusion.sampling import denoising_loop, sample
 from demo_t2v.models.autoencoder import decode_clips, encode_clips
 from demo_t2v.training.data import videos
 from demo_t2v.training.validation import validation_loss
@@ -76,7 +76,7 @@ def test_sampling_takes_each_step() -> None:
         return after + 1
 
     steps = scheduler.timesteps
-    assert take_steps(lambda noisy, _: noisy, noise, scheduler, steps, watch, eta=0).item() == 6
+    assert denoising_loop(lambda noisy, _: noisy, noise, scheduler, steps, watch, eta=0).item() == 6
     assert seen == [[0, 2, 2, 2, 4], [1, 1, 5, 5, 5]]
 
 
@@ -103,8 +103,8 @@ def test_the_validation_loss_is_the_mean_of_all_clips(world: int) -> None:
 
 
 def test_long_videos_of_small_folders_are_split(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(videos, "MOST_SPLIT", 2)
-    monkeypatch.setattr(videos, "Pieces", lambda source: ("pieces", len(source)))
+    monkeypatch.setattr(videos, "MAX_SPLIT_VIDEOS", 2)
+    monkeypatch.setattr(videos, "SegmentedClips", lambda source: ("pieces", len(source)))
 
     class Source(list[int]):
         split = True

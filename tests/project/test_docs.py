@@ -26,9 +26,9 @@ from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.evaluation.protocol import shipped_protocols
 from demo_t2v.evaluation.synthetic.score import read_report
 from demo_t2v.training.config import (
-    AnyTraining,
-    ClipTraining,
-    DenoiserTraining,
+    AnyTrainConfig,
+    ClipTrainConfig,
+    DenoiserTrainConfig,
     OneOrMoreDatasets,
     WebvidDataset,
 )
@@ -121,7 +121,7 @@ def check(words: list[str], whole: bool = True) -> None:
         overrides = [word for word in parsed["words"] or [] if "=" in word]
         load(InferenceConfig, ROOT / config, overrides)
     if name == "train" and config and (ROOT / config).is_file():
-        load(AnyTraining, ROOT / config, parsed["overrides"] or [])
+        load(AnyTrainConfig, ROOT / config, parsed["overrides"] or [])
 
 
 @pytest.mark.parametrize("file", ALL, ids=lambda file: file.stem)
@@ -228,7 +228,7 @@ def test_the_reference_has_each_command_and_each_key() -> None:
     pages = {file.stem: file.read_text("utf-8") for file in (ROOT / "docs/reference").glob("*.md")}
     for words in command_names(PROGRAM):
         assert f"## {words}\n\n<!-- command: {words} -->\n" in pages["command_line"]
-    for model in (InferenceConfig, DenoiserTraining, ClipTraining, WebvidDataset):
+    for model in (InferenceConfig, DenoiserTrainConfig, ClipTrainConfig, WebvidDataset):
         for name, field in model.model_fields.items():
             assert f"\n| `{field.alias or name}`" in pages["configuration"]
 

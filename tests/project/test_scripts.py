@@ -22,7 +22,7 @@ import compare_encoders
 from demo_t2v.config import load
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.training.config import AnyTraining
+from demo_t2v.training.config import AnyTrainConfig
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT
 from launch import split, with_free_port
 
@@ -186,7 +186,7 @@ def test_gpu_overrides_apply_to_every_stage(tmp_path: Path, script: ModuleType) 
         given = [*script.overrides_for("cuda", stages), "num_workers=14"]
         for stage in stages:
             overrides = script.overrides_of(stage, tmp_path, given)
-            config = load(AnyTraining, stage.config, overrides)
+            config = load(AnyTrainConfig, stage.config, overrides)
             assert config.mixed_precision == "bf16"
             assert config.num_workers == 14
             # Clips that a step encodes are not cached, or the training is refused.
@@ -203,7 +203,7 @@ def test_a_cpu_with_products_in_bf16_uses_them(
     given = script.overrides_for("cpu", script.SPRITES)
     for stage in script.SPRITES:
         overrides = script.overrides_of(stage, tmp_path, given)
-        if load(AnyTraining, stage.config, overrides).mixed_precision == "bf16":
+        if load(AnyTrainConfig, stage.config, overrides).mixed_precision == "bf16":
             in_bf16.add(stage.name)
     others = {stage.name for stage in script.SPRITES} - {"clip", "motion-encoder"}
     assert in_bf16 == (others if amx else set())

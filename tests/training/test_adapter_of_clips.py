@@ -15,7 +15,7 @@ from demo_t2v.data.video import write_video
 from demo_t2v.loaders.lora import WEIGHT_NAME
 from demo_t2v.training import adapter
 from demo_t2v.training.adapter import adapter_config
-from demo_t2v.training.config import AnyTraining
+from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.visualization.grids import GAP, SIDE
 from helpers import in_process
 from helpers.program import assert_one_line
@@ -54,7 +54,7 @@ def test_clips_become_an_adapter_that_is_used(
     assert (tmp_path / "runs/mine/final" / WEIGHT_NAME).is_file()
 
     file = tmp_path / "runs/mine.yaml"
-    config, text = load(AnyTraining, file), file.read_text()
+    config, text = load(AnyTrainConfig, file), file.read_text()
     assert (config.num_steps, config.resolution, config.num_frames) == (2, 32, 4)
     assert config.preview_prompts == ("colour 0 glows", "colour 1 glows")
     longer = train(tmp_path, clips, *words, "num_steps=3").splitlines()
@@ -78,10 +78,10 @@ def test_the_steps_fit_the_clips(
     """Of fewer clips than a batch, too."""
     monkeypatch.chdir(tmp_path)
     train(tmp_path, one, "--model", tiny_folder, "num_steps=1", "tensorboard=off")
-    config = load(AnyTraining, tmp_path / "runs/mine.yaml")
+    config = load(AnyTrainConfig, tmp_path / "runs/mine.yaml")
     assert (config.batch_size, config.warmup_steps) == (1, 0)
     file = adapter_config(one, "long", "sprites", ["num_steps=1000"])
-    assert load(AnyTraining, file).keep_every == 250  # adapters of each quarter to compare
+    assert load(AnyTrainConfig, file).keep_every == 250  # adapters of each quarter to compare
 
 
 @pytest.mark.slow
@@ -118,7 +118,7 @@ def test_one_clip_is_enough_for_several_processes(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "3")
-    config = load(AnyTraining, adapter.adapter_config(one, "mine", str(tiny_folder)))
+    config = load(AnyTrainConfig, adapter.adapter_config(one, "mine", str(tiny_folder)))
     assert config.batch_size == 3
 
 
@@ -126,7 +126,7 @@ def test_long_videos_have_more_steps(tiny_folder: Path, tmp_path: Path) -> None:
     write_video(np.zeros((400, 32, 32, 3), np.uint8), tmp_path / "long.mp4", 8, "mp4")
     (tmp_path / "long.txt").write_text("a dog")
     with contextlib.chdir(tmp_path):
-        config = load(AnyTraining, adapter.adapter_config(tmp_path, "mine", str(tiny_folder)))
+        config = load(AnyTrainConfig, adapter.adapter_config(tmp_path, "mine", str(tiny_folder)))
     assert config.num_steps == 5 * 101 // 2  # its clips have four frames
 
 
@@ -137,7 +137,7 @@ def test_bad_videos_are_neither_shown_nor_prompts(
     (folder / "-.mp4").write_bytes(b"a torn download")  # the first one
     (folder / "-.txt").write_text("of a bad video")
     train(tmp_path, folder, "--model", tiny_folder, "num_steps=1", "tensorboard=off")
-    config = load(AnyTraining, tmp_path / "runs/mine.yaml")
+    config = load(AnyTrainConfig, tmp_path / "runs/mine.yaml")
     assert config.preview_prompts == ("colour 0 glows", "colour 1 glows")
     with Image.open(tmp_path / "runs/mine.jpg") as sheet:
         assert sheet.height == 3 * SIDE + 2 * GAP
@@ -157,7 +157,7 @@ def test_a_gpu_has_ready_settings(
     monkeypatch.setitem(adapter.GPU_SETTINGS[8], "num_frames", 3)  # the tiny model has 4
     monkeypatch.setattr(adapter, "trains_on_cpu", lambda: False)
     monkeypatch.setattr(adapter, "name_and_memory", lambda _: ("GPU", memory << 30))
-    config = load(AnyTraining, adapter.adapter_config(clips, "mine", str(tiny_folder)))
+    config = load(AnyTrainConfig, adapter.adapter_config(clips, "mine", str(tiny_folder)))
     assert (config.mixed_precision, config.num_frames) == ("bf16", frames)
     assert config.gradient_checkpointing
     assert len(config.preview_prompts) == (2 if memory >= 24 else 0)  # for want of memory

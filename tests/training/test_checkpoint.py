@@ -21,7 +21,7 @@ import pytest
 import torch
 
 from demo_t2v.config import ConfigError
-from demo_t2v.training.checkpointing import find_flaw
+from demo_t2v.training.checkpointing import validate_checkpoint
 from demo_t2v.training.distributed.base import Engine
 from demo_t2v.training.trainer import train
 from helpers import in_process
@@ -417,9 +417,9 @@ def test_what_other_processes_write_is_missed_too(broken: Path) -> None:
     ):
         (broken / "state.json").write_text(json.dumps(state | {"files": [name]}))
         (broken / file).parent.mkdir(exist_ok=True)
-        assert find_flaw(broken) == f"{broken / name}: is missing; it holds {what}"
+        assert validate_checkpoint(broken) == f"{broken / name}: is missing; it holds {what}"
         (broken / file).write_text("{}")
-        assert find_flaw(broken) is None
+        assert validate_checkpoint(broken) is None
 
 
 def test_a_checkpoint_of_version_2_resumes(whole: TinyConfig, broken: Path) -> None:

@@ -19,7 +19,7 @@ from demo_t2v.model_zoo.model import read_defaults
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.captions import motion_phrase
 from demo_t2v.training import requirements
-from demo_t2v.training.config import DenoiserTraining, find_models
+from demo_t2v.training.config import DenoiserTrainConfig, find_models
 from demo_t2v.training.tasks.denoiser import DenoiserTask
 from demo_t2v.training.tasks.pretrained import make_noise_scheduler, null_text, sampling_defaults
 from demo_t2v.training.trainer import train
@@ -310,7 +310,7 @@ def test_as_many_prompts_are_dropped_as_is_said(
     keys: dict[str, float], shares: tuple[float, float, float]
 ) -> None:
     """The content prompt alone, the motion prompt alone, both."""
-    config = DenoiserTraining(**NEEDED, **keys)
+    config = DenoiserTrainConfig(**NEEDED, **keys)
     assert config.dropped_prompts() == pytest.approx(shares)
     task: Any = SimpleNamespace(config=config)
     content, motion = DenoiserTask._dropped_prompts(task, torch.rand(100_000, 5))
@@ -320,14 +320,14 @@ def test_as_many_prompts_are_dropped_as_is_said(
 
 def test_keys_of_two_versions_are_refused() -> None:
     with pytest.raises(ValidationError, match="is a key of another version than p_zero_both"):
-        DenoiserTraining(**NEEDED, p_zero_both=0.1, p_zero_content=0.1)
+        DenoiserTrainConfig(**NEEDED, p_zero_both=0.1, p_zero_content=0.1)
 
 
 def test_the_resolution_is_that_of_the_base(tiny_folder: Path) -> None:
     needed = NEEDED | {"base": tiny_folder}
-    assert find_models(DenoiserTraining(**needed)).resolution == 32
-    assert find_models(DenoiserTraining(**needed, resolution=64)).resolution == 64
-    assert find_models(DenoiserTraining(**NEEDED)).resolution == 64
+    assert find_models(DenoiserTrainConfig(**needed)).resolution == 32
+    assert find_models(DenoiserTrainConfig(**needed, resolution=64)).resolution == 64
+    assert find_models(DenoiserTrainConfig(**NEEDED)).resolution == 64
 
 
 @pytest.mark.parametrize(
@@ -345,7 +345,7 @@ def test_a_missing_package_is_named_with_its_remedy(
     found = {"accelerate", "bitsandbytes", "torchvision", "deepspeed"} - {package}
     monkeypatch.setattr(requirements, "find_spec", lambda name: name in found or None)
     with pytest.raises(ConfigError, match=message):
-        requirements.check_requirements(DenoiserTraining(**NEEDED, **keys))
+        requirements.check_requirements(DenoiserTrainConfig(**NEEDED, **keys))
 
 
 def test_missing_published_files_are_those_that_were_downloaded(

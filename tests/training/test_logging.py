@@ -22,7 +22,7 @@ from demo_t2v.data.video import write_video
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.renderer import Trajectory, render
 from demo_t2v.training import sample_videos
-from demo_t2v.training.config import DenoiserTraining
+from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.logging import RunLogger, WeightsAndBiases
 from demo_t2v.training.sample_videos import (
     PREVIEW_FPS,
@@ -38,8 +38,8 @@ from helpers.tiny_adapter import adapter_training
 from helpers.tiny_training import TORCHRUN, zero
 
 
-def denoiser(folder: Path, **keys: Any) -> DenoiserTraining:
-    return DenoiserTraining(
+def denoiser(folder: Path, **keys: Any) -> DenoiserTrainConfig:
+    return DenoiserTrainConfig(
         task="denoiser", log_dir=folder / "runs" / "demo", tensorboard=folder / "tensorboard_log",
         autoencoder=folder, clip=folder, train_dataset={"type": "sprites", "clips": 1},
         num_steps=9, batch_size=1, lr=1e-3, **keys,
@@ -168,13 +168,13 @@ def test_every_prompt_is_shown_with_and_without_motion(tiny_pipeline: DemoPipeli
     assert not np.array_equal(first[0].frames, first[2].frames)
 
 
-def sampled(model: Path, folder: Path, **keys: Any) -> DenoiserTraining:
+def sampled(model: Path, folder: Path, **keys: Any) -> DenoiserTrainConfig:
     """A training with samples of one prompt after four steps."""
     prompts = {"preview_prompts": ("a pig falls",), "preview_interval": 4, "save_ckp_interval": 4}
     return adapter_training(model, folder, **prompts | keys)
 
 
-def trained(config: DenoiserTraining) -> list[dict[str, float]]:
+def trained(config: DenoiserTrainConfig) -> list[dict[str, float]]:
     """The log lines of a training whose samples are made."""
     task, lines = make_task(config), []
     with RunLogger(task, config) as logger:
@@ -184,7 +184,7 @@ def trained(config: DenoiserTraining) -> list[dict[str, float]]:
     return lines
 
 
-def samples(config: DenoiserTraining) -> dict[str, bytes]:
+def samples(config: DenoiserTrainConfig) -> dict[str, bytes]:
     return {file.name: file.read_bytes() for file in sorted(config.log_dir.glob("samples/*"))}
 
 

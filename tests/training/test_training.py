@@ -21,7 +21,7 @@ from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.sampling import draw_clip
 from demo_t2v.synthetic.toys import renderer as toys
 from demo_t2v.synthetic.toys import sampling as drawing
-from demo_t2v.training.config import AnyTraining
+from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.data.feature_cache import encode_clips
 from demo_t2v.training.optimizers import rate_factor
 from demo_t2v.training.tasks.pretrained import make_noise_scheduler, sampling_defaults
@@ -264,11 +264,11 @@ def test_the_shipped_stages_load() -> None:
     files = sorted(ROOT.glob("configs/sprites/*.yaml"))
     assert files
     for file in files:
-        assert configs.load(AnyTraining, file).log_dir == Path("runs/sprites") / file.stem
+        assert configs.load(AnyTrainConfig, file).log_dir == Path("runs/sprites") / file.stem
 
 
 def test_the_full_size_training_loads() -> None:
-    config = configs.load(AnyTraining, ROOT / "configs/train.yaml")
+    config = configs.load(AnyTrainConfig, ROOT / "configs/train.yaml")
     assert config.train_dataset.type == "webvid"
     assert config.deepspeed_config is not None
     assert (ROOT / config.deepspeed_config).is_file()

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from demo_t2v.data.clips.segments import Pieces
+from demo_t2v.data.clips.segments import SegmentedClips
 from demo_t2v.data.clips.source import ClipSource
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.video.sampling import Shape
-from demo_t2v.training.config import DenoiserTraining
+from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.data.chunks import Chunks, clip_descriptions
 from demo_t2v.training.data.feature_cache import FeatureCache
 from demo_t2v.training.data.features import FeatureExtractor
@@ -16,14 +16,14 @@ from demo_t2v.training.data.order import ClipOrder
 from demo_t2v.training.data.samples import ClipSamples, OrderedSamples, Sample, compute_samples
 
 
-def describe_clips(config: DenoiserTraining, chunks: Chunks) -> str:
+def describe_clips(config: DenoiserTrainConfig, chunks: Chunks) -> str:
     """A text that differs where the clips differ."""
     return clip_descriptions(config, chunks)[0]
 
 
-def clip_shapes(config: DenoiserTraining, source: ClipSource) -> Sequence[Shape | None]:
+def clip_shapes(config: DenoiserTrainConfig, source: ClipSource) -> Sequence[Shape | None]:
     """The shape of each video's clips; None for those that are missing or bad."""
-    if isinstance(source, VideoClips | Pieces):
+    if isinstance(source, VideoClips | SegmentedClips):
         return source.shapes()
     return [Shape(config.num_frames, config.resolution, config.resolution)] * len(source)
 

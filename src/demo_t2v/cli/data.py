@@ -10,7 +10,7 @@ import typer
 from demo_t2v.cli.options import given
 from demo_t2v.cli.terminal import progress
 from demo_t2v.config import ConfigError, load
-from demo_t2v.core.messages import quieten_libraries
+from demo_t2v.core.messages import silence_library_logs
 
 if TYPE_CHECKING:
     from demo_t2v.data.clips import CaptionedClip
@@ -77,14 +77,14 @@ def encode(
 
     Continues an interrupted run; several may run at once.
     """
-    from demo_t2v.training.config import AnyTraining, DenoiserTraining, find_models
+    from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig, find_models
 
-    settings = find_models(load(AnyTraining, config, overrides or []))
-    if not isinstance(settings, DenoiserTraining):
+    settings = find_models(load(AnyTrainConfig, config, overrides or []))
+    if not isinstance(settings, DenoiserTrainConfig):
         raise ConfigError(f"{config}: task: only the clips of a denoiser can be encoded")
     from demo_t2v.training.data.feature_cache import encode_clips
 
-    quieten_libraries()
+    silence_library_logs()
     skipped: dict[str, None] = {}
     encoded = 0
     with progress("clips", None) as bar:

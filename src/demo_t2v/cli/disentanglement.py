@@ -15,7 +15,7 @@ from demo_t2v.cli.terminal import print_tables, progress
 from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.config.inference import inference_options, video_settings
 from demo_t2v.core.atomic_io import atomic_write, check_writable
-from demo_t2v.evaluation.errors import naming
+from demo_t2v.evaluation.errors import prefix_errors
 from demo_t2v.model_zoo.resolve import resolve
 
 if TYPE_CHECKING:
@@ -77,13 +77,13 @@ def disentanglement(
 
     complete = {}
     for name, model in models.items():  # before any video is made
-        with naming(name):
+        with prefix_errors(name):
             complete[name] = complete_to_score(model, configs[name])
     ways = sum(len(HANDLES) if model.has_motion else 1 for model in models.values())
     variants = []
     with progress("videos", ways * contents * motions) as bar:
         for name, model in models.items():
-            with naming(name):
+            with prefix_errors(name):
                 runner = Runner.load(model, complete[name])
                 grids = measure_disentanglement(runner, contents, motions, bar.advance)
             settings = video_settings(runner.config) | {"seed": runner.config.seed}

@@ -18,7 +18,7 @@ from demo_t2v.cli.options import (
 from demo_t2v.cli.reporting import reported
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import inference_options
-from demo_t2v.inference.default_model import with_model
+from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.inference.grid import Grid, check_grid, keep_sheet, read_grid
 from demo_t2v.inference.workload import Workload
 
@@ -64,7 +64,7 @@ def grid(
     videos = read_grid(content, motion)
     check_grid(settings)
     jobs = videos.jobs(settings.seed, settings)
-    work = Workload.prepare(with_model(settings, jobs), jobs, overwrite)
+    work = Workload.prepare(select_default_model(settings, jobs), jobs, overwrite)
     finish = partial(_write_sheet, videos, work, overwrite)
     with reported(work, as_json, finish, quiet) as display:
         work.run(display)

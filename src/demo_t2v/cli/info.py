@@ -15,7 +15,7 @@ from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.devices import name_and_memory, resolve_device
 from demo_t2v.model_zoo.memory import peak, plans, read_networks, readable_size, requested
-from demo_t2v.model_zoo.model import Model
+from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.model_zoo.resolve import resolve
 
 
@@ -37,7 +37,7 @@ def info(
         _print(report)
 
 
-def _report(model: Model, config: InferenceConfig) -> dict[str, Any]:
+def _report(model: ModelInfo, config: InferenceConfig) -> dict[str, Any]:
     """Sizes in bytes, as JSON values."""
     vocabulary = Vocabulary.read(model.components)
     networks = read_networks(model.folder)

@@ -45,14 +45,14 @@ def learn_motion(
     Only the word's vectors are trained. An interrupted run resumes with the same command.
     """
     with only_reports_on_stdout() as report:
-        from demo_t2v.training.config import MotionWordTraining
+        from demo_t2v.training.config import MotionWordTrainConfig
 
         check_name(name)
         base: InferenceConfig = load(InferenceConfig, None, (), given_options(options))
         settings = given(num_steps=steps, num_vectors=vectors, lr=lr)
         settings |= {"name": name, "content": content, "seed": base.seed}
         settings["log_dir"] = cache() / "motion-words"
-        config: MotionWordTraining = load(MotionWordTraining, None, (), settings)
+        config: MotionWordTrainConfig = load(MotionWordTrainConfig, None, (), settings)
         model = resolve(base.model, demo_only=True)
         from demo_t2v.training.motion_words import learn_motion_word
 

@@ -15,10 +15,10 @@ import typer
 from demo_t2v.cli.terminal import only_reports_on_stdout, progress
 from demo_t2v.config import ConfigError, load
 from demo_t2v.core.launch import rank, world_size
-from demo_t2v.core.messages import quieten_libraries
+from demo_t2v.core.messages import silence_library_logs
 
 if TYPE_CHECKING:
-    from demo_t2v.training.config import DenoiserTraining
+    from demo_t2v.training.config import DenoiserTrainConfig
 
 SETTINGS: Final = {"context_settings": {"token_normalize_func": str}}  # it takes keys as they are
 
@@ -61,7 +61,12 @@ def train(
     """
     with only_reports_on_stdout() as report, ExitStack() as stack:
         # Schemas take time to build: other commands do without those of training.
-        from demo_t2v.training.config import AnyTraining, DenoiserTraining, find_models, fit_device
+        from demo_t2v.training.config import (
+            AnyTrainConfig,
+            DenoiserTrainConfig,
+            find_models,
+            fit_device,
+        )
         from demo_t2v.training.config.denoiser import generate_command
         from demo_t2v.training.requirements import check_requirements
         from demo_t2v.training.run_lock import lock_run
@@ -73,7 +78,7 @@ def train(
         elif config is None or (clips, name, model) != (None, None, None):
             raise ConfigError("give either --config FILE, or --clips FOLDER")
         moved = {"train_dataset.folder": clips} if clips else None
-        given = load(AnyTraining, config, overrides or [], moved)
+        given = load(AnyTrainConfig, config, overrides or [], moved)
         check_requirements(given)
         settings = find_models(given)
         stack.enter_context(lock_run(settings.log_dir))  # before clips are encoded
@@ -82,17 +87,17 @@ def train(
         from demo_t2v.training.tasks import make_task
         from demo_t2v.training.trainer import train as run
 
-        quieten_libraries()
+        silence_library_logs()
         if settings.deepspeed_config is not None:
             from demo_t2v.training.distributed.deepspeed_config import apply_deepspeed_config
 
             settings = apply_deepspeed_config(settings, world_size())
         settings = fit_device(settings)
-        if clips and isinstance(settings, DenoiserTraining) and rank() == 0:
+        if clips and isinstance(settings, DenoiserTrainConfig) and rank() == 0:
             from demo_t2v.visualization.training_clips import write_clip_sheet
 
             write_clip_sheet(settings, config.with_suffix(".jpg"))
-        if isinstance(settings, DenoiserTraining) and settings.latents is not None:
+        if isinstance(settings, DenoiserTrainConfig) and settings.latents is not None:
             from demo_t2v.training.data.feature_cache import prepare
 
             with progress("clips", None) as bar:
@@ -104,7 +109,7 @@ def train(
                 if 0 < step < settings.num_steps:
                     total = settings.num_steps
                     bar.print_line(f"{settings.log_dir}: resumes after step {step} of {total}")
-                if isinstance(settings, DenoiserTraining):
+                if isinstance(settings, DenoiserTrainConfig):
                     bar.print_line(_dropped_prompts(settings))
                 logger.begin(step)
 
@@ -115,7 +120,7 @@ def train(
                     bar.print_line(_as_text(line))
                 bar.update(int(line["step"]))
                 logger.log(line)  # also makes the sample videos that are due
-        if isinstance(given, DenoiserTraining) and not given.stills and rank() == 0:
+        if isinstance(given, DenoiserTrainConfig) and not given.stills and rank() == 0:
             typer.echo(f"use it: {shlex.join(generate_command(given))}", err=True)
 
 
@@ -126,7 +131,7 @@ def _as_text(line: Mapping[str, float]) -> str:
     return "  ".join((step, f"{left} left", *figures))
 
 
-def _dropped_prompts(settings: DenoiserTraining) -> str:
+def _dropped_prompts(settings: DenoiserTrainConfig) -> str:
     """A line about the samples that train guidance."""
     content, motion, both = settings.dropped_prompts()
     return (

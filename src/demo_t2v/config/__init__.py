@@ -2,7 +2,7 @@
 
 from demo_t2v.config.inference import InferDataset, InferenceConfig, SchedulerName
 from demo_t2v.config.loader import load, read_json
-from demo_t2v.config.schema import Aliases, Option, Strict, canonical_keys
+from demo_t2v.config.schema import Aliases, Option, StrictConfig, canonical_keys
 from demo_t2v.config.values import parse_size
 from demo_t2v.config.yaml_text import ConfigError
 
@@ -13,7 +13,7 @@ __all__ = [
     "InferenceConfig",
     "Option",
     "SchedulerName",
-    "Strict",
+    "StrictConfig",
     "canonical_keys",
     "load",
     "parse_size",

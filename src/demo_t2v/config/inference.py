@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Literal
 from pydantic import AfterValidator, BaseModel, BeforeValidator, Field
 from pydantic.fields import FieldInfo
 
-from demo_t2v.config.schema import Aliases, Option, Strict, fields_of
+from demo_t2v.config.schema import Aliases, Option, StrictConfig, fields_of
 from demo_t2v.config.values import ALL_NOISE_LEVELS as ALL_NOISE_LEVELS
 from demo_t2v.config.values import (
-    LONGEST_MOTION,
+    MAX_MOTION_PROMPT_LENGTH,
     Interval,
     as_list,
     check_device,
@@ -31,9 +31,9 @@ from demo_t2v.config.yaml_text import OptionalPath, PathOrName, none_if_off
 
 _log = logging.getLogger(__name__)
 
-LONGEST: Final = 10_000
+MAX_PROMPT_LENGTH: Final = 10_000
 """Characters in a prompt; CLIP's text encoder reads 77 tokens of it, some 300 characters."""
-MOST_VIDEOS: Final = 1_000_000
+MAX_VIDEOS: Final = 1_000_000
 """Videos of one call; the largest benchmarks have 50,000."""
 _PRECISIONS: Final = {"fp32": "float32", "fp16": "float16", "half": "float16", "bf16": "bfloat16"}
 """Other names of precisions, as in trainings."""
@@ -76,7 +76,7 @@ SET_BY_PRESET: Final = (
 """The options that a preset sets, and the two intervals that replace `guidance_interval`."""
 
 
-class InferDataset(Strict):
+class InferDataset(StrictConfig):
     """The file of prompts, with the columns `id,prompt`: CSV, JSON lines or Parquet.
 
     The keys are those of the release.
@@ -94,12 +94,12 @@ class InferDataset(Strict):
     ] = None
     repeat_times: Annotated[
         int,
-        Field(ge=1, le=MOST_VIDEOS),
+        Field(ge=1, le=MAX_VIDEOS),
         Option("Videos for each prompt.", "repeat", label="Videos"),
     ] = 1
 
 
-class InferenceConfig(Strict):
+class InferenceConfig(StrictConfig):
     """The options of `demo-t2v generate`. None selects the model's default."""
 
     prompt: str | None = None
@@ -228,11 +228,12 @@ class InferenceConfig(Strict):
         Option("Noise levels of bypass guidance.", metavar="LOW-HIGH", shapes_video=True),
     ] = ALL_NOISE_LEVELS
     negative_prompt: Annotated[
-        Annotated[str, Field(max_length=LONGEST)] | None,
+        Annotated[str, Field(max_length=MAX_PROMPT_LENGTH)] | None,
         Option("Prompt of both encoders on the unconditional side.", "negative", shapes_video=True),
     ] = None
     motion_prompt: Annotated[
-        Annotated[str, Field(max_length=LONGEST_MOTION), BeforeValidator(motion_text)] | None,
+        Annotated[str, Field(max_length=MAX_MOTION_PROMPT_LENGTH), BeforeValidator(motion_text)]
+        | None,
         Option(
             "Prompt for the motion encoder, or a timeline (default: PROMPT).",
             shapes_video=True,
@@ -360,10 +361,10 @@ class InferenceConfig(Strict):
         return {key: value for key in keys if (value := getattr(self, key)) is not None}
 
 
-class CompleteConfig(InferenceConfig):
+class ResolvedConfig(InferenceConfig):
     """The options of a run, of which none is left to the model's defaults.
 
-    `model_zoo.model.Model.complete` makes it. The fields are those of `InferenceConfig`. A
+    `model_zoo.model.ModelInfo.complete` makes it. The fields are those of `InferenceConfig`. A
     `flow_shift` of None is that of the model's own scheduler.
     """
 

@@ -44,7 +44,7 @@ class Aliases(tuple[str, ...]):
         return super().__new__(cls, names)
 
 
-class Strict(BaseModel):
+class StrictConfig(BaseModel):
     """A frozen configuration without unknown keys."""
 
     model_config = ConfigDict(
@@ -93,7 +93,7 @@ def canonical_keys(
 
     These are aliases, and the names of flags. That of a field of an inner model becomes a dotted
     key, which `nested` takes apart.
-    `kind` is a Strict model or a union of them. Raises ConfigError, whose message begins with
+    `kind` is a `StrictConfig` or a union of them. Raises ConfigError, whose message begins with
     `source`, for a field with two keys, and for a pair that is not a list of two.
     """
     names = key_names(kind)

@@ -20,7 +20,7 @@ _TIME: Final = r"\s*(?:frames?\s*)?\d[\d.,\s\u2013s-]*:(?!\d)"
 _TIMELINE: Final = re.compile(_TIME, re.IGNORECASE)
 _NEXT_ENTRY: Final = re.compile(rf";(?={_TIME}|\s*$)", re.IGNORECASE)
 """The end of an entry `FRAME: PROMPT` of a timeline, where another one or nothing follows."""
-LONGEST_MOTION: Final = 100_000
+MAX_MOTION_PROMPT_LENGTH: Final = 100_000
 """Characters in a motion prompt, which may be a timeline."""
 
 
@@ -48,8 +48,10 @@ def check_device(name: str) -> str:
 
 def check_motion(texts: tuple[str, ...]) -> tuple[str, ...]:
     """The texts. Raises ValueError if they are too long together."""
-    if (length := sum(map(len, texts))) > LONGEST_MOTION:
-        raise ValueError(f"should have at most {LONGEST_MOTION:,} characters, not {length:,}")
+    if (length := sum(map(len, texts))) > MAX_MOTION_PROMPT_LENGTH:
+        raise ValueError(
+            f"should have at most {MAX_MOTION_PROMPT_LENGTH:,} characters, not {length:,}"
+        )
     return texts
 
 

@@ -14,7 +14,7 @@ import yaml
 
 from demo_t2v.config.yaml_text import ConfigError, UnquotedScalar
 
-_MOST_VALUES: Final = 1_000_000
+_MAX_VALUES: Final = 1_000_000
 """Values that a YAML text may stand for. An alias stands for all those of its anchor."""
 
 
@@ -36,8 +36,8 @@ class _Loader(yaml.SafeLoader):
     def get_single_node(self) -> yaml.Node | None:
         """The content. Its aliases may not stand for too many values."""
         node: yaml.Node | None = super().get_single_node()
-        if node is not None and _count_values(node, {}) > _MOST_VALUES:
-            problem = f"its aliases stand for more than {_MOST_VALUES:,} values"
+        if node is not None and _count_values(node, {}) > _MAX_VALUES:
+            problem = f"its aliases stand for more than {_MAX_VALUES:,} values"
             raise yaml.MarkedYAMLError(problem=problem, problem_mark=node.start_mark)
         return node
 
@@ -66,7 +66,7 @@ def _count_values(node: yaml.Node, counted: dict[int, int]) -> int:
     if isinstance(node, yaml.ScalarNode):
         return 1
     if id(node) not in counted:
-        counted[id(node)] = _MOST_VALUES + 1  # for an alias within it
+        counted[id(node)] = _MAX_VALUES + 1  # for an alias within it
         is_mapping = isinstance(node, yaml.MappingNode)
         inner = chain(*node.value) if is_mapping else node.value
         counted[id(node)] = 1 + sum(_count_values(value, counted) for value in inner)

@@ -27,7 +27,7 @@ _LOST: Final = (errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 """Errors of a disk that is full or broken."""
 _TAKEN: Final = (errno.EEXIST, errno.ENOTEMPTY, errno.ENOTDIR)
 """Errors of a folder that cannot be renamed, as something is there."""
-_LONGEST: Final = 100
+_MAX_NAME_LENGTH: Final = 100
 """Bytes of a name that a temporary name repeats; encrypted disks allow 143 in all."""
 
 
@@ -100,7 +100,7 @@ def temporary_path(path: Path, suffix: str = "") -> Iterator[Path]:
     Where the block cannot write, its error becomes an OSError about `path`.
     """
     name = os.fsencode(path.name)
-    short = path.name if len(name) <= _LONGEST else hashlib.sha256(name).hexdigest()[:32]
+    short = path.name if len(name) <= _MAX_NAME_LENGTH else hashlib.sha256(name).hexdigest()[:32]
     partial = path.with_name(f".{short}{suffix}.partial")
     _remove(partial)
     try:

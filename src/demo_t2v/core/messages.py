@@ -55,7 +55,7 @@ def log_once(line: str) -> None:
         _log.warning("%s", line)
 
 
-def quieten_libraries() -> None:
+def silence_library_logs() -> None:
     """Turn off the libraries' progress bars, and their reports about loaded weights and devices.
 
     A text tower that is loaded from a CLIP folder leaves the image tower's weights unused, which

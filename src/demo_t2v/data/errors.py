@@ -18,7 +18,7 @@ class ClipError(UserError):
 
 
 @contextmanager
-def naming(source: Path) -> Iterator[None]:
+def prefix_errors(source: Path) -> Iterator[None]:
     """Put the name of a file or folder before the messages of VideoErrors."""
     try:
         yield

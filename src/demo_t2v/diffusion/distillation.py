@@ -19,7 +19,7 @@ from diffusers import DDIMScheduler
 from torch import Tensor
 
 from demo_t2v.diffusion.guidance import Denoiser
-from demo_t2v.diffusion.sampling import take_steps
+from demo_t2v.diffusion.sampling import denoising_loop
 
 
 def student_scheduler(
@@ -63,7 +63,7 @@ def solve(
     scheduler.set_timesteps(scheduler.num_inference_steps, device=latents.device)
     scheduler.set_begin_index(first_step)
     timesteps = scheduler.timesteps[first_step : first_step + num_steps]
-    return take_steps(denoise, latents, scheduler, timesteps)
+    return denoising_loop(denoise, latents, scheduler, timesteps)
 
 
 def clean_target(

@@ -17,10 +17,12 @@ the step; what it returns replaces the last ones."""
 def sample(denoise: Denoiser, noise: Tensor, scheduler: Any, steps: int) -> Tensor:
     """Clean latents from normal noise, both (B, C, F, h, w), in `steps` steps of the scheduler."""
     scheduler.set_timesteps(steps, device=noise.device)
-    return take_steps(denoise, noise * scheduler.init_noise_sigma, scheduler, scheduler.timesteps)
+    return denoising_loop(
+        denoise, noise * scheduler.init_noise_sigma, scheduler, scheduler.timesteps
+    )
 
 
-def take_steps(
+def denoising_loop(
     denoise: Denoiser,
     latents: Tensor,
     scheduler: Any,

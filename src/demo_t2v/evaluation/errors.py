@@ -29,7 +29,7 @@ def reading(path: Path) -> Iterator[None]:
 
 
 @contextmanager
-def naming(name: str) -> Iterator[None]:
+def prefix_errors(name: str) -> Iterator[None]:
     """Put `name` before the message of a UserError of the block."""
     try:
         yield

@@ -24,9 +24,9 @@ from demo_t2v.evaluation.templates import render
 from demo_t2v.inference.manifest import read_manifest, settings_of
 from demo_t2v.model_zoo.fingerprint import fingerprint
 from demo_t2v.model_zoo.memory import read_networks
-from demo_t2v.model_zoo.model import Model
+from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.model_zoo.resolve import HUB_ID
-from demo_t2v.training.config import AnyTraining
+from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.visualization.grids import contact_sheet
 
 CARD: Final = "README.md"
@@ -60,7 +60,7 @@ def write_card(folder: Path, info: CardInfo, overwrite: bool = False) -> list[Pa
     Raises EvaluationError, config.ConfigError, model_folder.ModelError, data.video.VideoError,
     OSError.
     """
-    model = Model.read(str(folder), folder, demo_only=True)
+    model = ModelInfo.read(str(folder), folder, demo_only=True)
     if model.base:
         raise EvaluationError(
             f"{folder}: holds only an adapter; a card needs the complete model, as "
@@ -74,7 +74,7 @@ def write_card(folder: Path, info: CardInfo, overwrite: bool = False) -> list[Pa
     report = read_report(info.scores) if info.scores else None
     samples = _find_samples(folder, info.samples) if info.samples else []
     networks = read_networks(folder)
-    recipe = load(AnyTraining, info.recipe) if info.recipe else None
+    recipe = load(AnyTrainConfig, info.recipe) if info.recipe else None
     text = render(
         "model_card.md",
         {"yaml": lambda tree: yaml.safe_dump(tree, sort_keys=False, allow_unicode=True)},

@@ -9,7 +9,7 @@ from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
 from typing import Final, TypeVar
 
-LEAST: Final = 16
+MIN_ITEMS_PER_PROCESS: Final = 16
 """At least so many items for each process that is started."""
 
 T = TypeVar("T")
@@ -18,7 +18,7 @@ R = TypeVar("R")
 
 def map_in_processes(function: Callable[[T], R], items: Sequence[T], processes: int) -> Iterator[R]:
     """The results in the order of the items."""
-    processes = min(processes, len(items) // LEAST)
+    processes = min(processes, len(items) // MIN_ITEMS_PER_PROCESS)
     if processes < 2:
         yield from map(function, items)
         return

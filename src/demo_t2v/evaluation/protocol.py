@@ -9,7 +9,7 @@ from typing import Annotated, Any, Final
 
 from pydantic import AfterValidator, BeforeValidator, Field
 
-from demo_t2v.config import ConfigError, InferenceConfig, Option, Strict, canonical_keys, load
+from demo_t2v.config import ConfigError, InferenceConfig, Option, StrictConfig, canonical_keys, load
 from demo_t2v.config.yaml_text import OptionalPath, PathOrName, none_if_off
 from demo_t2v.evaluation.errors import EvaluationError
 
@@ -26,7 +26,7 @@ def _check_name(name: str) -> str:
     return name
 
 
-class Benchmark(Strict):
+class Benchmark(StrictConfig):
     """What a benchmark fixes: prompts, videos and real videos."""
 
     name: Annotated[str, AfterValidator(_check_name)]
@@ -66,7 +66,7 @@ class Benchmark(Strict):
     ] = None
 
 
-class Networks(Strict):
+class Networks(StrictConfig):
     """The networks of the metrics, and how they are used. None: the network is not here."""
 
     clip: Annotated[

@@ -20,7 +20,7 @@ from torch.nn.functional import cosine_similarity
 from transformers import CLIPTextModel
 
 from demo_t2v.core.atomic_io import digest
-from demo_t2v.core.messages import quieten_libraries
+from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.evaluation.results import package_versions, write_json
 from demo_t2v.evaluation.statistics import Estimate, estimate_mean
 from demo_t2v.evaluation.word_lists import WordLists
@@ -59,7 +59,7 @@ class Encoders:
         ConnectionError.
         """
         folder = resolve_component(name, *TEXT_ENCODER)
-        quieten_libraries()
+        silence_library_logs()
         encoder: CLIPTextModel = load_network(CLIPTextModel, folder, dtype=torch.float32)
         tokenizer = load_tokenizer(component_folder(folder, "tokenizer"))
         weights = " ".join(digest(file)[:16] for file in network_files(folder))

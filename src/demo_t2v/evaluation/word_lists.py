@@ -11,7 +11,7 @@ import numpy as np
 from pydantic import model_validator
 
 from demo_t2v.config import load
-from demo_t2v.config.loader import Strict
+from demo_t2v.config.loader import StrictConfig
 
 _FOLDER: Final = Path(__file__).parent.parent / "assets" / "words"
 WORD_LISTS: Final[Mapping[str, Path]] = {
@@ -21,7 +21,7 @@ WORD_LISTS: Final[Mapping[str, Path]] = {
 """The lists that ship: for any encoder, and for models of the sprite world."""
 
 
-class WordLists(Strict):
+class WordLists(StrictConfig):
     """Templates, and the words of each part of speech, which the templates name in braces."""
 
     templates: tuple[str, ...]

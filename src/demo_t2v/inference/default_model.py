@@ -16,7 +16,7 @@ from demo_t2v.loaders.model_folder import BUILT_IN
 _OTHER: Final = "sprites"
 
 
-def with_model(config: InferenceConfig, jobs: Sequence[Job]) -> InferenceConfig:
+def select_default_model(config: InferenceConfig, jobs: Sequence[Job]) -> InferenceConfig:
     """The configuration with `toys`, where no model is named.
 
     It is `sprites` where that knows more of what the prompts say, for speeds, and for adapters and

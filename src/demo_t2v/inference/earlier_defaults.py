@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from demo_t2v.backbones.specs import diffusers_defaults
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import CompleteConfig
+from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.messages import log_once
 from demo_t2v.inference.outputs import OutputFolder
-from demo_t2v.model_zoo.model import Model
+from demo_t2v.model_zoo.model import ModelInfo
 
 FLOW_SHIFT = "flow_shift"
 """The option that the settings of earlier videos lack."""
@@ -29,8 +29,8 @@ def is_earlier(folder: OutputFolder, config: InferenceConfig) -> bool:
 
 
 def with_earlier_defaults(
-    complete: CompleteConfig, model: Model, config: InferenceConfig
-) -> CompleteConfig:
+    complete: ResolvedConfig, model: ModelInfo, config: InferenceConfig
+) -> ResolvedConfig:
     """A complete configuration with the former defaults, where `config` has no value."""
     steps = 40 if model.index.get("boundary_ratio") else 50
     earlier = {

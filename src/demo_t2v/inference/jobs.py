@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
 
 from demo_t2v.config import ConfigError, InferenceConfig
-from demo_t2v.config.inference import LONGEST, MOST_VIDEOS
+from demo_t2v.config.inference import MAX_PROMPT_LENGTH, MAX_VIDEOS
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import quoted
 from demo_t2v.data.file_types import TABLES
@@ -143,7 +143,7 @@ def check_prompt(prompt: str, where: str = "the prompt") -> str:
     return prompt
 
 
-def check_text(text: str, where: str, longest: int = LONGEST) -> None:
+def check_text(text: str, where: str, longest: int = MAX_PROMPT_LENGTH) -> None:
     """Raise UserError for a text that is too long or has half a character."""
     if len(text) > longest:
         raise UserError(f"{where} has {len(text):,} characters; write at most {longest:,}")
@@ -167,16 +167,16 @@ def make_jobs(
 
     Their seeds come from `seed`, or from the one that a `PromptRow` has. `config` has their speed,
     and motion prompt, negative prompt and picture of rows without one. Raises UserError for more
-    than `MOST_VIDEOS`, and for a configuration with two motion prompts.
+    than `MAX_VIDEOS`, and for a configuration with two motion prompts.
     """
     config = config or InferenceConfig()
     if config.motion and config.motion_prompt is not None:
         raise ConfigError("motion and motion_prompt are both given: give one of them")
     usual_motion = motion_text(config.motion, config.motion_prompt)
     prompts = [*prompts]
-    if len(prompts) * repeat > MOST_VIDEOS:
+    if len(prompts) * repeat > MAX_VIDEOS:
         problem = f"{len(prompts):,} prompts with {repeat:,} videos each are too many"
-        raise UserError(f"{problem}; make at most {MOST_VIDEOS:,} videos at a time")
+        raise UserError(f"{problem}; make at most {MAX_VIDEOS:,} videos at a time")
     jobs = []
     for row in prompts:
         row = row if isinstance(row, PromptRow) else PromptRow(row)

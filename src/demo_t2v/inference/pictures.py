@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from demo_t2v.config import ConfigError, InferenceConfig
-from demo_t2v.config.inference import CompleteConfig
+from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.atomic_io import digest, reason
 from demo_t2v.core.launch import rank
 from demo_t2v.core.messages import log_once, quoted
 from demo_t2v.inference.jobs import Job
-from demo_t2v.model_zoo.model import Model
+from demo_t2v.model_zoo.model import ModelInfo
 
 if TYPE_CHECKING:
     from PIL.Image import Image
@@ -27,7 +27,7 @@ _NOTICEABLE: Final = 0.005
 
 
 def with_pictures(
-    jobs: Sequence[Job], model: Model, config: InferenceConfig, complete: CompleteConfig
+    jobs: Sequence[Job], model: ModelInfo, config: InferenceConfig, complete: ResolvedConfig
 ) -> Sequence[Job]:
     """The jobs with the hashes of their pictures, and the sizes of their videos.
 
@@ -92,7 +92,7 @@ def _open(file: str) -> Image:
 
 
 def _video_size(
-    aspect: float, step: int, config: InferenceConfig, complete: CompleteConfig
+    aspect: float, step: int, config: InferenceConfig, complete: ResolvedConfig
 ) -> tuple[int, int]:
     """Height and width of the video of a picture whose width / height is `aspect`."""
     height, width = config.height, config.width

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.config import ConfigError, InferenceConfig
-from demo_t2v.config.inference import CompleteConfig
+from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.messages import quoted
 from demo_t2v.diffusion.caching import CacheConfig
 from demo_t2v.diffusion.guidance import make_guidance
@@ -24,7 +24,7 @@ from demo_t2v.model_zoo.model import model_of
 from demo_t2v.pipeline import DemoPipeline
 
 
-def prepare(pipeline: Any, config: CompleteConfig) -> None:
+def prepare(pipeline: Any, config: ResolvedConfig) -> None:
     """Give the pipeline what is configured for all of its videos. Raises UserError."""
     set_sampler(pipeline, config)
     if isinstance(pipeline, DemoPipeline):
@@ -43,7 +43,7 @@ def prepare(pipeline: Any, config: CompleteConfig) -> None:
 
 def set_sampler(pipeline: Any, config: InferenceConfig) -> None:
     """Use the scheduler and the cache that are configured; without one, the model's own."""
-    if not isinstance(pipeline, DemoPipeline):  # `Model.complete` refuses a cache
+    if not isinstance(pipeline, DemoPipeline):  # `ModelInfo.complete` refuses a cache
         if config.scheduler is not None:
             pipeline.scheduler = make_flow_scheduler(config.scheduler, pipeline.scheduler)
         return
@@ -55,7 +55,7 @@ def set_sampler(pipeline: Any, config: InferenceConfig) -> None:
         pipeline.enable_cache(CacheConfig(config.cache, config.cache_interval))
 
 
-def check_steps(pipeline: Any, config: CompleteConfig) -> None:
+def check_steps(pipeline: Any, config: ResolvedConfig) -> None:
     """Raise ConfigError for a number of steps that the scheduler or the cache cannot have."""
     if not isinstance(pipeline, DemoPipeline):
         return
@@ -66,7 +66,7 @@ def check_steps(pipeline: Any, config: CompleteConfig) -> None:
         raise ConfigError(" ".join(str(error).split())) from None
 
 
-def check_prompts(pipeline: Any, jobs: Iterable[Job], config: CompleteConfig) -> None:
+def check_prompts(pipeline: Any, jobs: Iterable[Job], config: ResolvedConfig) -> None:
     """Raise MotionPromptError for motion prompts that are too long for a model of diffusers."""
     if isinstance(pipeline, DemoPipeline):
         return
@@ -87,7 +87,7 @@ def step_tensors(pipeline: Any) -> list[str]:
     return [name for name in ("latents", "clean") if name in pipeline._callback_tensor_inputs]
 
 
-def own_arguments(pipeline: Any, config: CompleteConfig) -> dict[str, Any]:
+def own_arguments(pipeline: Any, config: ResolvedConfig) -> dict[str, Any]:
     """The arguments of the pipeline's call that only this kind of pipeline has."""
     if isinstance(pipeline, DemoPipeline):
         return {

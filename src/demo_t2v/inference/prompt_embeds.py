@@ -11,7 +11,7 @@ from demo_t2v.conditioning.motion_text import read_motion
 from demo_t2v.conditioning.motion_words import MotionWordError, check_words
 from demo_t2v.conditioning.speed import FILE, SpeedCalibration, SpeedError
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
-from demo_t2v.config.inference import CompleteConfig
+from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.messages import quoted
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.inference.jobs import Job, Texts, motion_text, split_batches
@@ -27,7 +27,7 @@ PromptEmbeds = tuple["TextStates", "TextStates | None"]
 
 
 def encode_prompts(
-    pipeline: DemoPipeline, jobs: Iterable[Job], config: CompleteConfig
+    pipeline: DemoPipeline, jobs: Iterable[Job], config: ResolvedConfig
 ) -> dict[Texts, PromptEmbeds]:
     """The embeddings of each job's texts, on the CPU, by `Job.texts`."""
     guided = make_guidance(**config.guidance).uses_negative
@@ -46,7 +46,7 @@ def encode_prompts(
 
 def prompt_arguments(
     jobs: Sequence[Job],
-    config: CompleteConfig,
+    config: ResolvedConfig,
     embeds: Mapping[Texts, PromptEmbeds],
     calibration: SpeedCalibration | None,
 ) -> dict[str, Any]:
@@ -77,7 +77,7 @@ def prompt_arguments(
 
 def check_motion(
     jobs: Sequence[Job],
-    config: CompleteConfig,
+    config: ResolvedConfig,
     calibration: SpeedCalibration | None,
     frames_per_latent: int = 1,
 ) -> None:
@@ -106,7 +106,7 @@ def _word_names(sources: Sequence[str]) -> list[str]:
 
 
 def _motion_prompt(
-    job: Job, config: CompleteConfig, calibration: SpeedCalibration | None
+    job: Job, config: ResolvedConfig, calibration: SpeedCalibration | None
 ) -> MotionPrompt | None:
     """The job's motion prompt or timeline at its speed. Raises MotionPromptError and SpeedError."""
     motion: MotionPrompt | None = None

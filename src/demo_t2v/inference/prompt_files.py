@@ -12,8 +12,8 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Final
 
-from demo_t2v.config.inference import LONGEST
-from demo_t2v.config.values import LONGEST_MOTION
+from demo_t2v.config.inference import MAX_PROMPT_LENGTH
+from demo_t2v.config.values import MAX_MOTION_PROMPT_LENGTH
 from demo_t2v.core.atomic_io import reason
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import rank, world_size
@@ -145,7 +145,7 @@ def _texts(cells: Sequence[Any], where: str) -> list[str]:
         if cell is not None and not isinstance(cell, str) and not number:
             raise UserError(f"{where}: column `{name}` should be text, not {type(cell).__name__}")
         text = "" if cell is None else _UNSEEN.sub("", str(cell)).replace("\xa0", " ").strip()
-        longest = LONGEST_MOTION if name == "motion" else LONGEST
+        longest = MAX_MOTION_PROMPT_LENGTH if name == "motion" else MAX_PROMPT_LENGTH
         check_text(text, f"{where}: column `{name}`", longest)
         texts.append(text)
     return texts

@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from demo_t2v.config import ConfigError, InferenceConfig
-from demo_t2v.config.inference import CompleteConfig
+from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.devices import as_device_error, free_memory, name_and_memory, resolve_device
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.inference.jobs import (
@@ -47,7 +47,7 @@ from demo_t2v.inference.pipeline_calls import (
 from demo_t2v.inference.pipeline_calls import set_sampler as set_sampler
 from demo_t2v.inference.prompt_embeds import PromptEmbeds, encode_prompts, prompt_arguments
 from demo_t2v.model_zoo.memory import DENOISING, TEXT, Plan
-from demo_t2v.model_zoo.model import Model, model_of
+from demo_t2v.model_zoo.model import ModelInfo, model_of
 from demo_t2v.pipeline import DemoPipeline
 
 PENDING: Final = 2
@@ -109,7 +109,7 @@ class Runner:
     """
 
     pipeline: DemoPipeline
-    config: CompleteConfig
+    config: ResolvedConfig
     """An `InferenceConfig` gets the model's own values for those that are None."""
     prompt_embeds: Mapping[Texts, PromptEmbeds] = field(default_factory=dict)
     """By `Job.texts`, for a pipeline without text encoders."""
@@ -127,7 +127,7 @@ class Runner:
     @classmethod
     def load(
         cls,
-        model: Model,
+        model: ModelInfo,
         config: InferenceConfig,
         plan: Plan | None = None,
         jobs: Iterable[Job] = (),

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 from demo_t2v.conditioning.speed import FILE as SPEED_FILE
 from demo_t2v.config import ConfigError, InferenceConfig
-from demo_t2v.config.inference import CompleteConfig, video_settings
+from demo_t2v.config.inference import ResolvedConfig, video_settings
 from demo_t2v.core.atomic_io import digest
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.launch import is_launched, world_size
@@ -29,7 +29,7 @@ from demo_t2v.inference.jobs import Failure, Job, Outcome, Video, batches_of_one
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.prompt_embeds import check_motion
 from demo_t2v.model_zoo.memory import limit_to_device, plan_for
-from demo_t2v.model_zoo.model import Model
+from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.model_zoo.resolve import resolve
 
 if TYPE_CHECKING:
@@ -77,8 +77,8 @@ class Summary:
 class Workload:
     """The videos of one command, and the processes that make them."""
 
-    model: Model
-    config: CompleteConfig
+    model: ModelInfo
+    config: ResolvedConfig
     folder: OutputFolder
     jobs: Sequence[Job]
     missing: Sequence[Job]
@@ -266,7 +266,7 @@ class Workload:
             observer.progress(self.coordinator.counts())
 
 
-def _settings(config: InferenceConfig, model: Model) -> dict[str, Any]:
+def _settings(config: InferenceConfig, model: ModelInfo) -> dict[str, Any]:
     """What shapes the videos, for the manifest. Raises UserError."""
     settings = video_settings(config)
     if config.speed is not None:  # the model's fingerprint does not cover the calibration

@@ -8,10 +8,10 @@ from pathlib import Path
 import torch
 
 from demo_t2v.core.atomic_io import atomic_write, make_folder
-from demo_t2v.core.messages import quieten_libraries
+from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.loaders.model_folder import BASE_KEY, DEFAULT_KEYS
 from demo_t2v.model_zoo.fingerprint import FINGERPRINT, cached_folder
-from demo_t2v.model_zoo.model import Model
+from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.pipeline import DemoPipeline
 
 
@@ -29,7 +29,7 @@ def save_adapted(pipeline: DemoPipeline, folder: Path, base: Path) -> None:
     (folder / "model_index.json").write_text(text, encoding="utf-8")
 
 
-def complete_folder(model: Model) -> Path:
+def complete_folder(model: ModelInfo) -> Path:
     """The folder of an adapted model with all its weights, written once, in the cache.
 
     A training reads the networks from there. Raises UserError.
@@ -42,5 +42,5 @@ def complete_folder(model: Model) -> Path:
             # The files differ between machines: by rounding, paths and versions.
             (partial / FINGERPRINT).write_text(model.fingerprint, encoding="utf-8")
 
-    quieten_libraries()
+    silence_library_logs()
     return cached_folder(model.fingerprint, write)

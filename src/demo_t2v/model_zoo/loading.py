@@ -10,7 +10,7 @@ import torch
 from diffusers.utils import is_accelerate_available
 
 from demo_t2v.core.devices import SHARED_MEMORY, check_dtype
-from demo_t2v.core.messages import quieten_libraries
+from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.loaders.model_folder import (
     DTYPE,
     ModelError,
@@ -39,7 +39,7 @@ def load_folder(
     if offload != "none":
         _check_offload(offload, device)
     check_dtype(device, precision)
-    quieten_libraries()
+    silence_library_logs()
     variant = only_variant(base or folder)
     _check_safetensors(base or folder, variant, without)
     pipeline_class: Any = DemoPipeline

@@ -19,11 +19,11 @@ from typing import Any, Final, Literal
 from safetensors import SafetensorError, safe_open
 
 from demo_t2v.config import ConfigError
-from demo_t2v.config.inference import CompleteConfig
+from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.devices import SHARED_MEMORY, name_and_memory, resolve_device
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.loaders.model_folder import ModelError, components, only_variant, weight_files
-from demo_t2v.model_zoo.model import Model
+from demo_t2v.model_zoo.model import ModelInfo
 
 Offload = Literal["none", "model", "sequential"]
 
@@ -110,7 +110,7 @@ class Plan:
 
 def read_networks(folder: Path) -> dict[str, Network]:
     """The networks of the model in `folder`, from the headers of its files. Raises ModelError."""
-    model = Model.read(str(folder), folder)
+    model = ModelInfo.read(str(folder), folder)
     kinds = {name: kind for name, _, kind in components(model.index)}
     names = [name for name in NETWORKS if name in kinds]
     return {name: _read_network(model.components / name, kinds[name]) for name in names}
@@ -177,7 +177,7 @@ def fastest_plan(
     )
 
 
-def plan_for(model: Model, config: CompleteConfig, videos: int) -> tuple[Plan, str]:
+def plan_for(model: ModelInfo, config: ResolvedConfig, videos: int) -> tuple[Plan, str]:
     """The plan for so many videos with `config`, and one line about it if `max_memory` is set.
 
     Raises ModelError where nothing fits, ConfigError where `offload` is set too.
@@ -195,7 +195,7 @@ def plan_for(model: Model, config: CompleteConfig, videos: int) -> tuple[Plan, s
     return plan, f"max_memory on {device}, {dtype}: {line}"
 
 
-def limit_to_device(model: Model, config: CompleteConfig, videos: int) -> CompleteConfig:
+def limit_to_device(model: ModelInfo, config: ResolvedConfig, videos: int) -> ResolvedConfig:
     """The same configuration, with the device's memory as `max_memory` if the model needs a plan.
 
     Where `config` chooses what is in memory, or no plan fits, it stays as it is.
@@ -218,7 +218,7 @@ def limit_to_device(model: Model, config: CompleteConfig, videos: int) -> Comple
     return config.model_copy(update={"max_memory": memory})
 
 
-def requested(model: Model, config: CompleteConfig, videos: int) -> Request:
+def requested(model: ModelInfo, config: ResolvedConfig, videos: int) -> Request:
     """The request for one batch of videos."""
     from demo_t2v.diffusion.windows import split_windows  # torch loads slowly
 

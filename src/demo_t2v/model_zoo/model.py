@@ -19,8 +19,8 @@ from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.config.inference import (
     PRESETS,
     SET_BY_PRESET,
-    CompleteConfig,
     Preset,
+    ResolvedConfig,
     SchedulerName,
 )
 from demo_t2v.core.devices import resolve_device
@@ -70,7 +70,7 @@ _CONVERTED: Final = 3.0
 
 
 @dataclass(frozen=True)
-class Model:
+class ModelInfo:
     """A model by its configurations. `resolve` finds one by its name."""
 
     index: Mapping[str, Any]
@@ -202,14 +202,14 @@ class Model:
         """The calibration of `speed`, if the model has one. Raises SpeedError."""
         return SpeedCalibration.read(self.components)
 
-    def complete(self, config: InferenceConfig) -> CompleteConfig:
+    def complete(self, config: InferenceConfig) -> ResolvedConfig:
         """The configuration with the model's values, and those of its preset, for None.
 
         An option without an effect is logged. Raises ConfigError for sizes and windows that the
         model cannot have, for guidance of the motion without a motion branch, for other options
         that the model lacks, and for a preset that does not go with them or with the model.
         """
-        if isinstance(config, CompleteConfig):
+        if isinstance(config, ResolvedConfig):
             return config
         for key in self.lacking:
             if getattr(config, key) == InferenceConfig.model_fields[key].default:
@@ -233,11 +233,11 @@ class Model:
         changes["preset"] = None
         if "fps" not in config.model_fields_set:
             changes["fps"] = own.fps
-        complete: CompleteConfig = load(CompleteConfig, None, (), config.model_dump() | changes)
+        complete: ResolvedConfig = load(ResolvedConfig, None, (), config.model_dump() | changes)
         self._check(complete)
         return complete.model_copy(update={"flow_shift": self._flow_shift(complete)})
 
-    def _flow_shift(self, config: CompleteConfig) -> float | None:
+    def _flow_shift(self, config: ResolvedConfig) -> float | None:
         """The shift of the noise levels; None for that of the model's scheduler.
 
         A scheduler with another shift than all converted folders have keeps it.
@@ -264,7 +264,7 @@ class Model:
             )
         return PRESETS[config.preset]
 
-    def _check(self, config: CompleteConfig) -> None:
+    def _check(self, config: ResolvedConfig) -> None:
         """Raise ConfigError for sizes, windows and so on that the model cannot have."""
         if config.scheduler not in (None, *self.schedulers):
             names = ", ".join(self.schedulers)
@@ -320,13 +320,13 @@ class Model:
         return pipeline
 
 
-def model_of(pipeline: Any) -> Model:
+def model_of(pipeline: Any) -> ModelInfo:
     """The model of a loaded pipeline."""
     if hasattr(pipeline, "unet"):
-        return Model(pipeline.config, pipeline.unet.config, pipeline.vae.config)
+        return ModelInfo(pipeline.config, pipeline.unet.config, pipeline.vae.config)
     (denoiser, *_) = pipeline.transformers.values()
     scheduler = {**pipeline.scheduler.config, "_class_name": type(pipeline.scheduler).__name__}
-    return Model(pipeline.index, denoiser.config, pipeline.vae.config, scheduler=scheduler)
+    return ModelInfo(pipeline.index, denoiser.config, pipeline.vae.config, scheduler=scheduler)
 
 
 def takes_image(index: Mapping[str, Any]) -> bool:
@@ -368,7 +368,7 @@ def check_kind(
 
 def read_defaults(folder: Path) -> ModelDefaults:
     """The default settings of the DEMO model in `folder`, without loading it. Raises ModelError."""
-    return Model.read(str(folder), folder, demo_only=True).defaults
+    return ModelInfo.read(str(folder), folder, demo_only=True).defaults
 
 
 def read_negative_prompt(folder: Path) -> str:

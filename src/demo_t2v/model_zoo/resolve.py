@@ -16,7 +16,7 @@ from demo_t2v.loaders.model_folder import (
     check_component,
 )
 from demo_t2v.model_zoo.fingerprint import cache, cached_folder, short_hash
-from demo_t2v.model_zoo.model import Dtype, Model, check_kind
+from demo_t2v.model_zoo.model import Dtype, ModelInfo, check_kind
 from demo_t2v.model_zoo.readers import HUB_ID as HUB_ID
 from demo_t2v.model_zoo.readers import PUBLISHED, read_object
 from demo_t2v.model_zoo.readers import is_published as is_published
@@ -36,7 +36,7 @@ def resolve(
     device: str = "auto",
     dtype: Dtype = "auto",
     from_image: bool = False,
-) -> Model:
+) -> ModelInfo:
     """Find a model: built in (`sprites`), a folder, or a hub repository (downloaded).
 
     `sprites` is the built-in model also where there is a folder of this name, which is `./sprites`.
@@ -45,8 +45,8 @@ def resolve(
     files with commas (`PublishedFiles.find`). `to_train` adds what DEMO's training starts from:
     motion transformers, CLIP's image tower, and an adapted model's weights. `demo_only` refuses the
     models of diffusers, which have no DEMO network, and `from_image` those whose videos cannot
-    start from a picture. `device` and `dtype`, as for `Model.load`, decide whether there is memory
-    for a model that is not downloaded yet. Raises ModelError when there is no such model,
+    start from a picture. `device` and `dtype`, as for `ModelInfo.load`, decide whether there is
+    memory for a model that is not downloaded yet. Raises ModelError when there is no such model,
     ConnectionError when the hub cannot be reached.
     """
     demo_only = demo_only or to_train
@@ -75,12 +75,12 @@ def resolve(
         elif is_folder and any(folder.glob("*lora*.safetensors")):
             what, remedy = "is an adapter, not a model", "use it as lora, with its model"
         raise ModelError(f"{name or 'an empty name'}: {what}; {remedy}")
-    model = Model.read(name, folder, demo_only)
+    model = ModelInfo.read(name, folder, demo_only)
     if model.base is None or not to_train:
         return model
     from demo_t2v.model_zoo.adapted import complete_folder
 
-    return Model.read(name, complete_folder(model))
+    return ModelInfo.read(name, complete_folder(model))
 
 
 def _converted(name: str, to_train: bool) -> Path:

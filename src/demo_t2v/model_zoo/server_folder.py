@@ -17,7 +17,7 @@ import torch
 
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.messages import quieten_libraries
+from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.loaders.model_folder import (
     EXTRA_FILES,
     base_folder,
@@ -56,7 +56,7 @@ def write_server_folder(model: Path, folder: Path) -> None:
             if (model / name).is_file():
                 shutil.copyfile(model / name, partial / name)
         if base_folder(model, index):
-            quieten_libraries()
+            silence_library_logs()
             DemoPipeline.from_pretrained(model, dtype=torch.float32).save_pretrained(partial)
         _write_class(partial, class_name(index))
     if copied:

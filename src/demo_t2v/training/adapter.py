@@ -17,16 +17,16 @@ from demo_t2v.data.clips.captions import find_video
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.resolve import resolve
-from demo_t2v.training.config import AnyTraining, Lora, find_models
+from demo_t2v.training.config import AnyTrainConfig, Lora, find_models
 from demo_t2v.training.data.feature_cache import cached_videos
 from demo_t2v.training.data.videos import split_videos
 from demo_t2v.training.networks import check_config
 
 RUNS: Final = Path("runs")
-LEAST_STEPS: Final = 100
+MIN_STEPS: Final = 100
 SAVED: Final = 50
 """Steps between two checkpoints."""
-LEAST_EPOCHS: Final = 5
+MIN_EPOCHS: Final = 5
 """Of all clips of long videos."""
 LORA: Final = Lora(target="network", rank=8)
 GPU_SETTINGS: Final[dict[int, dict[str, Any]]] = {
@@ -51,21 +51,21 @@ def adapter_config(
         raise ConfigError(f"--name {name!r}: should have only the letters a to z, digits, - and _")
     file = RUNS / f"{name}.yaml"
     if file.exists():
-        earlier = load(AnyTraining, file)
+        earlier = load(AnyTrainConfig, file)
         given: dict[str, Any] = {"base": model} if model else {}
         if not _has_clips(earlier, clips):
             given["train_dataset.folder"] = clips
-        if load(AnyTraining, file, (), given) != earlier:
+        if load(AnyTrainConfig, file, (), given) != earlier:
             raise ConfigError(
                 f"{file}: is a training of other clips or another model; take another --name, or "
                 "delete the file"
             )
         return file
     defaults = _defaults(clips, name, model or "sprites")
-    steps = load(AnyTraining, None, overrides, defaults).num_steps
+    steps = load(AnyTrainConfig, None, overrides, defaults).num_steps
     defaults |= {"warmup_steps": steps // 10, "preview_interval": max(1, steps // 2)}
     defaults["keep_every"] = SAVED * max(1, steps // SAVED // 4)  # a few adapters to compare
-    config = load(AnyTraining, None, overrides, defaults)
+    config = load(AnyTrainConfig, None, overrides, defaults)
     check_config(find_models(config))  # a refused training leaves no file to the next one
     settings = config.model_dump(mode="json", by_alias=True, exclude_unset=True)
     make_folder(RUNS)
@@ -84,7 +84,7 @@ def _name_of(clips: Path) -> str:
     return name
 
 
-def _has_clips(config: AnyTraining, clips: Path) -> bool:
+def _has_clips(config: AnyTrainConfig, clips: Path) -> bool:
     """Whether a folder is that of a training, or seems to have a clip that it has encoded.
 
     The feature cache then compares the contents.
@@ -115,8 +115,8 @@ def _defaults(clips: Path, name: str, model: str) -> dict[str, Any]:
     batch_size = -(-min(device["batch_size"], count) // world_size()) * world_size()
     # Those of the published model are usual values, which are untested.
     epochs, lr = (20, 3e-3) if model in BUILT_IN else (100, 1e-4)
-    samples = max(epochs * len(videos), LEAST_EPOCHS * count)
-    steps = max(LEAST_STEPS, samples // batch_size)
+    samples = max(epochs * len(videos), MIN_EPOCHS * count)
+    steps = max(MIN_STEPS, samples // batch_size)
     dataset = {"type": "folder", "folder": clips, "sample_fps": made.fps, "repeat_frames": True}
     return {
         "task": "denoiser",

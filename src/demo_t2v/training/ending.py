@@ -16,7 +16,7 @@ from demo_t2v.training.checkpointing import Checkpoints, Resume, TrainState
 from demo_t2v.training.distributed.base import Engine
 
 
-class Ending:
+class ShutdownHandler:
     """A signal, an error, or a caller that takes no more log lines; a context manager.
 
     It handles ENDING_SIGNALS. A second SIGINT has the previous handler. A second SIGTERM is
@@ -102,7 +102,11 @@ class Ending:
 
 
 def find_reason(
-    ending: Ending, state: TrainState, checkpoints: Checkpoints, resume: Resume, trained: bool
+    ending: ShutdownHandler,
+    state: TrainState,
+    checkpoints: Checkpoints,
+    resume: Resume,
+    trained: bool,
 ) -> tuple[str, int] | None:
     """Why a run is no success, and the exit code; None for a success.
 

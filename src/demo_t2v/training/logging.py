@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from demo_t2v.config import ConfigError, read_json
 from demo_t2v.core.extras import install_command
-from demo_t2v.training.config import AnyTraining, DenoiserTraining
+from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.sample_videos import PREVIEW_FPS, Preview, SampleVideos
 from demo_t2v.training.task import Task
 
@@ -33,10 +33,12 @@ class RunLogger:
     the last step makes the videos of the trained model.
     """
 
-    def __init__(self, task: Task, config: AnyTraining) -> None:
+    def __init__(self, task: Task, config: AnyTrainConfig) -> None:
         self._config, self._step = config, 0
         self._boards: list[Board] = []
-        self._samples = SampleVideos(task, config) if isinstance(config, DenoiserTraining) else None
+        self._samples = (
+            SampleVideos(task, config) if isinstance(config, DenoiserTrainConfig) else None
+        )
 
     def __enter__(self) -> Self:
         if self._config.tensorboard is not None:
@@ -109,7 +111,7 @@ class Board(Protocol):
 class TensorBoard:
     """A run on TensorBoard. Raises ConfigError without its package."""
 
-    def __init__(self, config: AnyTraining) -> None:
+    def __init__(self, config: AnyTrainConfig) -> None:
         remedy = f"{install_command('train')}, or write null"
         self._module = _import("torch.utils.tensorboard", remedy)
         self._config = config
@@ -139,7 +141,7 @@ class TensorBoard:
 class WeightsAndBiases:
     """A run on Weights & Biases. Raises ConfigError without its package."""
 
-    def __init__(self, config: AnyTraining) -> None:
+    def __init__(self, config: AnyTrainConfig) -> None:
         self._module = _import("wandb", "pip install wandb, or leave it out")
         self._config, self._step = config, 0
         self._run: Any = None
@@ -175,7 +177,7 @@ def _import(module: str, remedy: str) -> Any:
         raise ConfigError(f"{name}: is not installed; {remedy}") from None
 
 
-def _folder_of_deepspeed(config: AnyTraining) -> Path | None:
+def _folder_of_deepspeed(config: AnyTrainConfig) -> Path | None:
     """The folder in which DeepSpeed's JSON wants the run's curves; it adds some of its own."""
     settings = read_json(config.deepspeed_config) if config.deepspeed_config is not None else {}
     given = settings.get("tensorboard", {})

@@ -29,11 +29,11 @@ from demo_t2v.diffusion.noise import shifted_timesteps
 from demo_t2v.diffusion.schedulers import make_scheduler
 from demo_t2v.loaders.motion_token_files import MotionWord, null_state
 from demo_t2v.losses.objective import DenoiserBatch, DenoiserOutput, Objective
-from demo_t2v.model_zoo.model import Model
+from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.models.autoencoder import encode_clips
 from demo_t2v.models.text import TextConditioner
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.training.config import MotionWordTraining
+from demo_t2v.training.config import MotionWordTrainConfig
 from demo_t2v.training.data.samples import sample_seed
 from demo_t2v.training.task import SimpleTask
 from demo_t2v.training.trainer import train
@@ -57,7 +57,9 @@ class MotionWordTask(SimpleTask):
     without a motion branch.
     """
 
-    def __init__(self, config: MotionWordTraining, pipeline: DemoPipeline, clips: Tensor) -> None:
+    def __init__(
+        self, config: MotionWordTrainConfig, pipeline: DemoPipeline, clips: Tensor
+    ) -> None:
         encoder = pipeline.motion_encoder
         if encoder is None or not pipeline.unet.config.motion:
             raise MotionWordError(
@@ -116,7 +118,7 @@ class MotionWordTask(SimpleTask):
         word.save(folder / WEIGHT_NAME)
 
 
-def _initial_vectors(pipeline: DemoPipeline, config: MotionWordTraining) -> Tensor:
+def _initial_vectors(pipeline: DemoPipeline, config: MotionWordTrainConfig) -> Tensor:
     """The vectors (K, D) of the content prompt's first tokens, then the vocabulary's mean.
 
     So the motion encoder begins with a text of a known kind that has no motion.
@@ -128,8 +130,8 @@ def _initial_vectors(pipeline: DemoPipeline, config: MotionWordTraining) -> Tens
 
 
 def learn_motion_word(
-    config: MotionWordTraining,
-    model: Model,
+    config: MotionWordTrainConfig,
+    model: ModelInfo,
     sources: Sequence[Path],
     out: Path,
     overwrite: bool = False,
@@ -166,7 +168,9 @@ def learn_motion_word(
     shutil.rmtree(run)
 
 
-def _run_name(config: MotionWordTraining, model: Model, clips: Sequence[NDArray[np.uint8]]) -> str:
+def _run_name(
+    config: MotionWordTrainConfig, model: ModelInfo, clips: Sequence[NDArray[np.uint8]]
+) -> str:
     """A hash of everything that the result depends on."""
     settings = config.model_dump_json(exclude={"log_dir"})
     combined = hashlib.sha256(f"{model.fingerprint} {settings}".encode())

@@ -21,34 +21,34 @@ from demo_t2v.loaders.model_folder import (
 )
 from demo_t2v.models.unet import DemoUNet, latent_multiple
 from demo_t2v.training.config import (
-    AnyTraining,
-    ClipTraining,
-    DecoderTraining,
-    DenoiserTraining,
+    AnyTrainConfig,
+    ClipTrainConfig,
+    DecoderTrainConfig,
+    DenoiserTrainConfig,
     Distillation,
-    LargerAutoencoderTraining,
-    MotionEncoderTraining,
+    LargerAutoencoderTrainConfig,
+    MotionEncoderTrainConfig,
 )
 
 Network = TypeVar("Network")
 
 
-def check_config(config: AnyTraining) -> None:
+def check_config(config: AnyTrainConfig) -> None:
     """Raise UserError for folders without the needed files, and for excluded combinations.
 
     The libraries would look for a missing folder on the hub.
     """
     match config:
-        case LargerAutoencoderTraining():
+        case LargerAutoencoderTrainConfig():
             _check_component("teacher", config.teacher, "vae", AUTOENCODER)
             _check_component("base", config.base, "vae", AUTOENCODER)
-        case DecoderTraining():
+        case DecoderTrainConfig():
             _check("base", config.base, "model_index.json", "vae/config.json")
-        case ClipTraining():
+        case ClipTrainConfig():
             _check_component("text", config.text, "content_encoder", TEXT_ENCODER)
-        case MotionEncoderTraining():
+        case MotionEncoderTrainConfig():
             _check_component("clip", config.clip, "content_encoder", TEXT_ENCODER)
-        case DenoiserTraining():
+        case DenoiserTrainConfig():
             kinds = {dataset.type for dataset in config.datasets}
             if config.p_motion_phrase and not kinds <= {"sprites", "toys"}:
                 raise ConfigError("p_motion_phrase: is for sprites and toys only; write 0")
@@ -84,11 +84,11 @@ def _check(key: str, folder: Path | None, *files: str) -> None:
             raise ConfigError(f"{key}: {folder}: {problem}; name the folder of a trained one")
 
 
-def _sees_single_frames(config: DenoiserTraining) -> bool:
+def _sees_single_frames(config: DenoiserTrainConfig) -> bool:
     return config.stills or config.num_frames == 1
 
 
-def _check_temporal_layers(config: DenoiserTraining) -> None:
+def _check_temporal_layers(config: DenoiserTrainConfig) -> None:
     """Raise ConfigError for clips and a network that denoises each frame separately."""
     if _sees_single_frames(config) or _sizes(config).get("temporal", True):
         return
@@ -100,7 +100,7 @@ def _check_temporal_layers(config: DenoiserTraining) -> None:
     )
 
 
-def _check_adapted_network(config: DenoiserTraining) -> None:
+def _check_adapted_network(config: DenoiserTrainConfig) -> None:
     """Raise UserError for layers that the base lacks, and for a start that is no adapter."""
     if config.lora is None or config.base is None:
         return
@@ -117,7 +117,7 @@ def _check_adapted_network(config: DenoiserTraining) -> None:
             )
 
 
-def _check_motion_losses(config: DenoiserTraining) -> None:
+def _check_motion_losses(config: DenoiserTrainConfig) -> None:
     """Raise ConfigError for motion losses on single frames, which have no motion, and for frames
     that are missing.
     """
@@ -153,7 +153,7 @@ def check_crop(crop: int | None, factor: int, resolution: int) -> None:
         )
 
 
-def _check_distillation(config: DenoiserTraining, student: Distillation) -> None:
+def _check_distillation(config: DenoiserTrainConfig, student: Distillation) -> None:
     """Raise ConfigError for a base that is no model, and for options that students do not have."""
     _check("base", config.base, "model_index.json", "content_encoder/config.json")
     for key in ("text_motion_weight", "regularization_weight"):
@@ -181,18 +181,18 @@ def _check_distillation(config: DenoiserTraining, student: Distillation) -> None
         raise ConfigError(f"distillation.motion_strength: {low} should be at most {high}")
 
 
-def has_motion_branch(config: DenoiserTraining) -> bool:
+def has_motion_branch(config: DenoiserTrainConfig) -> bool:
     """Whether the configured network has motion transformers."""
     return bool(_sizes(config).get("motion", True))
 
 
-def denoiser_multiple(config: DenoiserTraining) -> int:
+def denoiser_multiple(config: DenoiserTrainConfig) -> int:
     """The number of which the sides of the denoiser's latents are multiples."""
     levels = signature(DemoUNet).parameters["block_out_channels"].default
     return latent_multiple({"block_out_channels": levels, **_sizes(config)})
 
 
-def _sizes(config: DenoiserTraining) -> Mapping[str, Any]:
+def _sizes(config: DenoiserTrainConfig) -> Mapping[str, Any]:
     """The given sizes of the network: those of the base, replaced by those in `model`."""
     base = DemoUNet.load_config(config.base / "unet") if config.base else {}
     return {**base, **config.model}
@@ -209,7 +209,7 @@ def build(kind: Callable[..., Network], sizes: Mapping[str, Any]) -> Network:
 
 
 def check_fit(
-    config: DenoiserTraining, unet: DemoUNet, content: CLIPTextModel, channels: int, side: int
+    config: DenoiserTrainConfig, unet: DemoUNet, content: CLIPTextModel, channels: int, side: int
 ) -> None:
     """Raise ConfigError unless the denoiser accepts the latents and the content encoder's states.
 

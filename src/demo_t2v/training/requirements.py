@@ -8,7 +8,7 @@ from typing import Final
 from demo_t2v.config import ConfigError, read_json
 from demo_t2v.core.build_tools import check_extension_compiler, extensions_folder
 from demo_t2v.core.extras import install_command
-from demo_t2v.training.config import DenoiserTraining, TrainConfig
+from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
 
 _PACKAGES: Final = {
     "accelerate": f"training needs accelerate: {install_command('train')}",
@@ -32,7 +32,7 @@ def check_requirements(config: TrainConfig) -> None:
         needed.append("bitsandbytes")
     if config.deepspeed_config is not None:
         needed.append("deepspeed")
-    if isinstance(config, DenoiserTraining) and config.flow == "raft":
+    if isinstance(config, DenoiserTrainConfig) and config.flow == "raft":
         estimates = config.text_motion_weight and not config.stills
         if estimates and config.model.get("motion", True):
             needed.append("torchvision")

@@ -24,7 +24,7 @@ from demo_t2v.core.launch import world_size
 from demo_t2v.losses.optical_flow import lucas_kanade, video_flow
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.checkpointing import Checkpoints, read_weights
-from demo_t2v.training.config import DenoiserTraining, SpritesDataset
+from demo_t2v.training.config import DenoiserTrainConfig, SpritesDataset
 from demo_t2v.training.distributed.base import PRECISIONS
 from demo_t2v.training.distributed.model_weights import load_weights, named_weights
 from demo_t2v.training.task import Task
@@ -55,7 +55,7 @@ class SampleVideos:
     Only the main process makes them.
     """
 
-    def __init__(self, task: Task, config: DenoiserTraining) -> None:
+    def __init__(self, task: Task, config: DenoiserTrainConfig) -> None:
         self._task, self._config = task, config
         self._sharded = config.deepspeed_config is not None or (config.fsdp and world_size() > 1)
         self._reached: int | None = None

@@ -34,7 +34,7 @@ from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.training.averaged_weights import averaged_weights
 from demo_t2v.training.checkpointing import (
     Checkpoints,
-    Proof,
+    ProbeBatch,
     Resume,
     TrainState,
     read_weights,
@@ -45,7 +45,7 @@ from demo_t2v.training.data.prefetch import Prefetcher
 from demo_t2v.training.distributed.base import Engine, TrainingStopped
 from demo_t2v.training.distributed.engines import make_engine
 from demo_t2v.training.distributed.model_weights import load_weights
-from demo_t2v.training.ending import Ending, find_reason
+from demo_t2v.training.ending import ShutdownHandler, find_reason
 from demo_t2v.training.run_lock import lock_run
 from demo_t2v.training.task import Task
 from demo_t2v.training.validation import validation_loss
@@ -104,10 +104,13 @@ def _train(
         if on_start:
             on_start(state.step)
     checkpoints.last = state.step
-    with Ending(engine) as ending, Prefetcher(engine, state.step, state.position) as batches:
+    with (
+        ShutdownHandler(engine) as ending,
+        Prefetcher(engine, state.step, state.position) as batches,
+    ):
         pace = _Pace(engine, batches, state.step)
         data: Mapping[str, Any] | None = batches.data_state
-        proof: Proof | None = None
+        proof: ProbeBatch | None = None
         try:
             while (
                 state.step < config.num_steps
@@ -125,7 +128,7 @@ def _train(
                 if norm is not None:
                     engine.update_average()
                     figures |= {"grad_norm": norm} | rates
-                    proof = proof or Proof(batch, engine.check(batch))
+                    proof = proof or ProbeBatch(batch, engine.check(batch))
                 _count_step(state, None if norm is None else figures, config.batch_size)
                 data = batches.data_state
                 line, is_last = None, state.step == config.num_steps

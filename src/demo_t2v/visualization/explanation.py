@@ -18,7 +18,7 @@ from PIL import Image
 from torch import Tensor
 
 from demo_t2v.config import ConfigError
-from demo_t2v.config.inference import CompleteConfig
+from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.data.clips import whole_clips
 from demo_t2v.data.clips.whole_clips import Frames, spread_indices
 from demo_t2v.data.video import Sampling
@@ -28,7 +28,7 @@ from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.prompt_embeds import check_motion, prompt_arguments
 from demo_t2v.inference.runner import OnProgress, Runner
 from demo_t2v.loaders.model_folder import ModelError
-from demo_t2v.model_zoo.model import Model
+from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.models.autoencoder import encode_clips
 from demo_t2v.visualization.frame_overlays import enlarged, flow_row, heat_row
 from demo_t2v.visualization.grids import labelled_grid
@@ -54,7 +54,7 @@ class Explanation:
 
 
 def check_explainable(
-    model: Model, config: CompleteConfig, job: Job, against: str | None, given: bool
+    model: ModelInfo, config: ResolvedConfig, job: Job, against: str | None, given: bool
 ) -> None:
     """Raise ModelError, ConfigError or MotionPromptError for what cannot be explained.
 
@@ -73,7 +73,7 @@ def check_explainable(
     check_motion([job, second], config, model.speed_calibration)
 
 
-def read_clip(file: Path, config: CompleteConfig) -> Frames:
+def read_clip(file: Path, config: ResolvedConfig) -> Frames:
     """A clip of a video file or a folder of pictures, like the model's videos with `fps`.
 
     A longer video gives a clip at a place that the seed selects, a shorter one repeats frames.

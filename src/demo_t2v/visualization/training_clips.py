@@ -7,14 +7,14 @@ from typing import Final
 
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.data.clips.whole_clips import spread_indices
-from demo_t2v.training.config import DenoiserTraining, ShardsDataset
+from demo_t2v.training.config import DenoiserTrainConfig, ShardsDataset
 from demo_t2v.training.data.sources import epoch_seed, open_source
 from demo_t2v.visualization.grids import CAPTION, frame_cells, labelled_grid
 
 _ROWS: Final = 12
 
 
-def write_clip_sheet(config: DenoiserTraining, file: Path) -> None:
+def write_clip_sheet(config: DenoiserTrainConfig, file: Path) -> None:
     """Write a JPEG with a row for each of up to twelve clips: its caption, then its frames.
 
     They are cut as for the training, from videos that are evenly spread over the first data set. A

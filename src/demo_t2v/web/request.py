@@ -27,7 +27,7 @@ from demo_t2v.core.messages import printable
 from demo_t2v.data.video.images import read_picture
 from demo_t2v.inference.grid import Grid
 from demo_t2v.inference.pictures import fitted_size
-from demo_t2v.model_zoo.model import Model, model_of
+from demo_t2v.model_zoo.model import ModelInfo, model_of
 from demo_t2v.web.fields import (
     RANDOM_SEED,
     Bound,
@@ -231,14 +231,14 @@ class Limits:
             motion.latent_weights(latents, self.frames_per_latent, crossfade)
 
 
-def _tabs(model: Model) -> Collection[Tab]:
+def _tabs(model: ModelInfo) -> Collection[Tab]:
     """Some tabs need motion prompts, and some of these a motion branch."""
     if not model.has_motion:
         return TABS[:1]
     return ("generate", "decompose", "grid") if "motion_strength" in model.lacking else TABS
 
 
-def _sampling(model: Model, preset: PresetName) -> tuple[Any, ...]:
+def _sampling(model: ModelInfo, preset: PresetName) -> tuple[Any, ...]:
     """The values of `SAMPLING` that a preset has for a model."""
     config = model.complete(InferenceConfig(preset=preset))
     return tuple(getattr(config, name) for name in SAMPLING)

@@ -8,7 +8,7 @@ from typing import Final
 from demo_t2v.config import InferenceConfig
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.model_zoo.memory import read_networks
-from demo_t2v.model_zoo.model import Model
+from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.web.request import GenerationRequest
 
 _START: Final = 15.0
@@ -21,7 +21,7 @@ TFLOP for 16 frames of 256x256 pixels; the rate is that of 50 TFLOP/s, a fifth o
 Pro 6000 Blackwell reaches at best. It is not measured."""
 
 
-def gpu_seconds(model: Model, request: GenerationRequest) -> int:
+def gpu_seconds(model: ModelInfo, request: GenerationRequest) -> int:
     """The seconds to ask ZeroGPU for, which may end a request that takes longer.
 
     It refuses a request for more seconds than the visitor has left, and serves short ones first.

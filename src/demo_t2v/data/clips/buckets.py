@@ -20,7 +20,7 @@ from demo_t2v.data.video.sampling import Sampling
 from demo_t2v.data.video.sampling import Shape as Shape
 
 
-class Measures(NamedTuple):
+class VideoMetadata(NamedTuple):
     """What the shape and the number of a file's clips follow from."""
 
     aspect: float
@@ -54,18 +54,18 @@ class Buckets:
         """
         return self.shape_of(self.measure(file))
 
-    def measure(self, file: Path, *, with_aspect: bool = False) -> Measures:
+    def measure(self, file: Path, *, with_aspect: bool = False) -> VideoMetadata:
         """Measure a video or a picture. Raises VideoError, OSError.
 
         Where all clips have one shape, a file's aspect ratio is 1, unless it is asked for.
         """
         if kind(file) == "picture":
-            return Measures(picture_aspect(file) if self.multiple else 1.0, 1, Fraction(0))
+            return VideoMetadata(picture_aspect(file) if self.multiple else 1.0, 1, Fraction(0))
         if self.vary or with_aspect:
-            return Measures(*measure(file, self.sampling))
-        return Measures(1.0, *measure_length(file, self.sampling))
+            return VideoMetadata(*measure(file, self.sampling))
+        return VideoMetadata(1.0, *measure_length(file, self.sampling))
 
-    def shape_of(self, file: Measures) -> Shape:
+    def shape_of(self, file: VideoMetadata) -> Shape:
         """The shape of the clips of a file with these measures."""
         frames = self.frames(file.frames, file.rate) if file.rate else 1
         return Shape(frames, *self.size(file.aspect))

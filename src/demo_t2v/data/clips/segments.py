@@ -9,7 +9,7 @@ from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.video.sampling import Shape
 
 
-class Pieces:
+class SegmentedClips:
     """The clips of `videos` by their numbers, those of a video one after another.
 
     The clips of a long video show all of it in every epoch, and begin elsewhere in each. Every file

@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.data.clips.bad_videos import MIN_TRIED, BadVideos, reason
-from demo_t2v.data.clips.buckets import Buckets, Measures, Shape
+from demo_t2v.data.clips.buckets import Buckets, Shape, VideoMetadata
 from demo_t2v.data.clips.captions import find_video, read_captions
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.errors import ClipError, VideoError
@@ -24,7 +24,7 @@ from demo_t2v.data.video.images import read_still
 from demo_t2v.data.video.reading import sample_video
 from demo_t2v.data.video.sampling import Sampling
 
-_MOST_DRAWN: Final = 100_000
+_MAX_DRAWS: Final = 100_000
 """Rows to be drawn for one clip, since most videos of a table may be missing."""
 MEASURED: Final = 500
 """Videos that are opened to describe a data set."""
@@ -68,7 +68,7 @@ class VideoClips:
         self.sampling = Sampling(frames, fps, resolution, repeat_frames)
         self.buckets = Buckets(self.sampling, multiple, lengths)
         self.split = split
-        self._looked: dict[int, Measures] = {}
+        self._looked: dict[int, VideoMetadata] = {}
         """Of the videos that `look` found usable."""
         self._shapes: dict[int, Shape] = {}
         self._pieces: dict[int, int] = {}
@@ -141,7 +141,7 @@ class VideoClips:
         step = -(-len(self) // _LOOKED_AT)
         return range(-(-rows.start // step) * step, rows.stop, step)
 
-    def look(self, samples: int) -> list[tuple[str, Measures]]:
+    def look(self, samples: int) -> list[tuple[str, VideoMetadata]]:
         """Captions and measures of usable videos, before a training of `samples` clips.
 
         Of a long table, rows at equal distances are looked at. `bad.on_bad` gets the others; damage
@@ -191,7 +191,7 @@ class VideoClips:
             if (pieces := self.pieces_of(found)) > 1:
                 self._pieces[row] = pieces
 
-    def pieces_of(self, file: Measures) -> int:
+    def pieces_of(self, file: VideoMetadata) -> int:
         """The number of clips of a file with these measures."""
         frames = self.buckets.shape_of(file).frames
         whole = replace(self.sampling, frames=frames)
@@ -281,7 +281,7 @@ class VideoClips:
             raise IndexError(f"there is no row {index} of {len(self)}")
         yield index
         rng = np.random.default_rng([seed, index, len(self)])
-        for _ in range(_MOST_DRAWN // MIN_TRIED):
+        for _ in range(_MAX_DRAWS // MIN_TRIED):
             yield from rng.integers(len(self), size=MIN_TRIED - 1).tolist()
 
 

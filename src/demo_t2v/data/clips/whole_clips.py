@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from PIL import Image, ImageOps
 
 from demo_t2v.core.atomic_io import reason
-from demo_t2v.data.errors import VideoError, naming
+from demo_t2v.data.errors import VideoError, prefix_errors
 from demo_t2v.data.folder import is_leftover, kind
 from demo_t2v.data.video.images import read_picture
 from demo_t2v.data.video.reading import decode_frames, read_video, sample_clip
@@ -65,7 +65,7 @@ def read_clip(
     try:
         if sampling is None and not source.is_dir():
             return read_video(source)
-        with naming(source):
+        with prefix_errors(source):
             if source.is_dir():
                 return _cut(list_frames(source), sampling, picture_rate, rng)
             assert sampling is not None
@@ -127,7 +127,7 @@ class StoredFrames:
     dtype: ClassVar[np.dtype[np.uint8]] = np.dtype(np.uint8)
 
     def __iter__(self) -> Iterator[Frames]:
-        with naming(self.file):
+        with prefix_errors(self.file):
             if self.file.is_dir():
                 yield from (np.asarray(read_picture(frame)) for frame in list_frames(self.file))
             else:

@@ -22,11 +22,11 @@ from av.stream import Disposition
 
 from demo_t2v.core.text_files import describe_other
 from demo_t2v.data.errors import VideoError as VideoError
-from demo_t2v.data.errors import naming as naming
+from demo_t2v.data.errors import prefix_errors as prefix_errors
 
 _REORDERED: Final = 32
 """Frames between which decoding order may differ from presentation order; H.264 has 16."""
-_LONGEST: Final = 10**6
+_MAX_VIDEO_LENGTH: Final = 10**6
 """Seconds; a seek to this time after the first frame finds the last keyframe."""
 
 
@@ -115,7 +115,7 @@ def _main_stream(container: InputContainer) -> av.VideoStream | None:
     return None
 
 
-class Footage:
+class VideoReader:
     """An open video: the times of its frames, and the frames at given times.
 
     `first` and `last` are the times of the first and the last frame, `time_base` is their unit in
@@ -240,7 +240,7 @@ class Footage:
 
     def _find_last(self) -> int:
         """Time of the last frame: from packets after the last keyframe, or from all packets."""
-        after_all = self.first + int(_LONGEST / self.time_base)
+        after_all = self.first + int(_MAX_VIDEO_LENGTH / self.time_base)
         for tick in (after_all, None):
             shown = [(p.is_keyframe, self._time(p)) for p in self._packets(tick) if _is_shown(p)]
             times = [time for _, time in shown if time is not None]

@@ -82,7 +82,7 @@ def is_read_by_pillow(source: Path | BinaryIO) -> bool:
 
 
 class AnimatedPicture:
-    """An open WebP or AVIF, with the interface of `Footage`; a still one has one frame.
+    """An open WebP or AVIF, with the interface of `VideoReader`; a still one has one frame.
 
     Raises VideoError, OSError.
     """

@@ -14,8 +14,8 @@ from av.video.reformatter import Colorspace, Interpolation, VideoReformatter
 from numpy.typing import NDArray
 from PIL import Image
 
-from demo_t2v.data.errors import VideoError, naming
-from demo_t2v.data.video.decoding import Footage, ffmpeg_errors, mean_rate
+from demo_t2v.data.errors import VideoError, prefix_errors
+from demo_t2v.data.video.decoding import VideoReader, ffmpeg_errors, mean_rate
 from demo_t2v.data.video.hdr import to_sdr
 from demo_t2v.data.video.images import AnimatedPicture, is_read_by_pillow, on_white
 from demo_t2v.data.video.sampling import Sampling
@@ -35,7 +35,7 @@ def read_video(file: Path) -> tuple[NDArray[np.uint8], float]:
     for a file that holds no video or frames of different sizes, OSError for one that cannot be
     read.
     """
-    with naming(file), ffmpeg_errors(), closing(_open(file)) as video:
+    with prefix_errors(file), ffmpeg_errors(), closing(_open(file)) as video:
         frames = [*_pictures(video)]
         if not frames or not video.rate:
             raise VideoError("holds no frames")
@@ -99,21 +99,21 @@ def measure(source: Path, sampling: Sampling) -> tuple[float, int, Fraction]:
     with ffmpeg_errors(), closing(_open(source)) as video:
         frame = next(video.frames_at([video.first]))
         aspect = frame.width * video.pixel_aspect / frame.height
-        return (1 / aspect if _lies(frame) else aspect, *_length(video, sampling))
+        return (1 / aspect if _is_rotated_90(frame) else aspect, *_length(video, sampling))
 
 
-def _open(source: Path | BinaryIO) -> Footage | AnimatedPicture:
-    return AnimatedPicture(source) if is_read_by_pillow(source) else Footage(source)
+def _open(source: Path | BinaryIO) -> VideoReader | AnimatedPicture:
+    return AnimatedPicture(source) if is_read_by_pillow(source) else VideoReader(source)
 
 
-def _pictures(video: Footage | AnimatedPicture) -> Iterator[NDArray[np.uint8]]:
+def _pictures(video: VideoReader | AnimatedPicture) -> Iterator[NDArray[np.uint8]]:
     """All frames (H, W, 3) as they are shown."""
     scaler = VideoReformatter()  # `to_ndarray` alone would set one up for each frame
     for frame in video.frames():
         yield _upright(scaler.reformat(_opaque(frame), **_RGB).to_ndarray(), frame)
 
 
-def _length(video: Footage | AnimatedPicture, sampling: Sampling) -> tuple[int, Fraction]:
+def _length(video: VideoReader | AnimatedPicture, sampling: Sampling) -> tuple[int, Fraction]:
     """The number of frames of a video, and the frame rate in Hz.
 
     In short and in slow videos, of which a clip may need each frame, frames are counted. Otherwise
@@ -131,7 +131,7 @@ def _fit(
     frame: av.VideoFrame, size: tuple[int, int], pixel: float, scaler: VideoReformatter
 ) -> NDArray[np.uint8]:
     """The scaled centre of a frame, uint8 (*size, 3); `pixel` is width / height of a pixel."""
-    rows, columns = reversed(size) if _lies(frame) else size
+    rows, columns = reversed(size) if _is_rotated_90(frame) else size
     aspect = frame.width * pixel / frame.height
     height, width = max(rows, round(columns / aspect)), max(columns, round(rows * aspect))
     scaled = scaler.reformat(_opaque(frame), width, height, **_SCALING)
@@ -151,7 +151,7 @@ def _opaque(frame: av.VideoFrame) -> av.VideoFrame:
     return av.VideoFrame.from_ndarray(shown, format="rgb24")
 
 
-def _lies(frame: av.VideoFrame) -> bool:
+def _is_rotated_90(frame: av.VideoFrame) -> bool:
     """Whether a frame is stored on its side."""
     return round(frame.rotation / 90) % 2 == 1
 

@@ -22,9 +22,9 @@ from transformers import AutoImageProcessor
 from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import atomic_write, digest, make_folder, reason
 from demo_t2v.core.devices import process_device
-from demo_t2v.core.messages import quieten_libraries
+from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.data.clips.whole_clips import Frames, spread_indices
-from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, naming
+from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, prefix_errors
 from demo_t2v.evaluation.videos import VideoClip
 from demo_t2v.loaders.model_folder import ModelError, first_line, load_network, network_files
 from demo_t2v.model_zoo.readers import read_object
@@ -98,7 +98,7 @@ class FeatureNetwork(ABC):
         frames = clip.frames
         if self._max_frames is not None and self._max_frames < len(frames):
             frames = frames[spread_indices(len(frames), self._max_frames)]
-        with naming(clip.name):
+        with prefix_errors(clip.name):
             return self.extract(frames) if self._cache is None else self._cached(frames)
 
     def _cached(self, frames: Frames) -> Features:
@@ -151,7 +151,7 @@ class ImageNetwork(FeatureNetwork):
                 f"needs weights: name a folder or a repository of the hub by {self.option} "
                 f"({self.example})"
             )
-        quieten_libraries()
+        silence_library_logs()
         try:
             self.folder = resolve_component(source, *self.kinds)
             kind = self.kinds[read_object(self.folder / "config.json")["model_type"]]

@@ -11,7 +11,7 @@ from torch.nn import functional as F
 
 from demo_t2v.core.atomic_io import digest
 from demo_t2v.core.devices import process_device
-from demo_t2v.core.messages import quieten_libraries
+from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError
 from demo_t2v.evaluation.networks.network import FeatureNetwork, Features
@@ -83,7 +83,7 @@ def _load(folder: Path) -> Any:
 
     kinds = read_object(folder / "config.json").get("architectures") or []
     classifies = "VideoMAEForVideoClassification" in kinds
-    quieten_libraries()
+    silence_library_logs()
     kind = VideoMAEForVideoClassification if classifies else VideoMAEModel
     network = load_network(kind, folder, dtype=torch.float32)
     if classifies:

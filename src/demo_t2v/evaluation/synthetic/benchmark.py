@@ -15,7 +15,7 @@ from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import video_settings
 from demo_t2v.data.clips.whole_clips import Frames
-from demo_t2v.evaluation.errors import naming
+from demo_t2v.evaluation.errors import prefix_errors
 from demo_t2v.evaluation.measurement import measure
 from demo_t2v.evaluation.synthetic.prompts import HELD_OUT, TRAINED, SpritePrompt, list_prompts
 from demo_t2v.evaluation.synthetic.score import BENCHMARK_VERSION, REAL_CLIPS, Report, Subject
@@ -68,7 +68,7 @@ def evaluate(
     prompts = prompts_of(world, num_trained, num_held_out, config.seed, known)
     complete = {}
     for role, found in resolved.items():
-        with naming(found.name):
+        with prefix_errors(found.name):
             complete[role] = complete_to_score(found, config)
     jobs = make_jobs([(prompt.id, prompt.prompt) for prompt in prompts], 1, config.seed, config)
     metric = replace(sprite_score(prompts), min_frames=1)

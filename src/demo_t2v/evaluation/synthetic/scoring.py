@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import CompleteConfig
+from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.messages import quoted
 from demo_t2v.data.clips.whole_clips import spread_indices
-from demo_t2v.evaluation.errors import EvaluationError, naming
+from demo_t2v.evaluation.errors import EvaluationError, prefix_errors
 from demo_t2v.evaluation.measurement import check_videos, measure
 from demo_t2v.evaluation.metrics.metric import Metric
 from demo_t2v.evaluation.results import name_folder
@@ -23,7 +23,7 @@ from demo_t2v.evaluation.statistics import percentage
 from demo_t2v.evaluation.synthetic.prompts import SpritePrompt
 from demo_t2v.evaluation.synthetic.score import BENCHMARK_VERSION, Report, Subject, VideoScore
 from demo_t2v.evaluation.videos import VideoClip, VideoSource, list_videos, one_model
-from demo_t2v.model_zoo.model import Model
+from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.synthetic.scene import SIDE
 
 FPS: Final = 8
@@ -34,7 +34,7 @@ MIN_FRAMES: Final = 8
 """Fewer frames of a file do not tell all motions apart."""
 
 
-def complete_to_score(model: Model, config: InferenceConfig) -> CompleteConfig:
+def complete_to_score(model: ModelInfo, config: InferenceConfig) -> ResolvedConfig:
     """The settings of a model's videos, checked before any is made.
 
     Raises ConfigError, and EvaluationError for videos that are too small.
@@ -133,7 +133,7 @@ def _score(clip: VideoClip, prompts: Mapping[str, SpritePrompt]) -> dict[str, An
         )
     length = len(clip.frames)
     count = min(length, max(FRAMES, round(length * FPS / clip.fps)))
-    with naming(clip.name):
+    with prefix_errors(clip.name):
         seen = prompt.see(clip.frames[spread_indices(length, count)])
     right = VideoScore.of(prompt, seen).right
     pairs = "held out" if prompt.held_out else "trained"

@@ -32,42 +32,42 @@ from demo_t2v.training.config.datasets import (
     VideoDataset,
     WebvidDataset,
 )
-from demo_t2v.training.config.denoiser import DenoiserTraining, Distillation, Lora
+from demo_t2v.training.config.denoiser import DenoiserTrainConfig, Distillation, Lora
 from demo_t2v.training.config.encoders import (
-    AutoencoderTraining,
-    ClipTraining,
-    DecoderTraining,
-    LargerAutoencoderTraining,
-    MotionEncoderTraining,
-    MotionWordTraining,
-    WorldTraining,
+    AutoencoderTrainConfig,
+    ClipTrainConfig,
+    DecoderTrainConfig,
+    LargerAutoencoderTrainConfig,
+    MotionEncoderTrainConfig,
+    MotionWordTrainConfig,
+    SyntheticTrainConfig,
 )
 
 __all__ = [
     "AnyDataset",
-    "AnyTraining",
-    "AutoencoderTraining",
-    "ClipTraining",
+    "AnyTrainConfig",
+    "AutoencoderTrainConfig",
+    "ClipTrainConfig",
     "CustomDataset",
     "Dataset",
-    "DecoderTraining",
-    "DenoiserTraining",
+    "DecoderTrainConfig",
+    "DenoiserTrainConfig",
     "Distillation",
     "FileDataset",
     "FolderDataset",
-    "LargerAutoencoderTraining",
+    "LargerAutoencoderTrainConfig",
     "Lora",
-    "MotionEncoderTraining",
-    "MotionWordTraining",
+    "MotionEncoderTrainConfig",
+    "MotionWordTrainConfig",
     "OneOrMoreDatasets",
     "ShardsDataset",
     "SpritesDataset",
     "StoredDataset",
+    "SyntheticTrainConfig",
     "ToysDataset",
     "TrainConfig",
     "VideoDataset",
     "WebvidDataset",
-    "WorldTraining",
     "find_models",
     "fit_device",
 ]
@@ -80,18 +80,18 @@ _COMPONENTS: Final[Mapping[str, Sequence[str]]] = {
 }
 """Keys for a model of which one component is used, which may also be alone in a repository."""
 
-AnyTraining = Annotated[
-    AutoencoderTraining
-    | LargerAutoencoderTraining
-    | DecoderTraining
-    | ClipTraining
-    | MotionEncoderTraining
-    | DenoiserTraining,
+AnyTrainConfig = Annotated[
+    AutoencoderTrainConfig
+    | LargerAutoencoderTrainConfig
+    | DecoderTrainConfig
+    | ClipTrainConfig
+    | MotionEncoderTrainConfig
+    | DenoiserTrainConfig,
     Field(discriminator="task"),
 ]
 
 
-def find_models(config: AnyTraining) -> AnyTraining:
+def find_models(config: AnyTrainConfig) -> AnyTrainConfig:
     """The configuration with folders for the names of models, as `--model` takes them.
 
     A `resolution` that is not given is that of `base`. Raises ModelError.
@@ -106,7 +106,7 @@ def find_models(config: AnyTraining) -> AnyTraining:
     found = config.model_copy(update=folders)
     base = folders.get("base")
     if (
-        not isinstance(found, DenoiserTraining)
+        not isinstance(found, DenoiserTrainConfig)
         or base is None
         or "resolution" in found.model_fields_set
         or not (base / "model_index.json").is_file()
@@ -136,7 +136,7 @@ def _find(name: str, kinds: Sequence[str]) -> Path:
     return download(name, checks)
 
 
-def fit_device(config: AnyTraining) -> AnyTraining:
+def fit_device(config: AnyTrainConfig) -> AnyTrainConfig:
     """The configuration for this machine: without a GPU float16 becomes float32.
 
     A warning reports this, and a launcher that found no GPU.

@@ -7,11 +7,11 @@ from typing import Annotated, Literal, Self
 
 from pydantic import BeforeValidator, Field
 
-from demo_t2v.config import Aliases, Strict
+from demo_t2v.config import Aliases, StrictConfig
 from demo_t2v.config.yaml_text import AnyKeys, ExpandedPath, OptionalPath, none_if_off
 
 
-class TrainConfig(Strict):
+class TrainConfig(StrictConfig):
     """The keys of every training stage."""
 
     log_dir: ExpandedPath

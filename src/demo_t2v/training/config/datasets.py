@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Discriminator, Field, Tag
 
-from demo_t2v.config import Strict
+from demo_t2v.config import StrictConfig
 from demo_t2v.config.yaml_text import AnyKeys, ExpandedPath
 from demo_t2v.synthetic.sprites.renderer import MOTIONS, THINGS
 
@@ -29,7 +29,7 @@ def _check_figures(names: tuple[str, ...]) -> tuple[str, ...]:
     return names
 
 
-class Dataset(Strict):
+class Dataset(StrictConfig):
     """A source of captioned clips."""
 
     data_seed: int = Field(0, ge=0)

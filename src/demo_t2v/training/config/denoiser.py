@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo
 
-from demo_t2v.config import Aliases, Strict
+from demo_t2v.config import Aliases, StrictConfig
 from demo_t2v.config.values import Interval
 from demo_t2v.config.yaml_text import ExpandedPath, OptionalPath
 from demo_t2v.models.lora_targets import LoraTarget
@@ -14,7 +14,7 @@ from demo_t2v.training.config.base import TrainConfig
 from demo_t2v.training.config.datasets import AnyDataset, OneOrMoreDatasets
 
 
-class Lora(Strict):
+class Lora(StrictConfig):
     """A LoRA adapter (arXiv 2106.09685), trained on a frozen base."""
 
     target: LoraTarget = "motion"
@@ -28,7 +28,7 @@ class Lora(Strict):
     """A finished adapter to start from, with the same layers, rank and alpha; None: no change."""
 
 
-class Distillation(Strict):
+class Distillation(StrictConfig):
     """A student of a few steps without guidance, which learns from the frozen `base`.
 
     The configuration's `num_inference_steps` are the student's steps, and its
@@ -99,7 +99,7 @@ def _check_distillation(student: Distillation | None, info: ValidationInfo) -> D
     return student
 
 
-class DenoiserTraining(TrainConfig):
+class DenoiserTrainConfig(TrainConfig):
     """Stages 3 to 5: an image denoiser (`temporal: false` in `model`), the base denoiser
     (`motion: false`), then DEMO, each on top of the one before.
     """
@@ -247,7 +247,7 @@ class DenoiserTraining(TrainConfig):
         )
 
 
-def generate_command(config: DenoiserTraining) -> list[str]:
+def generate_command(config: DenoiserTrainConfig) -> list[str]:
     """The command that makes a video with what a finished training wrote."""
     prompt = config.preview_prompts[0] if config.preview_prompts else "PROMPT"
     final = str(config.log_dir / "final")

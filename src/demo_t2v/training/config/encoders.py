@@ -12,14 +12,14 @@ from demo_t2v.synthetic import World
 from demo_t2v.training.config.base import TrainConfig
 
 
-class WorldTraining(TrainConfig):
+class SyntheticTrainConfig(TrainConfig):
     """A training on clips that are drawn while it runs."""
 
     world: World = "sprites"
     """The world of the clips: things that move, or animated figures."""
 
 
-class AutoencoderTraining(WorldTraining):
+class AutoencoderTrainConfig(SyntheticTrainConfig):
     """Stage 1: frames to latents and back."""
 
     task: Literal["autoencoder"]
@@ -40,7 +40,7 @@ def _check_teacher(teacher: Path | None, info: ValidationInfo) -> Path | None:
     return teacher
 
 
-class LargerAutoencoderTraining(WorldTraining):
+class LargerAutoencoderTrainConfig(SyntheticTrainConfig):
     """An autoencoder with given latents: in the sprite world, those of a trained one for smaller
     frames, its teacher; in `toys`, small pictures.
     """
@@ -67,7 +67,7 @@ class LargerAutoencoderTraining(WorldTraining):
     """Number of first steps that train on `crop`."""
 
 
-class DecoderTraining(TrainConfig):
+class DecoderTrainConfig(TrainConfig):
     """The decoder of a trained model of the world `toys`, for latents that its denoiser makes."""
 
     task: Literal["decoder"]
@@ -77,7 +77,7 @@ class DecoderTraining(TrainConfig):
     """Weight of the figure's pixels in the loss; the scene's is 1."""
 
 
-class ClipTraining(WorldTraining):
+class ClipTrainConfig(SyntheticTrainConfig):
     """Stage 2: contrastive training on captions and still frames."""
 
     task: Literal["clip"]
@@ -88,7 +88,7 @@ class ClipTraining(WorldTraining):
     trained."""
 
 
-class MotionEncoderTraining(WorldTraining):
+class MotionEncoderTrainConfig(SyntheticTrainConfig):
     """The start of the motion encoder: it predicts small clips from their captions."""
 
     task: Literal["motion_encoder"]
@@ -100,7 +100,7 @@ class MotionEncoderTraining(WorldTraining):
     """Number of tokens of a new tokenizer."""
 
 
-class MotionWordTraining(TrainConfig):
+class MotionWordTrainConfig(TrainConfig):
     """Learns the vectors of a motion word; all networks are frozen.
 
     The defaults are those of `demo-t2v learn-motion`, chosen on the built-in model.

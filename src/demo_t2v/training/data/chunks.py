@@ -15,7 +15,7 @@ from demo_t2v.data.clips.source import CaptionedClip, ClipSource
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.training.config import (
     CustomDataset,
-    DenoiserTraining,
+    DenoiserTrainConfig,
     FileDataset,
     ShardsDataset,
     SpritesDataset,
@@ -93,7 +93,7 @@ class ShardChunks:
     total = None
     """All clips are trained on."""
 
-    def __init__(self, config: DenoiserTraining, dataset: ShardsDataset) -> None:
+    def __init__(self, config: DenoiserTrainConfig, dataset: ShardsDataset) -> None:
         self._files = shard_files(dataset.folder)
         self._config, self._dataset = config, dataset
         self.bad = BadVideos(str(dataset.folder), dataset.max_bad_share)
@@ -116,7 +116,7 @@ Chunks = SourceChunks | ShardChunks
 """A data set's clips in chunks, which processes can encode in any order."""
 
 
-def open_chunks(config: DenoiserTraining) -> Chunks:
+def open_chunks(config: DenoiserTrainConfig) -> Chunks:
     """The only data set of a configuration in chunks. Raises ClipError, ConfigError."""
     (dataset,) = config.datasets
     if isinstance(dataset, ShardsDataset):
@@ -134,7 +134,7 @@ _OF_PLACES: Final = {"folder", "video_dir", "path_column", "caption_column"}
 """Keys that say where videos and captions are, not what they are."""
 
 
-def clip_descriptions(config: DenoiserTraining, chunks: Chunks) -> tuple[str, ...]:
+def clip_descriptions(config: DenoiserTrainConfig, chunks: Chunks) -> tuple[str, ...]:
     """A text that differs where clips are cut differently, then those that earlier versions wrote.
 
     What the videos and captions are is not in it: see `Chunks.versions`. A key that a later version

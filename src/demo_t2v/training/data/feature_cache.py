@@ -28,7 +28,7 @@ from demo_t2v.core.launch import local_rank
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.folder import first_few
-from demo_t2v.training.config import AnyTraining, DenoiserTraining
+from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.data.chunks import CAPTIONS, PATHS, clip_descriptions, open_chunks
 from demo_t2v.training.data.features import FeatureExtractor, required_features
 from demo_t2v.training.data.overview import look_at_videos
@@ -107,7 +107,7 @@ class _Cache:
     there were made from other clips or networks.
     """
 
-    def __init__(self, config: DenoiserTraining, *, any_videos: bool = False) -> None:
+    def __init__(self, config: DenoiserTrainConfig, *, any_videos: bool = False) -> None:
         if config.latents is None:
             raise ConfigError("latents: is missing, the folder of the feature cache")
         check_config(config)
@@ -222,12 +222,12 @@ class _Cache:
         return FeatureCache(self.folder, list(self.made_by), len(self.chunks), self.chunks.total)
 
 
-def prepare(config: AnyTraining, on_clip: OnClip | None = None) -> None:
+def prepare(config: AnyTrainConfig, on_clip: OnClip | None = None) -> None:
     """Encode what the feature caches of a denoiser's training lack; other trainings need nothing.
 
     On each machine the first process encodes and the others wait. Raises as `encode_clips` does.
     """
-    if not isinstance(config, DenoiserTraining) or config.latents is None:
+    if not isinstance(config, DenoiserTrainConfig) or config.latents is None:
         return
     for cache in [_Cache(each) for each in config.for_each_dataset()]:
         if local_rank() == 0:
@@ -240,7 +240,7 @@ def prepare(config: AnyTraining, on_clip: OnClip | None = None) -> None:
                 time.sleep(POLL_SECONDS)
 
 
-def encode_clips(config: DenoiserTraining, on_clip: OnClip | None = None) -> FeatureCache:
+def encode_clips(config: DenoiserTrainConfig, on_clip: OnClip | None = None) -> FeatureCache:
     """Compute the missing features of the only data set in `latents`; returns the cache.
 
     An interrupted encoding continues. Several processes may encode at once: each has a random
@@ -252,7 +252,7 @@ def encode_clips(config: DenoiserTraining, on_clip: OnClip | None = None) -> Fea
     return cache.open()
 
 
-def open_cache(config: DenoiserTraining) -> FeatureCache:
+def open_cache(config: DenoiserTrainConfig) -> FeatureCache:
     """The complete cache of the only data set. Raises ConfigError if clips are not encoded yet."""
     cache = _Cache(config, any_videos=True)
     for number in cache.incomplete:

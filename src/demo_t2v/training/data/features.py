@@ -32,7 +32,7 @@ from demo_t2v.losses.optical_flow import (
 from demo_t2v.models.autoencoder import encode_clips
 from demo_t2v.models.text import penultimate_states, token_ids
 from demo_t2v.models.tokenizer import OpenCLIPTokenizer
-from demo_t2v.training.config import DenoiserTraining
+from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.networks import denoiser_multiple, has_motion_branch
 
 FLOW_SIDE: Final = 32
@@ -78,7 +78,7 @@ class FeatureExtractor:
         return tensors
 
 
-def required_features(config: DenoiserTraining) -> list[Feature]:
+def required_features(config: DenoiserTrainConfig) -> list[Feature]:
     """The features that a training needs. Raises ConfigError for missing networks."""
     if _has_drawn_latents(config):
         video = DRAWN_LATENTS
@@ -97,25 +97,25 @@ def required_features(config: DenoiserTraining) -> list[Feature]:
     return features
 
 
-def latent_shape(config: DenoiserTraining) -> tuple[int, int, int, int]:
+def latent_shape(config: DenoiserTrainConfig) -> tuple[int, int, int, int]:
     """The shape (C, F, h, w) of a clip's latents."""
     sizes = AutoencoderKL.load_config(component_folder(config.autoencoder, "vae"))
     side = config.resolution // latent_pixels(config)
     return sizes["latent_channels"], config.num_frames, side, side
 
 
-def side_multiple(config: DenoiserTraining) -> int:
+def side_multiple(config: DenoiserTrainConfig) -> int:
     """The pixels of which the sides of frames are multiples, for autoencoder and denoiser."""
     return latent_pixels(config) * denoiser_multiple(config)
 
 
-def latent_pixels(config: DenoiserTraining) -> int:
+def latent_pixels(config: DenoiserTrainConfig) -> int:
     """Side of one latent in pixels."""
     sizes = AutoencoderKL.load_config(component_folder(config.autoencoder, "vae"))
     return int(2 ** (len(sizes["block_out_channels"]) - 1))
 
 
-def latents_feature(config: DenoiserTraining) -> Feature:
+def latents_feature(config: DenoiserTrainConfig) -> Feature:
     """The autoencoder's scaled posterior means (C, F, h, w)."""
     folder = component_folder(config.autoencoder, "vae")
 
@@ -134,7 +134,7 @@ FRAMES: Final = Feature("frames", "", lambda: lambda clip: torch.from_numpy(clip
 """The clip itself, uint8 (F, H, W, 3)."""
 
 
-def _has_drawn_latents(config: DenoiserTraining) -> bool:
+def _has_drawn_latents(config: DenoiserTrainConfig) -> bool:
     """Whether the clips have latents, small pictures. Raises ConfigError where these do not fit."""
     drawn = {each.type == "toys" and each.small_pictures for each in config.datasets}
     if drawn == {False}:
@@ -161,7 +161,7 @@ def _drawn_latents(clip: CaptionedClip) -> Tensor:
 DRAWN_LATENTS: Final = Feature("latents", "small pictures", lambda: _drawn_latents)
 
 
-def tokens_feature(config: DenoiserTraining) -> Feature:
+def tokens_feature(config: DenoiserTrainConfig) -> Feature:
     """The caption's token ids (L,), padded or truncated."""
     folder = component_folder(config.clip, "tokenizer")
     encoder = CLIPTextConfig.from_pretrained(component_folder(config.clip, "content_encoder"))
@@ -174,7 +174,7 @@ def tokens_feature(config: DenoiserTraining) -> Feature:
     return Feature("tokens", made_by, load, of_caption=True)
 
 
-def motions_feature(config: DenoiserTraining) -> Feature:
+def motions_feature(config: DenoiserTrainConfig) -> Feature:
     """The token ids (F, L) of what happens in each frame."""
     text = tokens_feature(config)
 
@@ -205,7 +205,7 @@ def load_tokenizer(folder: Path) -> CLIPTokenizer:
     return tokenizer
 
 
-def content_feature(config: DenoiserTraining) -> Feature:
+def content_feature(config: DenoiserTrainConfig) -> Feature:
     """The content encoder's states (L, D) of the caption."""
     folder, text = component_folder(config.clip, "content_encoder"), tokens_feature(config)
 
@@ -219,7 +219,7 @@ def content_feature(config: DenoiserTraining) -> Feature:
     return Feature("content", made_by, load, of_caption=True)
 
 
-def flow_feature(config: DenoiserTraining) -> Feature:
+def flow_feature(config: DenoiserTrainConfig) -> Feature:
     """The optical flow (F-1, 2, h, w) between neighbouring frames, in pixels of its own size.
 
     Squares have the side `side`, other frames its area.
@@ -242,12 +242,12 @@ def flow_feature(config: DenoiserTraining) -> Feature:
     return Feature("flow", f"{config.flow} {side} {weights}", load)
 
 
-def flow_estimator(config: DenoiserTraining) -> FlowEstimator:
+def flow_estimator(config: DenoiserTrainConfig) -> FlowEstimator:
     """The configured flow estimator. Raises ValueError for bad weights of RAFT."""
     return Raft(config.raft_weights) if config.flow == "raft" else lucas_kanade
 
 
-def image_feature(config: DenoiserTraining) -> Feature:
+def image_feature(config: DenoiserTrainConfig) -> Feature:
     """CLIP's embedding (D,) of the middle frame, which is compared with a motion state (D,).
 
     Raises ConfigError where there is no image tower, and where the two widths differ.

@@ -11,7 +11,7 @@ from typing import Final
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.launch import rank
-from demo_t2v.data.clips.buckets import Measures
+from demo_t2v.data.clips.buckets import VideoMetadata
 from demo_t2v.data.clips.source import ClipSource
 from demo_t2v.data.clips.video_clips import MEASURED, VideoClips
 from demo_t2v.data.file_types import kind_by_ending
@@ -50,7 +50,7 @@ def look_at_videos(
             _log.warning("%s: %s", source.bad.where, line)
 
 
-def _describe(files: Sequence[Measures], clips: int, rows: int) -> str:
+def _describe(files: Sequence[VideoMetadata], clips: int, rows: int) -> str:
     """The numbers of videos, pictures and clips, and the videos' lengths and shapes."""
     videos = [file for file in files if file.rate]
     pictures, parts = len(files) - len(videos), []
@@ -66,7 +66,7 @@ def _describe(files: Sequence[Measures], clips: int, rows: int) -> str:
     return among + " and ".join(parts) + f", in {clips:,} clips" * (clips > len(files))
 
 
-def _shape(video: Measures) -> str:
+def _shape(video: VideoMetadata) -> str:
     if video.aspect > _SQUARE:
         return "wide"
     return "portrait" if video.aspect < 1 / _SQUARE else "square"

@@ -14,7 +14,7 @@ from demo_t2v.core.launch import rank
 from demo_t2v.data.clips.source import ClipSource
 from demo_t2v.data.video.sampling import Shape
 from demo_t2v.training.config import (
-    DenoiserTraining,
+    DenoiserTrainConfig,
     FolderDataset,
     ShardsDataset,
     WebvidDataset,
@@ -73,7 +73,7 @@ class OrderedSamples:
         pass
 
 
-def open_samples(config: DenoiserTraining) -> SampleSource:
+def open_samples(config: DenoiserTrainConfig) -> SampleSource:
     """The samples of a training. Feature caches must be complete (`feature_cache.prepare`).
 
     Raises ConfigError and ClipError.
@@ -142,7 +142,7 @@ def _describe(shapes: Iterable[Iterable[Shape | None]]) -> str:
     )
 
 
-def _read_cached(config: DenoiserTraining) -> ClipSamples:
+def _read_cached(config: DenoiserTrainConfig) -> ClipSamples:
     """The samples of the only data set of a configuration, the same in each epoch."""
     from demo_t2v.training.data.feature_cache import open_cache
 
@@ -158,7 +158,7 @@ def _read_cached(config: DenoiserTraining) -> ClipSamples:
     )
 
 
-def _compute(config: DenoiserTraining, extractor: FeatureExtractor) -> ClipSamples:
+def _compute(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> ClipSamples:
     """The samples of the only data set of a configuration, computed on access."""
     (dataset,) = config.datasets
     assert not isinstance(dataset, ShardsDataset)
@@ -188,7 +188,7 @@ def compute_samples(
     return lambda epoch, clip: extract(extractor, source.clip(clip, epoch_seed(data_seed, epoch)))
 
 
-def _check_computed(config: DenoiserTraining, extractor: FeatureExtractor) -> None:
+def _check_computed(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> None:
     """Raise ConfigError for what cannot be computed during the training."""
     streams = any(isinstance(dataset, ShardsDataset) for dataset in config.datasets)
     if streams and config.validation_clips:

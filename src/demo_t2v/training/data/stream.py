@@ -10,7 +10,7 @@ from demo_t2v.core.launch import rank, world_size
 from demo_t2v.data.clips.shards import ShardedClips
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.errors import ClipError
-from demo_t2v.training.config import DenoiserTraining, ShardsDataset
+from demo_t2v.training.config import DenoiserTrainConfig, ShardsDataset
 from demo_t2v.training.data.features import FeatureExtractor
 from demo_t2v.training.data.sample import Sample, extract
 from demo_t2v.training.data.videos import log_bad_videos, open_stream
@@ -63,7 +63,7 @@ class StreamedSamples:
 
 
 def stream_samples(
-    config: DenoiserTraining, dataset: ShardsDataset, extractor: FeatureExtractor
+    config: DenoiserTrainConfig, dataset: ShardsDataset, extractor: FeatureExtractor
 ) -> StreamedSamples:
     """The samples of this process. Raises ConfigError, ClipError."""
     world = world_size()

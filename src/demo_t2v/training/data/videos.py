@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from demo_t2v.data.clips.bad_videos import BadVideos
-from demo_t2v.data.clips.segments import Pieces
+from demo_t2v.data.clips.segments import SegmentedClips
 from demo_t2v.data.clips.shards import ShardedClips
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.training.config import (
-    DenoiserTraining,
+    DenoiserTrainConfig,
     FileDataset,
     FolderDataset,
     ShardsDataset,
@@ -21,12 +21,12 @@ from demo_t2v.training.config import (
 )
 from demo_t2v.training.data.features import side_multiple
 
-MOST_SPLIT: Final = 2000
+MAX_SPLIT_VIDEOS: Final = 2000
 """Videos that are measured before a training to number their clips."""
 _log = logging.getLogger(__name__)
 
 
-def open_videos(config: DenoiserTraining, dataset: FolderDataset | WebvidDataset) -> VideoClips:
+def open_videos(config: DenoiserTrainConfig, dataset: FolderDataset | WebvidDataset) -> VideoClips:
     """The videos of a caption table, or of a folder with captions."""
     columns: dict[str, Any] = {}
     if isinstance(dataset, FolderDataset):
@@ -55,15 +55,15 @@ def splits(dataset: FileDataset) -> bool:
     return by_default if dataset.split_videos is None else dataset.split_videos
 
 
-def split_videos(source: VideoClips) -> VideoClips | Pieces:
+def split_videos(source: VideoClips) -> VideoClips | SegmentedClips:
     """The source with a number for each clip of a long video, unless it has too many videos."""
-    if source.split and len(source) <= MOST_SPLIT:
-        return Pieces(source)
+    if source.split and len(source) <= MAX_SPLIT_VIDEOS:
+        return SegmentedClips(source)
     return source
 
 
 def open_stream(
-    config: DenoiserTraining, dataset: ShardsDataset, shards: Path, rank: int = 0, world: int = 1
+    config: DenoiserTrainConfig, dataset: ShardsDataset, shards: Path, rank: int = 0, world: int = 1
 ) -> ShardedClips:
     """The part of process `rank` of `world` of a folder of shards, or of one shard."""
     return ShardedClips(

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from accelerate import Accelerator
 
 PRECISIONS: Final = {"no": None, "bf16": torch.bfloat16, "fp16": torch.float16}
-PATIENCE: Final = timedelta(days=1)
+COLLECTIVE_TIMEOUT: Final = timedelta(days=1)
 """How long processes wait for one another. NCCL's ten minutes would end a run in which the main
 process makes long previews, or writes a checkpoint to a slow disk."""
 

@@ -19,7 +19,7 @@ from demo_t2v.core.build_tools import warn_of_locks
 from demo_t2v.core.devices import process_device
 from demo_t2v.core.launch import local_rank, set_default_environment, world_size
 from demo_t2v.training.config import TrainConfig
-from demo_t2v.training.distributed.base import PATIENCE, Engine
+from demo_t2v.training.distributed.base import COLLECTIVE_TIMEOUT, Engine
 from demo_t2v.training.distributed.deepspeed_config import Schedule, complete_settings
 from demo_t2v.training.distributed.model_weights import (
     materialise,
@@ -64,7 +64,7 @@ def make_deepspeed_engine(task: Task, config: TrainConfig) -> Engine:
         deepspeed_plugin=DeepSpeedPlugin(hf_ds_config=settings),
         gradient_accumulation_steps=config.gradient_accumulation,
         mixed_precision=config.mixed_precision,
-        kwargs_handlers=[InitProcessGroupKwargs(backend=backend, timeout=PATIENCE)],
+        kwargs_handlers=[InitProcessGroupKwargs(backend=backend, timeout=COLLECTIVE_TIMEOUT)],
     )
     return DeepSpeedEngine(task, config, accelerator, stage, schedule)
 

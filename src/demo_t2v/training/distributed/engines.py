@@ -9,7 +9,7 @@ import torch
 from demo_t2v.config import ConfigError
 from demo_t2v.core.devices import trains_on_cpu
 from demo_t2v.training.config import TrainConfig
-from demo_t2v.training.distributed.base import PATIENCE, Engine, ShardedEngine
+from demo_t2v.training.distributed.base import COLLECTIVE_TIMEOUT, Engine, ShardedEngine
 from demo_t2v.training.requirements import check_requirements
 from demo_t2v.training.task import Task
 
@@ -36,7 +36,7 @@ def make_engine(task: Task, config: TrainConfig) -> Engine:
     accelerator = Accelerator(
         cpu=trains_on_cpu(),
         mixed_precision="no",
-        kwargs_handlers=[InitProcessGroupKwargs(timeout=PATIENCE)],
+        kwargs_handlers=[InitProcessGroupKwargs(timeout=COLLECTIVE_TIMEOUT)],
     )
     if not config.fsdp or accelerator.num_processes == 1:
         return Engine(task, config, accelerator)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import torch
 
 from demo_t2v.training.config import (
-    AnyTraining,
-    AutoencoderTraining,
-    ClipTraining,
-    DecoderTraining,
-    DenoiserTraining,
-    LargerAutoencoderTraining,
-    MotionEncoderTraining,
+    AnyTrainConfig,
+    AutoencoderTrainConfig,
+    ClipTrainConfig,
+    DecoderTrainConfig,
+    DenoiserTrainConfig,
+    LargerAutoencoderTrainConfig,
+    MotionEncoderTrainConfig,
 )
 from demo_t2v.training.networks import check_config
 from demo_t2v.training.task import Task
@@ -19,7 +19,7 @@ from demo_t2v.training.task import Task
 __all__ = ["make_task"]
 
 
-def make_task(config: AnyTraining) -> Task:
+def make_task(config: AnyTrainConfig) -> Task:
     """The task of a training configuration; its seed initialises new weights.
 
     A feature cache must be complete (`demo_t2v.training.data.feature_cache.prepare`). Of the tasks,
@@ -28,31 +28,31 @@ def make_task(config: AnyTraining) -> Task:
     check_config(config)
     torch.manual_seed(config.seed)
     match config:
-        case AutoencoderTraining():
+        case AutoencoderTrainConfig():
             from demo_t2v.training.tasks.autoencoder import AutoencoderTask
 
             return AutoencoderTask(config)
-        case LargerAutoencoderTraining():
+        case LargerAutoencoderTrainConfig():
             from demo_t2v.training.tasks.larger_autoencoder import LargerAutoencoderTask
 
             return LargerAutoencoderTask(config)
-        case DecoderTraining():
+        case DecoderTrainConfig():
             from demo_t2v.training.tasks.decoder import DecoderTask
 
             return DecoderTask(config)
-        case ClipTraining():
+        case ClipTrainConfig():
             from demo_t2v.training.tasks.clip import ClipTask
 
             return ClipTask.prepare(config)
-        case MotionEncoderTraining():
+        case MotionEncoderTrainConfig():
             from demo_t2v.training.tasks.motion_encoder import MotionEncoderTask
 
             return MotionEncoderTask(config)
-        case DenoiserTraining(distillation=None):
+        case DenoiserTrainConfig(distillation=None):
             from demo_t2v.training.tasks.denoiser import DenoiserTask
 
             return DenoiserTask(config)
-        case DenoiserTraining():
+        case DenoiserTrainConfig():
             from demo_t2v.training.tasks.distillation import DistillationTask
 
             return DistillationTask(config)

@@ -14,7 +14,7 @@ from torch.nn import functional as F
 from demo_t2v.models.autoencoder import to_pixels
 from demo_t2v.synthetic import World
 from demo_t2v.synthetic.dataset import DrawnClip, draw_clip
-from demo_t2v.training.config import AutoencoderTraining, TrainConfig
+from demo_t2v.training.config import AutoencoderTrainConfig, TrainConfig
 from demo_t2v.training.data.samples import sample_seed
 from demo_t2v.training.networks import build, check_crop
 from demo_t2v.training.task import SimpleTask
@@ -80,7 +80,7 @@ class AutoencoderTask(SimpleTask):
     train on squares about the thing, which is also faster, and the others on full frames.
     """
 
-    def __init__(self, config: AutoencoderTraining) -> None:
+    def __init__(self, config: AutoencoderTrainConfig) -> None:
         self.config = config
         sizes = {"sample_size": config.resolution, **config.model}
         self.layout = memory_layout(config)

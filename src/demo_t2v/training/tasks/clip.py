@@ -14,7 +14,7 @@ from demo_t2v.config import ConfigError
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from demo_t2v.loaders.model_folder import component_folder
 from demo_t2v.models.tokenizer import clip_vocabulary
-from demo_t2v.training.config import ClipTraining, MotionEncoderTraining
+from demo_t2v.training.config import ClipTrainConfig, MotionEncoderTrainConfig
 from demo_t2v.training.data.features import load_tokenizer
 from demo_t2v.training.networks import build
 from demo_t2v.training.task import SimpleTask
@@ -29,13 +29,13 @@ class ClipTask(SimpleTask):
     [eot] states (arXiv 2111.07991), which the regularization loss needs.
     """
 
-    def __init__(self, config: ClipTraining, tokenizer: CLIPTokenizer, model: CLIPModel) -> None:
+    def __init__(self, config: ClipTrainConfig, tokenizer: CLIPTokenizer, model: CLIPModel) -> None:
         self.config = config
         self.tokenizer = tokenizer
         self.model = model
 
     @classmethod
-    def prepare(cls, config: ClipTraining) -> Self:
+    def prepare(cls, config: ClipTrainConfig) -> Self:
         """Train a tokenizer on captions or read that of `text`, and build the networks.
 
         Raises ConfigError.
@@ -102,7 +102,7 @@ def _clip_over(text: CLIPTextModel, sizes: dict[str, Any]) -> CLIPModel:
 
 
 def new_tokenizer(
-    config: ClipTraining | MotionEncoderTraining, sizes: dict[str, Any]
+    config: ClipTrainConfig | MotionEncoderTrainConfig, sizes: dict[str, Any]
 ) -> tuple[CLIPTokenizer, dict[str, Any]]:
     """A tokenizer for the captions of a world, and the sizes of a text encoder with its tokens."""
     captions = [clip.caption for clip in draw_stills(config.world, config.seed, range(4000), 8)]

@@ -15,7 +15,7 @@ from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.models.autoencoder import encode_clips, to_pixels
 from demo_t2v.synthetic.toys.renderer import background
 from demo_t2v.synthetic.toys.sampling import draw_clip
-from demo_t2v.training.config import DecoderTraining
+from demo_t2v.training.config import DecoderTrainConfig
 from demo_t2v.training.data.samples import sample_seed
 from demo_t2v.training.networks import check_crop
 from demo_t2v.training.task import SimpleTask
@@ -57,7 +57,7 @@ class DecoderTask(SimpleTask):
     should show, even where the denoiser starts from noise alone.
     """
 
-    def __init__(self, config: DecoderTraining) -> None:
+    def __init__(self, config: DecoderTrainConfig) -> None:
         self.config = config
         self.pipeline = load_pipeline(str(config.base), "cpu", "float32")
         self.pipeline.set_progress_bar_config(disable=True)

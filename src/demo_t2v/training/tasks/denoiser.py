@@ -19,7 +19,7 @@ from demo_t2v.models.autoencoder import encode_clips
 from demo_t2v.models.text import TextConditioner, TextStates, penultimate_states
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.captions import motion_phrase
-from demo_t2v.training.config import DenoiserTraining
+from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.data.features import (
     flow_estimator,
     latent_shape,
@@ -51,7 +51,7 @@ class DenoiserTask:
     motion transformers and a motion encoder that are copies of the content ones.
     """
 
-    def __init__(self, config: DenoiserTraining) -> None:
+    def __init__(self, config: DenoiserTrainConfig) -> None:
         self.config = config
         self.samples = open_samples(config)
         self.latent_shape = latent_shape(config)

@@ -24,7 +24,7 @@ from demo_t2v.losses.objective import DenoiserBatch
 from demo_t2v.model_zoo.adapted import save_adapted
 from demo_t2v.models.text import TextStates
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.training.config import DenoiserTraining, Distillation
+from demo_t2v.training.config import DenoiserTrainConfig, Distillation
 from demo_t2v.training.tasks.denoiser import DenoiserTask
 
 
@@ -40,7 +40,7 @@ class DistillationTask(DenoiserTask):
     Only the denoiser is trained: the student has the encoders of its teacher.
     """
 
-    def __init__(self, config: DenoiserTraining) -> None:
+    def __init__(self, config: DenoiserTrainConfig) -> None:
         assert config.distillation is not None
         assert config.base is not None
         self.options: Distillation = config.distillation

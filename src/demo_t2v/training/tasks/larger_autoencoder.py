@@ -22,7 +22,7 @@ from demo_t2v.loaders.model_folder import component_folder, load_network
 from demo_t2v.models.autoencoder import to_pixels
 from demo_t2v.synthetic.dataset import FramePair, draw_pair
 from demo_t2v.synthetic.toys.latents import CHANNELS
-from demo_t2v.training.config import LargerAutoencoderTraining
+from demo_t2v.training.config import LargerAutoencoderTrainConfig
 from demo_t2v.training.networks import build, check_crop
 from demo_t2v.training.task import SimpleTask
 from demo_t2v.training.tasks.autoencoder import memory_layout, psnr, windows
@@ -55,7 +55,7 @@ class LargerAutoencoderTask(SimpleTask):
     learns the latents' means and log-variances from the frames.
     """
 
-    def __init__(self, config: LargerAutoencoderTraining) -> None:
+    def __init__(self, config: LargerAutoencoderTrainConfig) -> None:
         self.config = config
         self.teacher = _load(config.teacher) if config.teacher else None
         channels = self.teacher.config.latent_channels if self.teacher else CHANNELS

@@ -15,7 +15,7 @@ from demo_t2v.config import ConfigError
 from demo_t2v.loaders.model_folder import component_folder
 from demo_t2v.models.text import TextConditioner, penultimate_states
 from demo_t2v.synthetic.dataset import DrawnClip, draw_clip
-from demo_t2v.training.config import MotionEncoderTraining
+from demo_t2v.training.config import MotionEncoderTrainConfig
 from demo_t2v.training.data.features import load_tokenizer
 from demo_t2v.training.networks import build
 from demo_t2v.training.task import SimpleTask
@@ -37,7 +37,7 @@ class MotionEncoderTask(SimpleTask):
     encoder.
     """
 
-    def __init__(self, config: MotionEncoderTraining) -> None:
+    def __init__(self, config: MotionEncoderTrainConfig) -> None:
         self.config = config
         if config.clip is None:
             if "max_position_embeddings" not in config.model:

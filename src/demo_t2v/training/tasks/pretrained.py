@@ -24,7 +24,7 @@ from demo_t2v.loaders.model_folder import (
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import (
-    DenoiserTraining,
+    DenoiserTrainConfig,
     FolderDataset,
     SpritesDataset,
     ToysDataset,
@@ -50,7 +50,7 @@ def load_encoder(folder: Path) -> CLIPTextModel:
     return encoder
 
 
-def load_autoencoder(config: DenoiserTraining) -> AutoencoderKL:
+def load_autoencoder(config: DenoiserTrainConfig) -> AutoencoderKL:
     """The autoencoder of the latents in float32."""
     autoencoder: AutoencoderKL = load_network(
         AutoencoderKL, component_folder(config.autoencoder, "vae"), dtype=torch.float32
@@ -58,7 +58,7 @@ def load_autoencoder(config: DenoiserTraining) -> AutoencoderKL:
     return autoencoder
 
 
-def load_motion_encoder(config: DenoiserTraining) -> CLIPTextModel:
+def load_motion_encoder(config: DenoiserTrainConfig) -> CLIPTextModel:
     """The motion encoder to start from: the configured one, else that of a base with a motion
     branch, else a copy of the content encoder. Raises ConfigError for missing folders.
     """
@@ -79,7 +79,7 @@ def load_motion_encoder(config: DenoiserTraining) -> CLIPTextModel:
     return load_encoder(folder)
 
 
-def make_denoiser(config: DenoiserTraining, latents: Sequence[int]) -> DemoUNet:
+def make_denoiser(config: DenoiserTrainConfig, latents: Sequence[int]) -> DemoUNet:
     """A denoiser for latents (C, F, h, w): a new one, or one that starts from `config.base`."""
     channels, frames, side, _ = latents
     if config.base is None:
@@ -99,7 +99,7 @@ def make_denoiser(config: DenoiserTraining, latents: Sequence[int]) -> DemoUNet:
         raise ConfigError(f"model: does not fit the weights of {config.base}: {first}") from None
 
 
-def null_text(config: DenoiserTraining) -> str:
+def null_text(config: DenoiserTrainConfig) -> str:
     """The null text: the configured one, else the base's negative prompt.
 
     Raises ConfigError where an adapter's differs from that of its base.
@@ -117,7 +117,7 @@ def null_text(config: DenoiserTraining) -> str:
     return base_text if text is None else text
 
 
-def make_noise_scheduler(config: DenoiserTraining) -> DDPMScheduler:
+def make_noise_scheduler(config: DenoiserTrainConfig) -> DDPMScheduler:
     """The scheduler that adds noise: with the configured keys, else those of the base.
 
     Raises ConfigError where the noise of an adapter or a student differs from that of its base.
@@ -142,7 +142,7 @@ def make_noise_scheduler(config: DenoiserTraining) -> DDPMScheduler:
     return DDPMScheduler(**noise | given)
 
 
-def seen_words(config: DenoiserTraining) -> Vocabulary | None:
+def seen_words(config: DenoiserTrainConfig) -> Vocabulary | None:
     """The vocabulary of the trained model: that of the base, and of the captions.
 
     None where the base knows more words than a list has, and for captions that are in a stream or
@@ -188,7 +188,7 @@ def _toy_vocabulary(datasets: Sequence[ToysDataset]) -> Vocabulary:
     )
 
 
-def sampling_defaults(config: DenoiserTraining, noise: DDPMScheduler) -> dict[str, Any]:
+def sampling_defaults(config: DenoiserTrainConfig, noise: DDPMScheduler) -> dict[str, Any]:
     """The saved pipeline's scheduler, with this noise, and the defaults of a call.
 
     What the configuration leaves out is the base's. Without a base the scheduler is DPM-Solver++.
