@@ -12,6 +12,7 @@ import runpy
 import shlex
 import shutil
 import subprocess
+import sys
 import tarfile
 import warnings
 from pathlib import Path
@@ -241,6 +242,9 @@ def test_old_programs_run(stored: Path, monkeypatch: pytest.MonkeyPatch) -> None
     """The programs of each version from f7b7a1d on take one to four minutes."""
     file = shutil.copy(RELEASED / stored.parent.name / "old_programs.py", stored.parent)
     monkeypatch.chdir(ROOT)
+    if stored.parent.name == "82e2f43":
+        # Its Space would mistake the repository's `spaces/` folder for the optional package.
+        monkeypatch.setitem(sys.modules, "spaces", None)
     names = runpy.run_path(str(file))
     programs = [each for each in names.values() if getattr(each, "__module__", "") == "<run_path>"]
     assert len(programs) == PROGRAMS[stored.parent.name]
