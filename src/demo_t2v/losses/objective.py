@@ -43,6 +43,8 @@ class DenoiserBatch:
     """uint8 (B, F, H, W, 3): clips that the step encodes; `latents` is empty until then."""
     places: Tensor | None = None
     """(B, F) index of each frame in its clip; None for whole clips."""
+    motion_strength: Tensor | None = None
+    """(B,) 0 for samples that skip the motion transformers, otherwise 1; None if none can skip."""
 
 
 @dataclass(frozen=True)

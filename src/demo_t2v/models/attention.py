@@ -269,7 +269,7 @@ class Transformer(nn.Module):
         num_frames: int,
         encoder_hidden_states: Tensor | None = None,
         token_index: Tensor | None = None,
-        strength: float = 1.0,
+        strength: float | Tensor = 1.0,
     ) -> tuple[Tensor, Tensor | None]:
         """x (B*F, C, H, W) -> x plus `strength` times the transformer's output, and a map.
 
@@ -295,4 +295,6 @@ class Transformer(nn.Module):
         if token_map is not None:
             token_map = rearrange(token_map, "b (h w f) -> b h w f", h=height, w=width)
         clips = rearrange(x, "(b f) c h w -> b f c h w", f=num_frames)
+        if isinstance(strength, Tensor):
+            h, strength = h * strength.to(h.dtype).view(-1, 1, 1, 1, 1), 1.0
         return torch.add(clips, h, alpha=strength).flatten(0, 1), token_map

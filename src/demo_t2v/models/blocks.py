@@ -61,7 +61,7 @@ class ForwardPass:
     temb: Tensor  # (B*F, T), after SiLU
     content: Tensor  # (B, L, D)
     motion: Tensor | None  # (B, L, D), or (B, F, L, D) for each frame
-    motion_strength: float
+    motion_strength: float | Tensor  # one for all samples, or (B,)
     eot_index: Tensor | None  # (B,), or (B, F) with motion states for each frame
     cache: DeepFeatures | None = None
     eot_attention: list[Tensor] = field(default_factory=list)  # one (B, H, W, F) a layer
@@ -122,7 +122,7 @@ class Block(nn.Module):
         if index >= len(self.attentions):
             return x, None
         x, _ = self.attentions[index](x, run.num_frames, run.content)
-        if self.motion and run.motion_strength != 0:
+        if self.motion and (isinstance(run.motion_strength, Tensor) or run.motion_strength != 0):
             x, eot_map = self.motion_attentions[index](
                 x, run.num_frames, run.motion, run.eot_index, run.motion_strength
             )

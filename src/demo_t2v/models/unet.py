@@ -205,7 +205,7 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         content: Tensor | None = None,
         motion: Tensor | None = None,
         conditioning: Conditioning | None = None,
-        motion_strength: float = 1.0,
+        motion_strength: float | Tensor = 1.0,
         eot_index: Tensor | None = None,
         cache: DeepFeatures | None = None,
         places: Tensor | None = None,
@@ -216,6 +216,7 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         - `content` (B, L, D) and `motion` (B, L, D): the states of the text encoders. Motion states
           may be (B, F, L, D), for each frame. `conditioning` is both of them in one argument.
         - `motion_strength` scales the output of the motion transformers: 0 is the base network.
+          A tensor (B,) gives each sample its own strength.
         - `eot_index` (B,) or (B, F): position of the end-of-text token in the motion prompt. With
           it the output has the attention maps of this token (DEMO, eq. 3).
         - `cache`: if it has features, only the first and the last layer are computed.

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from demo_t2v.data.clips.source import CaptionedClip
+from demo_t2v.synthetic.toys.decomposed import sample_decomposed_clip
 from demo_t2v.synthetic.toys.latents import small_pictures
 from demo_t2v.synthetic.toys.sampling import draw_clip
 
@@ -28,6 +29,8 @@ class ToyClips:
     small_pictures: int | None = None
     """Side of the small pictures that are the clips' latents, and of their frames. None: frames
     have `resolution`, and clips no latents."""
+    decomposed: bool = False
+    """Whether only the motion prompts describe the action; see `sample_decomposed_clip`."""
 
     def __len__(self) -> int:
         return self.clips
@@ -36,7 +39,11 @@ class ToyClips:
         """Drawing `index`; `seed` is not used."""
         rng = np.random.default_rng([self.seed, index])
         still, figures, side = self.frames == 1, self.figures, self.small_pictures
-        drawn = draw_clip(rng, side or self.resolution, self.frames, still=still, figures=figures)
+        resolution = 2 * side if side else self.resolution  # large enough for optical flow
+        if self.decomposed:
+            drawn = sample_decomposed_clip(rng, resolution, self.frames, figures)
+        else:
+            drawn = draw_clip(rng, resolution, self.frames, still=still, figures=figures)
         clip = CaptionedClip(drawn.frames, drawn.caption, f"toys {index}", motions=drawn.motions)
         if side is None:
             return clip

@@ -65,6 +65,9 @@ class ToysDataset(Dataset):
     small_pictures: bool = False
     """The latents are small pictures of the clips, for which the recipe `toys` trains its
     autoencoder. They are drawn, so no frame is encoded."""
+    decomposed: bool = False
+    """Captions name a random action or none, so that only the motion prompt describes the motion
+    (use with `p_motion_phrase: 1`). A scene or direction that the prompts leave open is sampled."""
 
 
 class VideoDataset(Dataset):

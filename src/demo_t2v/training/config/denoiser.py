@@ -161,6 +161,9 @@ class DenoiserTrainConfig(TrainConfig):
     p_motion_phrase: Annotated[float, Field(ge=0, le=1)] = 0.0
     """Probability that the motion prompt is only what happens, without the background: in the
     sprite world a phrase, in `toys` a text for each frame, as of a timeline."""
+    p_motion_off: Annotated[float, Field(ge=0, le=1)] = 0.0
+    """Probability that a sample skips the motion transformers. This keeps the model usable with
+    `motion_strength=0` when the whole UNet is fine-tuned."""
     noise_strength: Annotated[float, Field(ge=0)] = 0.0
     """Strength of the noise that all pixels of a frame share, added to that of each pixel."""
     min_snr_gamma: Annotated[float, Field(gt=0)] | None = None

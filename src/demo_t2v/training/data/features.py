@@ -146,8 +146,8 @@ def _has_drawn_latents(config: DenoiserTrainConfig) -> bool:
         problem = "set it for all data sets, or name a folder in latents"
     elif channels != CHANNELS:
         problem = f"needs latents of {CHANNELS} channels; {config.autoencoder} has {channels}"
-    elif has_motion_branch(config) and (config.text_motion_weight or config.regularization_weight):
-        problem = "there are no whole frames; write text_motion_weight: 0, regularization_weight: 0"
+    elif has_motion_branch(config) and config.regularization_weight:
+        problem = "the clips have no full-size frames to embed. Set regularization_weight: 0."
     else:
         return True
     raise ConfigError(f"small_pictures: {problem}")
@@ -232,7 +232,9 @@ def flow_feature(config: DenoiserTrainConfig) -> Feature:
         def flow(clip: CaptionedClip) -> Tensor:
             # With the device's number: the current device of a new thread is the first GPU.
             frames = torch.from_numpy(clip.frames).to(process_device())
-            height, width = (side * length // config.resolution for length in frames.shape[1:3])
+            # Clips with precomputed latents have frames smaller than `resolution`.
+            resolution = config.resolution if clip.latents is None else frames.shape[1]
+            height, width = (side * length // resolution for length in frames.shape[1:3])
             return clip_flow(estimator, frames[None], (height, width))[0]
 
         return flow

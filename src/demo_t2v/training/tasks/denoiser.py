@@ -140,7 +140,7 @@ class DenoiserTask:
         sample, draws = self.samples.held_out[number], []
         for place, level in enumerate(HELD_OUT_LEVELS, start=number * len(HELD_OUT_LEVELS)):
             frames, noise, _ = self._draw(sample, place)
-            draws.append((frames, noise, torch.tensor([1, 1, 1, level, 1])))  # 1: not dropped
+            draws.append((frames, noise, torch.tensor([1, 1, 1, level, 1, 1])))  # 1: not dropped
         return self._make_batch(draws)
 
     def _make_batch(self, draws: Iterable[tuple[Sample, Tensor, Tensor]]) -> DenoiserBatch:
@@ -150,6 +150,7 @@ class DenoiserTask:
         no_content, no_motion = self._dropped_prompts(uniform)
         ids, content = torch.stack([s.tokens for s in samples]), _stack(s.content for s in samples)
         motion_ids = self._motion_ids(samples, uniform[:, 4] < self.config.p_motion_phrase)
+        motion_on = uniform[:, 5] >= self.config.p_motion_off
         if content is not None:
             content = torch.where(no_content[:, None, None], self.null_states, content)
         return DenoiserBatch(
@@ -160,7 +161,8 @@ class DenoiserTask:
             motion_ids=torch.where(
                 no_motion.view(-1, *[1] * (motion_ids.ndim - 1)), self.null_ids, motion_ids
             ),
-            has_motion_prompt=~no_motion,
+            has_motion_prompt=~no_motion & motion_on,
+            motion_strength=motion_on.float() if self.config.p_motion_off else None,
             content=content,
             flow=_stack(sample.flow for sample in samples),
             image=_stack(sample.image for sample in samples),
@@ -192,7 +194,7 @@ class DenoiserTask:
         return states[rows.view(ids.shape[:2])]
 
     def _draw(self, sample: Sample, number: int) -> tuple[Sample, Tensor, Tensor]:
-        """Sample `number`, its noise (C, F, h, w), and five uniform numbers (5,) in [0, 1).
+        """Sample `number`, its noise (C, F, h, w), and six uniform numbers (6,) in [0, 1).
 
         A training on stills gets one frame of the sample, one with `frame_interval` some.
         """
@@ -205,7 +207,7 @@ class DenoiserTask:
         noise = torch.randn(channels, length, *sides, generator=rng)
         offset = torch.randn(channels, length, generator=rng)
         noise = offset_noise(noise, offset, self.config.noise_strength)
-        return sample, noise, torch.rand(5, generator=rng)
+        return sample, noise, torch.rand(6, generator=rng)
 
     def _latent_shape(self, sample: Sample) -> Sequence[int]:
         """The shape (C, F, h, w) of a sample's latents, which the step may have to encode."""
@@ -237,8 +239,15 @@ class DenoiserTask:
         noisy = self.noise_scheduler.add_noise(batch.latents, batch.noise, batch.timesteps)
         states = self.text_states(batch, batch.motion_ids)
         ends = states.eot_index if self.objective.text_motion_weight else None
-        texts = states.content, states.motion
-        output = self.unet(noisy, batch.timesteps, *texts, eot_index=ends, places=batch.places)
+        output = self.unet(
+            noisy,
+            batch.timesteps,
+            states.content,
+            states.motion,
+            motion_strength=1.0 if batch.motion_strength is None else batch.motion_strength,
+            eot_index=ends,
+            places=batch.places,
+        )
         maps = output.eot_attention or ()
         return self.objective(batch, noisy, DenoiserOutput(output.sample, maps, states.eot_state))
 

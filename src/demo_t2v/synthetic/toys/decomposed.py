@@ -1,0 +1,90 @@
+"""Samples `toys` clips whose content prompt and motion prompt carry separate information.
+
+If a caption names the action, a model can read it from the content encoder and ignore its motion
+branch. Here the content prompt is reliable only about the character and the scene, and the motion
+prompt only about the action. A scene or direction that the prompts leave open is sampled, so a
+model trained on these clips generates different videos for different seeds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+import numpy as np
+
+from demo_t2v.synthetic.toys.captions import Writer
+from demo_t2v.synthetic.toys.renderer import FIGURES, Act, home, perform, render
+from demo_t2v.synthetic.toys.sampling import ToyClip, _draw_act, _told, _travels, draw_scene
+
+OPEN_SCENES: Final = {
+    "park": ("park", "meadow", "beach", "forest", "snow"),
+    "meadow": ("park", "meadow", "beach", "forest", "snow"),
+    "city": ("city", "meadow", "mountains", "desert"),
+    "sky": ("sky", "mountains", "meadow", "beach"),
+    "space": ("space", "sky", "desert"),
+    "sea": ("sea",),
+}
+"""Scenes to sample from if the content prompt names none, by the character's default scene."""
+P_OPEN_SCENE: Final = 0.25
+P_NIGHT: Final = 0.2
+P_NO_ACTION: Final = 0.03
+"""Probability that the motion prompt names no action. The character then does its default one."""
+P_CAPTION: Final = 0.65
+"""Probability that the motion prompt is a whole caption, as in a call without `motion_prompt`."""
+
+
+def sample_decomposed_clip(
+    rng: np.random.Generator, resolution: int = 128, frames: int = 16, figures: Sequence[str] = ()
+) -> ToyClip:
+    """Sample a clip whose caption names a random action or none.
+
+    The action in the caption is independent of the clip; only `motions` describes what happens.
+    """
+    names = list(figures or FIGURES)
+    names += 3 * [name for name in names if len(FIGURES[name].loops) > 4]  # people have more poses
+    figure = names[rng.integers(len(names))]
+    has_action = rng.random() >= P_NO_ACTION
+    default_act = Act(next(iter(FIGURES[figure].moves)))
+    acts = _sample_acts(figure, frames, rng) if has_action else (default_act,)
+
+    scene = named_scene = draw_scene(figure, acts, rng)
+    if rng.random() < P_OPEN_SCENE:
+        scene, named_scene = str(rng.choice(OPEN_SCENES[home(figure, acts)])), ""
+    night = bool(rng.random() < P_NIGHT)
+    shown = acts
+    if not acts[0].direction and _travels(figure, acts[0].action):
+        shown = (replace(acts[0], direction="left" if rng.integers(2) else "right"), *acts[1:])
+
+    writer = Writer(rng)
+    unrelated_acts = _sample_acts(figure, frames, rng) if rng.random() < 0.75 else ()
+    caption = writer.caption(figure, unrelated_acts, named_scene, night)
+    starts = [act.start for act in acts]
+    # "..., then ..." gives no frame number, so it always means the middle of the clip.
+    p_caption = P_CAPTION if len(acts) == 1 else P_CAPTION / 2 * (starts[1:] == [frames // 2])
+    if not has_action or rng.random() < p_caption:
+        motion_scene = named_scene if rng.random() < 0.8 else draw_scene(figure, acts, rng)
+        motions = [writer.caption(figure, acts if has_action else (), motion_scene, night)]
+    else:
+        motions = [writer.motion(*_told(figure, act, names, rng)) for act in acts]
+
+    track = perform(figure, shown, frames)
+    return ToyClip(
+        frames=render(track, scene, night, resolution),
+        caption=caption,
+        motions=tuple(zip(starts, motions, strict=False)),
+        figure=figure,
+        acts=shown,
+        scene=scene,
+        night=night,
+        truth=track,
+    )
+
+
+def _sample_acts(figure: str, frames: int, rng: np.random.Generator) -> tuple[Act, ...]:
+    """Sample one to three acts that start at quarters of the clip."""
+    count = 1 + int(rng.choice(3, p=(0.7, 0.28, 0.02))) if frames >= 8 else 1
+    quarters = sorted(rng.choice([1, 2, 3], count - 1, replace=False, p=(0.12, 0.76, 0.12)))
+    starts = [0, *(int(quarter) * frames // 4 for quarter in quarters)]
+    return tuple(_draw_act(figure, start, start == starts[-1], rng) for start in starts)
