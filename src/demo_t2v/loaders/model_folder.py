@@ -21,13 +21,15 @@ from demo_t2v.core.errors import UserError
 
 _ASSETS: Final = Path(__file__).parent.parent / "assets"
 BUILT_IN: Final[Mapping[str, Path]] = {
+    "tiny": _ASSETS / "tiny" / "model",
     "toys": _ASSETS / "toys" / "model",
     "toys-fast": _ASSETS / "toys" / "model",  # the same: it needs no student for four steps
     "sprites": _ASSETS / "sprites" / "model",
     "sprites-fast": _ASSETS / "sprites" / "fast",  # its student of four steps
     "sprites-base": _ASSETS / "sprites" / "base",  # the base denoiser that DEMO is compared with
 }
-"""The models of this package by name."""
+"""The built-in models by name."""
+DEFAULT_MODEL: Final = "tiny"
 OWN_CLASSES: Final[Mapping[str, str]] = {
     "DemoUNet": "demo_t2v.models.unet",
     "ModelScopeDDIMScheduler": "demo_t2v.diffusion.schedulers",
@@ -58,6 +60,17 @@ OLD_DIFFUSERS: Final = [int(each) for each in version("diffusers").split(".")[:2
 """Whether diffusers is older than 0.40, as the one that SGLang needs."""
 DTYPE: Final = "torch_dtype" if OLD_DIFFUSERS else "dtype"
 """The argument of diffusers' `from_pretrained` for the precision."""
+
+
+def built_in_folder(name: str) -> Path | None:
+    """Return the folder of the built-in model `name`, or None if `name` refers to another model.
+
+    A local model folder named `tiny` takes precedence, because it was a valid `--model` before the
+    built-in model of that name existed.
+    """
+    if name == DEFAULT_MODEL and (Path(name) / "model_index.json").is_file():
+        return None
+    return BUILT_IN.get(name)
 
 
 class ModelError(UserError):

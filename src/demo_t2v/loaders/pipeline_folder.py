@@ -19,7 +19,6 @@ from demo_t2v.conditioning.speed import SpeedCalibration
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.atomic_io import make_readable, path_exists
 from demo_t2v.loaders.model_folder import (
-    BUILT_IN,
     DTYPE,
     EXTRA_FILES,
     HUB_OPTIONS,
@@ -29,6 +28,7 @@ from demo_t2v.loaders.model_folder import (
     ModelError,
     adapted_defaults,
     base_folder,
+    built_in_folder,
     check_files,
     check_missing,
     components,
@@ -120,7 +120,7 @@ class FolderMixin(DownloadMixin):
         diffusers_class: Any = cls  # the mixin's type lacks the methods of DiffusionPipeline
         folder = Path(name)
         if not (folder / "model_index.json").exists():
-            folder = BUILT_IN.get(str(name), folder)
+            folder = built_in_folder(str(name)) or folder
         if not folder.is_dir():
             if path_exists(folder):
                 raise ModelError(f"{name}: is no folder of a model")

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 from demo_t2v.core.atomic_io import describe_broken_link, path_exists
 from demo_t2v.loaders.model_folder import (
-    BUILT_IN,
     ModelError,
+    built_in_folder,
     check_component,
 )
 from demo_t2v.model_zoo.fingerprint import cache, cached_folder, short_hash
@@ -51,7 +51,7 @@ def resolve(
     """
     demo_only = demo_only or to_train
     check = partial(check_kind, name, demo_only=demo_only, from_image=from_image)
-    folder = BUILT_IN.get(name, Path(name))
+    folder = built_in_folder(name) or Path(name)
     if name and (folder / "model_index.json").is_file():
         check(read_object(folder / "model_index.json"))
     elif is_published(name):
