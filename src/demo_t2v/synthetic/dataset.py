@@ -1,20 +1,36 @@
-"""The worlds that trainings draw their clips from, by name."""
+"""The interface of a synthetic dataset, and lookups by name and by model folder.
+
+To add a dataset, add its name to `World` and create `synthetic/<name>/dataset.py` with a
+`SyntheticDataset` instance called `DATASET`.
+"""
 
 from __future__ import annotations
 
+import json
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from importlib import import_module
+from pathlib import Path
+from typing import Any, Final, Protocol, get_args
 
 import numpy as np
 from numpy.typing import NDArray
 
+from demo_t2v.conditioning.vocabulary import Vocabulary
+from demo_t2v.core.errors import UserError
+from demo_t2v.data.clips.source import ClipSource
 from demo_t2v.synthetic import World
-from demo_t2v.synthetic.sprites import renderer as sprite_renderer
-from demo_t2v.synthetic.sprites import sampling as sprite_sampling
+
+DATASET_NAMES: Final[tuple[World, ...]] = get_args(World)
+_MIN_WORD_COVERAGE: Final = 0.8
+"""Fraction of a dataset's words that a model must know to count as trained on that dataset."""
+_MAX_TOKENIZER_SIZE: Final = 10_000
+"""Larger tokenizers are general-purpose ones, which contain the words of every dataset."""
 
 
 class Positions(Protocol):
-    """Where the figure is in each frame: arrays (F,), in fractions of the frame's side."""
+    """Position of the character in each frame: arrays (F,), as fractions of the frame size."""
 
     @property
     def x(self) -> NDArray[np.float64]: ...
@@ -24,16 +40,168 @@ class Positions(Protocol):
 
 
 class DrawnClip(Protocol):
-    """A clip of a world with its caption; `frames` is uint8 RGB of shape (F, H, W, 3)."""
+    """A rendered clip with its caption and ground-truth positions."""
 
     @property
-    def frames(self) -> NDArray[np.uint8]: ...
+    def frames(self) -> NDArray[np.uint8]:
+        """RGB frames, (F, H, W, 3)."""
 
     @property
     def caption(self) -> str: ...
 
     @property
+    def motions(self) -> tuple[tuple[int, str], ...]:
+        """Motion prompts as (first frame, text) pairs."""
+
+    @property
     def truth(self) -> Positions: ...
+
+    def render_background(self, resolution: int) -> NDArray[np.float32]:
+        """Render the clip's scene without the character: (H, W, 3) in [0, 255]."""
+
+
+@dataclass(frozen=True)
+class FramePair:
+    """A frame and the target that defines its latents, for VAE distillation."""
+
+    frame: NDArray[np.uint8]
+    """(H, W, 3)"""
+    taught: NDArray[np.uint8] | NDArray[np.float32]
+    """The smaller frame (h, w, 3) for the teacher VAE, or precomputed latents (C, h, w)."""
+    background: NDArray[np.float32]
+    """The frame without the character, (H, W, 3) in [0, 255]."""
+    place: tuple[float, float]
+    """Center (x, y) of the character, as fractions of the frame size."""
+
+
+@dataclass(frozen=True)
+class Classification:
+    """The character, action and scene that a dataset's classifier recognizes in a video."""
+
+    character: str | None
+    """None if no character is recognized."""
+    action: str | None
+    """None if no action is recognized."""
+    scene: str
+
+
+class SyntheticDataset(ABC):
+    """A rendered dataset: clips, motion prompts, optional latents, a vocabulary and a classifier.
+
+    Released weights and feature caches depend on the exact random draws of each implementation.
+    """
+
+    name: World
+    characters: tuple[str, ...]
+    actions: tuple[str, ...]
+    latent_channels: int | None = None
+    """Number of channels of the precomputed latents, or None if the dataset has none."""
+    has_detailed_scenes: bool = False
+    """True if `sample_clip(alone=True)` omits the scene because it would dominate a pixel loss."""
+
+    @abstractmethod
+    def sample_clip(
+        self,
+        rng: np.random.Generator,
+        resolution: int,
+        frames: int = 16,
+        *,
+        still: bool = False,
+        alone: bool = False,
+    ) -> DrawnClip:
+        """Sample a training clip.
+
+        Args:
+            rng: Source of all randomness.
+            resolution: Height and width in pixels.
+            frames: Number of frames.
+            still: Return one random frame of a 16-frame clip, with the caption of that clip.
+            alone: If `has_detailed_scenes`, render the character on gray instead of its scene.
+        """
+
+    @abstractmethod
+    def sample_frame_pair(
+        self, rng: np.random.Generator, resolution: int, target_size: int
+    ) -> FramePair:
+        """Sample a frame and its distillation target, which is `target_size` wide and high."""
+
+    @abstractmethod
+    def open_clips(
+        self, count: int, *, seed: int, resolution: int, frames: int, **options: Any
+    ) -> ClipSource:
+        """Return a source of `count` clips that are rendered on demand.
+
+        `options` are the dataset-specific fields of `SpriteClips` or `ToyClips`.
+        """
+
+    @abstractmethod
+    def vocabulary(self, characters: Collection[str] = ()) -> Vocabulary:
+        """Return the vocabulary of a model trained on `characters` (default: all of them)."""
+
+    @abstractmethod
+    def common_words(self) -> Collection[str]:
+        """Return the words that every model trained on this dataset knows."""
+
+    @abstractmethod
+    def classify(self, frames: NDArray[np.uint8]) -> Classification:
+        """Classify a uint8 RGB video (F, H, W, 3) by template matching.
+
+        Raises:
+            EvaluationError: If the video has another shape or is smaller than 32x32.
+        """
+
+    def extract_motion_phrase(self, caption: str) -> str | None:  # noqa: ARG002
+        """Return the part of a caption that describes the motion, or None if it cannot be parsed.
+
+        Datasets whose clip sources provide motion prompts do not need to implement this.
+        """
+        return None
+
+    def moves_in_place(self, prompt: str) -> bool:  # noqa: ARG002
+        """Return True if a prompt is known to name only motions that do not cross the frame."""
+        return False
+
+
+def get_dataset(name: str) -> SyntheticDataset:
+    """Return the synthetic dataset called `name`.
+
+    Raises:
+        UserError: If there is no such dataset.
+    """
+    if name not in DATASET_NAMES:
+        raise UserError(
+            f"Unknown synthetic dataset {name!r}. Choose one of: {', '.join(DATASET_NAMES)}."
+        )
+    dataset: SyntheticDataset = import_module(f"demo_t2v.synthetic.{name}.dataset").DATASET
+    return dataset
+
+
+def find_model_dataset(folder: Path) -> SyntheticDataset | None:
+    """Return the synthetic dataset that the model in `folder`, or its base, was trained on.
+
+    Model folders do not record their dataset, so it is inferred from the words the model knows:
+    first from `vocabulary.json`, and otherwise from the tokenizer, which is trained on the
+    dataset's captions and inherited by every fine-tune.
+
+    Returns:
+        The dataset, or None for any other model, such as the official weights or Wan.
+
+    Raises:
+        VocabularyError: If `vocabulary.json` is corrupt.
+    """
+    folder /= str(_read_object(folder / "model_index.json").get("base_model") or "")
+    vocabulary = Vocabulary.read(folder)
+    dataset = _match_words(vocabulary.words) if vocabulary else None
+    return dataset or _match_words(_read_tokenizer_words(folder / "tokenizer"))
+
+
+def extract_motion_phrase(caption: str) -> str | None:
+    """Return the motion phrase of a caption from any synthetic dataset, or None if there is none.
+
+    The phrase is empty for a synthetic caption that names no motion.
+    """
+    phrases = (get_dataset(name).extract_motion_phrase(caption) for name in DATASET_NAMES)
+    return next((phrase for phrase in phrases if phrase is not None), None)
 
 
 def draw_clip(
@@ -44,51 +212,44 @@ def draw_clip(
     still: bool = False,
     alone: bool = False,
 ) -> DrawnClip:
-    """A random clip; with `still` one random frame of a clip of 16, with the clip's caption.
-
-    `alone`: the figures of the world `toys` are before grey.
-    """
-    if world == "toys":
-        from demo_t2v.synthetic.toys import sampling as toy_sampling
-
-        return toy_sampling.draw_clip(rng, resolution, frames, still=still, alone=alone)
-    return sprite_sampling.draw_clip(rng, resolution, frames, still=still)
-
-
-@dataclass(frozen=True)
-class FramePair:
-    """A frame as an autoencoder sees it, and what its latents should be made of.
-
-    Arrays are (H, W, 3) in [0, 255].
-    """
-
-    frame: NDArray[np.uint8]
-    taught: NDArray[np.uint8] | NDArray[np.float32]
-    """The frame as the teacher sees it, smaller; in the world `toys` the latents (C, h, w)."""
-    background: NDArray[np.float32]
-    """What `frame` shows without the thing."""
-    place: tuple[float, float]
-    """The thing's centre, x and y, in fractions of the frame's side."""
+    """Call `SyntheticDataset.sample_clip` on the dataset named `world`."""
+    return get_dataset(world).sample_clip(rng, resolution, frames, still=still, alone=alone)
 
 
 def draw_pair(
     world: World, rng: np.random.Generator, resolution: int, taught_side: int
 ) -> FramePair:
-    """A random frame of a world, for an autoencoder and what teaches it."""
-    if world == "toys":
-        from demo_t2v.synthetic.toys import latents as toy_latents
-        from demo_t2v.synthetic.toys import renderer as toy_renderer
-        from demo_t2v.synthetic.toys import sampling as toy_sampling
-
-        toy = toy_sampling.draw_clip(rng, resolution, still=True)
-        scene = toy.scene, toy.night, resolution
-        latents = toy_latents.small_pictures(toy.truth, *scene, taught_side)[:, 0]
-        return FramePair(toy.frames[0], latents, toy_renderer.background(*scene), _place(toy))
-    clip = sprite_sampling.draw_pose(rng, resolution)
-    taught = sprite_renderer.render(clip.thing, clip.background, clip.truth, taught_side)
-    background = sprite_renderer.render_background(clip.background, resolution)
-    return FramePair(clip.frames[0], taught[0], background, _place(clip))
+    """Call `SyntheticDataset.sample_frame_pair` on the dataset named `world`."""
+    return get_dataset(world).sample_frame_pair(rng, resolution, taught_side)
 
 
-def _place(clip: DrawnClip) -> tuple[float, float]:
-    return clip.truth.x[0], clip.truth.y[0]
+def _match_words(words: Sequence[str]) -> SyntheticDataset | None:
+    """Return the dataset whose words are best covered by `words`, if the coverage is sufficient."""
+    if not words:
+        return None
+    known = set(words)
+
+    def coverage(dataset: SyntheticDataset) -> float:
+        common = dataset.common_words()
+        return len(known.intersection(common)) / len(common)
+
+    best = max(map(get_dataset, DATASET_NAMES), key=coverage)
+    return best if coverage(best) >= _MIN_WORD_COVERAGE else None
+
+
+def _read_tokenizer_words(folder: Path) -> list[str]:
+    """Return the whole-word tokens of a small CLIP tokenizer, or [] for any other tokenizer."""
+    model = _read_object(folder / "tokenizer.json").get("model")
+    tokens = model.get("vocab") if isinstance(model, dict) else _read_object(folder / "vocab.json")
+    if not isinstance(tokens, dict) or len(tokens) > _MAX_TOKENIZER_SIZE:
+        return []
+    return [token.removesuffix("</w>") for token in tokens if token.endswith("</w>")]
+
+
+def _read_object(file: Path) -> dict[str, Any]:
+    """Read a JSON object, or return {}. Missing and corrupt files are reported at load time."""
+    try:
+        content = json.loads(file.read_text(encoding="utf-8"))
+    except (OSError, ValueError):
+        return {}
+    return content if isinstance(content, dict) else {}

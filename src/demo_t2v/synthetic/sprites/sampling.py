@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from demo_t2v.synthetic.sprites.captions import caption
+from demo_t2v.synthetic.sprites.captions import caption, motion_phrase
 from demo_t2v.synthetic.sprites.renderer import (
     BACKGROUNDS,
     MOTIONS,
@@ -16,6 +16,7 @@ from demo_t2v.synthetic.sprites.renderer import (
     THINGS,
     Trajectory,
     render,
+    render_background,
     trajectory,
 )
 
@@ -31,6 +32,15 @@ class Clip:
     speed: str
     background: str
     truth: Trajectory
+
+    @property
+    def motions(self) -> tuple[tuple[int, str], ...]:
+        """The motion phrase of the caption, as a timeline with one entry."""
+        return ((0, motion_phrase(self.caption)),)
+
+    def render_background(self, resolution: int) -> NDArray[np.float32]:
+        """Render the background without the object: (H, W, 3) in [0, 255]."""
+        return render_background(self.background, resolution)
 
 
 def held_out(thing: str, motion: str) -> bool:

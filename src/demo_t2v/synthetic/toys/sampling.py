@@ -19,6 +19,7 @@ from demo_t2v.synthetic.toys.renderer import (
     Act,
     Direction,
     Figure,
+    background,
     home,
     perform,
     render,
@@ -46,6 +47,10 @@ class ToyClip:
     scene: str
     night: bool
     truth: Track
+
+    def render_background(self, resolution: int) -> NDArray[np.float32]:
+        """Render the scene without the character: (H, W, 3) in [0, 255]."""
+        return background(self.scene, self.night, resolution)
 
 
 def held_out(figure: str, action: str) -> bool:

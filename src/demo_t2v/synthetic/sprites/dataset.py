@@ -1,0 +1,86 @@
+"""The `SyntheticDataset` implementation for `sprites`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from demo_t2v.conditioning.vocabulary import Vocabulary
+from demo_t2v.synthetic.dataset import Classification, FramePair, SyntheticDataset
+from demo_t2v.synthetic.sprites.captions import motion_phrase
+from demo_t2v.synthetic.sprites.classifier import classify_video
+from demo_t2v.synthetic.sprites.clips import SpriteClips
+from demo_t2v.synthetic.sprites.renderer import MOTIONS, SHEET, THINGS, render
+from demo_t2v.synthetic.sprites.sampling import Clip, draw_clip, draw_pose
+
+_TRAVELING: Final = (
+    *("left", "right", "up", "down", "up-left", "up-right", "down-left", "down-right"),
+    "falls",
+)
+"""Motions that cross the frame."""
+
+
+class Sprites(SyntheticDataset):
+    """32 emoji objects that perform 18 rigid motions in front of 5 gradients."""
+
+    name = "sprites"
+    characters = THINGS
+    actions = tuple(MOTIONS)
+
+    def sample_clip(
+        self,
+        rng: np.random.Generator,
+        resolution: int,
+        frames: int = 16,
+        *,
+        still: bool = False,
+        alone: bool = False,  # noqa: ARG002
+    ) -> Clip:
+        return draw_clip(rng, resolution, frames, still=still)
+
+    def sample_frame_pair(
+        self, rng: np.random.Generator, resolution: int, target_size: int
+    ) -> FramePair:
+        clip = draw_pose(rng, resolution)
+        small = render(clip.thing, clip.background, clip.truth, target_size)
+        center = clip.truth.x[0], clip.truth.y[0]
+        return FramePair(clip.frames[0], small[0], clip.render_background(resolution), center)
+
+    def open_clips(
+        self, count: int, *, seed: int, resolution: int, frames: int, **options: Any
+    ) -> SpriteClips:
+        return SpriteClips(count, seed=seed, resolution=resolution, frames=frames, **options)
+
+    def vocabulary(self, characters: Collection[str] = ()) -> Vocabulary:  # noqa: ARG002
+        """Return the vocabulary of the built-in model. Training always uses all objects."""
+        vocabulary = Vocabulary.read(SHEET.parent / "model")
+        assert vocabulary is not None
+        return vocabulary
+
+    def common_words(self) -> Collection[str]:
+        return self.vocabulary().words
+
+    def classify(self, frames: NDArray[np.uint8]) -> Classification:
+        result = classify_video(frames)
+        return Classification(result.thing, result.motion, result.background)
+
+    def extract_motion_phrase(self, caption: str) -> str | None:
+        try:
+            return motion_phrase(caption)
+        except ValueError:
+            return None
+
+    def moves_in_place(self, prompt: str) -> bool:
+        return _mentions(prompt, MOTIONS.keys() - _TRAVELING) and not _mentions(prompt, _TRAVELING)
+
+
+def _mentions(prompt: str, motions: Iterable[str]) -> bool:
+    pattern = "|".join(re.escape(phrase) for motion in motions for phrase in MOTIONS[motion])
+    return re.search(rf"\b({pattern})\b", prompt, re.IGNORECASE) is not None
+
+
+DATASET: Final = Sprites()

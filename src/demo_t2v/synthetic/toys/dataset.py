@@ -1,0 +1,77 @@
+"""The `SyntheticDataset` implementation for `toys`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from demo_t2v.conditioning.vocabulary import Vocabulary, tokens
+from demo_t2v.synthetic.dataset import Classification, FramePair, SyntheticDataset
+from demo_t2v.synthetic.toys import captions
+from demo_t2v.synthetic.toys.classifier import classify_toys
+from demo_t2v.synthetic.toys.clips import ToyClips
+from demo_t2v.synthetic.toys.latents import CHANNELS, small_pictures
+from demo_t2v.synthetic.toys.renderer import FIGURES
+from demo_t2v.synthetic.toys.sampling import ToyClip, draw_clip
+
+
+class Toys(SyntheticDataset):
+    """24 animated characters that perform up to three consecutive actions in 12 scenes."""
+
+    name = "toys"
+    characters = tuple(FIGURES)
+    actions = tuple(dict.fromkeys(action for spec in FIGURES.values() for action in spec.actions))
+    latent_channels = CHANNELS
+    has_detailed_scenes = True
+
+    def sample_clip(
+        self,
+        rng: np.random.Generator,
+        resolution: int,
+        frames: int = 16,
+        *,
+        still: bool = False,
+        alone: bool = False,
+    ) -> ToyClip:
+        return draw_clip(rng, resolution, frames, still=still, alone=alone)
+
+    def sample_frame_pair(
+        self, rng: np.random.Generator, resolution: int, target_size: int
+    ) -> FramePair:
+        clip = draw_clip(rng, resolution, still=True)
+        latents = small_pictures(clip.truth, clip.scene, clip.night, resolution, target_size)
+        center = clip.truth.x[0], clip.truth.y[0]
+        return FramePair(clip.frames[0], latents[:, 0], clip.render_background(resolution), center)
+
+    def open_clips(
+        self, count: int, *, seed: int, resolution: int, frames: int, **options: Any
+    ) -> ToyClips:
+        return ToyClips(count, seed, resolution, frames, **options)
+
+    def vocabulary(self, characters: Collection[str] = ()) -> Vocabulary:
+        names = [name for name in FIGURES if not characters or name in characters]
+        vocabulary = Vocabulary.of(captions.wordings(names))
+        assert vocabulary is not None
+        return replace(
+            vocabulary,
+            prompts=[*captions.plain_captions(names)],
+            similar=captions.synonyms(),
+            note=f"It draws {len(names)} animated figures. For any prompt: --model Ryan-PR/DEMO "
+            "(several GB, for a GPU).",
+            parts=captions.caption_parts(names),
+        )
+
+    def common_words(self) -> Collection[str]:
+        return {word for phrase in captions.wordings(()) for word in tokens(phrase)}
+
+    def classify(self, frames: NDArray[np.uint8]) -> Classification:
+        result = classify_toys(frames)
+        action = result.acts[0].act.action if result.acts else None
+        return Classification(result.figure, action, result.scene)
+
+
+DATASET: Final = Toys()
