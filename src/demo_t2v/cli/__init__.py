@@ -122,7 +122,10 @@ class Program(TyperGroup):
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """The command of the first word. Raises a usage error for a prompt in its place."""
         if " " in args[0] and not ctx.resilient_parsing:  # as for completion
-            ctx.fail(f"{quoted(args[0])} is no command; to make a video, put generate before it")
+            ctx.fail(
+                f"{quoted(args[0])} is not a command. To generate a video, use `demo-t2v "
+                "generate PROMPT`."
+            )
         return super().resolve_command(ctx, args)
 
 
@@ -147,7 +150,9 @@ def _check_working_folder() -> None:
     try:
         Path.cwd()
     except FileNotFoundError:
-        raise UserError("the working folder was deleted; cd into another one") from None
+        raise UserError(
+            "The current directory no longer exists. Change to another directory."
+        ) from None
 
 
 def _expand_home(word: str) -> str:

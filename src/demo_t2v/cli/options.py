@@ -137,5 +137,5 @@ def _without_none(annotation: Any) -> Any:
 def check_picture(option: str, file: Path) -> None:
     """Raise UserError for a picture that cannot be written, and for another ending than .png."""
     if file.suffix.lower() != ".png":
-        raise UserError(f"{option} {file}: should be a .png file")
+        raise UserError(f"{option} must be a .png file, but got {file}.")
     check_writable(file)

@@ -43,7 +43,9 @@ def reported(
     """
     began = time.monotonic()
     if work.coordinator.is_main and Path(work.config.out).suffix.lower() in _VIDEOS:
-        _log.warning("out: %s is a folder; the videos are in it", work.config.out)
+        _log.warning(
+            "--out expects a folder, so the videos will be saved inside %s.", work.config.out
+        )
     try:
         with displayed(work, as_json, quiet) as display:
             yield display
@@ -96,7 +98,7 @@ class _Display:
     def progress(self, counts: Counts) -> None:
         now = time.monotonic()
         rate = 60 * counts.steps / self.steps / (now - self.began)
-        note = f"{counts.made} of {self.videos}, {rate:.1f} a minute"
+        note = f"{counts.made} of {self.videos}, {rate:.1f} per minute"
         done = counts.steps + counts.made + counts.failed
         self.bar.update(done, note + f", {counts.failed} failed" * bool(counts.failed))
         if self.as_json and now - self.last_event > 1:
@@ -139,10 +141,10 @@ def _report(
     for file in (*(video["file"] for video in summary.videos), *files.values()):
         typer.echo(file)
     if not summary.failed and seconds is not None:
-        skipped = f", {summary.skipped} were there already" if summary.skipped else ""
+        skipped = f", {summary.skipped} already existed" if summary.skipped else ""
         how = f"{config.model}, {seconds:.0f} s{_peak_memory(config)}"
         figures = f" ({how})" if summary.videos else ""
-        typer.echo(f"{len(summary.videos)} made{skipped}{figures}", err=True)
+        typer.echo(f"{len(summary.videos)} generated{skipped}{figures}", err=True)
 
 
 def _peak_memory(config: InferenceConfig) -> str:

@@ -122,7 +122,10 @@ class _Warnings(logging.Handler):
     def flush(self) -> None:
         """Print how many warnings of each kind were not shown, and the last one."""
         for count, line in self.hidden.values():
-            typer.echo(f"{count:,} more such warnings, the last: {line}", err=True)
+            typer.echo(
+                f"Suppressed {count:,} similar warning{'s' * (count != 1)}. The last was: {line}",
+                err=True,
+            )
         self.hidden.clear()
 
 
@@ -247,7 +250,7 @@ def _describe_usage(error: Any) -> str:
 def _remedy(error: Any) -> str:
     """What would be right, where Typer does not know it."""
     if "unexpected extra argument" in error.message:
-        return "; put texts in quotes"
+        return "; put quotes around arguments that contain spaces"
     if "No such option" not in error.message or error.ctx is None:
         return ""
     parameters = error.ctx.command.params
@@ -256,5 +259,5 @@ def _remedy(error: Any) -> str:
         return f"; use {' and '.join(instead)}"
     takes_keys = any("KEY=VALUE" in (parameter.metavar or "") for parameter in parameters)
     if takes_keys and "--frames" not in flags:  # otherwise its keys are flags
-        return "; a key of the configuration is written as key=value"
+        return "; pass config keys as key=value"
     return ""

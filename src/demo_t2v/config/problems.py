@@ -35,7 +35,7 @@ def key_of(problem: ErrorDetails, tree: Any) -> str:
 def describe(problem: ErrorDetails, key: str, kind: Any) -> str:
     """The key, pydantic's message and the value."""
     message, value = problem["msg"].removeprefix("Value error, "), problem["input"]
-    message = message.replace("a valid tuple", "a list, as in [a, b]")
+    message = message.replace("a valid tuple", "a list such as [a, b]")
     if problem["type"] == "extra_forbidden":
         return f"unknown key {key}; {_suggest(key, problem['loc'][0], kind)}"
     if problem["type"] == "union_tag_not_found":

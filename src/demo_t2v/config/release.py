@@ -123,14 +123,16 @@ def translate(
     command = "train" if "train_dataset" in fields else "generate"
     task = tree.get("TASK_TYPE")
     if task is not None and _TASKS.get(task) != command:
-        problem = f"is for `demo-t2v {_TASKS[task]}`" if task in _TASKS else "is no task of DEMO's"
-        raise ConfigError(f"TASK_TYPE: {task} {problem}")
+        problem = (
+            f"is meant for `demo-t2v {_TASKS[task]}`" if task in _TASKS else "is not a DEMO task"
+        )
+        raise ConfigError(f"TASK_TYPE: {task} {problem}.")
     flat = _flat(tree)
     for key, expected in _FIXED.items():
         if (value := flat.pop(key, expected)) != expected:
             raise ConfigError(
-                f"{key}: {json.dumps(value)} is not what DEMO was published with, "
-                f"{json.dumps(expected)}; results would differ"
+                f"{key}: {json.dumps(value)} is not supported. The official weights require "
+                f"{json.dumps(expected)}."
             )
     has_json = Path(str(flat.get("deepspeed_config"))).is_file()
     ignored = _IGNORED if command == "train" else {"deepspeed_config"} if not has_json else set()
@@ -142,7 +144,7 @@ def translate(
     heads = {*_BLOCKS, *_OTHERS, *_DATASETS} - shared.keys()
     unused += [key for key in rest if key.partition(".")[0] in heads]
     unknown = {key: value for key, value in rest.items() if key not in unused}
-    notes = [f"without a counterpart, and not used: {', '.join(unused)}"] if unused else []
+    notes = [f"Ignoring keys that have no equivalent here: {', '.join(unused)}"] if unused else []
     if command == "train" and "deepspeed_config" in given:
         notes += _only_with_deepspeed(tree.get("deepspeed_config"))
     published = {key: value for key, value in new.items() if key not in shared.keys() - _OTHERS}
@@ -152,7 +154,9 @@ def translate(
 def _inference(flat: dict[str, Any], given: Collection[str]) -> dict[str, Any]:
     new: dict[str, Any] = {"guidance_scale": flat.pop("guidance_scale", 3.0)}
     if flat.pop("Pretrain.from_modelscope", False):
-        raise ConfigError("Pretrain.from_modelscope: true begins a training; write false")
+        raise ConfigError(
+            "Pretrain.from_modelscope: true is only valid for training. Set it to false."
+        )
     files = _files(flat, "model")
     if "model" not in given:
         new["model"] = _listed(files)
@@ -179,7 +183,7 @@ def _training(flat: dict[str, Any], given: Collection[str]) -> dict[str, Any]:
     size, frames = flat.pop("resolution", [256, 256]), flat.pop("num_frames", 16)
     size = flat.pop("train_dataset.resolution", size)
     if not isinstance(size, list) or len(set(size)) != 1:
-        raise ConfigError(f"resolution: should be a square, as in [256, 256], got {size}")
+        raise ConfigError(f"resolution: Expected a square size such as [256, 256], but got {size}.")
     new = settings | {
         "task": "denoiser",
         "resolution": size[0],
@@ -214,8 +218,11 @@ def _counts(tree: Tree, new: Tree) -> list[str]:
     changed = [key for key in _COUNTED if key in new and new[key] != tree[key]]
     if not changed:
         return []
-    changes = ", ".join(f"{key} {new[key]} for {tree[key]}" for key in changed)
-    return [f"counted in steps, of {new['gradient_accumulation']} micro-batches: {changes}"]
+    changes = ", ".join(f"{key} {tree[key]} -> {new[key]}" for key in changed)
+    return [
+        f"Converted micro-batch counts to optimizer steps ({new['gradient_accumulation']} "
+        f"micro-batches per step): {changes}"
+    ]
 
 
 def _dataset(flat: dict[str, Any]) -> dict[str, Any]:
@@ -244,13 +251,13 @@ def _files(flat: dict[str, Any], key: str) -> list[str]:
     visual = flat.pop("clip_visual.pretrained", clip)
     motion = flat.pop("motion_encoder.pretrained", "")
     if visual != clip:
-        raise ConfigError(f"clip_visual.pretrained: should be embedder.pretrained, {clip}")
+        raise ConfigError(f"clip_visual.pretrained must match embedder.pretrained ({clip}).")
     if not flat.pop("Pretrain.from_modelscope", False):
         return [denoiser, autoencoder, clip, motion]
     if motion not in (clip, ""):
         raise ConfigError(
-            f"motion_encoder.pretrained: should be embedder.pretrained, {clip}, because it starts "
-            "as a copy of that file when Pretrain.from_modelscope is true"
+            f"motion_encoder.pretrained must match embedder.pretrained ({clip}), because the "
+            "motion encoder is initialized from that file when Pretrain.from_modelscope is true."
         )
     return [denoiser, autoencoder, clip]
 
@@ -266,8 +273,8 @@ def checked_paths(names: str) -> str:
         published = path.suffix and path.parent.name in ("demo", "modelscopet2v")
         if is_path and not published and not path.exists():
             raise ConfigError(
-                f"pretrained: there is no {path}; `bash models/download.sh` makes models/demo and "
-                "models/modelscopet2v"
+                f"pretrained: {path} does not exist. Run `bash models/download.sh` to create "
+                "models/demo and models/modelscopet2v."
             )
     return names
 
@@ -275,7 +282,9 @@ def checked_paths(names: str) -> str:
 def _listed(files: list[str]) -> str:
     """The `model` value for these files: their names with commas between them."""
     if not files[0]:
-        raise ConfigError("Pretrain.resume_checkpoint: is missing; name the denoiser's file")
+        raise ConfigError(
+            "Pretrain.resume_checkpoint is missing. Set it to the path of the UNet checkpoint."
+        )
     return ",".join(map(str, files)).rstrip(",")
 
 
@@ -308,7 +317,9 @@ def _only_with_deepspeed(name: Any) -> list[str]:
         return []
     keys = _flat(_read_json(name)).keys() - _USED_OF_JSON
     unused = sorted(key for key in keys if key.startswith(("optimizer.", "scheduler.")))
-    return [f"without DeepSpeed, not used of {name}: {', '.join(unused)}"] if unused else []
+    return (
+        [f"Ignoring keys in {name} that require DeepSpeed: {', '.join(unused)}"] if unused else []
+    )
 
 
 def _read_json(name: str) -> dict[str, Any]:

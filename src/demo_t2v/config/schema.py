@@ -107,13 +107,13 @@ def canonical_keys(
             values = [None, None] if value is None else value
             if not isinstance(values, (list, tuple)) or len(values) != 2:
                 raise ConfigError(
-                    f"{where}{key}: should be [{', '.join(fields)}], not "
-                    f"{quoted(resolve_scalars(value))}"
+                    f"{where}{key}: Expected [{', '.join(fields)}], but got "
+                    f"{quoted(resolve_scalars(value))}."
                 )
         for name, element in zip(fields, values, strict=True):
             if name in canonical:
                 raise ConfigError(
-                    f"{where}{written_as[name]} and {key} are two names of one key; keep {name}"
+                    f"{where}{written_as[name]} and {key} set the same option. Keep only {name}."
                 )
             canonical[name], written_as[name] = element, key
     return canonical, written_as
@@ -149,7 +149,9 @@ def nested(tree: dict[str, Any], source: str = "") -> dict[str, Any]:
         parent, _, last = key.partition(".")
         if isinstance(tree.get(parent), dict) and last in tree[parent]:
             where = f"{source}: " if source else ""
-            raise ConfigError(f"{where}{key} is there twice, once by the name of its flag")
+            raise ConfigError(
+                f"{where}{key} is set twice, once under its flag name. Remove one of the two."
+            )
         assign(tree, key, value)
     return tree
 
@@ -184,7 +186,7 @@ def assign(tree: dict[str, Any], dotted: str, value: Any) -> None:
     for parent in parents:
         below = {} if tree.get(parent) is None else tree[parent]
         if not isinstance(below, dict):
-            raise ConfigError(f"{dotted}: {parent} is a value without keys")
+            raise ConfigError(f"Cannot set {dotted} because {parent} is not a mapping.")
         tree[parent] = dict(below)  # a YAML alias names the same object
         tree = tree[parent]
     tree[last] = value

@@ -32,7 +32,7 @@ def parse_size(text: Any) -> Any:
         return text
     match = _SIZE.fullmatch(text.strip()) if isinstance(text, str) else None
     if match is None:
-        raise PydanticCustomError("size", "should be a size such as 8GB, 512MB or 7.5GiB")
+        raise PydanticCustomError("size", "Input should be a size such as 8GB, 512MB or 7.5GiB")
     number, letter, binary = match.groups()
     return int(float(number) * (1024 if binary else 1000) ** ("KMGT".index(letter.upper()) + 1))
 
@@ -42,7 +42,9 @@ def check_device(name: str) -> str:
     # torch knows its devices, but takes seconds to load; none is called gpu.
     name = name.lower()
     if not re.fullmatch(r"(?!gpu\b)[a-z]+(:\d{1,4})?", name, re.ASCII):
-        raise ValueError(f"should be auto, cpu, cuda, cuda:1, mps, xpu or alike, not {name!r}")
+        raise ValueError(
+            f"Expected a device such as auto, cpu, cuda, cuda:1, mps or xpu, but got {name!r}."
+        )
     return name
 
 
@@ -50,7 +52,8 @@ def check_motion(texts: tuple[str, ...]) -> tuple[str, ...]:
     """The texts. Raises ValueError if they are too long together."""
     if (length := sum(map(len, texts))) > MAX_MOTION_PROMPT_LENGTH:
         raise ValueError(
-            f"should have at most {MAX_MOTION_PROMPT_LENGTH:,} characters, not {length:,}"
+            f"The motion prompts contain {length:,} characters, but the limit is "
+            f"{MAX_MOTION_PROMPT_LENGTH:,}."
         )
     return texts
 
@@ -80,7 +83,10 @@ def motion_texts(value: Any) -> Any:
     if all(isinstance(item, dict) for item in mappings):
         entries = [entry for item in mappings for entry in item.items()]
         if empty := [time for time, text in entries if text is None or not str(text).strip()]:
-            raise ValueError(f"has no motion prompt at {empty[0]}; write {empty[0]}: falls")
+            raise ValueError(
+                f"The motion prompt at {empty[0]} is empty. Add one, for example `{empty[0]}: "
+                "falls`."
+            )
         pairs = [f"{time}: {text}" for time, text in entries]
         texts = [text for pair in pairs for text in motion_texts(pair)]
         if texts and texts[0].startswith("0") and not re.search(r"[;|\[{\n]", "".join(texts)):
@@ -96,13 +102,17 @@ def _interval(value: Any) -> Any:
         return value
     low, dash, high = value.partition("-")
     if not dash:
-        raise PydanticCustomError("interval", "should be two noise levels, as in 0.3-1")
+        raise PydanticCustomError(
+            "interval", "Input should be a range of noise levels such as 0.3-1"
+        )
     return [low.strip(), high.strip()]
 
 
 def _check_interval(interval: tuple[float, float]) -> tuple[float, float]:
     if interval[0] > interval[1]:
-        raise ValueError(f"should have the lower noise level first, not {interval[0]:g}")
+        raise ValueError(
+            f"The lower noise level must come first, but got {interval[0]:g}-{interval[1]:g}."
+        )
     return interval
 
 
@@ -119,9 +129,11 @@ def drawn_seed(value: Any) -> Any:
     if str(value).strip() != "-1":
         return value
     if world_size() > 1:
-        raise ValueError("should be a number from 0 on, which all processes share, not -1")
+        raise ValueError(
+            "A random seed (-1) cannot be used with multiple processes. Pass a non-negative seed."
+        )
     seed = random.randrange(2**32)
-    _log.warning("seed: %d is drawn", seed)
+    _log.warning("Using random seed %d.", seed)
     return seed
 
 

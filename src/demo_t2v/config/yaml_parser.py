@@ -37,7 +37,7 @@ class _Loader(yaml.SafeLoader):
         """The content. Its aliases may not stand for too many values."""
         node: yaml.Node | None = super().get_single_node()
         if node is not None and _count_values(node, {}) > _MAX_VALUES:
-            problem = f"its aliases stand for more than {_MAX_VALUES:,} values"
+            problem = f"YAML aliases expand to more than {_MAX_VALUES:,} values."
             raise yaml.MarkedYAMLError(problem=problem, problem_mark=node.start_mark)
         return node
 
@@ -51,10 +51,10 @@ class _Loader(yaml.SafeLoader):
         seen: set[str] = set()
         for key, value in node.value:
             if isinstance(key, yaml.ScalarNode) and key.value in seen:
-                problem = f"has the key {key.value} twice"
+                problem = f"The key {key.value} appears twice."
                 raise yaml.MarkedYAMLError(problem=problem, problem_mark=key.start_mark)
             if ":" in key.value and value.value == "":  # {fps:8}
-                problem = f"needs a space behind the colon of {key.value}"
+                problem = f"Add a space after the colon in `{key.value}`."
                 raise yaml.MarkedYAMLError(problem=problem, problem_mark=key.start_mark)
             seen.add(str(key.value))
         mapping: dict[Any, Any] = super().construct_mapping(node, deep)
@@ -86,19 +86,19 @@ def parse(text: str, source: str) -> Any:
         mark: Any = error.problem_mark
         problem = str(error.problem)
         if type(error) is not yaml.MarkedYAMLError:  # the library's own
-            problem = f"is not valid YAML{_hint(text, mark, problem)}"
+            problem = f"Invalid YAML.{_hint(text, mark, problem)}"
         raise ConfigError(f"{source}, line {mark.line + 1}: {problem}") from None
     except Exception:  # of any kind, for a tag such as !!int before another value
-        raise ConfigError(f"{source}: is not valid YAML") from None
+        raise ConfigError(f"{source}: Invalid YAML.") from None
 
 
 def _hint(text: str, mark: yaml.Mark, problem: str) -> str:
     """What would be right, for the mistakes of word processors and of paths of Windows."""
     line = "".join(text.splitlines()[mark.line : mark.line + 1])
     if line[: mark.column + 1].endswith("\t"):
-        return "; begin lines with spaces, not tabs"
+        return " Indent with spaces, not tabs."
     if "escape" in problem:
-        return "; write a text with backslashes in single quotes or without any"
+        return " Use single quotes or no quotes for a value that contains backslashes."
     if ":\xa0" in text:
-        return "; write a space behind each colon, not a no-break space"
-    return "; put the whole text in quotes" if _UNQUOTED.match(line) else ""
+        return " Use a regular space after each colon, not a non-breaking space."
+    return " Put the whole value in quotes." if _UNQUOTED.match(line) else ""

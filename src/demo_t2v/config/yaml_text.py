@@ -46,17 +46,17 @@ def expand_path(value: Any) -> Any:
         return value
     text = str(value)
     if not text.strip():
-        raise PydanticCustomError("empty", "should not be empty")
+        raise PydanticCustomError("empty", "Input should not be empty")
     if re.search(r"[\0-\x1f\x7f]", text):
-        right = "write a path with backslashes in single quotes or without any"
-        raise PydanticCustomError("path", f"has a control character; {right}")
+        hint = "Use single quotes or no quotes for a path that contains backslashes"
+        raise PydanticCustomError("path", f"The path contains a control character. {hint}")
     slashes = text.replace("\\", "/")
     if not os.path.exists(text) and os.path.exists(slashes):  # noqa: PTH110 (never raises)
         text = slashes  # written on Windows
     is_there = os.path.exists(text)  # noqa: PTH110, such as a folder `cash$money`
     for name in [] if is_there else _VARIABLE.findall(text):
         if name.strip("{}") not in os.environ:
-            raise PydanticCustomError("path", f"has the variable ${name}, which is not set")
+            raise PydanticCustomError("path", f"The environment variable ${name} is not set")
     # No `Path`: a name may be a URL, or several files with commas between them.
     return ",".join(map(os.path.expanduser, os.path.expandvars(text).split(",")))
 

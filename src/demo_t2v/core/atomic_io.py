@@ -35,8 +35,8 @@ def describe_broken_link(file: Path) -> str:
     """Message about the broken symbolic link that `file` is or lies below; "" without one."""
     for path in (file, *file.parents):
         if os.path.islink(path) and not os.path.exists(path):  # noqa: PTH110, PTH114 (never raise)
-            subject = "" if path == file else f"{path} "
-            return f"{subject}is a link to {path.readlink()}, which does not exist"
+            location = "" if path == file else f" at {path}"
+            return f"broken symlink{location} (its target {path.readlink()} does not exist)"
     return ""
 
 
@@ -50,10 +50,13 @@ def make_folder(folder: Path) -> None:
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except (FileExistsError, NotADirectoryError):
-        problem = describe_broken_link(folder) or "a file is in the way of this folder"
+        problem = (
+            describe_broken_link(folder)
+            or "Cannot create this folder because a file exists at that path."
+        )
         raise UserError(f"{folder}: {problem}") from None
     except OSError as error:
-        raise UserError(f"{folder}: cannot be made ({error.strerror})") from None
+        raise UserError(f"{folder}: Cannot create this folder ({error.strerror}).") from None
 
 
 def check_folder(folder: Path) -> None:
@@ -62,14 +65,14 @@ def check_folder(folder: Path) -> None:
         with temporary_path(folder / "trial", unique_suffix()) as file:
             file.touch()
     except OSError as error:
-        raise UserError(f"{folder}: cannot be written to ({error.strerror})") from None
+        raise UserError(f"{folder}: Cannot write to this folder ({error.strerror}).") from None
 
 
 def check_writable(file: Path) -> None:
     """Make the parent folder of a file to write, and try to write there. Raises UserError."""
     make_folder(file.parent)
     if file.is_dir():
-        raise UserError(f"{file}: is a folder; name a file")
+        raise UserError(f"{file} is a folder. Specify a file path instead.")
     check_folder(file.parent)
 
 
@@ -81,7 +84,7 @@ def path_exists(path: Path) -> bool:
 def check_new_folder(path: Path) -> None:
     """Raise UserError for a path that exists."""
     if path_exists(path):
-        raise UserError(f"{path}: already exists; give the name of a new folder")
+        raise UserError(f"{path} already exists. Choose a new folder name.")
 
 
 def unique_suffix() -> str:

@@ -21,14 +21,14 @@ def check_compiler(device: str) -> None:
     kind = device.partition(":")[0]
     if kind in ("cuda", "xpu"):
         if find_spec("triton") is None:
-            raise UserError(f"compile: needs triton on {kind}; run `pip install triton`")
+            raise UserError(f"--compile requires Triton on {kind}. Run `pip install triton`.")
         if sys.platform != "win32":  # where triton brings a compiler
             _check_tools("C", "CC", ("gcc", "clang"))  # as triton.runtime.build
     elif kind == "cpu":
         default = {"win32": "cl", "darwin": "clang++"}.get(sys.platform, "g++")
         _check_tools("C++", "CXX", (default,))  # as torch._inductor.cpp_builder
     else:
-        raise UserError(f"compile: has no compiler for {kind}; use cpu, cuda or xpu")
+        raise UserError(f"--compile is not supported on {kind}. Use cpu, cuda or xpu.")
 
 
 def check_extension_compiler(what: str) -> None:
@@ -48,21 +48,25 @@ def warn_of_locks() -> None:
     process waits for ever.
     """
     for lock in extensions_folder().glob("**/lock"):
-        _log.warning("%s: waits for another compilation; if there is none, delete this file", lock)
+        _log.warning(
+            "%s: Waiting for another build to release this lock. If no build is running, delete "
+            "the file.",
+            lock,
+        )
 
 
 def _check_tools(
-    language: str, variable: str, defaults: Sequence[str], what: str = "compile"
+    language: str, variable: str, defaults: Sequence[str], what: str = "--compile"
 ) -> None:
     """Raise UserError without the compiler that `variable` or `defaults` name, or headers."""
     names = [os.environ[variable]] if variable in os.environ else defaults
     if not any(map(shutil.which, names)):
         raise UserError(
-            f"{what}: needs a {language} compiler, and there is no {' and no '.join(names)}; "
-            f"install it, or name another in the variable {variable}"
+            f"{what} requires a {language} compiler, but {' or '.join(names)} could not be "
+            f"found. Install one, or set {variable} to the compiler to use."
         )
     header = Path(sysconfig.get_path("include"), "Python.h")
     if not header.is_file():
         raise UserError(
-            f"{what}: needs Python's headers, and there is no {header}; install python3-dev"
+            f"{what} requires the Python headers, but {header} does not exist. Install python3-dev."
         )

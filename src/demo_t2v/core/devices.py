@@ -42,7 +42,9 @@ def resolve_device(device: str, dtype: str) -> tuple[str, str]:
     if not count or int(number or 0) >= count:
         numbers = range(_count(accelerator)) if accelerator else ()
         available = ["cpu", *(f"{accelerator}:{number}" for number in numbers)]
-        raise UserError(f"device {device}: is not available; use {', '.join(available)}")
+        raise UserError(
+            f"Device {device} is not available. Available devices: {', '.join(available)}."
+        )
     if dtype == "auto":
         dtype = "float32" if kind == "cpu" else "float16"
     if kind == "cpu":
@@ -79,8 +81,10 @@ def check_dtype(device: str, dtype: str) -> None:
         (ones @ ones).cpu()
     except (AssertionError, RuntimeError, TypeError) as error:
         reason = str(as_device_error(error) or str(error).strip().partition("\n")[0])
-        problem = f"does not compute in {dtype} ({reason})"
-        raise UserError(f"device {device}: {problem}; use another --dtype or --device") from None
+        raise UserError(
+            f"Device {device} cannot run in {dtype} ({reason.removesuffix('.')}). Use a "
+            "different --dtype or --device."
+        ) from None
 
 
 def name_and_memory(device: str) -> tuple[str, int]:
@@ -138,16 +142,16 @@ def as_device_error(error: BaseException) -> UserError | None:
     if match := re.search(_UNSUPPORTED_DTYPE, text):
         dtype = _DTYPES.get(match["dtype"], match["dtype"].lower())
         return UserError(
-            f"the operation {match['what']} does not support {dtype} on this device; "
-            "use --dtype float32, or another --device"
+            f"The operation {match['what']} does not support {dtype} on this device. Use --dtype "
+            "float32 or a different --device."
         )
     for pattern in _UNSUPPORTED:
         if match := re.search(pattern, text):
             kind = match["kind"].lower()
-            remedy = "use another --device"
+            remedy = "Use a different --device"
             if kind == "mps":
-                remedy += ", or set PYTORCH_ENABLE_MPS_FALLBACK=1 to compute it on the CPU"
-            return UserError(f"device {kind}: has no {match['what']}; {remedy}")
+                remedy += ", or set PYTORCH_ENABLE_MPS_FALLBACK=1 to fall back to the CPU"
+            return UserError(f"Device {kind} does not support {match['what']}. {remedy}.")
     return None
 
 

@@ -126,11 +126,11 @@ def download(
         reason = _reason(error)
         if _is_refusal(error):
             raise RepositoryError(
-                f"{name}: is neither a folder here nor a repository on the hub that you may read "
-                f"({reason})"
+                f"{name} is neither a local folder nor a Hugging Face Hub repository that you "
+                f"can access ({reason})."
             ) from None
         raise ConnectionError(
-            f"{name}: is not on this machine, and the hub does not give it ({reason})"
+            f"{name} is not cached locally and could not be downloaded from the Hub ({reason})."
         ) from None
     _remember(folder, options.get("revision") or hub.constants.DEFAULT_REVISION)
     return folder
@@ -147,7 +147,8 @@ def check_certificates() -> None:
         except OSError as error:
             reason = error.strerror if isinstance(error, FileNotFoundError) else "no certificates"
             raise UserError(
-                f"SSL_CERT_FILE: {file}: {reason}; name a file of certificates, or unset it"
+                f"Cannot load SSL_CERT_FILE={file} ({reason}). Point the variable to a "
+                "certificate bundle, or unset it."
             ) from None
 
 
@@ -197,7 +198,9 @@ def _find(
     try:
         repository = hub.HfApi().model_info(name, timeout=timeout, **known)
     except json.JSONDecodeError:
-        raise ConnectionError("its answer is not a hub's; check HF_ENDPOINT and proxies") from None
+        raise ConnectionError(
+            "the server's response is not valid JSON; check HF_ENDPOINT and your proxy settings"
+        ) from None
     except hub.errors.HfHubHTTPError as error:
         by_names = _find_by_names(name, names, timeout, options) if _is_refusal(error) else None
         if by_names is None:

@@ -40,7 +40,7 @@ def quoted(value: object) -> str:
 def suggest(name: str, known: Sequence[str], aliases: Iterable[str] = ()) -> str:
     """What may be meant by an unknown name: a similar one, or any of the known ones."""
     similar = get_close_matches(name, [*known, *aliases], n=1)
-    return f"did you mean {similar[0]}?" if similar else f"known are {', '.join(known)}"
+    return f"did you mean {similar[0]}?" if similar else f"expected one of: {', '.join(known)}"
 
 
 def printable_html(text: str) -> str:

@@ -25,11 +25,11 @@ _MARKS: Final = (
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
 _OTHERS: Final = {
-    b"{\\rtf": "is formatted text; save it as plain text",
-    b"%pdf-": "is a PDF; save its text",
-    b"<!doctype html": "is a web page; download the file itself",
-    b"<html": "is a web page; download the file itself",
-    b"version https://git-lfs": "is a pointer of Git LFS; run git lfs pull",
+    b"{\\rtf": "This is a rich text (RTF) file. Save it as plain text.",
+    b"%pdf-": "This is a PDF file. Save its contents as plain text.",
+    b"<!doctype html": "This is an HTML page. Download the raw file instead.",
+    b"<html": "This is an HTML page. Download the raw file instead.",
+    b"version https://git-lfs": "This is a Git LFS pointer. Run `git lfs pull` first.",
 }
 """What files with these starts are, in lower case, and what would be right."""
 _CODE_PAGES: Final = (
@@ -48,8 +48,8 @@ _NO_JSON: Final = re.compile(
 )
 """A text of JSON, or else a comment or the last comma of a list."""
 _JSON_CAUSES: Final = {
-    "Invalid \\": "a backslash in a text is written twice",
-    "Unterminated": "the quote of this text has no end",
+    "Invalid \\": "Backslashes in strings must be doubled.",
+    "Unterminated": "The string has no closing quote.",
 }
 """Explanations by the beginning of a message of Python's."""
 _log = logging.getLogger(__name__)
@@ -112,7 +112,7 @@ def _encoding(stream: BinaryIO, name: str) -> str:
             decoder.decode(block, final=not block)
         except UnicodeDecodeError as error:
             if encoding != "utf-8":
-                problem = f"is {encoding} text with damaged letters; save it again"
+                problem = f"The file contains invalid {encoding} bytes. Save it again as UTF-8."
                 raise UserError(f"{name}: {problem}") from None
             text, place = before + block, len(before) + error.start
             first = text.rfind(b"\n", 0, max(0, place - _SAMPLE)) + 1
@@ -126,14 +126,14 @@ def _code_page(sample: bytes, name: str) -> str:
     replaced = sample.decode("utf-8", "replace")
     letters = sum(letter > "\x7f" for letter in replaced)
     if b"\0" in sample:
-        raise UserError(f"{name}: is no text file")
+        raise UserError(f"{name} is not a text file.")
     if letters > 5 * replaced.count("\ufffd"):
-        raise UserError(f"{name}: is UTF-8 text with damaged letters; save it again")
+        raise UserError(f"{name}: The file contains invalid UTF-8 bytes. Save it again as UTF-8.")
     from charset_normalizer import from_bytes  # slow to import, and seldom needed
 
     matches = from_bytes(sample, cp_isolation=[*_CODE_PAGES], threshold=0.6)
     if not matches:
-        raise UserError(f"{name}: is not UTF-8 text; save it as UTF-8")
+        raise UserError(f"{name}: Could not detect the text encoding. Save the file as UTF-8.")
     best = min(
         matches,
         key=lambda match: (
@@ -144,7 +144,7 @@ def _code_page(sample: bytes, name: str) -> str:
     )
     if rank() == 0:
         _log.warning(
-            "%s: is not UTF-8 text; read as %s. If letters are wrong, save it as UTF-8",
+            "%s is not UTF-8 and was read as %s. If any characters look wrong, save it as UTF-8.",
             name,
             best.encoding,
         )
@@ -172,20 +172,20 @@ def _json_errors(text: str, name: str) -> Iterator[None]:
     try:
         yield
     except RecursionError:
-        raise UserError(f"{name}: is nested too deeply") from None
+        raise UserError(f"{name}: The JSON is nested too deeply.") from None
     except json.JSONDecodeError as error:
         comma = _LAST_COMMA.match(text, error.pos)  # Python 3.13 names it, not the bracket
         start = comma.end() if comma else error.pos
-        place = text[start:].partition("\n")[0].strip()[:40] or "its end"
+        place = text[start:].partition("\n")[0].strip()[:40] or "end of file"
         cause = next((_JSON_CAUSES[key] for key in _JSON_CAUSES if error.msg.startswith(key)), "")
         if error.msg.startswith("Invalid control"):
             place = text[:start].rpartition("\n")[2][-40:]
             is_tab = text[start] == "\t"
-            cause = rf"a {'tab' if is_tab else 'line break'} in a text is written \{'nt'[is_tab]}"
+            cause = rf"Escape {'tabs' if is_tab else 'line breaks'} in strings as \{'nt'[is_tab]}."
         elif place[0] in "/#]}":
-            cause = "JSON has no comments, and no comma before a bracket"
+            cause = "JSON does not allow comments or trailing commas."
         elif place[0] in "'\u2018\u201c\u201d\u201e":
-            cause = 'texts have straight double quotes, "'
+            cause = 'Strings must use straight double quotes (").'
         line = text.count("\n", 0, start) + 1
-        problem = f"is not valid JSON at `{place}`{cause and f'; {cause}'}"
+        problem = f"Invalid JSON at `{place}`. {cause}".rstrip()
         raise UserError(f"{name}, line {line}: {problem}") from None

@@ -38,10 +38,10 @@ def find_weight_file(
     file = _first(path, names) if path.is_dir() else path
     if file.is_file():
         return file
-    right = f"a file, a folder with {weight_name}, or a hub repository as org/name"
+    right = f"a file, a folder that contains {weight_name}, or a Hub repository (org/name)"
     if written := _find_trained(path, names):
         right = str(written)
-    missing = error(f"{file}: there is no such {what}; use {right}")
+    missing = error(f"{file}: No such {what}. Use {right}.")
     is_name = (
         not path.is_absolute() and len(path.parts) == 2 and path.suffix != Path(weight_name).suffix
     )
