@@ -1,7 +1,7 @@
-"""What moves in a video, and what the motion prompt has to do with it.
+"""Shows what moves in a video and how the motion prompt affects it (`demo-t2v explain`).
 
-The attention is that of DEMO's motion transformers to the [eot] token of the motion prompt (arXiv
-2410.24219, eq. 3), averaged over layers and timesteps.
+The attention maps show how strongly DEMO's motion transformers attend to the [eot] token of the
+motion prompt (arXiv 2410.24219, eq. 3), averaged over layers and timesteps.
 """
 
 from __future__ import annotations
@@ -30,54 +30,78 @@ from demo_t2v.inference.runner import OnProgress, Runner
 from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.models.autoencoder import encode_clips
-from demo_t2v.visualization.frame_overlays import enlarged, flow_row, heat_row
-from demo_t2v.visualization.grids import labelled_grid
+from demo_t2v.visualization.frame_overlays import (
+    draw_color_bar,
+    enlarged,
+    flow_row,
+    format_range,
+    heat_row,
+)
+from demo_t2v.visualization.grids import GAP, image_grid, labelled_grid
 
 LEVELS: Final = (0.25, 0.5, 0.75)
-"""Timesteps at which a given video is noised, as fractions of the noise process."""
+"""Timesteps at which an input video is noised, as fractions of the noise schedule."""
 
 COLUMNS: Final = 8
-"""Frames in a row of the picture; fewer where the video has fewer."""
+"""Maximum number of frames per row of the figure."""
 
 
 @dataclass(frozen=True)
 class Explanation:
-    """A video of F frames, two or more, and what is known of its motion."""
+    """A video of F >= 2 frames with its motion attention and motion prompt sensitivity."""
 
     frames: Frames
     attention: NDArray[np.float32]
-    """(F, h, w) in [0, 1]."""
+    """Motion attention of shape (F, h, w), in [0, 1]."""
     difference: NDArray[np.float32]
-    """(F, h', w'), at least 0: how much a second motion prompt changes."""
+    """Absolute change caused by a second motion prompt, of shape (F, h', w')."""
     other_frames: Frames | None
-    """The video with the second motion prompt; None where the video was given."""
+    """The video generated with the second motion prompt, or None for an input video."""
 
 
 def check_explainable(
     model: ModelInfo, config: ResolvedConfig, job: Job, against: str | None, given: bool
 ) -> None:
-    """Raise ModelError, ConfigError or MotionPromptError for what cannot be explained.
+    """Check that the model and options can be used with `explain`.
 
-    `given` says that there is a video already.
+    `given` is True if the video is read from a file instead of generated.
+
+    Raises:
+        ModelError: If the model has no motion branch.
+        ConfigError: If the motion branch is disabled or the number of frames is unsupported.
+        MotionPromptError: If either motion prompt is invalid.
     """
     if not model.has_motion:
-        raise ModelError(f"{model.name}: has no motion branch, whose attention this shows")
+        raise ModelError(
+            f"{model.name} has no motion branch, so there is no motion attention to show. "
+            "Use a DEMO model with a motion branch."
+        )
     if config.motion_strength == 0:
-        raise ConfigError("motion_strength: 0 switches the motion branch off; give more")
+        raise ConfigError(
+            "`--motion-strength 0` disables the motion branch, so there is no attention to show. "
+            "Use a value above 0."
+        )
     if config.num_frames < 2:
-        raise ConfigError(f"num_frames: should be at least 2, not {config.num_frames}")
+        raise ConfigError(
+            f"`--frames` must be at least 2 to show motion, but got {config.num_frames}."
+        )
     window = config.window_frames or model.defaults.frames
     if given and config.num_frames > window:
-        raise ConfigError(f"num_frames: a given video is one window; write at most {window}")
+        raise ConfigError(
+            f"An input video must fit in one denoising window. Set `--frames` to at most {window}."
+        )
     second = replace(with_motion(job, against), id="--against")
     check_motion([job, second], config, model.speed_calibration)
 
 
 def read_clip(file: Path, config: ResolvedConfig) -> Frames:
-    """A clip of a video file or a folder of pictures, like the model's videos with `fps`.
+    """Read a clip from a video file or image folder at the configured size, length and fps.
 
-    A longer video gives a clip at a place that the seed selects, a shorter one repeats frames.
-    Raises VideoError.
+    For a longer video, the seed selects the start frame. A shorter video is padded by repeating
+    frames.
+
+    Raises:
+        VideoError: If the file cannot be decoded.
     """
     sampling = Sampling(config.num_frames, config.fps, config.height, repeat_frames=True)
     rng = np.random.default_rng(config.seed)
@@ -87,23 +111,24 @@ def read_clip(file: Path, config: ResolvedConfig) -> Frames:
 def explain_prompt(
     runner: Runner, job: Job, against: str | None, on_progress: OnProgress | None = None
 ) -> Explanation:
-    """Make the job's video, and that of the same prompt and seed with the motion prompt `against`.
+    """Generate the job's video twice with the same seed, the second time with `against`.
 
-    `against` may be a timeline as one text; None is the negative prompt. The difference is that of
-    the frames, as a mean over the colours in [0, 1]. Raises the error of a video that fails.
+    `against` is a motion prompt or timeline string; None selects the negative prompt. The
+    difference is computed on pixels in [0, 1] and averaged over the color channels. Errors from
+    either generation propagate to the caller.
     """
-    frames, attention = _make(runner, job, on_progress)
-    second, _ = _make(runner, with_motion(job, against), on_progress)
+    frames, attention = _generate(runner, job, on_progress)
+    second, _ = _generate(runner, with_motion(job, against), on_progress)
     difference = np.abs(frames.astype(np.float32) - second).mean(axis=-1) / 255
     return Explanation(frames, attention, difference, second)
 
 
 def explain_video(runner: Runner, frames: Frames, job: Job, against: str | None) -> Explanation:
-    """The attention in a given video, (F, H, W, 3), whose prompt is the job's.
+    """Compute the motion attention for an existing video (F, H, W, 3), using the job's prompt.
 
-    The video's latents are noised to LEVELS, with one forward pass at each. The difference is that
-    of the clean latents that the network predicts with either motion prompt, as a mean over the
-    channels.
+    The video's latents are noised to each of `LEVELS` and denoised in a single forward pass. The
+    difference is computed between the clean latents predicted with the two motion prompts and
+    averaged over the channels.
     """
     pipeline = runner.pipeline
     process = NoiseProcess(pipeline.scheduler)
@@ -114,8 +139,8 @@ def explain_video(runner: Runner, frames: Frames, job: Job, against: str | None)
         latents = _encode(runner, frames)
         generator = torch.Generator("cpu").manual_seed(job.seed)
         noise = torch.randn(latents.shape, generator=generator).to(latents)
-        first_denoiser = _denoiser(runner, job, len(frames), maps)
-        second_denoiser = _denoiser(runner, with_motion(job, against), len(frames))
+        first_denoiser = _build_denoiser(runner, job, len(frames), maps)
+        second_denoiser = _build_denoiser(runner, with_motion(job, against), len(frames))
         for level in LEVELS:
             timestep = torch.tensor([round(level * (len(alphas) - 1))], device=latents.device)
             alpha_bar = alphas.to(latents)[timestep]
@@ -130,9 +155,10 @@ def explain_video(runner: Runner, frames: Frames, job: Job, against: str | None)
 
 
 def with_motion(job: Job, against: str | None) -> Job:
-    """The job with another motion prompt; None is the negative prompt, often empty.
+    """Return a copy of the job with the motion prompt `against`.
 
-    The negative prompt and an empty one have no speed.
+    None selects the negative prompt, which is often empty. The speed is dropped for the negative
+    prompt and for an empty prompt.
     """
     if against:
         return replace(job, motion=against)
@@ -140,53 +166,59 @@ def with_motion(job: Job, against: str | None) -> Job:
 
 
 def draw_explanation(explanation: Explanation, title: str, against: str) -> Image.Image:
-    """Rows of frames: the video, its optical flow, the motion attention as a heat map over it, the
-    video with the motion prompt `against`, and the difference of the two. `title` stands above.
+    """Draw the figure that `demo-t2v explain` saves.
+
+    Below `title`, the rows show the video, its optical flow, the motion attention, the video for
+    the motion prompt `against` (if one was generated) and the difference between the two.
     """
     frames = explanation.frames
-    chosen = spread_indices(len(frames) - 1, min(COLUMNS, len(frames) - 1))
+    indices = spread_indices(len(frames) - 1, min(COLUMNS, len(frames) - 1))
     quoted = f"\N{LEFT DOUBLE QUOTATION MARK}{against}\N{RIGHT DOUBLE QUOTATION MARK}"
     other = f"the motion prompt {quoted}" if against else "an empty motion prompt"
+    attention, difference = explanation.attention, explanation.difference
     rows = {
-        "frames": [enlarged(frames[index]) for index in chosen],
-        "optical flow to the next frame, with arrows three times as long": flow_row(frames, chosen),
-        "motion attention to [eot]: bright is high": heat_row(
-            frames, explanation.attention, chosen
+        "Video": [enlarged(frames[index]) for index in indices],
+        "Optical flow to the next frame (longer arrows mean faster motion)": flow_row(
+            frames, indices
+        ),
+        f"Attention to the [eot] token of the motion prompt ({format_range(attention)})": heat_row(
+            frames, attention, indices
         ),
     }
-    last = f"what {other} changes"
+    change = f"Change in the predicted latents with {other}"
     if explanation.other_frames is not None:
-        rows[f"frames with {other}"] = [enlarged(explanation.other_frames[i]) for i in chosen]
-        last = "difference of these from the frames of the first row"
-    rows[f"{last}: bright is large"] = heat_row(frames, explanation.difference, chosen)
-    heads = [f"frame {index}" for index in chosen]
-    return labelled_grid(list(rows.items()), heads, title, label_width=240)
+        rows[f"Video with {other}"] = [enlarged(explanation.other_frames[i]) for i in indices]
+        change = "Difference between the two videos"
+    rows[f"{change} ({format_range(difference)})"] = heat_row(frames, difference, indices)
+    headers = [f"Frame {index}" for index in indices]
+    grid = labelled_grid(list(rows.items()), headers, title, label_width=240)
+    return image_grid([[grid], [draw_color_bar("Heatmaps: row minimum", "row maximum")]], GAP)
 
 
-def _make(
+def _generate(
     runner: Runner, job: Job, on_progress: OnProgress | None
 ) -> tuple[Frames, NDArray[np.float32]]:
-    """The job's frames, and its attention (F, h, w)."""
-    done = runner.denoise([job], on_progress, output_attention=True)
-    assert done.attention is not None
-    attention: NDArray[np.float32] = done.attention[0].mean(dim=0).numpy()
-    (frames,) = runner.decode(done.latents)
+    """Generate the job's frames and motion attention (F, h, w)."""
+    output = runner.denoise([job], on_progress, output_attention=True)
+    assert output.attention is not None
+    attention: NDArray[np.float32] = output.attention[0].mean(dim=0).numpy()
+    (frames,) = runner.decode(output.latents)
     if isinstance(frames, ArithmeticError):
         raise frames
     return frames, attention
 
 
 def _encode(runner: Runner, frames: Frames) -> Tensor:
-    """The latents (1, C, F, h, w) of a video."""
+    """Encode a video into latents of shape (1, C, F, h, w)."""
     vae = runner.pipeline.vae
     video = torch.from_numpy(frames[None]).to(vae.device)
     return encode_clips(vae, video, runner.config.decode_chunk_size)
 
 
-def _denoiser(
+def _build_denoiser(
     runner: Runner, job: Job, num_frames: int, attention: list[Tensor] | None = None
 ) -> Denoiser:
-    """The network with the job's prompts, without guidance."""
+    """Build a denoiser conditioned on the job's prompts, without CFG."""
     arguments = prompt_arguments([job], runner.config, {}, runner.pipeline.speed_calibration)
     texts = arguments | {"negative_prompt": None}
     states, _ = runner.pipeline.encode_prompt(**texts, num_frames=num_frames)

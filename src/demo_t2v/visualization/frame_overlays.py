@@ -1,142 +1,231 @@
-"""Pictures of optical flow and attention over video frames, and animated previews."""
+"""Optical flow arrows and attention heatmaps drawn over video frames, and animated previews."""
 
 from __future__ import annotations
 
 import base64
-import colorsys
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 import numpy as np
 import torch
 from einops import rearrange
 from numpy.typing import NDArray
-from PIL import Image, ImageDraw
+from PIL import Image, ImageDraw, ImageFont
 
 from demo_t2v.data.clips.whole_clips import Frames, spread_indices
 from demo_t2v.data.video import gif_bytes
 from demo_t2v.losses.optical_flow import lucas_kanade, video_flow
-from demo_t2v.visualization.grids import COLUMNS, image_grid
+from demo_t2v.visualization.grids import COLUMNS, GAP, image_grid
 
 HEIGHT: Final = 160
-"""Height of an enlarged frame in pixels."""
-_GAP: Final = 4
-_ARROWS: Final = 8  # along the shorter side of a frame
-_ARROW_SCALE: Final = 3.0  # length of an arrow per displacement between two frames
-_MIN_DISPLACEMENT: Final = 1 / 100  # of the frame's height; smaller ones have no arrow
-_COLOUR_MAP: Final = np.array(
+"""Default height of an enlarged frame, in pixels."""
+# The web UI scales labeled figures down to its column width, so they use few, large frames.
+_FIGURE_HEIGHT: Final = 256
+_FIGURE_COLUMNS: Final = 4
+_FIGURE_FONT_SIZE: Final = 26
+
+_FLOW_CELLS: Final = 6  # along the shorter side of a frame; each cell gets at most one arrow
+_ARROW_GAIN: Final = 3.0  # arrow length relative to the displacement between two frames
+_ARROW_LENGTHS: Final = (0.55, 0.95)  # minimum and maximum, in cells
+_MIN_DISPLACEMENT: Final = 1 / 200  # as a fraction of the frame height
+_MIN_COLOR_CHANGE: Final = 24  # out of 255
+_MIN_CHANGED_FRACTION: Final = 0.1  # of the pixels in a cell
+_ARROW_COLOR: Final = (255, 230, 0)
+_SUPERSAMPLING: Final = 3  # Pillow does not antialias polygons
+
+_COLORMAP: Final = np.array(
     [(0, 0, 8), (87, 16, 110), (188, 55, 84), (249, 142, 9), (252, 255, 164)], np.float32
-)  # from dark to bright in even steps, like Matplotlib's "inferno"
-_HEAT_OPACITY: Final = 0.65
-_PREVIEW_SIDE: Final = 128
+)  # evenly spaced stops that approximate Matplotlib's "inferno"
+_HEATMAP_OPACITY: Final = 0.65
+_PREVIEW_SIZE: Final = 128
 
 
 def gif_data_uri(frames: Frames, fps: float) -> str:
-    """The frames, at most 128 pixels wide and high, as a looping GIF in a data URI."""
+    """Encode the frames as a data URI of a looping GIF, scaled to fit within 128x128 pixels."""
     height, width = frames.shape[1:3]
-    scale = min(1.0, _PREVIEW_SIDE / max(height, width))
+    scale = min(1.0, _PREVIEW_SIZE / max(height, width))
     size = (max(1, round(width * scale)), max(1, round(height * scale)))
     small = np.stack([np.asarray(Image.fromarray(frame).resize(size)) for frame in frames])
     return f"data:image/gif;base64,{base64.b64encode(gif_bytes(small, fps)).decode()}"
 
 
-def draw_flow(videos: Sequence[Frames]) -> Image.Image:
-    """A row of frames for each video, as `flow_row` draws them. Videos need two frames or more.
+def draw_flow(videos: Sequence[Frames], labels: Sequence[str] = ()) -> Image.Image:
+    """Draw one row of frames with optical flow arrows per video.
 
-    The picture is RGBA, transparent between the frames.
+    Args:
+        videos: Videos of shape (F, H, W, 3), with at least two frames each.
+        labels: One heading per video. If given, the figure also has frame numbers and a legend.
+            Otherwise it is an RGBA grid with transparent gaps.
     """
-    return _grid([flow_row(frames, _columns(len(frames) - 1)) for frames in videos])
+    if not labels:
+        rows = [flow_row(frames, _sample_frames(len(frames) - 1)) for frames in videos]
+        return _transparent_grid(rows)
+    indices = _sample_frames(len(videos[0]) - 1, _FIGURE_COLUMNS)
+    rows = [flow_row(frames, indices, _FIGURE_HEIGHT) for frames in videos]
+    legend = _render_text("Arrows: optical flow to the next frame. Longer means faster.")
+    return _compose_figure(rows, labels, indices, legend)
 
 
-def draw_attention(frames: Frames, attention: Sequence[NDArray[np.float32]]) -> Image.Image:
-    """A row of frames for each attention (F, h, w), as `heat_row` draws them.
+def draw_attention(
+    frames: Frames, attention: Sequence[NDArray[np.float32]], labels: Sequence[str] = ()
+) -> Image.Image:
+    """Draw one row of frames with a heatmap overlay per attention map.
 
-    The picture is RGBA, transparent between the frames.
+    Args:
+        frames: The video, of shape (F, H, W, 3).
+        attention: Attention maps of shape (F, h, w). Each row is normalized separately.
+        labels: One heading per map. If given, the figure also has frame numbers, the value range of
+            each row and a color bar. Otherwise it is an RGBA grid with transparent gaps.
     """
-    return _grid([heat_row(frames, maps, _columns(len(frames))) for maps in attention])
+    if not labels:
+        indices = _sample_frames(len(frames))
+        return _transparent_grid([heat_row(frames, maps, indices) for maps in attention])
+    indices = _sample_frames(len(frames), _FIGURE_COLUMNS)
+    rows = [heat_row(frames, maps, indices, _FIGURE_HEIGHT) for maps in attention]
+    headings = [
+        f"{label} (attention {format_range(maps)})"
+        for label, maps in zip(labels, attention, strict=True)
+    ]
+    legend = draw_color_bar("Row minimum", "Row maximum", _FIGURE_FONT_SIZE)
+    return _compose_figure(rows, headings, indices, legend)
 
 
-def flow_row(frames: Frames, indices: Sequence[int]) -> list[Image.Image]:
-    """Some of the frames, but not the last, with arrows along the optical flow to the next frame.
+def flow_row(frames: Frames, indices: Sequence[int], height: int = HEIGHT) -> list[Image.Image]:
+    """Draw the optical flow to the next frame as arrows on the frames at `indices`.
 
-    An arrow is three times as long as the displacement, its hue is the direction.
+    The last frame has no flow, so `indices` must not include it. Arrow length grows with the
+    displacement, but is clamped so that arrows stay visible and do not pile up.
     """
     clip = rearrange(torch.from_numpy(frames), "f h w c -> 1 c f h w").float() / 127.5 - 1
     flow = video_flow(lucas_kanade, clip)[0].numpy()  # (F-1, 2, H, W), in pixels
-    return [_with_arrows(enlarged(frames[index]), flow[index]) for index in indices]
+    # On a smooth gradient such as the sky, slight flicker looks like large flow. Ignore pixels
+    # whose color barely changes.
+    changed = np.abs(np.diff(frames.astype(np.int16), axis=0)).max(axis=-1) > _MIN_COLOR_CHANGE
+    return [_overlay_arrows(enlarged(frames[i], height), flow[i], changed[i]) for i in indices]
 
 
 def heat_row(
-    frames: Frames, maps: NDArray[np.float32], indices: Sequence[int]
+    frames: Frames, maps: NDArray[np.float32], indices: Sequence[int], height: int = HEIGHT
 ) -> list[Image.Image]:
-    """Some of the frames under heat maps (F, h, w), on a scale from their minimum to their maximum.
+    """Overlay heatmaps (F, h, w) on the frames at `indices`.
 
-    Even maps are all dark.
+    The maps are min-max normalized over all frames. A constant map is drawn dark.
     """
     span = float(np.ptp(maps))
-    level = (maps - maps.min()) / span if span else np.zeros_like(maps)
-    return [_with_heat(enlarged(frames[index]), level[index]) for index in indices]
+    normalized = (maps - maps.min()) / span if span else np.zeros_like(maps)
+    return [_overlay_heatmap(enlarged(frames[i], height), normalized[i]) for i in indices]
 
 
-def _columns(frames: int) -> list[int]:
-    """Indices of at most COLUMNS frames."""
-    return spread_indices(frames, min(COLUMNS, frames))
+def format_range(maps: NDArray[np.float32]) -> str:
+    """Format the minimum and maximum of a heatmap for its label."""
+    return f"{maps.min():.3f} to {maps.max():.3f}"
 
 
-def _grid(rows: Sequence[Sequence[Image.Image]]) -> Image.Image:
-    return image_grid(rows, _GAP, "RGBA", "#0000")
+def draw_color_bar(low: str, high: str, font_size: int = 16) -> Image.Image:
+    """Draw the heatmap color scale between the labels `low` and `high`."""
+    left, right = _render_text(low, font_size), _render_text(high, font_size)
+    gradient = np.tile(np.linspace(0, 1, 12 * font_size, dtype=np.float32), (font_size, 1))
+    bar = Image.new("RGB", (gradient.shape[1], left.height), "white")
+    bar.paste(_apply_colormap(gradient), (0, (left.height - font_size) // 2))
+    return image_grid([[left, bar, right]])
 
 
-def enlarged(frame: NDArray[np.uint8]) -> Image.Image:
-    """A frame (H, W, 3) as a picture HEIGHT pixels high."""
-    height, width = frame.shape[:2]
-    return Image.fromarray(frame).resize((max(1, round(HEIGHT * width / height)), HEIGHT))
+def enlarged(frame: NDArray[np.uint8], height: int = HEIGHT) -> Image.Image:
+    """Resize a frame (H, W, 3) to `height` pixels, keeping its aspect ratio."""
+    width = max(1, round(height * frame.shape[1] / frame.shape[0]))
+    return Image.fromarray(frame).resize((width, height))
 
 
-def _with_arrows(picture: Image.Image, flow: NDArray[np.float32]) -> Image.Image:
-    """The enlarged frame with arrows of its flow (2, H, W), in pixels of the original frame."""
+def _sample_frames(num_frames: int, columns: int = COLUMNS) -> list[int]:
+    return spread_indices(num_frames, min(columns, num_frames))
+
+
+def _transparent_grid(rows: Sequence[Sequence[Image.Image]]) -> Image.Image:
+    return image_grid(rows, GAP, "RGBA", "#0000")
+
+
+def _compose_figure(
+    rows: Sequence[Sequence[Image.Image]],
+    headings: Sequence[str],
+    indices: Sequence[int],
+    legend: Image.Image,
+) -> Image.Image:
+    """Stack the rows, each under its heading, then add the frame numbers and the legend."""
+    table: list[Sequence[Image.Image]] = []
+    for heading, row in zip(headings, rows, strict=True):
+        table += [[_render_text(heading)], row]
+    width = rows[0][0].width
+    table.append([_render_text(f"Frame {index}", width=width) for index in indices])
+    return image_grid([*table, [legend]], GAP)
+
+
+def _render_text(
+    text: str, font_size: int = _FIGURE_FONT_SIZE, width: int | None = None
+) -> Image.Image:
+    """Render one line of text, centered on a white background."""
+    font = ImageFont.load_default(font_size)
+    width = width or math.ceil(font.getlength(text)) + font_size
+    image = Image.new("RGB", (width, round(1.7 * font_size)), "white")
+    ImageDraw.Draw(image).text((width / 2, image.height / 2), text, "black", font, "mm")
+    return image
+
+
+def _pool_flow(
+    flow: NDArray[np.float32], changed: NDArray[np.bool_], cell: int
+) -> Iterator[tuple[complex, complex]]:
+    """Yield the center and mean displacement, as x + iy, of each grid cell that contains motion."""
+    field = flow[0] + 1j * flow[1]
+    height, width = field.shape
+    for top in range(height % cell // 2, height - cell + 1, cell):
+        for left in range(width % cell // 2, width - cell + 1, cell):
+            window = np.s_[top : top + cell, left : left + cell]
+            if changed[window].mean() < _MIN_CHANGED_FRACTION:
+                continue
+            displacement = complex(field[window][changed[window]].mean())
+            if abs(displacement) > _MIN_DISPLACEMENT * height:
+                yield complex(left + cell / 2, top + cell / 2), displacement
+
+
+def _overlay_arrows(
+    image: Image.Image, flow: NDArray[np.float32], changed: NDArray[np.bool_]
+) -> Image.Image:
+    """Draw the flow (2, H, W), given in pixels of the original frame, on the enlarged frame."""
     height, width = flow.shape[1:]
-    scale, spacing = picture.height / height, max(1, min(height, width) // _ARROWS)
-    draw = ImageDraw.Draw(picture)
-    for row in range(spacing // 2, height, spacing):
-        for column in range(spacing // 2, width, spacing):
-            # Each arrow shows the largest displacement around it, so that small things have one.
-            near = flow[:, row - spacing // 2 : row + spacing // 2 + 1][
-                :, :, column - spacing // 2 : column + spacing // 2 + 1
-            ].reshape(2, -1)
-            x, y = map(float, near[:, np.hypot(*near).argmax()])
-            if math.hypot(x, y) > _MIN_DISPLACEMENT * height:
-                start = ((column + 0.5) * scale, (row + 0.5) * scale)
-                _draw_arrow(draw, start, (x * scale * _ARROW_SCALE, y * scale * _ARROW_SCALE))
-    return picture
+    cell = max(1, min(height, width) // _FLOW_CELLS)
+    layer = Image.new("RGBA", (image.width * _SUPERSAMPLING, image.height * _SUPERSAMPLING))
+    scale, draw = layer.height / height, ImageDraw.Draw(layer)
+    shortest, longest = (cell * length for length in _ARROW_LENGTHS)
+    for center, displacement in _pool_flow(flow, changed, cell):
+        length = min(max(_ARROW_GAIN * abs(displacement), shortest), longest)
+        vector = length * displacement / abs(displacement)
+        _draw_arrow(draw, center * scale, vector * scale, cell * scale)
+    layer = layer.reduce(_SUPERSAMPLING)
+    image.paste(layer, mask=layer)
+    return image
 
 
-def _draw_arrow(
-    draw: ImageDraw.ImageDraw, start: tuple[float, float], vector: tuple[float, float]
-) -> None:
-    """An arrow with a dark outline, visible on any background."""
-    angle = math.atan2(vector[1], vector[0])
-    tip = (start[0] + vector[0], start[1] + vector[1])
-    head = min(7.0, math.hypot(*vector))
-    barbs = [
-        (tip[0] - head * math.cos(angle + turn), tip[1] - head * math.sin(angle + turn))
-        for turn in (-0.5, 0.5)
-    ]
-    red, green, blue = colorsys.hsv_to_rgb(angle / math.tau % 1, 0.75, 1)
-    colour = (round(255 * red), round(255 * green), round(255 * blue))
-    for fill, line in (((0, 0, 0), 4), (colour, 2)):
-        draw.line([start, tip], fill, line)
-        draw.line([barbs[0], tip, barbs[1]], fill, line)
+def _draw_arrow(draw: ImageDraw.ImageDraw, center: complex, vector: complex, cell: float) -> None:
+    """Draw a solid arrow with a dark outline, so that it is visible on any background."""
+    tip, head, shaft = abs(vector) / 2, 0.32 * cell, 0.055 * cell
+    upper = [complex(-tip, shaft), complex(tip - head, shaft), complex(tip - head, 0.6 * head)]
+    outline = [*upper, complex(tip), *(point.conjugate() for point in reversed(upper))]
+    rotated = [center + point * vector / abs(vector) for point in outline]
+    points = [(point.real, point.imag) for point in rotated]
+    draw.line([*points, *points[:2]], "black", max(1, round(0.08 * cell)), joint="curve")
+    draw.polygon(points, _ARROW_COLOR)
 
 
-def _with_heat(picture: Image.Image, level: NDArray[np.float32]) -> Image.Image:
-    """The frame in grey under the heat map of `level` (h, w) in [0, 1]."""
-    positions = np.linspace(0, 1, len(_COLOUR_MAP))
-    fine = Image.fromarray(np.ascontiguousarray(level, np.float32)).resize(
-        picture.size, Image.Resampling.BICUBIC
+def _apply_colormap(values: NDArray[np.float32]) -> Image.Image:
+    stops = np.linspace(0, 1, len(_COLORMAP))
+    channels = [np.interp(values, stops, channel) for channel in _COLORMAP.T]
+    return Image.fromarray(np.stack(channels, axis=-1).astype(np.uint8))
+
+
+def _overlay_heatmap(image: Image.Image, values: NDArray[np.float32]) -> Image.Image:
+    """Blend a heatmap of `values` (h, w) in [0, 1] over a grayscale copy of the frame."""
+    upsampled = Image.fromarray(np.ascontiguousarray(values, np.float32)).resize(
+        image.size, Image.Resampling.BICUBIC
     )
-    smooth = np.clip(np.asarray(fine), 0, 1)
-    heat = np.stack([np.interp(smooth, positions, channel) for channel in _COLOUR_MAP.T], axis=-1)
-    grey = picture.convert("L").convert("RGB")
-    return Image.blend(grey, Image.fromarray(heat.astype(np.uint8)), _HEAT_OPACITY)
+    heatmap = _apply_colormap(np.asarray(upsampled))
+    return Image.blend(image.convert("L").convert("RGB"), heatmap, _HEATMAP_OPACITY)

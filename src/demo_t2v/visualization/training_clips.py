@@ -1,4 +1,4 @@
-"""A picture of what a training sees."""
+"""Previews the clips that a training run will see."""
 
 from __future__ import annotations
 
@@ -15,19 +15,25 @@ _ROWS: Final = 12
 
 
 def write_clip_sheet(config: DenoiserTrainConfig, file: Path) -> None:
-    """Write a JPEG with a row for each of up to twelve clips: its caption, then its frames.
+    """Save a JPEG contact sheet of up to 12 training clips with their captions.
 
-    They are cut as for the training, from videos that are evenly spread over the first data set. A
-    stream of shards has no picture. Raises ClipError, ConfigError, OSError.
+    The clips are sampled evenly from the first dataset and preprocessed as in training. Nothing is
+    written for a streaming dataset of shards.
+
+    Raises:
+        ClipError: If the clips cannot be read.
+        ConfigError: If the dataset config is invalid.
+        OSError: If the file cannot be written.
     """
     dataset = config.datasets[0]
     if isinstance(dataset, ShardsDataset):
         return
     source = open_source(config, dataset)
     seed = epoch_seed(dataset.data_seed, 0)
-    numbers = spread_indices(len(source), min(len(source), _ROWS))
-    clips = (source.clip(number, seed) for number in numbers)
-    shown = {(clip.key, clip.caption): clip for clip in clips}  # others replace bad videos
-    rows = [(clip.caption, frame_cells(clip.frames)) for clip in shown.values()]
+    indices = spread_indices(len(source), min(len(source), _ROWS))
+    clips = (source.clip(index, seed) for index in indices)
+    # An unreadable video is replaced by another clip, which can produce duplicates.
+    unique = {(clip.key, clip.caption): clip for clip in clips}
+    rows = [(clip.caption, frame_cells(clip.frames)) for clip in unique.values()]
     with atomic_write(file) as partial:
         labelled_grid(rows, label_width=CAPTION).save(partial, "JPEG", quality=90)

@@ -1,4 +1,4 @@
-"""One video of many: a contact sheet that moves."""
+"""Tiles several videos into one labeled video."""
 
 from __future__ import annotations
 
@@ -21,14 +21,18 @@ from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.visualization.grids import labelled_grid, resized
 
 MAX_SIDE: Final = 4096
-"""About the longest side of a video of videos in pixels, which players of H.264 can show."""
-_CELL: Final = 160  # Smaller videos are enlarged by a whole factor to at least this height.
+"""Approximate size limit of a grid video in pixels, so that H.264 players can decode it."""
+_MIN_CELL_HEIGHT: Final = 160  # smaller videos are upscaled by an integer factor
 
 
 def write_sheet(grid: Grid, folder: OutputFolder, jobs: Sequence[Job]) -> Path:
-    """Write `grid` with the folder's format and frame rate, from the jobs' videos in the folder.
+    """Tile the jobs' videos in `folder` into one grid video and return its path.
 
-    Returns its path: `grid.mp4`, or with another ending. Raises data.video.VideoError, OSError.
+    The grid uses the folder's format and frame rate, and is named `grid.mp4` by default.
+
+    Raises:
+        VideoError: If a video cannot be decoded.
+        OSError: If a file cannot be read or written.
     """
     videos = [StoredFrames(folder.file(job)) for job in jobs]
     rows, columns = ([text for _, text in texts] for texts in (grid.rows, grid.columns))
@@ -41,10 +45,10 @@ def write_sheet(grid: Grid, folder: OutputFolder, jobs: Sequence[Job]) -> Path:
 
 @dataclass(frozen=True)
 class VideoGrid:
-    """One video of all `videos`, which are listed row by row and have one shape (F, H, W, 3).
+    """A frame sequence that tiles `videos`, given row by row with the same shape (F, H, W, 3).
 
-    It is used as an array of its frames, which are drawn one at a time. `rows` and `columns` are
-    the labels. Its sides are even, as H.264 needs them.
+    Frames are rendered lazily during iteration. `rows` and `columns` are the labels. The width and
+    height are padded to even numbers, as H.264 requires.
     """
 
     videos: Sequence[Sequence[FrameSequence]]
@@ -57,7 +61,7 @@ class VideoGrid:
 
     @property
     def shape(self) -> tuple[int, int, int, int]:
-        """(F, H, W, 3)."""
+        """The shape (F, H, W, 3) of the tiled video."""
         empty = [Image.new("RGB", self._cell)] * len(self.rows) * len(self.columns)
         width, height = self._draw(empty).size
         return len(self), height, width, 3
@@ -67,22 +71,23 @@ class VideoGrid:
             yield np.asarray(self._draw([resized(frame, self._cell) for frame in frames]))
 
     def _draw(self, images: Sequence[Image.Image]) -> Image.Image:
-        """The labels and images, row by row."""
+        """Render one frame of the grid from its cells, given in row-major order."""
         rows = zip(self.rows, split_batches(images, len(self.columns)), strict=True)
         sheet = labelled_grid(list(rows), self.columns)
         return ImageOps.expand(sheet, (0, 0, sheet.width % 2, sheet.height % 2), "white")
 
     @property
     def _cell(self) -> tuple[int, int]:
-        """Width and height of a video in the grid."""
+        """The width and height of one cell."""
         _, height, width, _ = self.videos[0][0].shape
         cell = cell_height(height, max(len(self.rows), len(self.columns)))
         return max(1, round(width * cell / height)), cell
 
 
 def cell_height(height: int, count: int) -> int:
-    """Height in pixels of the cells of a grid with `count` rows or columns, whichever are more.
+    """Compute the cell height in pixels for a grid with `count` cells along its longer axis.
 
-    It is a whole multiple of the videos' `height`, unless that exceeds MAX_SIDE.
+    The result is an integer multiple of the video `height`, unless the grid would exceed
+    `MAX_SIDE`.
     """
-    return min(height * -(-_CELL // height), MAX_SIDE // count)
+    return min(height * -(-_MIN_CELL_HEIGHT // height), MAX_SIDE // count)
