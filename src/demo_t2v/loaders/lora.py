@@ -22,6 +22,14 @@ from demo_t2v.core.atomic_io import atomic_write, make_folder
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.extras import install_command
 from demo_t2v.core.weight_files import save_tensors
+from demo_t2v.loaders.base_model import (
+    CUSTOM,
+    base_metadata,
+    describe_mismatch,
+    get_base_model,
+    read_base,
+    warn_if_other_model,
+)
 from demo_t2v.loaders.lora_files import METADATA, read_adapter
 from demo_t2v.loaders.lora_files import adapter_file as adapter_file
 from demo_t2v.loaders.lora_files import layers_of as layers_of
@@ -127,8 +135,10 @@ def write_adapter(
         settings |= {f"{component}.{key}": value for key, value in config.items()}
     make_folder(folder)
     text = json.dumps(settings, default=sorted, sort_keys=True)  # sets become lists
+    metadata = {"format": "pt", METADATA: text}
+    metadata |= base_metadata(get_base_model(networks.get("unet")))
     with atomic_write(folder / weight_name) as partial:
-        save_tensors(partial, tensors, {"format": "pt", METADATA: text})
+        save_tensors(partial, tensors, metadata)
 
 
 def load_adapter(
@@ -146,6 +156,8 @@ def load_adapter(
     from peft.utils import set_peft_model_state_dict
 
     label, tensors, settings = read_adapter(source, weight_name, networks["unet"], **options)
+    base = None if isinstance(source, Mapping) else read_base(Path(label))
+    model = get_base_model(networks["unet"])
     adapters, expected = [], dict[str, Shape]()
     try:
         for component, module in networks.items():
@@ -158,10 +170,18 @@ def load_adapter(
                 adapters.append((module, matrices, config))
                 expected |= {f"{component}.{key}": shape for key, shape in shapes.items()}
         check_state_dict(tensors, expected)
+    except StateDictError as error:
+        if base is not None and base.name != (model or CUSTOM):
+            raise UserError(f"{label}: {describe_mismatch('LoRA', base, model)}") from None
+        raise UserError(
+            f"{label}: This LoRA does not fit the loaded model. Pass its base model with "
+            f"`--model`. {error}"
+        ) from None
     except (TypeError, ValueError) as error:  # raised by peft for unusable settings
         raise UserError(f"{label}: {' '.join(str(error).split())}") from None
     if not adapters:
         raise UserError(f"{label}: holds no tensors; it must hold those of an adapter")
+    warn_if_other_model(label, "LoRA", base, model)
     for module, matrices, config in adapters:
         module.add_adapter(config, name)
         set_peft_model_state_dict(module, matrices, name)

@@ -17,14 +17,22 @@ from torch import Tensor
 from demo_t2v.conditioning.motion_words import WEIGHT_NAME, MotionWordError, check_name
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.weight_files import find_weight_file, save_tensors
+from demo_t2v.loaders.base_model import (
+    CUSTOM,
+    METADATA_KEY,
+    MIN_COSINE,
+    TrainedOn,
+    base_metadata,
+    describe_mismatch,
+    have_same_shapes,
+    is_other_model,
+    warn_if_other_model,
+)
 from demo_t2v.models.text import TextConditioner
 
 MAX_BYTES: Final = 200_000
 _VERSION_KEY: Final = "motion_word_version"
 _VERSION: Final = "1"
-_MIN_COSINE: Final = 0.99
-"""Smallest cosine of two states of the empty text from one model; rounding to bfloat16 stays
-above."""
 
 
 @dataclass(frozen=True)
@@ -39,6 +47,8 @@ class MotionWord:
     """(K, D), float32: the tokens' vectors that the motion encoder reads in place of `<name>`."""
     null_state: Tensor
     """(D,): the motion encoder's [eot] state of the empty text, which identifies the model."""
+    base_model: str | None = None
+    """The recorded base model (see `loaders.base_model`), or None if the file records none."""
 
     def __post_init__(self) -> None:
         check_name(self.name)
@@ -58,6 +68,7 @@ class MotionWord:
         count, width = self.vectors.shape
         metadata = {"format": "pt", _VERSION_KEY: _VERSION, "name": self.name}
         metadata |= {"width": str(width), "num_vectors": str(count)}
+        metadata |= base_metadata(self.base_model)
         tensors = {"vectors": self.vectors, "null_state": self.null_state}
         tensors = {key: tensor.detach().float().cpu() for key, tensor in tensors.items()}
         with atomic_write(file) as partial:
@@ -85,7 +96,8 @@ class MotionWord:
         if (version := metadata[_VERSION_KEY]) != _VERSION:
             raise MotionWordError(f"{file}: has format {version}; this program reads {_VERSION}")
         try:
-            return cls(metadata.get("name", ""), tensors["vectors"], tensors["null_state"])
+            name, base_model = metadata.get("name", ""), metadata.get(METADATA_KEY)
+            return cls(name, tensors["vectors"], tensors["null_state"], base_model)
         except MotionWordError as error:
             raise MotionWordError(f"{file}: {error}") from None
 
@@ -106,20 +118,36 @@ def null_state(encode: TextConditioner) -> Tensor:
     return states[0, encode.eot_index(ids)[0]].float().cpu()
 
 
-def check_model(word: MotionWord, encode: TextConditioner, source: str | Path) -> None:
-    """Raise MotionWordError for a word that was learned with another motion encoder."""
-    own = null_state(encode)
-    if own.shape != word.null_state.shape:
+def check_model(
+    word: MotionWord,
+    encode: TextConditioner,
+    source: str | Path,
+    base: TrainedOn | None = None,
+    model: str | None = None,
+) -> None:
+    """Raise MotionWordError if a motion token was learned with a different motion encoder.
+
+    `base` is the token's base model and `model` is the name of the loaded model. If the two are
+    different built-in models with identical shapes, such as `toys` and `tiny`, only warn.
+    """
+    expected = null_state(encode)
+    same_width = expected.shape == word.null_state.shape
+    fits = same_width and torch.cosine_similarity(expected, word.null_state, dim=0) >= MIN_COSINE
+    if base is not None and model is not None and is_other_model(base, model):
+        fits = fits or (same_width and have_same_shapes(base.name, model))
+    if not fits and base is not None and base.name != (model or CUSTOM):
+        raise MotionWordError(f"{source}: {describe_mismatch('motion token', base, model)}")
+    fix = "Pass its base model with `--model`, or learn the token again with this model."
+    if not same_width:
         raise MotionWordError(
-            f"{source}: has vectors of width {len(word.null_state)}, and this model's motion "
-            f"encoder reads {len(own)}; learn the word with this model"
+            f"{source}: This motion token has vectors of width {len(word.null_state)}, but the "
+            f"motion encoder expects {len(expected)}. {fix}"
         )
-    if torch.cosine_similarity(own, word.null_state, dim=0) < _MIN_COSINE:
+    if not fits:
+        raise MotionWordError(f"{source}: This motion token was learned with another model. {fix}")
+    if len(word.vectors) > encode.max_tokens:
         raise MotionWordError(
-            f"{source}: was learned with another model; learn the word with this one"
+            f"{source}: This motion token has {len(word.vectors)} vectors, but a prompt is limited "
+            f"to {encode.max_tokens} tokens. Learn it again with fewer `--vectors`."
         )
-    longest = encode.max_tokens
-    if len(word.vectors) > longest:
-        raise MotionWordError(
-            f"{source}: has {len(word.vectors)} vectors, more than the {longest} of a prompt"
-        )
+    warn_if_other_model(source, "motion token", base, model)

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from demo_t2v.conditioning.motion_words import WEIGHT_NAME, MotionWordError, check_name
+from demo_t2v.loaders.base_model import get_base_model, read_base
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -30,17 +31,19 @@ class MotionWordMixin:
         that is no motion word, a word of another model and a name in use; ConnectionError if the
         hub does not answer.
         """
-        from demo_t2v.loaders.motion_token_files import MotionWord, check_model
+        from demo_t2v.loaders.motion_token_files import MotionWord, check_model, word_file
 
         encode = self.text_conditioner()
         if encode.motion_encoder is None:
             raise MotionWordError(f"{source}: this model has no motion branch to read motion words")
-        word = MotionWord.read(source, weight_name)
+        file = word_file(source, weight_name)
+        word = MotionWord.read(file)
         name = word.name if name is None else name
         check_name(name)
         if name in self.motion_words:
             raise MotionWordError(f"{source}: <{name}> is loaded already; give another name")
-        check_model(word, encode, source)
+        model = get_base_model(getattr(self, "unet", None))
+        check_model(word, encode, source, read_base(file), model)
         self.motion_words[name] = word.vectors
 
     def unload_motion_words(self, names: Sequence[str] | None = None) -> None:

@@ -18,6 +18,7 @@ from safetensors import safe_open
 from demo_t2v.conditioning.speed import SpeedCalibration
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.atomic_io import make_readable, path_exists
+from demo_t2v.loaders.base_model import set_base_model
 from demo_t2v.loaders.model_folder import (
     DTYPE,
     EXTRA_FILES,
@@ -138,6 +139,8 @@ class FolderMixin(DownloadMixin):
             for component, network in pipeline.components.items():
                 if component not in options and hasattr(network, "state_dict"):
                     check_weights(folder / component, network, options["variant"])
+        if "unet" not in options and pipeline.unet is not None:
+            set_base_model(pipeline.unet, folder)
         loaded: Self = pipeline
         loaded.speed_calibration = SpeedCalibration.read(folder)
         loaded.vocabulary = Vocabulary.read(folder)
@@ -218,6 +221,7 @@ def _adapt(pipeline: Any, folder: Path, index: Mapping[str, Any], given: Set[str
         from demo_t2v.loaders.lora import merge_lora
 
         merge_lora(pipeline.unet, folder / "unet", "unet")
+        set_base_model(pipeline.unet, folder)
     if "scheduler" not in given:
         pipeline.register_modules(scheduler=scheduler)
     pipeline.register_to_config(**{key: defaults[key] for key in defaults.keys() - given})

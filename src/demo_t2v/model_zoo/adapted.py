@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from pathlib import Path
 
 import torch
 
 from demo_t2v.core.atomic_io import atomic_write, make_folder
 from demo_t2v.core.messages import silence_library_logs
+from demo_t2v.loaders.base_model import CUSTOM, NAME_FILE, identify_folder
 from demo_t2v.loaders.model_folder import BASE_KEY, DEFAULT_KEYS
 from demo_t2v.model_zoo.fingerprint import FINGERPRINT, cached_folder
 from demo_t2v.model_zoo.model import ModelInfo
@@ -43,4 +45,10 @@ def complete_folder(model: ModelInfo) -> Path:
             (partial / FINGERPRINT).write_text(model.fingerprint, encoding="utf-8")
 
     silence_library_logs()
-    return cached_folder(model.fingerprint, write)
+    folder = cached_folder(model.fingerprint, write)
+    name = identify_folder(model.folder)
+    if name != identify_folder(folder) and name != CUSTOM:
+        # Written separately, because earlier versions cached the folder without this file.
+        with suppress(OSError), atomic_write(folder / NAME_FILE) as partial:
+            partial.write_text(name, encoding="utf-8")
+    return folder

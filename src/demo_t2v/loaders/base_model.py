@@ -1,0 +1,229 @@
+"""Identify the base model that a LoRA or a motion token was trained on, without importing torch.
+
+Files record their base in the safetensors metadata under `METADATA_KEY`: the name of a built-in
+model, or `CUSTOM` for any other model. Files written before version 0.6 record nothing, so the base
+of such a LoRA is inferred from its tensor shapes. Motion tokens have the same width in all built-in
+models and are identified by their stored embedding of the empty prompt instead.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import re
+import struct
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from demo_t2v.conditioning.motion_words import WEIGHT_NAME as TOKEN_WEIGHT_NAME
+from demo_t2v.loaders.model_folder import BUILT_IN, WEIGHT_NAME, network_files
+
+METADATA_KEY: Final = "demo_t2v_base_model"
+CUSTOM: Final = "custom"
+"""Recorded for a base that is not built in. Its path is private and is never stored."""
+NAME_FILE: Final = "built_in.txt"
+"""The file in which a cached, self-contained copy of a built-in model stores the model's name."""
+MIN_COSINE: Final = 0.99
+"""Minimum cosine similarity of one model's empty-prompt embeddings; allows for bfloat16."""
+
+_ATTRIBUTE: Final = "_demo_t2v_base_model"
+_FILE_NAMES: Final = (WEIGHT_NAME, "adapter_model.safetensors", TOKEN_WEIGHT_NAME)
+_MAX_HEADER_BYTES: Final = 16 << 20
+# `tiny` has the shapes of `toys`, but it is newer than every file without a recorded base. The
+# layers of `sprites-base` are a subset of the layers of `sprites`, so it is tried first.
+_LEGACY_LORA_BASES: Final = ("toys", "sprites-base", "sprites")
+_LEGACY_TOKEN_BASES: Final = ("toys", "sprites")
+_LORA_KEY: Final = re.compile(r"(?P<layer>.+)\.lora[._](?P<matrix>A|B|down|up)\.weight")
+_UNET_PREFIX: Final = re.compile(r"^((unet\.)?base_model\.model\.|lora_unet_)")
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class TrainedOn:
+    """The base model of a LoRA or motion token."""
+
+    name: str
+    """The name of a built-in model, or `CUSTOM`."""
+    recorded: bool
+    """True if the file records the name, False if the name was inferred."""
+
+
+def built_in_base(path: Path) -> str | None:
+    """Return the name of the built-in model that a LoRA or motion token was trained on.
+
+    Args:
+        path: A LoRA or motion token file, or a folder or checkpoint that contains one.
+
+    Returns:
+        A key of `BUILT_IN`, or None if the base is not built in or the file is missing or
+        unreadable. Nothing is downloaded, and reporting a bad file is left to the loaders.
+    """
+    base = read_base(path)
+    return base.name if base is not None and base.name in BUILT_IN else None
+
+
+def read_base(path: Path) -> TrainedOn | None:
+    """Read or infer the base of a LoRA or motion token; return None if it is unknown."""
+    with suppress(OSError, ValueError, LookupError, TypeError, AttributeError, struct.error):
+        if path.is_dir():
+            path = next((path / name for name in _FILE_NAMES if (path / name).is_file()), path)
+        if not path.is_file():
+            return None
+        header, data_offset = _read_header(path)
+        metadata = header.pop("__metadata__", None) or {}
+        if name := metadata.get(METADATA_KEY):
+            return TrainedOn(name if name in BUILT_IN else CUSTOM, recorded=True)
+        if "null_state" in header:
+            name = _infer_token_base(path, header["null_state"], data_offset)
+        else:
+            name = _infer_lora_base(header)
+        return None if name is None else TrainedOn(name, recorded=False)
+    return None
+
+
+def identify_folder(folder: Path) -> str:
+    """Return the name of the built-in model in `folder`, or `CUSTOM` for any other model."""
+    resolved = folder.resolve()
+    for name, built_in in BUILT_IN.items():
+        if built_in.resolve() == resolved:
+            return name
+    with suppress(OSError, ValueError):
+        if (name := (folder / NAME_FILE).read_text(encoding="utf-8")) in BUILT_IN:
+            return name
+    return CUSTOM
+
+
+def set_base_model(unet: Any, folder: Path) -> None:
+    """Tag a UNet with the model it was loaded from, so that LoRAs saved from it record a base."""
+    setattr(unet, _ATTRIBUTE, identify_folder(folder))
+
+
+def get_base_model(unet: Any) -> str | None:
+    """Return the name set by `set_base_model`, or None for a UNet that was built in Python."""
+    return getattr(unet, _ATTRIBUTE, None)
+
+
+def base_metadata(name: str | None) -> dict[str, str]:
+    """Return the safetensors metadata that records `name` as the base; empty for None."""
+    return {} if name is None else {METADATA_KEY: name}
+
+
+def is_other_model(base: TrainedOn | None, model: str | None) -> bool:
+    """Return True if `base` is known to differ from the loaded `model`.
+
+    A few-step variant such as `sprites-fast` counts as the model it is derived from. An inferred
+    base says nothing about a custom model, which may have the same shapes.
+    """
+    if base is None or model is None or (model == CUSTOM and not base.recorded):
+        return False
+    return base.name.removesuffix("-fast") != model.removesuffix("-fast")
+
+
+def have_same_shapes(first: str, second: str) -> bool:
+    """Return True if both names are built-in models whose weights have identical shapes."""
+    return {first, second} <= BUILT_IN.keys() and _layer_shapes(first) == _layer_shapes(second)
+
+
+def describe_mismatch(kind: str, base: TrainedOn, model: str | None) -> str:
+    """Return an error message for a `kind` of file ("LoRA") that does not fit the loaded model."""
+    return (
+        f"This {kind} was trained on {_describe_base(base)} and does not fit "
+        f"{_describe_model(model)}. {_suggest_fix(base)}"
+    )
+
+
+def warn_if_other_model(
+    source: str | Path, kind: str, base: TrainedOn | None, model: str | None
+) -> None:
+    """Warn if a `kind` of file ("LoRA") fits the loaded model but was trained on another one."""
+    if base is not None and is_other_model(base, model):
+        _log.warning(
+            "%s: This %s was trained on %s, so it may not work as intended with %s. %s",
+            *(source, kind, _describe_base(base), _describe_model(model), _suggest_fix(base)),
+        )
+
+
+def _describe_base(base: TrainedOn) -> str:
+    if base.name == CUSTOM:
+        return "a model that is not built in"
+    return f"`{base.name}`" if base.recorded else f"`{base.name}` (inferred from its tensors)"
+
+
+def _describe_model(model: str | None) -> str:
+    return f"`{model}`" if model in BUILT_IN else "the loaded model"
+
+
+def _suggest_fix(base: TrainedOn) -> str:
+    if base.name == CUSTOM:
+        return "Pass its base model with `--model`."
+    return f'Use `--model {base.name}`, or `from_pretrained("{base.name}")` in Python.'
+
+
+def _read_header(file: Path) -> tuple[dict[str, Any], int]:
+    """Return the header of a safetensors file and the offset of its tensor data."""
+    with file.open("rb") as stream:
+        size = int.from_bytes(stream.read(8), "little")
+        if size > _MAX_HEADER_BYTES:
+            raise ValueError("not a safetensors file")
+        try:
+            return json.loads(stream.read(size)), 8 + size
+        except RecursionError:
+            raise ValueError("not a safetensors file") from None
+
+
+def _layer_shapes(model: str) -> dict[str, list[int]]:
+    """Return a built-in model's weight shapes by layer, with `_` for `.` as in kohya's keys."""
+    shapes = {}
+    for component in ("unet", "content_encoder", "motion_encoder"):
+        for file in network_files(BUILT_IN[model.removesuffix("-fast")] / component):
+            for key, entry in _read_header(file)[0].items():
+                if key.endswith(".weight"):
+                    layer = key.removeprefix("text_model.").removesuffix(".weight")
+                    shapes[f"{component}.{layer}".replace(".", "_")] = entry["shape"]
+    return shapes
+
+
+def _infer_lora_base(header: Mapping[str, Any]) -> str | None:
+    """Return the first legacy base that has every adapted layer in the required shape."""
+    matrices = [
+        (_UNET_PREFIX.sub("unet.", match["layer"]).replace(".", "_"), match["matrix"], entry)
+        for key, entry in header.items()
+        if (match := _LORA_KEY.fullmatch(key))
+    ]
+
+    def fits(weight: list[int] | None, matrix: str, shape: list[int]) -> bool:
+        if weight is None:
+            return False
+        return shape[1:] == weight[1:] if matrix in ("A", "down") else shape[0] == weight[0]
+
+    for model in _LEGACY_LORA_BASES if matrices else ():
+        weights = _layer_shapes(model)
+        if all(fits(weights.get(layer), which, entry["shape"]) for layer, which, entry in matrices):
+            return model
+    return None
+
+
+def _infer_token_base(file: Path, entry: Mapping[str, Any], data_offset: int) -> str | None:
+    """Return the legacy base whose empty-prompt embedding matches a token's `null_state`."""
+    for model in _LEGACY_TOKEN_BASES:
+        reference = read_null_state(model)
+        if entry["dtype"] != "F32" or entry["shape"] != [len(reference)]:
+            continue
+        with file.open("rb") as stream:
+            stream.seek(data_offset + entry["data_offsets"][0])
+            state = struct.unpack(f"<{len(reference)}f", stream.read(4 * len(reference)))
+        dot = sum(a * b for a, b in zip(state, reference, strict=True))
+        if dot > MIN_COSINE * math.hypot(*state) * math.hypot(*reference):
+            return model
+    return None
+
+
+def read_null_state(model: str) -> list[float]:
+    """Return the precomputed `motion_token_files.null_state` of `toys` or `sprites`."""
+    file = BUILT_IN[model].parent / "null_state.json"
+    state: list[float] = json.loads(file.read_text(encoding="utf-8"))
+    return state
