@@ -1,14 +1,14 @@
-# The documents as a site: `make docs` builds it into site/, with warnings as errors.
+# `make docs` builds the documentation site into site/ and treats warnings as errors.
 site_name: DEMO-T2V
 site_description: Text-to-video generation with decomposed content and motion
 docs_dir: docs
 strict: true
-use_directory_urls: false  # pages that open from the disk
+use_directory_urls: false  # so that pages can be opened as local files
 extra_css: [site.css]
 
 theme:
   name: material
-  font: false  # no request to another host
+  font: false  # load no external fonts
   features: [content.code.copy, navigation.indexes, navigation.sections, toc.follow]
   palette:
     - {media: "(prefers-color-scheme: light)", scheme: default, primary: indigo}
@@ -18,25 +18,26 @@ nav:
   - Home: index.md
   - Tutorial: tour.md
   - How-to guides:
-      - Generate videos: generation.md
+      - Generating videos: generation.md
       - Wan and LTX-Video: other_models.md
-      - Web page: web_page.md
-      - Serve a model: serving.md
-      - Several processes and machines: scaling.md
-      - Train on your own videos: training.md
-      - Training data: own_dataset.md
-      - Evaluate models and videos: evaluation.md
-      - Train the built-in model: sprites_training.md
-      - Published weights: published_weights.md
-      - Coming from the published code: from_published_code.md
+      - Web UI: web_page.md
+      - Serving: serving.md
+      - Distributed inference: scaling.md
+      - Training: training.md
+      - Datasets: own_dataset.md
+      - Evaluation: evaluation.md
+      - Training the built-in models: sprites_training.md
+      - Official weights: published_weights.md
+      - Migrating from the official code: from_published_code.md
   - Reference:
       - Command line: reference/command_line.md
       - Configuration: reference/configuration.md
-      - Python: reference/python.md
+      - Python API: reference/python.md
   - Explanation:
       - From the paper to the code: paper.md
-      - Figures that walk: toys.md
-      - The sprite world: sprites.md
+      - The tiny model: tiny.md
+      - The toys dataset and model: toys.md
+      - The sprites dataset and models: sprites.md
       - Measurements: measurements.md
 
 markdown_extensions:

@@ -3,10 +3,10 @@
 python scripts/assets/ship_sprites.py --demo runs/sprites/demo --base runs/sprites/base \
     --autoencoder runs/sprites/encoder
 
-Each option is optional; both models get the autoencoder. `--fast runs/sprites/fast` copies the
-adapter of the four-step student, whose base is then the shipped `sprites`. `--curves RUN ...` adds
-the curves of further runs. New curves are drawn to the right of the existing ones.
-`--toys runs/toys/final` copies that model, without curves.
+All options are optional. `--autoencoder` replaces the VAE of both `sprites` models.
+`--fast runs/sprites/fast` copies the LoRA of the 4-step distilled model and sets its base to the
+packaged `sprites`. `--curves RUN ...` appends the loss curves of further runs.
+`--toys runs/toys/final` and `--tiny runs/tiny/final` copy those models, without curves.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ WIDTH, HEIGHT, MARGIN = 320, 180, 30
 
 
 def curve(stage: str, lines: list[dict[str, float]]) -> str:
-    """One stage's loss over its steps as an SVG group, on a logarithmic scale."""
+    """Plot the loss of one stage on a log scale and return it as an SVG group."""
     lines = [line for line in lines if "loss" in line]  # absent if all steps were skipped
     steps = torch.tensor([line["step"] for line in lines])
     losses = torch.tensor([line["loss"] for line in lines]).log10()
@@ -50,7 +50,7 @@ def curve(stage: str, lines: list[dict[str, float]]) -> str:
 
 
 def remove_origin(folder: Path) -> None:
-    """Remove the training run's folder, which diffusers writes into each configuration."""
+    """Remove the path of the training run, which diffusers writes into every config."""
     for file in folder.rglob("*.json"):
         lines = file.read_text(encoding="utf-8").splitlines(keepends=True)
         text = "".join(line for line in lines if '"_name_or_path"' not in line)
@@ -59,7 +59,7 @@ def remove_origin(folder: Path) -> None:
 
 
 def ship(source: Path, vae: Path, name: str) -> None:
-    """Copy a model with the autoencoder of another folder; it becomes the built-in one `name`."""
+    """Install the model in `source`, with the VAE in `vae`, as the built-in model `name`."""
     shipped = DemoPipeline.from_pretrained(source, dtype=torch.float16)
     better = AutoencoderKL.from_pretrained(vae / "vae", dtype=torch.float16)
     shipped.register_modules(vae=better)
@@ -68,7 +68,7 @@ def ship(source: Path, vae: Path, name: str) -> None:
 
 
 def ship_adapter(source: Path, folder: Path) -> None:
-    """Copy an adapted model in half precision; its base becomes the built-in model."""
+    """Copy a LoRA-based model in half precision and point it at the built-in `sprites`."""
     shutil.copytree(source, folder, dirs_exist_ok=True)
     file = folder / "unet" / WEIGHT_NAME
     with safe_open(file, framework="pt") as stored:
@@ -81,7 +81,7 @@ def ship_adapter(source: Path, folder: Path) -> None:
 
 
 def draw(curves: Path, runs: list[Path]) -> None:
-    """Add the runs' curves to a picture; a curve of the same name is replaced."""
+    """Add the loss curves of `runs` to an SVG file, replacing curves of the same name."""
     old = re.findall(r"<g [^>]*>(.*?)</g>", curves.read_text(encoding="utf-8"), re.DOTALL)
     drawn = {re.findall(r">([^<]*)</text>", group)[0]: group for group in old}
     for run in runs:
@@ -106,6 +106,7 @@ def main() -> None:
     parser.add_argument("--autoencoder", type=Path)
     parser.add_argument("--fast", type=Path)
     parser.add_argument("--toys", type=Path)
+    parser.add_argument("--tiny", type=Path)
     parser.add_argument("--curves", type=Path, nargs="*", default=[])
     args = parser.parse_args()
     runs = {"sprites": args.demo, "sprites-base": args.base}
@@ -117,6 +118,8 @@ def main() -> None:
         ship(source, vae, name)
     if args.toys is not None:
         ship(args.toys, args.toys, "toys")
+    if args.tiny is not None:
+        ship(args.tiny, args.tiny, "tiny")
     assets = BUILT_IN["sprites"].parent
     if args.fast is not None:
         ship_adapter(args.fast / "final", BUILT_IN["sprites-fast"])

@@ -1,4 +1,4 @@
-"""Draw the videos of an output folder as one picture: six frames of each video in a row.
+"""Render an output folder as a contact sheet, with a row of six frames per video.
 
 demo-t2v generate --prompts prompts/examples.csv --out outputs/examples
 python scripts/docs/contact_sheet.py outputs/examples docs/examples.png

@@ -1,9 +1,12 @@
-"""Draw the README's animations: videos of several prompts side by side.
+"""Render the animations in the docs, which show videos of several prompts side by side.
 
-python scripts/docs/motion_pictures.py docs/motion.webp               without and with motion branch
-python scripts/docs/motion_pictures.py --timelines docs/timeline.webp one prompt, a motion timeline
-python scripts/docs/motion_pictures.py --handles docs/handles.webp    swap, timeline and speed
+python scripts/docs/motion_pictures.py --method docs/motion.webp --model tiny
+python scripts/docs/motion_pictures.py --figures docs/tiny.webp --model tiny
 python scripts/docs/motion_pictures.py --figures docs/toys.webp --model toys
+python scripts/docs/motion_pictures.py --timelines docs/timeline.webp
+python scripts/docs/motion_pictures.py --handles docs/handles.webp
+
+The default model is `sprites`. Without a flag, its motion branch is compared off and on.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ TIMELINES: Final = (
     ("a car", "on the sand", ("moves to the right", "moves to the left")),
     ("a fish", "in the sky", ("moves down", "moves to the left")),
 )
-"""Thing, background, and the motions of the first and the second half."""
+"""Object, background, and the motions of the first and second half."""
 TIMELINE_CAPTIONS: Final = [
     [f"{thing} {motion}" for motion in motions] for thing, _, motions in TIMELINES
 ]
@@ -49,7 +52,7 @@ SWAPPED: Final = (
     ("a rocket", "at night"),
     ("a mushroom", "on the sand"),
 )
-"""Things and their backgrounds, each with all of SWAPPED_MOTIONS."""
+"""Objects and backgrounds, each of which is combined with every motion in SWAPPED_MOTIONS."""
 SWAPPED_MOTIONS: Final = ("a pear moves left", "a pear grows")
 SPEEDS: Final = (("a car moves to the left on the sand", "px"), ("a bell bounces at night", "x"))
 FIGURES: Final = (
@@ -78,9 +81,19 @@ FIGURES: Final = (
     ("a truck turns around", "on the road"),
     ("a bird flies", "in the sky at night"),
 )
-"""Each figure of the world `toys` with what it does, and where."""
+"""An action and a scene for each character of the `toys` dataset."""
+OFF_AND_ON: Final = ("a cat jumps in the snow", "a woman dances on the beach")
+MOTION_OVERRIDES: Final = (
+    ("a dog runs in the park", "a dog sits"),
+    ("a man walks in the city", "a man waves"),
+)
+"""Prompts, each with a motion prompt that contradicts its verb."""
+ACTION_TIMELINES: Final = (
+    ("a horse in the field", ("it walks to the right", "it jumps")),
+    ("a car in the desert", ("it drives to the left", "it drives to the right")),
+)
 COLUMNS: Final = 4
-GAP: Final = 6  # pixels, as the heights of caption and title
+GAP: Final = 6  # in pixels, like the two heights below
 CAPTION_HEIGHT: Final = 34
 TITLE_HEIGHT: Final = 22
 FPS: Final = 8
@@ -88,22 +101,22 @@ FPS: Final = 8
 
 @dataclass(frozen=True)
 class Panel:
-    """Videos (B, F, H, W, 3) in `columns`, row by row.
+    """A grid of videos (B, F, H, W, 3) in row-major order.
 
-    Titles stand above equal parts of the columns, captions below equal numbers of videos.
+    Titles are spread evenly over the columns, and captions evenly over the videos.
     """
 
     titles: Sequence[str]
     columns: int
     videos: NDArray[np.uint8]
     captions: Sequence[Sequence[str]]
-    """The texts of a caption are shown one after another, each for an equal part of the frames."""
+    """A caption with several texts shows them in sequence, each for the same number of frames."""
 
 
 def make_videos(
     pipeline: DemoPipeline, prompts: Sequence[str], **options: Any
 ) -> NDArray[np.uint8]:
-    """One video for each prompt, with the same noise in every call: (B, F, H, W, 3)."""
+    """Generate one video per prompt, (B, F, H, W, 3), using the same noise in every call."""
     generators = [torch.Generator().manual_seed(seed) for seed in range(len(prompts))]
     return to_bytes(pipeline(list(prompts), generator=generators, **options).frames)
 
@@ -111,7 +124,7 @@ def make_videos(
 def draw_pairs(
     titles: Sequence[str], videos: Sequence[NDArray[np.uint8]], captions: Sequence[Sequence[str]]
 ) -> list[Panel]:
-    """Two videos of each prompt side by side: a panel for each column of pairs."""
+    """Lay out two videos per prompt side by side, with one panel per column of pairs."""
     pairs = np.stack(videos, axis=1)  # (B, 2, F, H, W, 3)
     count = min(COLUMNS, len(pairs))
     return [
@@ -121,14 +134,14 @@ def draw_pairs(
 
 
 def motion_branch(pipeline: DemoPipeline) -> list[Panel]:
-    """Without the motion branch, and with it."""
+    """Compare videos with the motion branch off and on."""
     videos = [make_videos(pipeline, PROMPTS, motion_strength=strength) for strength in (0.0, 1.0)]
     titles = ("without motion branch", "with motion branch")
     return draw_pairs(titles, videos, [[prompt] for prompt in PROMPTS])
 
 
 def on_timelines(pipeline: DemoPipeline) -> NDArray[np.uint8]:
-    """The videos of TIMELINES."""
+    """Generate the videos of TIMELINES."""
     half = pipeline.unet.config.sample_frames // 2
     entries = [
         [(0, f"{thing} {first} {where}"), (half, f"{thing} {second} {where}")]
@@ -139,14 +152,14 @@ def on_timelines(pipeline: DemoPipeline) -> NDArray[np.uint8]:
 
 
 def timelines(pipeline: DemoPipeline) -> list[Panel]:
-    """Both motions in one prompt, and on a motion timeline."""
+    """Compare two motions in one prompt with the same motions on a timeline."""
     together = [f"{thing} {a}, then {b}, {where}" for thing, where, (a, b) in TIMELINES]
     videos = [make_videos(pipeline, together), on_timelines(pipeline)]
     return draw_pairs(("one prompt", "motion timeline"), videos, TIMELINE_CAPTIONS)
 
 
 def handles(pipeline: DemoPipeline) -> list[Panel]:
-    """The motion of another prompt, timelines and speeds."""
+    """Show the motion controls of `sprites`: motion prompts, timelines and speeds."""
     cells = [(thing, motion) for motion in SWAPPED_MOTIONS for thing in SWAPPED]
     swapped = make_videos(
         pipeline,
@@ -162,21 +175,55 @@ def handles(pipeline: DemoPipeline) -> list[Panel]:
     ]
 
 
+def method(pipeline: DemoPipeline) -> list[Panel]:
+    """Show the motion branch off and on, a separate motion prompt, and a motion timeline."""
+    off, on = (make_videos(pipeline, OFF_AND_ON, motion_strength=value) for value in (0.0, 1.0))
+    prompts, motions = zip(*MOTION_OVERRIDES, strict=True)
+    plain = make_videos(pipeline, prompts)
+    overridden = make_videos(pipeline, prompts, motion_prompt=list(motions))
+    half = pipeline.unet.config.sample_frames // 2
+    timed = make_videos(
+        pipeline,
+        [prompt for prompt, _ in ACTION_TIMELINES],
+        motion_prompt=[{0: first, half: second} for _, (first, second) in ACTION_TIMELINES],
+    )
+    return [
+        Panel(
+            ("Motion branch off", "Motion branch on"),
+            2,
+            np.concatenate(np.stack([off, on], axis=1)),
+            [[prompt] for prompt in OFF_AND_ON],
+        ),
+        Panel(
+            ("Prompt only", "With motion prompt"),
+            2,
+            np.concatenate(np.stack([plain, overridden], axis=1)),
+            [[f"{prompt}\nmotion prompt: {motion}"] for prompt, motion in MOTION_OVERRIDES],
+        ),
+        Panel(
+            ("Motion timeline",),
+            1,
+            timed,
+            [[f"{prompt}\n{step}" for step in steps] for prompt, steps in ACTION_TIMELINES],
+        ),
+    ]
+
+
 def figures(pipeline: DemoPipeline) -> list[Panel]:
-    """A video of each figure."""
+    """Show one video of each character."""
     videos = make_videos(pipeline, [" ".join(parts) for parts in FIGURES])
     return [Panel([""], 6, videos, [["\n".join(parts)] for parts in FIGURES])]
 
 
 def speeds(pipeline: DemoPipeline) -> Panel:
-    """Each prompt of SPEEDS at the lowest and the highest speed of the calibration."""
+    """Show each prompt of SPEEDS at the lowest and highest calibrated speed."""
     calibration = pipeline.speed_calibration
     assert calibration is not None
     side = pipeline.unet.config.sample_size * pipeline.vae_scale_factor
     scales = {"px": calibration.sides_per_frame, "x": calibration.factors}
     prompts, motions, captions = [], [], []
     for prompt, unit in SPEEDS:
-        for end, inwards in ((0, math.ceil), (-1, math.floor)):  # speeds outside are refused
+        for end, inwards in ((0, math.ceil), (-1, math.floor)):  # round into the valid range
             number = scales[unit][end] * (side if unit == "px" else 1)
             value = f"{inwards(10 * number) / 10}{unit}"
             knob = calibration.knob(value, side=side, fps=FPS)
@@ -187,7 +234,7 @@ def speeds(pipeline: DemoPipeline) -> Panel:
 
 
 def draw(panels: Sequence[Panel], frame: int) -> Image.Image:
-    """One frame of the panels, side by side."""
+    """Render one frame of all panels side by side."""
     frames, side = panels[0].videos.shape[1:3]
     width, height = side + GAP, side + CAPTION_HEIGHT + GAP
     rows = max(-(-len(panel.videos) // panel.columns) for panel in panels)
@@ -222,7 +269,7 @@ def main() -> None:
     parser.add_argument("file", type=Path)
     parser.add_argument("--model", default="sprites")
     kinds = parser.add_mutually_exclusive_group()
-    for kind in (timelines, handles, figures):
+    for kind in (method, timelines, handles, figures):
         flag = f"--{kind.__name__}"
         kinds.add_argument(flag, dest="kind", action="store_const", const=kind)
     parser.set_defaults(kind=motion_branch)
