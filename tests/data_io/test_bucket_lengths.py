@@ -1,4 +1,4 @@
-"""The number of frames that clips of a video get."""
+"""Tests for frame count buckets."""
 
 from fractions import Fraction
 
@@ -6,8 +6,8 @@ from demo_t2v.data.clips.buckets import Buckets
 from demo_t2v.data.video import Sampling
 
 
-def test_the_most_frames_that_a_video_has_at_full_speed() -> None:
-    """A quarter of a second has two at 8 a second, although the file has 16 or more."""
+def test_longest_bucket_that_plays_at_full_speed_is_chosen() -> None:
+    """At 8 fps, a quarter of a second yields two frames even if the file has 16 or more."""
     buckets = Buckets(Sampling(16, 8.0, 32), lengths=(2, 8))
     for rate in (8, 64):
         expected = {2.0: 16, 1.0: 8, 0.25: 2}

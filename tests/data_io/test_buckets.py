@@ -1,4 +1,4 @@
-"""Clips of several shapes, pictures, and several data sets in one training."""
+"""Tests for training on mixed clip shapes, images and multiple datasets."""
 
 import re
 import resource
@@ -32,36 +32,37 @@ SHAPES = {
 
 @pytest.fixture(scope="module")
 def clips(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Clips with captions; phone and photo are stored on their side."""
+    """Captioned clips. `phone` and `photo` are stored rotated."""
     folder = tmp_path_factory.mktemp("clips")
     write_numbered(folder / "phone.mp4", 4, 10, (48, 96), rotation=90)
     write_numbered(folder / "portrait.mp4", 4, 10, (96, 48))
     write_numbered(folder / "short.mp4", 2, 10, (48, 96))
     write_numbered(folder / "square.mp4", 4, 10)
     write_numbered(folder / "wide.mp4", 4, 10, (48, 96))
-    turned = Image.Exif()
-    turned[0x0112] = 6  # orientation
-    Image.new("RGB", (90, 60), "red").save(folder / "photo.jpg", exif=turned)
+    exif = Image.Exif()
+    exif[0x0112] = 6  # orientation
+    Image.new("RGB", (90, 60), "red").save(folder / "photo.jpg", exif=exif)
     for name in SHAPES:
         (folder / name).with_suffix(".txt").write_text(f"a {name[:-4]} clip")
     return folder
 
 
-def test_clips_keep_their_edges(clips: Path) -> None:
+def test_bucketing_preserves_frame_edges(clips: Path) -> None:
     small = {"frames": 4, "fps": 10.0, "resolution": 32}
     source = VideoClips(clips, clips, **small, multiple=8, lengths=(2,))
     assert dict(zip(SHAPES, source.shapes(), strict=True)) == SHAPES
     for row, (name, shape) in enumerate(SHAPES.items()):
         frames = source.clip(row, 0).frames
         assert frames.shape == (*shape, 3)
-        red = np.asarray(frames[0], dtype=int) @ [1, -1, 0] > 100  # what is round the square
+        # the border outside the center square
+        red = np.asarray(frames[0], dtype=int) @ [1, -1, 0] > 100
         assert red.any() == (name != "square.mp4"), name
     squares = VideoClips(clips, clips, **small).clip(5, 0).frames
     assert squares.shape == (4, 32, 32, 3)
 
 
-def test_a_video_that_breaks_later_is_replaced_by_one_of_its_length(tmp_path: Path) -> None:
-    """Not by one of fewer frames, which would count as bad."""
+def test_corrupt_video_is_replaced_by_one_of_equal_length(tmp_path: Path) -> None:
+    """A shorter replacement would wrongly be counted as bad."""
     for name, frames in (("broken.mp4", 4), ("long.mp4", 4), ("short.mp4", 2)):
         write_numbered(tmp_path / name, frames, 10)
         (tmp_path / name).with_suffix(".txt").write_text("a clip")
@@ -76,7 +77,7 @@ def test_a_video_that_breaks_later_is_replaced_by_one_of_its_length(tmp_path: Pa
     assert list(source.bad.reasons) == ["broken.mp4"]
 
 
-def test_the_table_of_the_documentation(capsys: pytest.CaptureFixture[str]) -> None:
+def test_documented_bucket_table_is_current(capsys: pytest.CaptureFixture[str]) -> None:
     page = (ROOT / "docs/own_dataset.md").read_text(encoding="utf-8")
     exec(re.findall(r"```python\n(.*?)```", page, re.DOTALL)[0])
     assert capsys.readouterr().out in page
@@ -85,17 +86,17 @@ def test_the_table_of_the_documentation(capsys: pytest.CaptureFixture[str]) -> N
 def test_a_batch_has_one_shape_and_clips_are_equally_frequent() -> None:
     shapes = ["wide"] * 9 + ["portrait"] * 4 + [None], ["wide"] * 3
     order = ClipOrder(7, 4, shapes, (1, 2))
-    places = [order(number) for number in range(4 * 600)]
-    seen = [shapes[place.dataset][place.clip] for place in places]
+    positions = [order(number) for number in range(4 * 600)]
+    seen = [shapes[position.dataset][position.clip] for position in positions]
     assert all(len({*seen[start : start + 4]}) == 1 for start in range(0, len(seen), 4))
     assert len({*seen[:64]}) == 2
-    counts = Counter((place.dataset, place.clip) for place in places)
+    counts = Counter((position.dataset, position.clip) for position in positions)
     assert all(abs(counts[0, clip] - 800 / 13) <= 4 for clip in range(13))
     assert all(abs(counts[1, clip] - 1600 / 3) <= 4 for clip in range(3))
-    assert ClipOrder(7, 4, shapes, (1, 2))(1234) == places[1234]
+    assert ClipOrder(7, 4, shapes, (1, 2))(1234) == positions[1234]
 
 
-def test_clips_of_one_shape_keep_the_order_of_earlier_versions() -> None:
+def test_single_shape_order_matches_earlier_releases() -> None:
     order = ClipOrder(3, 4, [["any"] * 7])
     epochs = [np.random.default_rng([3, epoch]).permutation(7) for epoch in range(3)]
     assert [order(number)[1:] for number in range(21)] == [
@@ -103,14 +104,14 @@ def test_clips_of_one_shape_keep_the_order_of_earlier_versions() -> None:
     ]
 
 
-def test_a_run_on_all_shapes_resumes_with_a_cache_as_without(
+def test_bucketed_run_resumes_identically_with_and_without_cache(
     world: Path, clips: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    own = {"type": "folder", "folder": str(clips), "sample_fps": 10.0}
-    own |= {"aspect_ratio_buckets": True, "frame_buckets": [2]}
-    data: Any = [own, {"type": "sprites", "clips": 3, "weight": 0.5}]
-    words = ("num_steps=6", "save_ckp_interval=2")
-    whole = configure(world, tmp_path, data, *words, "latents=null", "num_workers=1")
+    folder_config = {"type": "folder", "folder": str(clips), "sample_fps": 10.0}
+    folder_config |= {"aspect_ratio_buckets": True, "frame_buckets": [2]}
+    data: Any = [folder_config, {"type": "sprites", "clips": 3, "weight": 0.5}]
+    overrides = ("num_steps=6", "save_ckp_interval=2")
+    whole = configure(world, tmp_path, data, *overrides, "latents=null", "num_workers=1")
     run(whole)
     assert "width x height x frames: 4 of 32x32x4, 2 of 20x48x4, 1 of " in caplog.text
     task = prepared_task(whole)
@@ -127,14 +128,14 @@ def test_a_run_on_all_shapes_resumes_with_a_cache_as_without(
         run(parts.model_copy(update={"num_steps": 8, "batch_size": 4}))
 
 
-def test_shards_among_several_data_sets_need_a_cache(world: Path, tmp_path: Path) -> None:
+def test_mixing_shards_with_other_datasets_requires_a_cache(world: Path, tmp_path: Path) -> None:
     data: Any = [{"type": "shards", "folder": str(world / "shards")}, {"type": "sprites"}]
     with pytest.raises(ConfigError, match="shards are a stream, which cannot be mixed"):
         prepared_task(configure(world, tmp_path, data, "latents=null"))
 
 
 def test_a_full_disk_loses_no_encoded_clips(world: Path, tmp_path: Path) -> None:
-    """As a full disk, a limit on the size of files lets a write begin and then fail."""
+    """A file size limit simulates a full disk: the write starts and then fails."""
     configure(world, tmp_path, "webvid", *LATENTS)
     encode = ("data", "encode", "--config", "train.yaml", *LATENTS)
     assert in_process.run(tmp_path, *encode).returncode == 0

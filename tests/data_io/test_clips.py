@@ -1,4 +1,4 @@
-"""Clips from real files: a folder of numbered videos and its caption CSV."""
+"""Tests for `VideoClips`, using real videos with numbered frames."""
 
 import csv
 import json
@@ -31,7 +31,7 @@ def write_csv(file: Path, rows: Sequence[Sequence[str]]) -> Path:
 
 @pytest.fixture(scope="module")
 def videos(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Four good videos of 60 frames at 30 a second, and three bad ones."""
+    """Four good 60-frame videos at 30 fps, and three bad ones."""
     folder = tmp_path_factory.mktemp("videos")
     for name in ("1", "2", "3", "4"):
         write_numbered(folder / f"{name}.mp4", 60)
@@ -48,7 +48,7 @@ def webvid(tmp_path: Path, videos: Path) -> VideoClips:
     return VideoClips(captions, videos, **SMALL)
 
 
-def test_a_clip_is_its_index_and_seed(webvid: VideoClips, videos: Path) -> None:
+def test_clip_is_determined_by_index_and_seed(webvid: VideoClips, videos: Path) -> None:
     assert len(webvid) == 4
     starts = set()
     for seed in range(10):
@@ -66,11 +66,11 @@ def test_a_clip_is_its_index_and_seed(webvid: VideoClips, videos: Path) -> None:
     assert numbers(webvid.clip(0, 0).frames) != numbers(webvid.clip(1, 0).frames)
 
 
-def test_other_columns_suffixes_and_captions(tmp_path: Path, videos: Path) -> None:
+def test_custom_columns_extensions_and_unicode_captions(tmp_path: Path, videos: Path) -> None:
     (tmp_path / "page").mkdir()
     for name in ("1.mp4", "2.mp4"):
         os.link(videos / name, tmp_path / "page" / name)
-    # What FFmpeg finds counts, not the ending.
+    # The content determines the format, not the extension.
     os.link(videos / "3.mp4", tmp_path / "page/3.part.webm")
     rows = [
         ("page/1.mp4", "a dog, running"),
@@ -78,7 +78,7 @@ def test_other_columns_suffixes_and_captions(tmp_path: Path, videos: Path) -> No
         ("page/3.part.webm", "猫"),
     ]
     captions = write_csv(tmp_path / "a.csv", [("file", "text"), *rows])
-    captions.write_bytes(b"\xef\xbb\xbf" + captions.read_bytes())  # as Excel begins a file
+    captions.write_bytes(b"\xef\xbb\xbf" + captions.read_bytes())  # Excel writes a BOM
     clips = VideoClips(captions, tmp_path, path_column="file", caption_column="text", **SMALL)
     assert [(c.key, c.caption) for c in (clips.clip(row, 0) for row in range(3))] == rows
     joined = write_csv(tmp_path / "b.csv", [("name", "page_dir", "videoid"), ("x", "page", "1")])
@@ -94,7 +94,7 @@ def test_other_columns_suffixes_and_captions(tmp_path: Path, videos: Path) -> No
         ("c.MP4", "c.mp4"),
         ("c.mov", "c.MOV"),
         ("v1.5", "v1.5.MP4"),
-        ("f\u00fcr", "fu\u0308r.mp4"),  # composed in the table, decomposed on the disk
+        ("f\u00fcr", "fu\u0308r.mp4"),  # NFC in the table, NFD on disk
         ("fu\u0308r.mp4", "f\u00fcr.mp4"),
         ("f\u00fcr", "fu\u0308r.MP4"),
         ("caf\u00e9/\u00fcber", "cafe\u0301/\u00fcber.mp4"),
@@ -102,13 +102,13 @@ def test_other_columns_suffixes_and_captions(tmp_path: Path, videos: Path) -> No
         ("clips\\3.mp4", "clips/3.mp4"),  # as written on Windows
     ],
 )
-def test_names_in_other_forms(tmp_path: Path, key: str, name: str) -> None:
+def test_find_video_matches_name_variants(tmp_path: Path, key: str, name: str) -> None:
     (tmp_path / name).parent.mkdir(exist_ok=True)
     (tmp_path / name).touch()
     assert find_video(tmp_path, key) == tmp_path / name
 
 
-def test_the_name_as_it_is_comes_first(tmp_path: Path) -> None:
+def test_find_video_prefers_the_exact_name(tmp_path: Path) -> None:
     for name in ("c", "c.mp4", "c.MP4"):
         (tmp_path / name).touch()
     names = [find_video(tmp_path, key).name for key in ("c", "c.mp4", "c.MP4", "C", "d")]
@@ -117,7 +117,7 @@ def test_the_name_as_it_is_comes_first(tmp_path: Path) -> None:
 
 @pytest.fixture
 def clips(tmp_path: Path, videos: Path) -> Path:
-    """A folder of two videos, one in a folder of its own."""
+    """A folder with two videos, one of them in a subfolder."""
     (tmp_path / "clips/day").mkdir(parents=True)
     os.link(videos / "1.mp4", tmp_path / "clips/b.MP4")
     os.link(videos / "2.mp4", tmp_path / "clips/day/a.mov")
@@ -160,16 +160,14 @@ def test_a_folder_of_videos_with_captions(clips: Path, name: str, text: str) -> 
         ("a.txt", "a.mp4|a cat"),
     ],
 )
-def test_the_caption_is_found_by_the_names_of_the_columns(
-    tmp_path: Path, name: str, text: str
-) -> None:
-    """In objects over several lines, too."""
+def test_caption_column_is_detected_by_name(tmp_path: Path, name: str, text: str) -> None:
+    """Also covers JSON objects that span several lines."""
     (tmp_path / name).write_text(f"{text}\n{text}" if "{" in text else text)
     assert {*read_captions(tmp_path / name)} == {("a.mp4", "a cat")}
 
 
 def test_a_table_in_each_folder_of_videos(clips: Path) -> None:
-    """As in the splits of a data set of Hugging Face."""
+    """Hugging Face datasets store their splits this way."""
     (clips / "test").mkdir()
     (clips / "b.MP4").rename(clips / "test/a.mov")
     (clips / "dataset_info.json").write_text("{}")
@@ -178,7 +176,7 @@ def test_a_table_in_each_folder_of_videos(clips: Path) -> None:
     assert [*read_captions(clips)] == [("day/a.mov", "a day"), ("test/a.mov", "a test")]
 
 
-def test_a_table_beside_the_only_folder_of_videos(clips: Path) -> None:
+def test_table_paths_may_be_relative_to_the_only_video_subfolder(clips: Path) -> None:
     (clips / "b.MP4").rename(clips / "day/b.MP4")
     (clips / "captions.csv").write_text("videoid,name\nb,ein Hund\nday/a.mov,a cat\ngone,none\n")
     found = [*read_captions(clips)]
@@ -192,13 +190,13 @@ def test_a_table_beside_the_only_folder_of_videos(clips: Path) -> None:
         (("C:\\Ann\\clips\\b.mp4", "C:\\Ann\\clips\\day\\a.mov"), ("b.MP4", "day/a.mov")),
         (("/home/ann/b", "/home/ann/gone"), ("b.MP4", "/home/ann/gone")),
         (("data/clips/b.MP4",), ("b.MP4",)),  # from the working directory
-        (("7", "8"), ("007.mp4", "8")),  # as spreadsheets write 007
-        # Videos of the same name that are not there.
+        (("7", "8"), ("007.mp4", "8")),  # spreadsheets turn 007 into 7
+        # Missing videos must not match other files with the same name.
         (("test/b.MP4", "train/b.MP4"), ("test/b.MP4", "train/b.MP4")),
         (("b.MP4", "night/a.mov"), ("b.MP4", "night/a.mov")),
     ],
 )
-def test_a_table_that_was_written_elsewhere(
+def test_table_paths_from_another_machine_are_resolved(
     clips: Path, keys: tuple[str, ...], found: tuple[str, ...]
 ) -> None:
     os.link(clips / "b.MP4", clips / "007.mp4")
@@ -208,7 +206,7 @@ def test_a_table_that_was_written_elsewhere(
 
 
 @pytest.mark.parametrize("name", ["b.MP4.txt", "b.txt.txt", "B .txt", "b.caption"])
-def test_names_of_captions_as_editors_make_them(clips: Path, name: str) -> None:
+def test_caption_file_name_variants(clips: Path, name: str) -> None:
     (clips / "day/a.txt").write_text("a cat")
     (clips / name).write_text("ein Hund")
     assert [*read_captions(clips)] == [("b.MP4", "ein Hund"), ("day/a.mov", "a cat")]
@@ -218,23 +216,24 @@ def test_folders_without_videos_or_captions(clips: Path, tmp_path: Path) -> None
     def message(folder: Path) -> str:
         with pytest.raises(ClipError) as caught:
             VideoClips(folder, folder)
-        return str(caught.value).removeprefix(f"{folder}: ")
+        return str(caught.value).removeprefix(str(folder)).lstrip(": ")
 
     assert message(clips) == (
-        "2 of 2 clips have no caption: b.MP4, day/a.mov; write that of b.MP4 into b.txt beside it"
+        "2 of 2 clips have no caption (b.MP4, day/a.mov). Add a text file next to each clip, "
+        "such as b.txt for b.MP4."
     )
     (clips / "b.txt").write_text("a dog")
     (clips / "day/a.txt").write_text(" ")
-    assert message(clips).startswith("1 of 2 clips have no caption: day/a.mov; write")
+    assert message(clips).startswith("1 of 2 clips have no caption (day/a.mov). Add")
     (clips / "b.txt").unlink()
     for name in ("a.csv", "b.csv"):
         (clips / name).touch()
-    assert message(clips) == "has several tables, a.csv, b.csv; keep that of the captions"
+    assert message(clips) == "contains several tables (a.csv, b.csv). Keep only the caption table."
     (tmp_path / "empty").mkdir()
-    assert message(tmp_path / "empty").startswith("holds no videos (avi, gif, ")
+    assert message(tmp_path / "empty").startswith("contains no videos (avi, gif, ")
 
 
-def test_bad_videos_are_passed_over_counted_and_listed(tmp_path: Path, videos: Path) -> None:
+def test_bad_videos_are_skipped_and_recorded(tmp_path: Path, videos: Path) -> None:
     names = ["damaged", "1", "text", "short", "missing", "", "2", "3"]
     rows = [(name, "" if name == "3" else f"caption {name}") for name in names]
     captions = write_csv(tmp_path / "a.csv", [("videoid", "name"), *rows])
@@ -246,20 +245,20 @@ def test_bad_videos_are_passed_over_counted_and_listed(tmp_path: Path, videos: P
         np.testing.assert_array_equal(clip.frames, same.frames)
         assert (clip.key, clip.skipped) == (same.key, same.skipped)
         assert len(clip.skipped) > 0 or row in (1, 6)
-    assert clips.clip(3, 5).skipped[0] == "short: has 3 frames, a clip takes 4"
+    assert clips.clip(3, 5).skipped[0] == "short: The video has 3 frames, but a clip needs 4."
     text = clips.bad.reasons.pop("text")
-    assert "no video that FFmpeg can read" in text
+    assert "FFmpeg cannot read this file as a video" in text
     assert clips.bad.reasons == {
-        "damaged": "holds no frames that can be decoded",
-        "short": "has 3 frames, a clip takes 4",
-        "row 6": "has no path",
-        "3": "has no caption",
+        "damaged": "The video has no decodable frames.",
+        "short": "The video has 3 frames, but a clip needs 4.",
+        "row 6": "The path is empty.",
+        "3": "The caption is empty.",
     }
-    # Another seed draws other replacements.
+    # Different seeds pick different replacements.
     assert len({clips.clip(0, seed).key for seed in range(12)}) == 2
 
 
-def test_missing_videos_are_counted_and_left_out(
+def test_missing_videos_are_counted_and_skipped(
     tmp_path: Path, videos: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rows = [("1", "a"), *((f"gone{n}", "a") for n in range(399))]
@@ -269,25 +268,25 @@ def test_missing_videos_are_counted_and_left_out(
     assert clips.missing() == line
     assert {clips.clip(row, 0).key for row in range(0, 400, 40)} == {"1"}
     assert clips.bad.reasons == {}
-    monkeypatch.setattr("demo_t2v.data.clips.video_clips._LOOKED_AT", 100)
-    assert "99 of 100 videos that were looked at are missing" in (clips.missing() or "")
-    with pytest.raises(ClipError, match=r"a\.csv: 100 of 100 .* are missing in .*; name their"):
+    monkeypatch.setattr("demo_t2v.data.clips.video_clips._MAX_CHECKED_ROWS", 100)
+    assert "99 of 100 sampled videos are missing" in (clips.missing() or "")
+    with pytest.raises(ClipError, match=r"a\.csv: 100 of 100 .* are missing in .*Check the video"):
         VideoClips(captions, tmp_path, **SMALL).missing()
 
 
-def test_too_many_bad_videos_end_the_search(tmp_path: Path, videos: Path) -> None:
+def test_too_many_bad_videos_raise(tmp_path: Path, videos: Path) -> None:
     rows = [(f"good{n}" if n % 5 else f"bad{n}", "a") for n in range(200)]
     captions = write_csv(tmp_path / "a.csv", [("videoid", "name"), *rows])
     for name, _ in rows:
         os.link(videos / ("1.mp4" if "good" in name else "text.mp4"), tmp_path / f"{name}.mp4")
     clips = VideoClips(captions, tmp_path, **SMALL)
     expected = (
-        r"a\.csv: \d+ of \d+ videos could not be used, more than the share of 0\.1 that may be "
-        r"bad: bad0 \(is no video .*\), bad5 .*, bad10 .*, \.\.\.$"
+        r"a\.csv: \d+ of \d+ videos could not be used, which exceeds the allowed fraction of "
+        r"0\.1\. Fix or remove these files: bad0 \(FFmpeg cannot .*\), bad5 .*, bad10 .*, \.\.\.$"
     )
     with pytest.raises(ClipError, match=expected):
         [clips.clip(row, 0) for row in range(200)]
-    assert clips.bad.tried > 80  # not before there is something to judge by
+    assert clips.bad.tried > 80  # the limit is only checked after enough draws
 
 
 @pytest.mark.parametrize(("bad", "ends"), [(1, False), (2, True)])
@@ -305,42 +304,45 @@ def test_a_bad_video_counts_once(tmp_path: Path, videos: Path, bad: int, ends: b
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        ("", "is empty; it needs a column `videoid`"),
-        ("videoid,name\n", "names no videos, it has only a header"),
-        ("videoid,size\n1,a\n", "has no column `name`; the columns are videoid, size"),
-        ("videoid,name\n1,a dog, running\n", "row 1 (line 2): has 3 columns, not 2; quote cells"),
+        ("", "is empty. It must have a `videoid` column."),
+        ("videoid,name\n", "has a header but lists no videos"),
+        ("videoid,size\n1,a\n", "has no `name` column. Found these columns: videoid, size"),
+        (
+            "videoid,name\n1,a dog, running\n",
+            "row 1 (line 2): Expected 2 columns, but found 3. Quote",
+        ),
     ],
 )
-def test_a_csv_that_cannot_be_used(tmp_path: Path, content: str, message: str) -> None:
+def test_invalid_csv_raises(tmp_path: Path, content: str, message: str) -> None:
     captions = tmp_path / "captions.csv"
     captions.write_text(content)
     with pytest.raises(ClipError, match=r"captions\.csv.*" + re.escape(message)):
         VideoClips(captions, tmp_path)
 
 
-def test_arguments_that_are_refused(tmp_path: Path, webvid: VideoClips) -> None:
-    with pytest.raises(ClipError, match=r"none\.csv: cannot be read \(No such file"):
+def test_invalid_arguments_raise(tmp_path: Path, webvid: VideoClips) -> None:
+    with pytest.raises(ClipError, match=r"Cannot read .*none\.csv: No such file"):
         VideoClips(tmp_path / "none.csv", tmp_path)
-    with pytest.raises(ClipError, match="nowhere: is no folder of videos"):
+    with pytest.raises(ClipError, match="nowhere is not a folder of videos"):
         VideoClips(tmp_path / "a.csv", tmp_path / "nowhere")
-    with pytest.raises(IndexError, match="no row 4 of 4"):
+    with pytest.raises(IndexError, match="Row 4 is out of range for a dataset with 4 rows"):
         webvid.clip(4, 0)
-    with pytest.raises(ClipError, match="a share from 0 to 1, not 10"):
+    with pytest.raises(ClipError, match="between 0 and 1, but got 10"):
         BadVideos("x", 10)
-    with pytest.raises(VideoError, match="should be positive"):
+    with pytest.raises(VideoError, match="must be positive"):
         VideoClips(tmp_path / "a.csv", tmp_path, fps=0)
 
 
 def test_reading_leaves_no_file_open(webvid: VideoClips) -> None:
     if not Path("/proc/self/fd").exists():
-        pytest.skip("there is no /proc here")
+        pytest.skip("requires /proc")
     kept = [webvid.clip(index, 0) for index in range(4)]
     assert len(kept) == 4
     links = [file for file in Path("/proc/self/fd").iterdir() if file.is_symlink()]
     assert [file for file in map(os.path.realpath, links) if file.endswith(".mp4")] == []
 
 
-def test_the_example_of_the_documentation(tmp_path: Path, videos: Path) -> None:
+def test_documented_custom_dataset_works(tmp_path: Path, videos: Path) -> None:
     *_, example = re.findall(r"```python\n(.*?)```", DOC.read_text(encoding="utf-8"), re.DOTALL)
     for name in ("1", "2"):
         os.link(videos / f"{name}.mp4", tmp_path / f"{name}.mp4")
@@ -355,7 +357,7 @@ def test_the_example_of_the_documentation(tmp_path: Path, videos: Path) -> None:
     assert np.diff(numbers(clip.frames)).tolist() == [3] * 3
 
 
-def test_sprites_as_real_videos(tmp_path: Path) -> None:
+def test_sprite_dataset_is_exported_as_videos(tmp_path: Path) -> None:
     calls: list[None] = []
     captions = write_sprite_dataset(tmp_path, 3, seed=4, on_clip=lambda: calls.append(None))
     assert len(calls) == 3
@@ -365,9 +367,9 @@ def test_sprites_as_real_videos(tmp_path: Path) -> None:
         truth = draw_clip(np.random.default_rng([4, index]), 64, 16)
         clip = clips.clip(index, seed=0)
         assert clip.caption == truth.caption
-        # Sixteen frames, three a second: the whole video, whatever the seed.
+        # 16 frames at 3 fps cover the whole video, so the seed does not matter.
         assert np.abs(clip.frames.astype(float) - truth.frames).mean() < 4
-    # A second run keeps what is there and makes what is missing.
+    # A second run keeps existing files and writes only the missing ones.
     first, *others = (tmp_path / "videos").iterdir()
     shown, before = read_video(first)[0], captions.read_bytes()
     times = [file.stat().st_mtime_ns for file in others]
@@ -376,7 +378,7 @@ def test_sprites_as_real_videos(tmp_path: Path) -> None:
     assert [file.stat().st_mtime_ns for file in others] == times
     assert np.abs(read_video(first)[0].astype(float) - shown).mean() < 1
     assert captions.read_bytes() == before
-    # One with other settings takes none of them.
+    # A run with different settings reuses none of them.
     write_sprite_dataset(tmp_path, 1, seed=4, resolution=48, frames=6, fps=8)
     ((name, _),) = read_captions(captions, "videoid", "name")
     frames, fps = read_video(tmp_path / "videos" / f"{name}.mp4")
@@ -384,7 +386,7 @@ def test_sprites_as_real_videos(tmp_path: Path) -> None:
     assert len(list((tmp_path / "videos").iterdir())) == 4
 
 
-def test_sprites_that_cannot_be_written(tmp_path: Path) -> None:
+def test_sprite_export_rejects_invalid_input(tmp_path: Path) -> None:
     with pytest.raises(ClipError, match="at least one clip, not 0"):
         write_sprite_dataset(tmp_path, 0)
     with pytest.raises(VideoError, match="even width and height"):

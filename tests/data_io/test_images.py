@@ -1,4 +1,4 @@
-"""Pictures and animations as they are shown: upright, on white, 8 bits, all frames."""
+"""Tests for reading still and animated images: orientation, transparency and bit depth."""
 
 import io
 import struct
@@ -17,8 +17,8 @@ from demo_t2v.data.video.decoding import VideoError
 from demo_t2v.data.video.images import read_picture
 
 WIDE = Image.new("RGBA", (64, 32), "red")
-WIDE.paste((0, 0, 255, 0), (32, 0, 64, 32))  # its right half is blue, and cannot be seen
-GREY = np.repeat(np.array([[0, 65535]], np.uint16), 32, axis=1).repeat(32, axis=0)
+WIDE.paste((0, 0, 255, 0), (32, 0, 64, 32))  # the right half is fully transparent blue
+GRAY = np.repeat(np.array([[0, 65535]], np.uint16), 32, axis=1).repeat(32, axis=0)
 
 
 def assert_halves(file: Path, left: Any, right: Any) -> None:
@@ -35,51 +35,51 @@ def test_transparency_is_on_white(tmp_path: Path, name: str) -> None:
 
 
 @pytest.mark.parametrize("mode", ["LA", "L", "P", "RGB"])
-def test_each_way_to_be_transparent(tmp_path: Path, mode: str) -> None:
-    """Grey with alpha, and one colour that is clear."""
+def test_all_transparency_modes(tmp_path: Path, mode: str) -> None:
+    """Covers grayscale with alpha and color-key transparency."""
     if mode == "LA":
-        picture, clear = WIDE.convert("LA"), {}
+        image, clear = WIDE.convert("LA"), {}
     else:
         solid = WIDE.convert("RGB")
-        picture = solid.quantize(4) if mode == "P" else solid.convert(mode)
-        clear = {"transparency": picture.getpixel((60, 5))}
-    picture.save(tmp_path / "a.png", **clear)
+        image = solid.quantize(4) if mode == "P" else solid.convert(mode)
+        clear = {"transparency": image.getpixel((60, 5))}
+    image.save(tmp_path / "a.png", **clear)
     red = 76 if "L" in mode else (255, 0, 0)
     assert_halves(tmp_path / "a.png", red, 255)
 
 
-def test_other_depths_and_colours(tmp_path: Path) -> None:
-    Image.fromarray(GREY).save(tmp_path / "16.png")
-    (tmp_path / "16.pgm").write_bytes(b"P5 64 32 65535\n" + GREY.astype(">u2").tobytes())
-    Image.fromarray((GREY > 0).astype(np.uint8) * 255).convert("1").save(tmp_path / "1.png")
+def test_other_bit_depths_and_color_modes(tmp_path: Path) -> None:
+    Image.fromarray(GRAY).save(tmp_path / "16.png")
+    (tmp_path / "16.pgm").write_bytes(b"P5 64 32 65535\n" + GRAY.astype(">u2").tobytes())
+    Image.fromarray((GRAY > 0).astype(np.uint8) * 255).convert("1").save(tmp_path / "1.png")
     for name in ("16.png", "16.pgm", "1.png"):
         assert_halves(tmp_path / name, 0, 255)
     for white, kind in ((1, "f"), (255, "f"), (65535, "f"), (255, "i"), (65535, "i")):
-        Image.fromarray((GREY / 65535 * 0.5 * white).astype(f"{kind}4")).save(tmp_path / "32.tif")
+        Image.fromarray((GRAY / 65535 * 0.5 * white).astype(f"{kind}4")).save(tmp_path / "32.tif")
         assert_halves(tmp_path / "32.tif", 0, 127)
     solid = WIDE.convert("RGB")
     solid.convert("CMYK").save(tmp_path / "a.jpg", quality=95)
-    write_png_of_16_bits(tmp_path / "rgb.png", np.asarray(solid).astype(int) * 257)
+    write_16_bit_png(tmp_path / "rgb.png", np.asarray(solid).astype(int) * 257)
     for name in ("a.jpg", "rgb.png"):
         assert_halves(tmp_path / name, (255, 0, 0), (0, 0, 255))
 
 
 @pytest.mark.parametrize("name", ["a.jpg", "a.png", "a.webp"])
-def test_a_colour_profile_is_heeded(tmp_path: Path, name: str) -> None:
+def test_color_profile_is_applied(tmp_path: Path, name: str) -> None:
     """The profile has the primaries of sRGB with red and blue swapped."""
     profile = ImageCms.ImageCmsProfile(ImageCms.createProfile("sRGB")).tobytes()
     for old, new in ((b"rXYZ", b"----"), (b"bXYZ", b"rXYZ"), (b"----", b"bXYZ")):
         profile = profile.replace(old, new)
     profile = profile.replace("sRGB".encode("utf-16-be"), "test".encode("utf-16-be"))
-    picture = WIDE if name != "a.jpg" else WIDE.convert("RGB")
-    picture.save(tmp_path / name, icc_profile=profile, quality=95)
+    image = WIDE if name != "a.jpg" else WIDE.convert("RGB")
+    image.save(tmp_path / name, icc_profile=profile, quality=95)
     assert_halves(tmp_path / name, (0, 0, 255), (255, 0, 0) if name == "a.jpg" else 255)
-    picture.save(tmp_path / name, icc_profile=b"damaged", quality=95)
+    image.save(tmp_path / name, icc_profile=b"damaged", quality=95)
     assert_halves(tmp_path / name, (255, 0, 0), (0, 0, 255) if name == "a.jpg" else 255)
 
 
-def write_png_of_16_bits(file: Path, pixels: np.ndarray) -> None:
-    """Pillow writes no such colours."""
+def write_16_bit_png(file: Path, pixels: np.ndarray) -> None:
+    """Write a 16-bit RGB PNG, which Pillow cannot do."""
     height, width, _ = pixels.shape
     header = struct.pack(">IIBBBBB", width, height, 16, 2, 0, 0, 0)
     rows = b"".join(b"\0" + row.astype(">u2").tobytes() for row in pixels)
@@ -92,51 +92,51 @@ def write_png_of_16_bits(file: Path, pixels: np.ndarray) -> None:
 
 
 @pytest.mark.parametrize("name", ["a.jpg", "a.png", "a.webp"])
-def test_pictures_are_upright(tmp_path: Path, name: str) -> None:
-    turned = Image.Exif()
-    turned[0x0112] = 6  # orientation
-    WIDE.convert("RGB").rotate(90, expand=True).save(tmp_path / name, exif=turned, quality=95)
+def test_exif_orientation_is_applied(tmp_path: Path, name: str) -> None:
+    exif = Image.Exif()
+    exif[0x0112] = 6  # orientation
+    WIDE.convert("RGB").rotate(90, expand=True).save(tmp_path / name, exif=exif, quality=95)
     assert_halves(tmp_path / name, (255, 0, 0), (0, 0, 255))
 
 
-def test_a_photo_of_an_iphone(tmp_path: Path) -> None:
-    """It is read where pillow-heif is installed; its ending may be wrong."""
+def test_heic_photo(tmp_path: Path) -> None:
+    """HEIC is readable if pillow-heif is installed, even with the wrong extension."""
     (tmp_path / "a.jpg").write_bytes((Path(__file__).parents[1] / "data/photo.heic").read_bytes())
     if find_spec("pillow_heif"):
         assert_halves(tmp_path / "a.jpg", (255, 0, 0), (0, 0, 255))
     else:
-        with pytest.raises(VideoError, match=r"a\.jpg is a HEIC photo; save it as JPEG, or run"):
+        with pytest.raises(VideoError, match=r"a\.jpg is a HEIC photo\. Save it as JPEG, or run"):
             read_picture(tmp_path / "a.jpg")
 
 
 @pytest.mark.parametrize("content", [b"", b"no picture", "half"])
-def test_a_damaged_picture_is_one_line(tmp_path: Path, content: Any) -> None:
+def test_corrupt_image_raises_a_clear_error(tmp_path: Path, content: Any) -> None:
     WIDE.resize((640, 320)).save(tmp_path / "whole.png")
     whole = (tmp_path / "whole.png").read_bytes()
     (tmp_path / "a.png").write_bytes(whole[: len(whole) // 2] if content == "half" else content)
-    with pytest.raises(VideoError, match=r"^a\.png is no complete picture$"):
+    with pytest.raises(VideoError, match=r"^a\.png is truncated or is not a valid image\.$"):
         read_picture(tmp_path / "a.png")
 
 
-def test_a_picture_of_too_many_pixels_is_one_line(
+def test_oversized_image_raises_a_clear_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     WIDE.save(tmp_path / "a.png")
     monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", 1000)
-    with pytest.raises(VideoError, match=r"^a\.png has more than 2,000 pixels; make it smaller$"):
+    with pytest.raises(VideoError, match=r"^a\.png has more than 2,000 pixels\. Downscale it"):
         read_picture(tmp_path / "a.png")
 
 
-def ball(clear: bool) -> list[Image.Image]:
-    """Six frames of a red bar that moves by 8 pixels a frame over blue, which may be clear."""
+def moving_bar(clear: bool) -> list[Image.Image]:
+    """Render six frames of a red bar moving 8 pixels per frame over blue or transparency."""
     frames = [Image.new("RGBA", (64, 64), (0, 0, 200, 0 if clear else 255)) for _ in range(6)]
     for number, frame in enumerate(frames):
         frame.paste("red", (8 * number, 16, 8 * number + 16, 48))
     return frames
 
 
-def assert_ball(file: Path, corner: Any) -> None:
-    """All frames, and a clip of three of them, have the bar at its places."""
+def assert_moving_bar(file: Path, corner: Any) -> None:
+    """Check the bar's position in the full video and in a three-frame clip."""
     whole, fps = read_video(file)
     clip = sample_video(file, Sampling(frames=3, fps=5, resolution=64), None)
     assert (whole.shape, round(fps, 3)) == ((6, 64, 64, 3), 10)
@@ -151,15 +151,15 @@ def assert_ball(file: Path, corner: Any) -> None:
 
 @pytest.mark.parametrize("clear", [True, False])
 @pytest.mark.parametrize("name", ["a.webp", "a.png", "a.gif", "a.avif"])
-def test_animated_pictures_are_videos(tmp_path: Path, name: str, clear: bool) -> None:
-    """Frames that change a part of the picture, too; a clear GIF disposes of each frame."""
-    first, *others = ball(clear)
+def test_animated_images_are_read_as_videos(tmp_path: Path, name: str, clear: bool) -> None:
+    """Covers partial frame updates. The transparent GIF disposes of every frame."""
+    first, *others = moving_bar(clear)
     options = {"lossless": True} if name == "a.webp" else {}
     disposal = {"disposal": 2} if clear and name == "a.gif" else {}
     first.save(
         tmp_path / name, save_all=True, append_images=others, duration=100, **options, **disposal
     )
-    assert_ball(tmp_path / name, 255 if clear else (0, 0, 200))
+    assert_moving_bar(tmp_path / name, 255 if clear else (0, 0, 200))
 
 
 @pytest.mark.parametrize(
@@ -177,21 +177,21 @@ def test_transparent_videos_are_on_white(
         stream = out.add_stream(codec, rate=10)
         assert isinstance(stream, av.VideoStream)
         stream.width, stream.height, stream.pix_fmt = 64, 64, pixels
-        for number, frame in enumerate(ball(clear=True)):
+        for number, frame in enumerate(moving_bar(clear=True)):
             shown = av.VideoFrame.from_ndarray(np.asarray(frame), format="rgba")
             shown = shown.reformat(format=pixels)
             shown.pts = number
             out.mux(stream.encode(shown))
         out.mux(stream.encode())
-    assert_ball(tmp_path / name, 255)
+    assert_moving_bar(tmp_path / name, 255)
 
 
-def test_the_times_of_an_animation_count(tmp_path: Path) -> None:
-    first, *others = ball(clear=False)
+def test_animation_frame_durations_are_respected(tmp_path: Path) -> None:
+    first, *others = moving_bar(clear=False)
     times = [100, 100, 600, 100, 100, 100]
     first.save(
         tmp_path / "a.webp", save_all=True, append_images=others, duration=times, lossless=True
     )
     clip = sample_video(tmp_path / "a.webp", Sampling(frames=4, fps=3, resolution=64), None)
     starts = [int(np.argmax(frame[32, :, 0] > 200)) for frame in clip]
-    assert starts.count(16) == 2  # more than half of the time has the third frame
+    assert starts.count(16) == 2  # the third frame fills more than half of the duration

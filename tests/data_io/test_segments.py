@@ -1,4 +1,4 @@
-"""Long videos are seen as a whole, with a feature cache and without."""
+"""Tests that segments cover long videos completely, with and without a feature cache."""
 
 import shutil
 from fractions import Fraction
@@ -25,7 +25,7 @@ SMALL = {"frames": 4, "fps": 10.0, "resolution": 32}
 
 @pytest.fixture(scope="module")
 def clips(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Videos of 40 and of 8 frames, ten a second, and a damaged one."""
+    """A 40-frame and an 8-frame video at 10 fps, and a corrupt one."""
     folder = tmp_path_factory.mktemp("clips")
     write_numbered(folder / "long.mp4", 40, 10)
     write_numbered(folder / "short.mp4", 8, 10)
@@ -42,10 +42,10 @@ def clips(tmp_path_factory: pytest.TempPathFactory) -> Path:
     fps=st.floats(1, 30),
     seed=st.integers(0, 99),
 )
-def test_the_pieces_show_the_whole_video(
+def test_segments_cover_the_whole_video(
     frames: int, total: int, rate: Fraction, fps: float, seed: int
 ) -> None:
-    """From one frame of the clips to the next is never more than within a clip."""
+    """The gap between segments never exceeds the frame stride within a segment."""
     count = Sampling(frames, fps, repeat_frames=True).pieces(total, rate)
     if count == 1:
         return
@@ -58,7 +58,7 @@ def test_the_pieces_show_the_whole_video(
     assert np.diff(sorted(shown)).max() <= max(rate / Fraction(fps), 1) + 1
 
 
-def test_each_epoch_has_all_pieces_and_other_ones(clips: Path) -> None:
+def test_every_epoch_covers_the_video_at_a_different_offset(clips: Path) -> None:
     source = SegmentedClips(VideoClips(clips, clips, **SMALL, split=True, max_bad_share=1))
     assert len(source) == len(source.shapes()) == 11 + 1 + 1
     starts = []
@@ -72,7 +72,9 @@ def test_each_epoch_has_all_pieces_and_other_ones(clips: Path) -> None:
     assert len({*map(tuple, starts)}) > 1
 
 
-def test_a_cache_has_the_clips_of_the_first_epoch(world: Path, clips: Path, tmp_path: Path) -> None:
+def test_cache_stores_the_clips_of_the_first_epoch(
+    world: Path, clips: Path, tmp_path: Path
+) -> None:
     data: dict[str, Any] = {"type": "folder", "folder": str(clips), "sample_fps": 10}
     cached = encode_clips(configure(world, tmp_path, data, *LATENTS))
     computed = open_samples(configure(world, tmp_path, data, *LATENTS, "latents=null"))
@@ -90,7 +92,7 @@ def test_a_cache_has_the_clips_of_the_first_epoch(world: Path, clips: Path, tmp_
 def test_clips_of_a_held_out_video_are_not_trained_on(
     world: Path, clips: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, latents: str
 ) -> None:
-    """Of twelve clips the one in the middle is one of eleven of the long video."""
+    """The middle one of the twelve clips is one of the long video's eleven segments."""
     monkeypatch.chdir(tmp_path)
     good = shutil.copytree(clips, tmp_path / "good", ignore=shutil.ignore_patterns("text.*"))
     data: dict[str, Any] = {"type": "folder", "folder": str(good), "sample_fps": 10}
@@ -102,10 +104,10 @@ def test_clips_of_a_held_out_video_are_not_trained_on(
     assert "a long clip" not in {samples.sample(number).caption for number in range(8)}
 
 
-def test_a_cache_of_an_earlier_version_keeps_its_clips(
+def test_cache_from_an_earlier_release_keeps_its_clips(
     world: Path, clips: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One of each video; features that another training adds are those of the same clips."""
+    """Old caches have one clip per video, and features added later must use the same clips."""
     data: dict[str, Any] = {"type": "folder", "folder": str(clips), "sample_fps": 10}
     with monkeypatch.context() as earlier:
         described = feature_cache.clip_descriptions

@@ -32,12 +32,12 @@ from helpers.video_kinds import write_song
 
 
 def sample(source: Any, frames: int, fps: float, side: int = 64, seed: int = 0) -> Any:
-    """A clip from a random start."""
+    """Sample a clip with a random start."""
     return sample_video(source, Sampling(frames, fps, side), np.random.default_rng(seed))
 
 
 @pytest.mark.parametrize("kind", ["mp4", "gif", "png"])
-def test_frames_are_read_one_by_one_as_all_at_once(tmp_path: Path, kind: str) -> None:
+def test_lazy_and_eager_reading_return_the_same_frames(tmp_path: Path, kind: str) -> None:
     textures = np.random.default_rng(0).integers(0, 255, (5, 16, 32, 3), dtype=np.uint8)
     write_video(textures, tmp_path / "a", 8, kind)
     stored, frames = StoredFrames(tmp_path / "a"), read_frames(tmp_path / "a")
@@ -47,7 +47,7 @@ def test_frames_are_read_one_by_one_as_all_at_once(tmp_path: Path, kind: str) ->
 
 
 @pytest.mark.parametrize("name", ["12:30/x", "file:x", "http:x", "concat:x|y", "a:", "%d", "-"])
-def test_relative_names_that_ffmpeg_would_take_for_protocols(
+def test_relative_paths_are_not_mistaken_for_ffmpeg_protocols(
     frames: NDArray[np.uint8], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -63,7 +63,7 @@ def test_relative_names_that_ffmpeg_would_take_for_protocols(
 
 @pytest.fixture(scope="module")
 def frames() -> NDArray[np.uint8]:
-    """Twelve frames, 48 wide and 32 high: a green square walks to the right over red."""
+    """Twelve 48x32 frames of a green square moving right over a red background."""
     clip = np.zeros((12, 32, 48, 3), dtype=np.uint8)
     clip[:] = (200, 40, 90)
     for index in range(12):
@@ -85,23 +85,21 @@ def test_formats(
         assert (context.name, context.pix_fmt) == (codec, pixels)
     read, fps = read_video(file)
     assert fps == 10
-    # Colours are blurred at the edges of the square alone.
+    # Colors bleed only at the edges of the square.
     assert np.quantile(np.abs(read - frames.astype(float)), 0.8) < 12
 
 
 @pytest.mark.parametrize("count", [4, 16, 17])
 @pytest.mark.parametrize("fps", [8, 30])
-def test_a_gif_has_the_frame_rate_that_it_was_written_with(
-    tmp_path: Path, fps: int, count: int
-) -> None:
-    """Its delays are multiples of 0.01 s, so that those of 8 frames a second are 0.12 and 0.13."""
+def test_gif_frame_rate_survives_a_round_trip(tmp_path: Path, fps: int, count: int) -> None:
+    """GIF delays are multiples of 0.01 s, so 8 fps alternates between 0.12 and 0.13 s."""
     textures = np.random.default_rng(0).integers(0, 255, (count, 16, 16, 3), dtype=np.uint8)
     write_video(textures, tmp_path / "a.gif", fps, "gif")
     assert read_video(tmp_path / "a.gif")[1] == fps
     assert sample_clip(tmp_path / "a.gif", Sampling(count, 100.0, 16), None)[1] == fps
 
 
-COLOURS = np.array(
+COLORS = np.array(
     [
         (0, 255, 0),
         (255, 0, 0),
@@ -115,27 +113,28 @@ COLOURS = np.array(
 
 
 @pytest.mark.parametrize("kind", ["mp4", "webm"])
-def test_colours_are_those_that_the_file_states(tmp_path: Path, kind: Format) -> None:
-    """By the equations of ITU-R BT.709 for 8 bits, limited range, on the planes as decoded."""
+def test_colors_match_the_tagged_color_space(tmp_path: Path, kind: Format) -> None:
+    """Applies the 8-bit limited-range BT.709 equations to the decoded planes."""
     file = tmp_path / "a"
-    plain = np.broadcast_to(COLOURS[:, None, None], (len(COLOURS), 32, 48, 3))  # one a frame
+    # one color per frame
+    plain = np.broadcast_to(COLORS[:, None, None], (len(COLORS), 32, 48, 3))
     write_video(plain.astype(np.uint8), file, fps=8, format=kind)
     with av.open(str(file)) as container:
         stream = container.streams.video[0]
         stated = (stream.colorspace, stream.color_primaries, stream.color_trc, stream.color_range)
         pictures = [frame.to_ndarray() for frame in container.decode(stream)]
     assert stated == (1, 1, 1, 1)  # BT.709 three times, limited range
-    # Each picture has 32 rows of luma, and 8 rows of 48 numbers for each plane of chroma.
+    # Each frame has 32 rows of luma and 8 rows of 48 values per chroma plane.
     luma, blue, red = np.transpose([[p.mean() for p in np.split(q, [32, 40])] for q in pictures])
     y, pb, pr = (luma - 16) / 219, (blue - 128) / 224, (red - 128) / 224
     r, b = y + 1.5748 * pr, y + 1.8556 * pb
     g = (y - 0.2126 * r - 0.0722 * b) / 0.7152
-    np.testing.assert_allclose(255 * np.stack([r, g, b], axis=1), COLOURS, atol=3)
-    # What players that look at the container alone find.
+    np.testing.assert_allclose(255 * np.stack([r, g, b], axis=1), COLORS, atol=3)
+    # Some players only read the container's tags.
     tags = {"mp4": b"colrnclx" + bytes([0, 1, 0, 1, 0, 1]), "webm": b"\x55\xb1\x81\x01"}
     assert tags[kind] in file.read_bytes()
-    for read in (read_video(file)[0], sample(file, len(COLOURS), 8.0, 16)):
-        np.testing.assert_allclose(read.mean((1, 2)), COLOURS, atol=2)
+    for read in (read_video(file)[0], sample(file, len(COLORS), 8.0, 16)):
+        np.testing.assert_allclose(read.mean((1, 2)), COLORS, atol=2)
 
 
 def test_mp4_can_be_played_while_it_loads(tmp_path: Path, frames: NDArray[np.uint8]) -> None:
@@ -145,8 +144,8 @@ def test_mp4_can_be_played_while_it_loads(tmp_path: Path, frames: NDArray[np.uin
 
 
 @pytest.mark.parametrize(("kind", "times"), [("mp4", 60), ("webm", 3), ("gif", 3)])
-def test_the_same_frames_are_the_same_file(tmp_path: Path, kind: Format, times: int) -> None:
-    """x264 with its macroblock tree differs once in a while."""
+def test_encoding_is_deterministic(tmp_path: Path, kind: Format, times: int) -> None:
+    """x264 output occasionally varies when its macroblock tree is enabled."""
     noise = np.random.default_rng(0).integers(0, 256, (4, 32, 32, 3), dtype=np.uint8)
     found = set()
     for _ in range(times):
@@ -158,14 +157,14 @@ def test_the_same_frames_are_the_same_file(tmp_path: Path, kind: Format, times: 
 
 @pytest.mark.parametrize("kind", ["mp4", "webm", "gif"])
 @pytest.mark.parametrize("count", [1, 9])
-def test_identical_frames_stay_all(
+def test_identical_frames_are_not_dropped(
     tmp_path: Path, frames: NDArray[np.uint8], kind: Format, count: int
 ) -> None:
     write_video(np.repeat(frames[:1], count, axis=0), tmp_path / "a", fps=8, format=kind)
     assert len(read_video(tmp_path / "a")[0]) == count
 
 
-def test_gif_bytes_are_those_of_a_file(tmp_path: Path, frames: NDArray[np.uint8]) -> None:
+def test_gif_bytes_match_the_written_file(tmp_path: Path, frames: NDArray[np.uint8]) -> None:
     write_video(frames, tmp_path / "a.gif", fps=8, format="gif")
     assert gif_bytes(frames, 8) == (tmp_path / "a.gif").read_bytes()
     with av.open(BytesIO(gif_bytes(frames, 7.5))) as container:
@@ -174,7 +173,7 @@ def test_gif_bytes_are_those_of_a_file(tmp_path: Path, frames: NDArray[np.uint8]
 
 
 def test_gif_plays_at_the_right_speed(tmp_path: Path, frames: NDArray[np.uint8]) -> None:
-    """Gif counts in hundredths of a second, 1/8 s does not fit: the sum must all the same."""
+    """GIF delays cannot represent 1/8 s exactly, but the rounding error must not accumulate."""
     write_video(frames, tmp_path / "a.gif", fps=8, format="gif")
     with av.open(str(tmp_path / "a.gif")) as container:
         times = [Fraction(f.pts or 0) * (f.time_base or 0) for f in container.decode(video=0)]
@@ -194,7 +193,7 @@ def test_png_is_exact(tmp_path: Path, frames: NDArray[np.uint8]) -> None:
 ODD = np.zeros((2, 31, 33, 3), dtype=np.uint8)
 
 
-def test_a_gif_may_have_odd_sides(tmp_path: Path) -> None:
+def test_gif_supports_odd_sizes(tmp_path: Path) -> None:
     write_video(ODD, tmp_path / "a.gif", fps=8, format="gif")
     assert read_video(tmp_path / "a.gif")[0].shape == ODD.shape
 
@@ -202,14 +201,14 @@ def test_a_gif_may_have_odd_sides(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("clip", "fps", "kind", "message"),
     [
-        (ODD, 8, "mp4", "mp4 needs an even width and height, not 33x31"),
-        (ODD, 8, "webm", "webm needs an even width and height, not 33x31"),
-        (ODD, 60, "gif", "at most 50 frames a second, not 60"),
-        (ODD, 8, "avi", "use one of mp4, webm, gif, png"),
+        (ODD, 8, "mp4", "mp4 needs an even width and height, but got 33x31"),
+        (ODD, 8, "webm", "webm needs an even width and height, but got 33x31"),
+        (ODD, 60, "gif", "at most 50 fps, but got 60"),
+        (ODD, 8, "avi", "Use one of mp4, webm, gif, png"),
         (ODD.astype(np.float32), 8, "gif", "uint8"),
     ],
 )
-def test_what_cannot_be_written(
+def test_unsupported_output_raises(
     tmp_path: Path, clip: NDArray[np.uint8], fps: int, kind: Format, message: str
 ) -> None:
     with pytest.raises(VideoError, match=message):
@@ -222,17 +221,17 @@ def test_a_missing_folder_and_a_full_device(frames: NDArray[np.uint8], kind: For
     with pytest.raises(FileNotFoundError):
         write_video(frames, Path("nowhere/a"), 8, kind)
     if not Path("/dev/full").exists():
-        pytest.skip("there is no /dev/full here")
+        pytest.skip("requires /dev/full")
     with pytest.raises(OSError, match=r"No space left|disk full"):
         write_video(frames, Path("/dev/full"), 8, kind)
 
 
-def test_frames_that_an_encoder_loses_are_noticed(
+def test_frames_dropped_by_the_encoder_are_detected(
     tmp_path: Path, frames: NDArray[np.uint8], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     encode = writing._encode
     monkeypatch.setattr(writing, "_encode", lambda frames, *more: encode(frames[:-1], *more))
-    lost = f"only {len(frames) - 1} of {len(frames)} frames were written"
+    lost = f"Only {len(frames) - 1} of {len(frames)} frames were written"
     with pytest.raises(OSError, match=lost):
         write_video(frames, tmp_path / "a", 8, "mp4")
 
@@ -240,33 +239,33 @@ def test_frames_that_an_encoder_loses_are_noticed(
 @pytest.mark.parametrize(
     ("read", "start"), [(read_video, r"/\w+: "), (lambda file: sample(file, 1, 3.0), "^")]
 )
-def test_what_is_no_video(tmp_path: Path, read: Callable[[Path], object], start: str) -> None:
-    """A song is none either, with a cover picture as a stream of its own or attached."""
+def test_non_video_files_raise(tmp_path: Path, read: Callable[[Path], object], start: str) -> None:
+    """Audio files are rejected even if they have cover art as a stream or attachment."""
     text = tmp_path / "text"
     text.write_text("version https://git-lfs.github.com/spec/v1\noid sha256:4d7a\nsize 9\n")
-    with pytest.raises(VideoError, match=rf"{start}is a pointer of Git LFS; run git lfs pull"):
+    with pytest.raises(VideoError, match=rf"{start}.*Git LFS.*git lfs pull"):
         read(text)
     text.write_text("this is no video\n" * 50)
-    with pytest.raises(VideoError, match=rf"{start}is no video that FFmpeg can read \(Invalid"):
+    with pytest.raises(VideoError, match=rf"{start}FFmpeg cannot read this file .* \(Invalid"):
         read(text)
     with pytest.raises(FileNotFoundError):
         read(tmp_path / "missing")
     codecs = {"mp3": "libmp3lame", "mp4": "aac", "flac": "flac", "matroska": "aac"}
     for container, codec in codecs.items():
         song = write_song(tmp_path / container, container, codec)
-        with pytest.raises(VideoError, match=f"{start}holds no video$"):
+        with pytest.raises(VideoError, match=rf"{start}The file has no video stream\.$"):
             read(song)
 
 
 @pytest.mark.parametrize(
     ("total", "rate", "expected"),
     [
-        (151, 30, list(range(0, 151, 10))),  # the shortest video that three a second fit into
+        (151, 30, list(range(0, 151, 10))),  # the shortest video that allows 3 fps
         (126, 25, [25 * i // 3 for i in range(16)]),
-        (46, 30, list(range(0, 46, 3))),  # too short: spread over all of it
+        (46, 30, list(range(0, 46, 3))),  # too short: frames are spread evenly
         (60, 30, [0, 3, 7, 11, 15, 19, 23, 27, 31, 35, 39, 43, 47, 51, 55, 59]),  # 59/15 apart
         (16, 30, list(range(16))),
-        (16, 2, list(range(16))),  # slower than three a second: none is taken twice
+        (16, 2, list(range(16))),  # below 3 fps: no frame is repeated
         (15, 30, [0, 0, *range(1, 14), 14]),  # too short for a clip: frames are repeated
         (5, 30, [0, 0, 0, 0, 1, 1, 1, 1, 2, 2, 2, 2, 3, 3, 3, 4]),  # 4/15 apart, rounded down
         (1, 30, [0] * 16),
@@ -284,12 +283,12 @@ def test_sampled_indices(total: int, rate: int, expected: list[int]) -> None:
     st.fractions(1, 120, max_denominator=1001),
     st.integers(0, 2**32),
 )
-def test_indices_rise_inside_of_the_video(
+def test_indices_increase_and_stay_in_range(
     frames: int, fps: float, total: int, rate: Fraction, seed: int
 ) -> None:
     rng = np.random.default_rng(seed)
     if total < frames:
-        with pytest.raises(VideoError, match=f"has {total} frames, a clip takes {frames}"):
+        with pytest.raises(VideoError, match=f"has {total} frames?, but a clip needs {frames}"):
             Sampling(frames, fps).indices(total, rate, rng)
         return
     chosen = Sampling(frames, fps).indices(total, rate, rng)
@@ -300,15 +299,15 @@ def test_indices_rise_inside_of_the_video(
 
 
 @pytest.mark.parametrize("container", ["mp4", "matroska", "avi"])
-def test_a_slow_video_gives_one_frame_after_another(tmp_path: Path, container: str) -> None:
+def test_low_frame_rate_video_yields_consecutive_frames(tmp_path: Path, container: str) -> None:
     file = write_numbered(tmp_path / "a", 4, rate=1, format=container)
     assert numbers(sample(file, 4, 3.0)) == [0, 1, 2, 3]
-    with pytest.raises(VideoError, match=r"^has 4 frames, a clip takes 5$"):
+    with pytest.raises(VideoError, match=r"^The video has 4 frames, but a clip needs 5\.$"):
         sample(file, 5, 3.0)
 
 
-class Counted(BytesIO):
-    """A file in memory that counts the bytes that are read."""
+class CountingFile(BytesIO):
+    """An in-memory file that counts the bytes read from it."""
 
     count = 0
 
@@ -319,7 +318,7 @@ class Counted(BytesIO):
 
 
 @pytest.mark.parametrize("container", ["mp4", "matroska", "mpegts", "avi"])
-def test_a_clip_of_a_long_video_reads_little_of_it(tmp_path: Path, container: str) -> None:
+def test_sampling_reads_only_a_small_part_of_a_long_video(tmp_path: Path, container: str) -> None:
     file, rng = tmp_path / "a", np.random.default_rng(0)
     with av.open(str(file), "w", format=container) as out:
         stream = out.add_stream("mpeg4", rate=25, options={"b": "4M"})
@@ -331,14 +330,14 @@ def test_a_clip_of_a_long_video_reads_little_of_it(tmp_path: Path, container: st
             out.mux(stream.encode(frame))
         out.mux(stream.encode())
     for seed in range(3):
-        source = Counted(file.read_bytes())
+        source = CountingFile(file.read_bytes())
         clips = [sample(each, 4, 10.0, seed=seed) for each in (source, file)]
         np.testing.assert_array_equal(*clips)
         assert source.count < file.stat().st_size / 4
 
 
 def test_only_what_the_clip_needs_is_decoded(tmp_path: Path) -> None:
-    """Damage before the clip's keyframe does no harm, damage inside of the clip is found."""
+    """Corruption before the clip's keyframe is harmless, but corruption inside the clip raises."""
     keyframes = {"g": "30", "x264-params": "scenecut=0"}
     file = damage(write_numbered(tmp_path / "a.mp4", 180, **keyframes), 30, 59)
     whole = damaged = 0
@@ -349,27 +348,27 @@ def test_only_what_the_clip_needs_is_decoded(tmp_path: Path) -> None:
             assert numbers(sample(file, 8, 15.0, seed=seed)) == list(range(first, first + 15, 2))
             whole += 1
         elif last >= 32 and first < 58:
-            with pytest.raises(VideoError, match=r"damaged|no video that FFmpeg can read"):
+            with pytest.raises(VideoError, match=r"corrupt|FFmpeg cannot read"):
                 sample(file, 8, 15.0, seed=seed)
             damaged += 1
     assert whole > 10
     assert damaged > 3
 
 
-def test_what_follows_a_damaged_frame_is_damaged_too(tmp_path: Path) -> None:
-    """FFmpeg hides the damage, and marks only the one frame: others lean on it all the same."""
+def test_frames_after_a_corrupt_frame_are_rejected(tmp_path: Path) -> None:
+    """FFmpeg conceals the error and flags only one frame, although later frames depend on it."""
     rng = np.random.default_rng(0)
     texture = rng.integers(0, 255, (64, 64, 3), dtype=np.uint8)
     file = tmp_path / "a.mp4"
     write_video(np.stack([np.roll(texture, n, axis=1) for n in range(90)]), file, 30, "mp4")
     damage(file, 10, 10, intact=0.7)
     assert Sampling(4, 30.0).indices(90, Fraction(30), np.random.default_rng(0))[0] == 74
-    with pytest.raises(VideoError, match=r"damaged|no video that FFmpeg can read"):
+    with pytest.raises(VideoError, match=r"corrupt|FFmpeg cannot read"):
         sample(file, 4, 30.0)
 
 
 @pytest.mark.parametrize("size", [(64, 128), (128, 64), (64, 64), (70, 64), (256, 320)])
-def test_the_middle_square(tmp_path: Path, size: tuple[int, int]) -> None:
+def test_frames_are_center_cropped(tmp_path: Path, size: tuple[int, int]) -> None:
     file = write_numbered(tmp_path / "a.mp4", 20, size=size)
     for side in (32, 64, 100):
         clip = sample(file, 4, 15.0, side)
@@ -377,12 +376,12 @@ def test_the_middle_square(tmp_path: Path, size: tuple[int, int]) -> None:
         start = numbers(clip)[0]
         assert numbers(clip) == [start, start + 2, start + 4, start + 6]
         red = clip[..., 0].astype(int) - clip[..., 1]
-        assert (red[:, 4:-4, 4:-4] < 60).all()  # what lies round the square was cut off
+        assert (red[:, 4:-4, 4:-4] < 60).all()  # the border was cropped away
 
 
-def test_colours_survive_scaling(tmp_path: Path) -> None:
+def test_downscaling_preserves_colors(tmp_path: Path) -> None:
     gray = np.full((6, 72, 128, 3), 255, dtype=np.uint8)
-    gray[:, ::2] = 0  # thin lines, which are gray from far away: four to each new pixel
+    gray[:, ::2] = 0  # thin lines that average to gray, four per output pixel
     write_video(gray, tmp_path / "a.mp4", 10, "mp4")
     clip = sample(tmp_path / "a.mp4", 3, 10.0, 18)
     assert np.abs(clip[:, 3:-3, 3:-3].astype(float) - 127).max() < 12
@@ -391,12 +390,12 @@ def test_colours_survive_scaling(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("curve", "stored"),
     [
-        (18, [(190, 190, 190), (118, 118, 118), (180, 67, 32)]),  # HLG, as of phones
+        (18, [(190, 190, 190), (118, 118, 118), (180, 67, 32)]),  # HLG, as recorded by phones
         (16, [(147, 147, 147), (108, 108, 108), (134, 82, 55)]),  # PQ
     ],
 )
-def test_hdr_has_the_colours_of_sdr(tmp_path: Path, curve: int, stored: list[Any]) -> None:
-    """White, grey and red; the stored values are from FFmpeg's own conversion of them to HDR."""
+def test_hdr_is_converted_to_sdr(tmp_path: Path, curve: int, stored: list[Any]) -> None:
+    """The stored values are white, gray and red, converted to HDR by FFmpeg."""
     with av.open(str(tmp_path / "a.mov"), "w") as out:
         stream = out.add_stream("libx264", rate=8, options={"crf": "1"})
         stream.width, stream.height, stream.pix_fmt = 96, 32, "yuv420p10le"
@@ -415,33 +414,33 @@ def test_hdr_has_the_colours_of_sdr(tmp_path: Path, curve: int, stored: list[Any
 
 
 @pytest.mark.parametrize(("rotation", "turns"), [(90, 1), (-90, -1), (180, 2)])
-def test_a_stated_rotation_is_heeded(tmp_path: Path, rotation: int, turns: int) -> None:
+def test_rotation_metadata_is_applied(tmp_path: Path, rotation: int, turns: int) -> None:
     straight = sample(write_numbered(tmp_path / "a.mp4", 20), 4, 30.0)
     turned = sample(write_numbered(tmp_path / "b.mp4", 20, rotation=rotation), 4, 30.0)
     np.testing.assert_array_equal(turned, np.rot90(straight, turns, axes=(1, 2)))
 
 
 def test_pixels_that_are_not_square(tmp_path: Path) -> None:
-    """A frame 64 by 64 whose pixels are twice as wide as high is shown 128 by 64."""
+    """A 64x64 frame with a 2:1 pixel aspect ratio is displayed at 128x64."""
     file = write_numbered(tmp_path / "a.mp4", 20, pixel=Fraction(2))
     clip = sample(file, 4, 30.0)
-    # Only the middle half is seen: four of the eight stripes, those of bits 2 to 5.
+    # Only the middle half is visible: four of the eight stripes, for bits 2 to 5.
     bits = clip[:, 32, [8, 24, 40, 56]].mean(-1) > 128
     seen = (bits @ (4 << np.arange(4))).tolist()
     start = Sampling(4, 30.0).indices(20, Fraction(30), np.random.default_rng(0))[0]
     assert seen == [(start + index) & 0b111100 for index in range(4)]
 
 
-def test_a_video_that_was_cut_off_has_fewer_frames(tmp_path: Path) -> None:
+def test_truncated_video_has_fewer_frames(tmp_path: Path) -> None:
     noise = np.random.default_rng(0).integers(0, 255, (40, 64, 64, 3), dtype=np.uint8)
     write_video(noise, tmp_path / "a.mp4", 10, "mp4")
     (tmp_path / "a.mp4").write_bytes((tmp_path / "a.mp4").read_bytes()[:-60_000])
-    with pytest.raises(VideoError, match=r"^has 2\d frames, a clip takes 40$"):
+    with pytest.raises(VideoError, match=r"^The video has 2\d frames, but a clip needs 40\.$"):
         sample(tmp_path / "a.mp4", 40, 10.0)
 
 
 @pytest.mark.parametrize("container", ["mp4", "matroska"])
-def test_a_video_with_a_cover_is_one(tmp_path: Path, container: str) -> None:
+def test_cover_art_is_ignored(tmp_path: Path, container: str) -> None:
     video = write_numbered(tmp_path / "a.mp4", 20, bf="0")
     both = write_song(tmp_path / "both", container, "aac", video)
     assert numbers(sample(both, 20, 30.0)) == list(range(20))
@@ -449,6 +448,6 @@ def test_a_video_with_a_cover_is_one(tmp_path: Path, container: str) -> None:
 
 
 @pytest.mark.parametrize(("frames", "fps", "side"), [(0, 3.0, 64), (4, 0.0, 64), (4, 3.0, 0)])
-def test_sampling_that_makes_no_sense(frames: int, fps: float, side: int) -> None:
-    with pytest.raises(VideoError, match="frames, fps and resolution should be positive"):
+def test_invalid_sampling_raises(frames: int, fps: float, side: int) -> None:
+    with pytest.raises(VideoError, match="frame count, frame rate and resolution must be positive"):
         Sampling(frames, fps, side)

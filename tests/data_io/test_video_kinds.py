@@ -1,4 +1,4 @@
-"""Clips have the right frames, whatever the container and the codec."""
+"""Tests that clips contain the correct frames for every container and codec."""
 
 import os
 from bisect import bisect_right
@@ -21,11 +21,11 @@ from helpers.video_kinds import KINDS, RATE, write_kind
 os.environ.setdefault("SVT_LOG", "1")  # errors only
 CASES = Path(__file__).parents[1] / "data" / "videos"
 EXACT = Interpolation.AREA | Interpolation.ACCURATE_RND | Interpolation.FULL_CHR_H_INT
-"""How chroma is enlarged where frames are compared; other ways differ at coloured edges."""
+"""Chroma upsampling flags for reference frames. Other methods differ at colored edges."""
 
 
 def decoded(file: Path, timed: bool) -> tuple[list[Fraction], NDArray[np.uint8]]:
-    """When each frame appears, in seconds, and its middle square: all of it, by FFmpeg alone."""
+    """Decode the whole file with plain FFmpeg and return frame times and center crops."""
     times: list[Fraction] = []
     pictures, scaler = [], VideoReformatter()
     with av.open(str(file)) as container:
@@ -41,7 +41,7 @@ def decoded(file: Path, timed: bool) -> tuple[list[Fraction], NDArray[np.uint8]]
 
 
 def check_clips(file: Path, timed: bool = True) -> None:
-    """Assert that the first and the last possible clip and two others show the right frames."""
+    """Check the frames of the earliest clip, the latest clip and two in between."""
     times, pictures = decoded(file, timed)
     with closing(VideoReader(file)) as video:
         seconds, rate = (video.last - video.first) * video.time_base, video.rate
@@ -60,7 +60,7 @@ def check_clips(file: Path, timed: bool = True) -> None:
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_a_kind_of_file(tmp_path: Path, name: str) -> None:
+def test_container_and_codec(tmp_path: Path, name: str) -> None:
     kind = KINDS[name]
     if kind.codec not in av.codecs_available:
         pytest.skip(f"this FFmpeg has no encoder {kind.codec}")
@@ -68,6 +68,6 @@ def test_a_kind_of_file(tmp_path: Path, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["edit_list.mp4", "longer_audio.mkv", "offset_start.mkv"])
-def test_files_of_others(name: str) -> None:
-    """Cut, muxed and recorded by other programs."""
+def test_files_from_other_tools(name: str) -> None:
+    """These files were cut, muxed or recorded by other programs."""
     check_clips(CASES / name)

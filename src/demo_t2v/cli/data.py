@@ -1,4 +1,4 @@
-"""The commands for training data: `demo-t2v data sprites`, `shards` and `encode`."""
+"""Dataset commands: `demo-t2v data sprites`, `shards` and `encode`."""
 
 from __future__ import annotations
 
@@ -15,23 +15,25 @@ from demo_t2v.core.messages import silence_library_logs
 if TYPE_CHECKING:
     from demo_t2v.data.clips import CaptionedClip
 
-data = typer.Typer(no_args_is_help=True, help="Make and prepare training data.")
+data = typer.Typer(no_args_is_help=True, help="Create and preprocess training data.")
 
 
 @data.command()
 def sprites(
     clips: Annotated[int, typer.Option(min=1, help="Number of clips.")],
-    out: Annotated[Path, typer.Option(metavar="DIR", help="Folder for captions.csv and videos/.")],
-    seed: Annotated[int | None, typer.Option(min=0, help="Default: 0.")] = None,
+    out: Annotated[
+        Path, typer.Option(metavar="DIR", help="Output folder for captions.csv and videos/.")
+    ],
+    seed: Annotated[int | None, typer.Option(min=0, help="Random seed. Default: 0.")] = None,
     resolution: Annotated[
-        int | None, typer.Option(min=1, help="Pixels a side. Default: 64.")
+        int | None, typer.Option(min=1, help="Height and width in pixels. Default: 64.")
     ] = None,
-    frames: Annotated[int | None, typer.Option(min=1, help="Default: 16.")] = None,
-    fps: Annotated[int | None, typer.Option(min=1, help="Frames a second. Default: 3.")] = None,
+    frames: Annotated[int | None, typer.Option(min=1, help="Frames per clip. Default: 16.")] = None,
+    fps: Annotated[int | None, typer.Option(min=1, help="Frame rate. Default: 3.")] = None,
 ) -> None:
-    """Write clips of the sprite world as mp4 files with a caption CSV.
+    """Render the synthetic sprites dataset as MP4 files with a caption CSV.
 
-    Existing videos are not written again.
+    Existing videos are skipped.
     """
     from demo_t2v.synthetic.sprites.export import write_sprite_dataset
 
@@ -43,18 +45,22 @@ def sprites(
 
 @data.command()
 def shards(
-    csv: Annotated[Path, typer.Option(metavar="FILE", help="The captions.")],
-    videos: Annotated[Path, typer.Option(metavar="DIR", help="The folder of videos.")],
-    out: Annotated[Path, typer.Option(metavar="DIR", help="New folder for the shards.")],
-    path_column: Annotated[str | None, typer.Option(help="Default: videoid.")] = None,
-    caption_column: Annotated[str | None, typer.Option(help="Default: name.")] = None,
-    max_bad_share: Annotated[
-        float | None, typer.Option(help="Largest fraction of bad videos. Default: 0.1.")
+    csv: Annotated[Path, typer.Option(metavar="FILE", help="Caption table.")],
+    videos: Annotated[Path, typer.Option(metavar="DIR", help="Folder that contains the videos.")],
+    out: Annotated[Path, typer.Option(metavar="DIR", help="Output folder. Must not exist yet.")],
+    path_column: Annotated[
+        str | None, typer.Option(help="Video path column. Default: videoid.")
     ] = None,
-    megabytes: Annotated[float | None, typer.Option(help="Size of a shard. Default: 64.")] = None,
-    seed: Annotated[int | None, typer.Option(min=0, help="Seed of the order. Default: 0.")] = None,
+    caption_column: Annotated[
+        str | None, typer.Option(help="Caption column. Default: name.")
+    ] = None,
+    max_bad_share: Annotated[
+        float | None, typer.Option(help="Maximum fraction of unusable videos. Default: 0.1.")
+    ] = None,
+    megabytes: Annotated[float | None, typer.Option(help="Shard size in MB. Default: 64.")] = None,
+    seed: Annotated[int | None, typer.Option(min=0, help="Shuffle seed. Default: 0.")] = None,
 ) -> None:
-    """Copy videos and captions into WebDataset tar files, in a random order."""
+    """Shuffle videos and captions and pack them into WebDataset shards."""
     from demo_t2v.data.clips import VideoClips
     from demo_t2v.data.clips.shards import write_shards
 
@@ -68,20 +74,24 @@ def shards(
 
 @data.command()
 def encode(
-    config: Annotated[Path, typer.Option(metavar="FILE", help="A denoiser's training, as YAML.")],
+    config: Annotated[
+        Path, typer.Option(metavar="FILE", help="Training config (YAML) of a denoiser.")
+    ],
     overrides: Annotated[
         list[str] | None, typer.Argument(metavar="[KEY=VALUE]...", show_default=False)
     ] = None,
 ) -> None:
-    """Compute the features of a training's clips and cache them in the folder `latents`.
+    """Precompute the features of the training clips and cache them in the `latents` folder.
 
-    Continues an interrupted run; several may run at once.
+    An interrupted run resumes where it stopped. Several processes can run in parallel.
     """
     from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig, find_models
 
     settings = find_models(load(AnyTrainConfig, config, overrides or []))
     if not isinstance(settings, DenoiserTrainConfig):
-        raise ConfigError(f"{config}: task: only the clips of a denoiser can be encoded")
+        raise ConfigError(
+            f"{config}: `data encode` only supports configs whose `task` trains a denoiser."
+        )
     from demo_t2v.training.data.feature_cache import encode_clips
 
     silence_library_logs()
@@ -97,10 +107,10 @@ def encode(
 
         clips = sum(len(encode_clips(dataset, count)) for dataset in settings.for_each_dataset())
     _print_skipped(list(skipped))
-    typer.echo(f"{clips} clips, {encoded} of them encoded now", err=True)
+    typer.echo(f"{clips} clips cached ({encoded} newly encoded).", err=True)
     typer.echo(settings.latents)
 
 
 def _print_skipped(lines: list[str]) -> None:
     for line in lines:
-        typer.echo(f"skipped {line}", err=True)
+        typer.echo(f"Skipped {line}", err=True)

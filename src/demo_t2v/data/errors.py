@@ -1,4 +1,4 @@
-"""Errors about videos, pictures and captions."""
+"""Exceptions for unusable videos, images and captions."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from demo_t2v.core.errors import UserError
 
 
 class VideoError(UserError):
-    """Frames that cannot be written, or a file that is no video."""
+    """Raised when a video cannot be decoded or frames cannot be written."""
 
 
 class ClipError(UserError):
-    """Captions or videos that cannot be used; the message is one line."""
+    """Raised when a dataset's captions or videos are unusable. The message is a single line."""
 
 
 @contextmanager
 def prefix_errors(source: Path) -> Iterator[None]:
-    """Put the name of a file or folder before the messages of VideoErrors."""
+    """Prefix the message of any VideoError with the name of `source`."""
     try:
         yield
     except VideoError as error:

@@ -1,4 +1,4 @@
-"""What a file is by the ending of its name."""
+"""Classify files by their extension."""
 
 from __future__ import annotations
 
@@ -9,35 +9,35 @@ from typing import Final, Literal
 VIDEOS: Final = frozenset(
     (".mp4", ".webm", ".gif", ".mov", ".avi", ".mkv", ".m4v", ".mpg", ".mpeg", ".ogv", ".ts")
 )
-"""Usual endings of videos, in lower case."""
+"""Common video extensions, in lowercase."""
 PICTURES: Final = (".png", ".jpg", ".jpeg", ".webp", ".bmp")
-"""Usual endings of pictures, in lower case."""
+"""Common image extensions, in lowercase."""
 _OTHER_VIDEOS: Final = frozenset(
     (".3gp", ".asf", ".flv", ".m2ts", ".mts", ".mxf", ".vob", ".wmv", ".y4m")
 )
 TABLES: Final = frozenset(
     (".csv", ".json", ".jsonl", ".ods", ".parquet", ".tsv", ".xls", ".xlsm", ".xlsx")
 )
-"""Endings of tables, in lower case."""
-_MAY_MOVE: Final = (".png", ".webp")
-"""Endings of pictures that may be animated."""
+"""Table extensions, in lowercase."""
+_ANIMATABLE: Final = (".png", ".webp")
+"""Extensions of image formats that support animation."""
 Kind = Literal["video", "picture"]
 
 
 def kind_by_ending(name: str) -> Kind | None:
-    """What a file with this name shows; None where its ending does not tell."""
-    ending = os.path.splitext(name)[1].lower()  # noqa: PTH122 (names of millions of files)
-    if ending in VIDEOS or ending in _OTHER_VIDEOS:
+    """Return the media type implied by a file extension, or None if it is ambiguous or unknown."""
+    extension = os.path.splitext(name)[1].lower()  # noqa: PTH122 (faster than Path)
+    if extension in VIDEOS or extension in _OTHER_VIDEOS:
         return "video"
-    return "picture" if ending in PICTURES and ending not in _MAY_MOVE else None
+    return "picture" if extension in PICTURES and extension not in _ANIMATABLE else None
 
 
 def without_ending(name: str) -> str:
-    """A video's name without its ending. A folder of frames has none: `shot.2` stays whole."""
-    stem, ending = os.path.splitext(name)  # noqa: PTH122 (a name, perhaps of another machine)
-    return stem if ending.lower() in {*VIDEOS, *_OTHER_VIDEOS, *PICTURES} else name
+    """Strip a video or image extension. Other names, such as the folder `shot.2`, are unchanged."""
+    stem, extension = os.path.splitext(name)  # noqa: PTH122 (may be a path from another OS)
+    return stem if extension.lower() in {*VIDEOS, *_OTHER_VIDEOS, *PICTURES} else name
 
 
 def has_usual_ending(file: Path) -> bool:
-    """Whether a file's name ends as those of most videos and pictures do."""
+    """Return True if the file has a common video or image extension."""
     return file.suffix.lower() in VIDEOS or file.suffix.lower() in PICTURES

@@ -1,4 +1,4 @@
-"""What is in a folder: its videos and pictures, told from everything else that lies there."""
+"""Find the videos and images in a folder, ignoring unrelated files."""
 
 from __future__ import annotations
 
@@ -40,27 +40,27 @@ _DATA: Final = frozenset(
 _FORMATS: Final = frozenset(
     ("AVIF", "BMP", "HEIF", "JPEG", "JPEG2000", "MPO", "PNG", "PPM", "TIFF", "WEBP")
 )
-"""Pillow's formats of photos. Some others have no mark, so that any data may pass for one."""
-_START: Final = 1 << 16
-"""Bytes that tell whether a picture is animated; a colour profile may stand before the mark."""
-_OF_SYSTEMS: Final = {
+"""Pillow formats that we accept. Some other formats have no signature and match arbitrary data."""
+_HEADER_BYTES: Final = 1 << 16
+"""Number of bytes read to detect animation. A color profile may precede the animation marker."""
+_SYSTEM_NAMES: Final = {
     *("#recycle", "#snapshot", "$recycle.bin", "@eadir", "@recycle", "__macosx", "__pycache__"),
     *("desktop.ini", "ehthumbs.db", "icon\r", "lost+found", "system volume information"),
     *("thmbnl", "thumbs.db"),
 }
-"""Names of files and folders that disks and systems make, in lower case."""
-_OF_CAMERAS: Final = (".aae", ".lrf", ".lrv", ".thm")
-"""Endings of edits, and of the small copies that action cameras and drones put beside a video."""
-_EXAMPLES: Final = 3
-"""Files listed in a message."""
+"""Lowercase names of files and folders created by operating systems and storage devices."""
+_CAMERA_EXTENSIONS: Final = (".aae", ".lrf", ".lrv", ".thm")
+"""Extensions of edit sidecars and of the previews that action cameras and drones write."""
+_MAX_EXAMPLES: Final = 3
+"""Number of example files listed in a message."""
 _log = logging.getLogger(__name__)
 
 
 def list_files(folder: Path) -> list[Path]:
-    """The files below a folder in the order of their paths, without hidden ones.
+    """List the non-hidden files in a folder recursively, sorted by path.
 
-    A link to a folder and a folder that cannot be read stand for what they hold. Raises OSError if
-    `folder` itself cannot be read.
+    Symlinked and unreadable subfolders are listed as single entries. Raises OSError if `folder`
+    itself cannot be read.
     """
     found: list[str] = []
 
@@ -78,34 +78,38 @@ def list_files(folder: Path) -> list[Path]:
 
 
 def is_leftover(name: str) -> bool:
-    """Whether a file or folder is hidden, or made by a system, an office program or a camera."""
-    small = name.lower()
-    return small.startswith((".", "~$")) or small in _OF_SYSTEMS or small.endswith(_OF_CAMERAS)
+    """Return True for hidden files and for files created by an OS, office suite or camera."""
+    lowered = name.lower()
+    return (
+        lowered.startswith((".", "~$"))
+        or lowered in _SYSTEM_NAMES
+        or lowered.endswith(_CAMERA_EXTENSIONS)
+    )
 
 
 def kind(file: Path) -> Kind | None:
-    """What a file shows, by its ending or, where that does not tell, by its content.
+    """Classify a file as a video or image by extension, or by content if that is ambiguous.
 
-    An animated picture is a video. None stands for all that is neither.
+    Animated images count as videos. Returns None for any other file.
     """
-    if shown := kind_by_ending(file.name):
-        return shown
-    ending = file.suffix.lower()
-    if ending in _TEXTS or ending in _DATA:
+    if media_type := kind_by_ending(file.name):
+        return media_type
+    extension = file.suffix.lower()
+    if extension in _TEXTS or extension in _DATA:
         return None
     start = _read_start(file)
     if _is_animated(start):
         return "video"
-    if ending in PICTURES:
+    if extension in PICTURES:
         return "picture"
-    return _identify(file) if b"\0" in start else None  # no text
+    return _identify(file) if b"\0" in start else None  # only binary files can be media
 
 
 def find_clips(files: Sequence[Path]) -> list[Path]:
-    """The videos and pictures among files, without pictures that are previews of videos.
+    """Select the videos and images from `files`, excluding video thumbnails.
 
-    Those with usual endings come first: they keep their places in feature caches, whatever else is
-    found.
+    Files with common extensions come first, so their feature cache indices stay stable regardless
+    of which other files are recognized.
     """
     videos = {file.with_suffix("") for file in files if file.suffix.lower() in VIDEOS}
 
@@ -119,16 +123,16 @@ def find_clips(files: Sequence[Path]) -> list[Path]:
 
 def _read_start(file: Path) -> bytes:
     try:
-        if file.is_file():  # a pipe would wait for a writer
+        if file.is_file():  # opening a named pipe would block
             with file.open("rb") as stream:
-                return stream.read(_START)
+                return stream.read(_HEADER_BYTES)
     except OSError:
         pass
     return b""
 
 
 def _is_animated(start: bytes) -> bool:
-    """Whether a PNG, WebP or AVIF with this start has several frames."""
+    """Detect an animated PNG, WebP or AVIF from its first bytes."""
     if start.startswith(b"\x89PNG"):
         *_, frames = start.partition(b"IDAT")[0].partition(b"acTL")
         return int.from_bytes(frames[:4], "big") > 1
@@ -137,8 +141,8 @@ def _is_animated(start: bytes) -> bool:
 
 def _identify(file: Path) -> Kind | None:
     try:
-        with Image.open(file) as picture:
-            if picture.format in _FORMATS:
+        with Image.open(file) as image:
+            if image.format in _FORMATS:
                 return "picture"
     except (OSError, SyntaxError, ValueError, struct.error, Image.DecompressionBombError):
         pass
@@ -146,10 +150,13 @@ def _identify(file: Path) -> Kind | None:
 
 
 def log_unused(folder: Path, files: Sequence[Path]) -> None:
-    """Log how many files of a folder are not used, once in a process; texts do not count."""
+    """Warn once per process about unused files in a folder, not counting text files."""
     names = [str(file.relative_to(folder)) for file in files if file.suffix.lower() not in _TEXTS]
     if names and rank() == 0:
-        _log_once(f"{folder}: files that are not used: {len(names):,} ({first_few(names)})")
+        _log_once(
+            f"Ignoring {len(names):,} unused file{'s' * (len(names) > 1)} in {folder}: "
+            f"{first_few(names)}"
+        )
 
 
 @cache
@@ -158,5 +165,5 @@ def _log_once(line: str) -> None:
 
 
 def first_few(names: Sequence[str]) -> str:
-    """The first names, for a message."""
-    return ", ".join(names[:_EXAMPLES]) + (", ..." if len(names) > _EXAMPLES else "")
+    """Join the first few names for use in a message."""
+    return ", ".join(names[:_MAX_EXAMPLES]) + (", ..." if len(names) > _MAX_EXAMPLES else "")

@@ -1,7 +1,8 @@
-"""Preprocessing of images for CLIP's image tower.
+"""Image preprocessing for the CLIP image encoder.
 
-transformers' `CLIPImageProcessor` differs by one grey level in up to 1 % of the values after
-resizing, which would change cached embeddings, and its default class needs torchvision.
+We avoid transformers' `CLIPImageProcessor` because its default class requires torchvision, and
+because its resizing differs by one gray level in up to 1% of values, which would change cached
+embeddings.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class ImagePreprocessing:
-    """Images are resized to `size` pixels a side, cropped to `crop_size` and normalised."""
+    """Resizes images to `size`, center-crops them to `crop_size`, and normalizes them."""
 
     size: int
     crop_size: int
@@ -32,26 +33,30 @@ class ImagePreprocessing:
 
     @classmethod
     def read(cls, folder: Path, side: int) -> ImagePreprocessing:
-        """From the folder's `preprocessor_config.json`; without it `plain(side)`.
+        """Load the folder's `preprocessor_config.json`, falling back to `plain(side)`.
 
-        Raises UserError for sizes that are no squares.
+        Raises UserError if the configured size is not square.
         """
         file = folder / "preprocessor_config.json"
         if not file.exists():
-            _log.warning("%s: is missing; images are scaled to %d pixels and [-1, 1]", file, side)
+            _log.warning(
+                "%s is missing. Images will be resized to %d pixels and scaled to [-1, 1].",
+                file,
+                side,
+            )
             return cls.plain(side)
         saved = json.loads(file.read_text(encoding="utf-8"))
-        size = _side(saved.get("size", side), file)
-        crop_size = _side(saved["crop_size"], file) if saved.get("crop_size") else size
+        size = _parse_size(saved.get("size", side), file)
+        crop_size = _parse_size(saved["crop_size"], file) if saved.get("crop_size") else size
         return cls(size, crop_size, tuple(saved["image_mean"]), tuple(saved["image_std"]))
 
     @classmethod
     def plain(cls, side: int) -> ImagePreprocessing:
-        """Resized to `side`, in [-1, 1]."""
+        """Create a transform that resizes to `side` pixels and scales values to [-1, 1]."""
         return cls(side, side, (0.5,) * 3, (0.5,) * 3)
 
     def save(self, folder: Path) -> None:
-        """Write the folder's `preprocessor_config.json`, as transformers reads it."""
+        """Write `preprocessor_config.json` to the folder in the transformers format."""
         content = {
             "image_processor_type": "CLIPImageProcessor",
             "size": {"shortest_edge": self.size},
@@ -64,9 +69,9 @@ class ImagePreprocessing:
         file.write_text(json.dumps(content, indent=2), encoding="utf-8")
 
     def __call__(self, images: Tensor) -> Tensor:
-        """uint8 images (N, 3, H, W) on the CPU -> float32 (N, 3, crop_size, crop_size).
+        """Convert uint8 CPU images (N, 3, H, W) to float32 (N, 3, crop_size, crop_size).
 
-        Of images that are no squares, the centre is used.
+        Non-square images are center-cropped first.
         """
         height, width = images.shape[2:]
         side, size = min(height, width), (self.size, self.size)
@@ -80,13 +85,10 @@ class ImagePreprocessing:
         return (pixels - mean) / std
 
 
-def _side(size: Any, file: Path) -> int:
-    """The side of a size as transformers' versions write it: a number, or one or two sides by name.
-
-    Raises UserError.
-    """
+def _parse_size(size: Any, file: Path) -> int:
+    """Parse a square size from a transformers config, given as an integer or a dict."""
     sides = size if isinstance(size, dict) else {"height": size}
     found = [side for name, side in sides.items() if name in ("shortest_edge", "height", "width")]
     if not found or not isinstance(found[0], int) or found != found[:1] * len(found):
-        raise UserError(f"{file}: has the size {size}; this takes squares, such as 224")
+        raise UserError(f"{file}: The image size must be square, such as 224, but got {size}.")
     return found[0]

@@ -1,4 +1,4 @@
-"""The rows of workbooks, JSON and Parquet."""
+"""Row readers for spreadsheets, JSON, YAML and Parquet."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from demo_t2v.core.messages import quoted
 from demo_t2v.core.text_files import parse_json_values
 
 _ENCRYPTED: Final = "EncryptedPackage".encode("utf-16-le")
-"""The name of a stream that a workbook with a password has."""
+"""Name of the stream that identifies a password-protected workbook."""
 _log = logging.getLogger(__name__)
 
 
 def read_workbook(stream: BinaryIO, name: str) -> list[list[Any]]:
-    """The cells of the first sheet that is neither hidden nor empty. Raises UserError."""
+    """Read the cells of the first visible, non-empty sheet. Raises UserError on failure."""
     try:
         from python_calamine import (
             CalamineError,
@@ -30,7 +30,7 @@ def read_workbook(stream: BinaryIO, name: str) -> list[list[Any]]:
         )
     except ImportError:
         raise UserError(
-            f"{name}: is an Excel workbook; save it as CSV, or run {install_command('excel')}"
+            f"{name} is an Excel workbook. Save it as CSV, or run: {install_command('excel')}"
         ) from None
     try:
         book = CalamineWorkbook.from_filelike(stream)
@@ -41,37 +41,35 @@ def read_workbook(stream: BinaryIO, name: str) -> list[list[Any]]:
             if any(map(any, cells)):
                 break
         if len(sheets) > 1 and rank() == 0:
-            _log.warning("%s: only its first sheet is read, %s", name, quoted(sheet.name))
+            _log.warning("%s has several sheets. Only %s is read.", name, quoted(sheet.name))
     except (CalamineError, OSError) as error:
         stream.seek(0)
         if isinstance(error, PasswordError) or _ENCRYPTED in stream.read():
-            raise UserError(f"{name}: has a password; save it without one") from None
-        raise UserError(
-            f"{name}: is no workbook that can be read ({error}); save it as CSV"
-        ) from None
+            raise UserError(f"{name} is password-protected. Save it without a password.") from None
+        raise UserError(f"Cannot read {name} as a workbook ({error}). Save it as CSV.") from None
     return cells
 
 
 def read_json(text: TextIO, name: str) -> Iterator[dict[str, Any]]:
-    """The objects of an array, or one after another; a text in an array is one with a `prompt`."""
+    """Yield rows from a JSON array or a sequence of objects. A bare string becomes a `prompt`."""
     values = _json_values(text, name)
     rows = chain.from_iterable(value if isinstance(value, list) else [value] for value in values)
     yield from as_rows(rows, name)
 
 
 def as_rows(values: Iterable[Any], name: str) -> Iterator[dict[str, Any]]:
-    """The values, which are objects, or texts as the `prompt` of one. Raises UserError."""
+    """Yield each value as a dict, wrapping strings as `prompt`. Raises UserError otherwise."""
     for number, row in enumerate(values, start=1):
         row = {"prompt": row} if isinstance(row, str) else row
         if not isinstance(row, dict):
-            right = 'write {"id": "1", "prompt": "a car"}'
-            raise UserError(f"{name}, row {number}: is no JSON object; {right}")
+            example = '{"id": "1", "prompt": "a car"}'
+            raise UserError(f"{name}, row {number}: Expected a JSON object such as {example}.")
         yield row
 
 
 def read_yaml(text: TextIO, name: str) -> Iterator[dict[str, Any]]:
-    """The entries of a YAML list, as those of a JSON array; or the only one. Raises UserError."""
-    from demo_t2v.config.yaml_parser import parse  # pydantic loads slowly
+    """Yield rows from a YAML list or a single YAML mapping. Raises UserError on failure."""
+    from demo_t2v.config.yaml_parser import parse  # pydantic is slow to import
 
     content = parse(text.read(), name)
     if content is not None:
@@ -79,27 +77,29 @@ def read_yaml(text: TextIO, name: str) -> Iterator[dict[str, Any]]:
 
 
 def _json_values(text: TextIO, name: str) -> Iterator[Any]:
-    """The values of a text, one a line or over several lines. Raises UserError."""
-    for above, line in enumerate(text):
+    """Yield consecutive JSON values, each of which may span several lines."""
+    for line_index, line in enumerate(text):
         if not line.strip():
             continue
         try:
             value = json.loads(line.strip().removesuffix(","))
-        except (ValueError, RecursionError):  # its value ends on a later line
-            yield from parse_json_values("\n" * above + line + text.read(), name)
+        except (ValueError, RecursionError):  # the value continues on a later line
+            yield from parse_json_values("\n" * line_index + line + text.read(), name)
             return
         yield value
 
 
 def read_parquet(stream: BinaryIO, name: str) -> Iterator[dict[str, Any]]:
-    """The rows of a Parquet file. Raises UserError."""
+    """Yield the rows of a Parquet file. Raises UserError on failure."""
     try:
         from pyarrow import ArrowException, parquet
     except ImportError:
-        raise UserError(f"{name}: needs pyarrow; run {install_command('cluster')}") from None
+        raise UserError(
+            f"Reading {name} requires pyarrow. Install it with: {install_command('cluster')}"
+        ) from None
     try:
         file = parquet.ParquetFile(stream)
         for batch in file.iter_batches():
             yield from batch.to_pylist()
     except (ArrowException, OSError):
-        raise UserError(f"{name}: cannot be read as Parquet; it is damaged") from None
+        raise UserError(f"Cannot read {name} as Parquet. The file may be corrupt.") from None

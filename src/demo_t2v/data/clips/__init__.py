@@ -1,4 +1,4 @@
-"""Sources of captioned clips. Each is loaded when it is used."""
+"""Datasets of captioned clips. Exports are imported lazily so that PyAV loads only when needed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The videos of a data set that cannot be used, and whether they are too many."""
+"""Track unusable videos in a dataset and abort when there are too many."""
 
 from __future__ import annotations
 
@@ -11,23 +11,30 @@ from demo_t2v.data.errors import ClipError
 from demo_t2v.data.folder import first_few
 
 MIN_TRIED: Final = 100
-"""Draws before the fraction of bad videos is judged; also the most bad ones for one clip."""
-_REMEMBERED: Final = 10_000
-"""Videos of which each is counted once. In a larger data set, a video is rarely drawn again before
-the fraction of bad ones is clear, and the names of millions would fill the memory."""
-_REPEATED: Final = 10
-"""Mean draws of a video after which all videos that can be drawn are known."""
-_SURE: Final = 20.0
-"""Evidence in nats for too many bad videos: chance gives as much in one of 500 million draws."""
+"""Draws required before the bad-video fraction is tested. Also limits the retries for one clip."""
+_MAX_TRACKED_KEYS: Final = 10_000
+"""Maximum number of keys kept for deduplication. In larger datasets, repeats are rare before the
+bad-video fraction is known, and millions of keys would use too much memory.
+"""
+_FULL_COVERAGE_DRAWS: Final = 10
+"""Mean number of draws per video after which we assume that every video has been seen."""
+_EVIDENCE_THRESHOLD: Final = 20.0
+"""Log-likelihood ratio, in nats, required to abort (a false alarm rate of 1 in 500 million)."""
 
 
 @dataclass
 class BadVideos:
-    """The number of videos that this process tried, and the reasons of bad ones by their keys.
+    """Per-process tally of attempted videos and the reasons why some of them failed.
 
-    A video that is drawn again counts once. `where` names the data in messages. At most the
-    fraction `max_share` of the videos may be bad; it is judged from the hundredth draw on. `total`
-    is the number of videos in the data set, where it is known.
+    Each video is counted once, even if it is sampled repeatedly. The limit is enforced from the
+    100th draw onward.
+
+    Attributes:
+        where: Name of the dataset in messages.
+        max_share: Maximum allowed fraction of bad videos.
+        tried: Number of distinct videos attempted.
+        reasons: Failure reason for each bad video, by key.
+        total: Number of videos in the dataset, if known.
     """
 
     where: str
@@ -35,14 +42,14 @@ class BadVideos:
     tried: int = 0
     reasons: dict[str, str] = field(default_factory=dict)
     on_bad: Callable[[str], None] | None = None
-    """Called with the line of a bad video, before too many are an error."""
+    """Callback that receives the message for each bad video, before the limit is checked."""
     _draws: int = 0
     _known: set[str] = field(default_factory=set)
     total: int | None = None
 
     def __post_init__(self) -> None:
         if not 0 <= self.max_share <= 1:
-            raise ClipError(f"max_bad_share is a share from 0 to 1, not {self.max_share:g}")
+            raise ClipError(f"`max_bad_share` must be between 0 and 1, but got {self.max_share:g}.")
 
     @property
     def failed(self) -> int:
@@ -50,15 +57,15 @@ class BadVideos:
         return len(self.reasons)
 
     def count(self, key: str) -> None:
-        """Count a video that is tried, good or bad."""
+        """Record an attempt to read a video, whether or not it succeeds."""
         self._draws += 1
         if key not in self._known:
             self.tried += 1
-            if len(self._known) < _REMEMBERED:
+            if len(self._known) < _MAX_TRACKED_KEYS:
                 self._known.add(key)
 
     def add(self, key: str, error: OSError | ValueError) -> str:
-        """Record a bad video; returns its line. Raises ClipError when there are too many."""
+        """Record a bad video and return its message. Raises ClipError if the limit is exceeded."""
         self.reasons[key] = reason(error)
         line = f"{key}: {self.reasons[key]}"
         if self.on_bad:
@@ -68,38 +75,39 @@ class BadVideos:
         return line
 
     def judge(self) -> None:
-        """Raise ClipError when more than `max_share` of all videos are bad, as far as is known."""
-        if self._are_too_many():
+        """Raise ClipError if there is clear evidence that too many videos are bad."""
+        if self._exceeds_limit():
             raise ClipError(
-                f"{self.where}: {self.failed} of {self.tried} videos could not be used, more than "
-                f"the share of {self.max_share:g} that may be bad: {self.examples()}"
+                f"{self.where}: {self.failed} of {self.tried} videos could not be used, which "
+                f"exceeds the allowed fraction of {self.max_share:g}. Fix or remove these files: "
+                f"{self.examples()}"
             )
 
-    def _are_too_many(self) -> bool:
-        """Whether the whole data set has too many, and not by chance those that were tried.
+    def _exceeds_limit(self) -> bool:
+        """Test whether the whole dataset, rather than an unlucky sample, exceeds the limit.
 
-        By Chernoff's bound, n videos of a data set with the share q of bad ones have the share
-        p > q with at most the probability exp(-n KL(p, q)) (Hoeffding 1963, theorem 1 and section
-        6, for draws without repetition).
+        By the Chernoff bound, if a fraction q of the dataset is bad, a sample of n videos has a bad
+        fraction p > q with probability at most exp(-n KL(p, q)). See Hoeffding (1963), Theorem 1
+        and, for sampling without replacement, Section 6.
         """
-        total = self.tried if self._draws > _REPEATED * self.tried else self.total
+        total = self.tried if self._draws > _FULL_COVERAGE_DRAWS * self.tried else self.total
         if total is not None and self.failed > self.max_share * total:
             return True
-        share, allowed = self.failed / max(1, self.tried), self.max_share
-        if share <= allowed:
+        observed, allowed = self.failed / max(1, self.tried), self.max_share
+        if observed <= allowed:
             return False
         if not allowed:
             return True
-        evidence = share * math.log(share / allowed)
-        if share < 1:
-            evidence += (1 - share) * math.log((1 - share) / (1 - allowed))
-        return self.tried * evidence > _SURE
+        evidence = observed * math.log(observed / allowed)
+        if observed < 1:
+            evidence += (1 - observed) * math.log((1 - observed) / (1 - allowed))
+        return self.tried * evidence > _EVIDENCE_THRESHOLD
 
     def examples(self) -> str:
-        """The first few bad videos with their reasons, for a message."""
-        return first_few([f"{key} ({reason})" for key, reason in self.reasons.items()])
+        """Format the first few bad videos and their failure reasons for a message."""
+        return first_few([f"{key} ({why.rstrip('.')})" for key, why in self.reasons.items()])
 
 
 def reason(error: OSError | ValueError) -> str:
-    """Why a video cannot be used, without its name."""
+    """Return the reason why a video is unusable, without the file name."""
     return error.strerror if isinstance(error, OSError) and error.strerror else str(error)

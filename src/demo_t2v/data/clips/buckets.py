@@ -1,7 +1,8 @@
-"""Buckets: sizes and lengths of clips that fit videos of any shape.
+"""Aspect ratio and frame count bucketing.
 
-A batch has clips of one shape. Squares cut off the edges of portrait and wide videos; the sizes of
-buckets have about their aspect ratios and the area of a square (SDXL, arXiv 2307.01952, sec. 2.3).
+All clips in a batch must have the same shape, but a square crop removes the edges of portrait and
+landscape videos. Each bucket instead approximates one aspect ratio at roughly the same pixel count
+as the square (SDXL, arXiv 2307.01952, Sec. 2.3).
 """
 
 from __future__ import annotations
@@ -21,21 +22,21 @@ from demo_t2v.data.video.sampling import Shape as Shape
 
 
 class VideoMetadata(NamedTuple):
-    """What the shape and the number of a file's clips follow from."""
+    """File properties that determine the shape and number of its clips."""
 
     aspect: float
-    """Width / height as it is shown."""
+    """Display aspect ratio (width / height)."""
     frames: int
     rate: Fraction
-    """Frames a second; 0: a picture."""
+    """Frame rate, or 0 for a still image."""
 
 
 @dataclass(frozen=True)
 class Buckets:
-    """The shapes of clips whose frames have at most the pixels of the square of `sampling`.
+    """The available clip shapes, each with at most `sampling.resolution ** 2` pixels per frame.
 
-    Sides are multiples of `multiple` pixels; 0: all clips are squares. `lengths` are numbers of
-    frames besides `sampling.frames`.
+    Height and width are multiples of `multiple`. If `multiple` is 0, all clips are square.
+    `lengths` lists the frame counts allowed in addition to `sampling.frames`.
     """
 
     sampling: Sampling
@@ -44,20 +45,21 @@ class Buckets:
 
     @property
     def vary(self) -> bool:
-        """Whether the shape of a video's clips depends on the video."""
+        """True if the clip shape depends on the video."""
         return self.multiple > 0 or bool(self.lengths)
 
     def shape(self, file: Path) -> Shape:
-        """The shape of a file's clips, which shows most of it; a picture is a clip of one frame.
+        """Return the bucket shape that crops the file the least. An image is a one-frame clip.
 
-        Raises VideoError, OSError.
+        Raises VideoError or OSError if the file cannot be read.
         """
         return self.shape_of(self.measure(file))
 
     def measure(self, file: Path, *, with_aspect: bool = False) -> VideoMetadata:
-        """Measure a video or a picture. Raises VideoError, OSError.
+        """Read the metadata of a video or image. Raises VideoError or OSError on failure.
 
-        Where all clips have one shape, a file's aspect ratio is 1, unless it is asked for.
+        If all clips have the same shape, the aspect ratio is reported as 1 unless `with_aspect` is
+        set.
         """
         if kind(file) == "picture":
             return VideoMetadata(picture_aspect(file) if self.multiple else 1.0, 1, Fraction(0))
@@ -66,26 +68,27 @@ class Buckets:
         return VideoMetadata(1.0, *measure_length(file, self.sampling))
 
     def shape_of(self, file: VideoMetadata) -> Shape:
-        """The shape of the clips of a file with these measures."""
+        """Return the clip shape for a file with the given metadata."""
         frames = self.frames(file.frames, file.rate) if file.rate else 1
         return Shape(frames, *self.size(file.aspect))
 
     @cached_property
     def sizes(self) -> list[tuple[int, int]]:
-        """Heights and widths: the square, and for each shorter side the longest other one."""
+        """All (height, width) buckets: the square, and the longest fit for each shorter side."""
         side, step = self.sampling.resolution, self.multiple
         shorter = range(step, side, step) if step else ()
         wide = [(short, side**2 // short // step * step) for short in shorter]
         return [(side, side), *wide, *((width, height) for height, width in wide)]
 
     def size(self, aspect: float) -> tuple[int, int]:
-        """Height and width that show most of a picture; `aspect` is its width / height."""
+        """Return the (height, width) bucket that crops the least at the given aspect ratio."""
         return max(self.sizes, key=lambda size: (visible_share(aspect, *size), size[0] * size[1]))
 
     def frames(self, total: int, rate: Fraction) -> int:
-        """The most frames of a clip at full speed, of a video of `total` frames, `rate` a second.
+        """Return the longest clip length that a video of `total` frames at `rate` fps can fill.
 
-        They are the fewest possible for a video that is too short for any.
+        A length qualifies if the clip plays at full speed. If the video is too short for every
+        length, the shortest one is returned.
         """
         lengths = sorted({*self.lengths, self.sampling.frames})
         rates = {n: replace(self.sampling, frames=n).clip_rate(total, rate) for n in lengths}
@@ -94,6 +97,6 @@ class Buckets:
 
 
 def visible_share(aspect: float, height: int, width: int) -> float:
-    """The part of a picture of this width / height that is seen after scaling and cropping."""
+    """Return the fraction of an image that remains after resizing and center-cropping it."""
     ratio = aspect * height / width
     return min(ratio, 1 / ratio)

@@ -1,4 +1,4 @@
-"""Reads captions from tables, and from folders of videos."""
+"""Read captions from a table or from a folder of videos."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from demo_t2v.data.folder import (
 from demo_t2v.data.table import TABLES, Table, TableColumn, normal
 from demo_t2v.data.video.paths import find_video
 
-_PATHS = (
+_PATH_COLUMNS = (
     "videoid",
     "video_id",
     "video",
@@ -37,127 +37,132 @@ _PATHS = (
     "id",
     "image_path",
 )
-_CAPTIONS = ("caption", "text", "sentence", "prompt", "description", "name")
-"""Names that data sets give their columns, the likeliest first."""
-_FACTS = ("dataset_dict", "dataset_info", "dataset_infos")
-"""Files with facts about a data set of Hugging Face."""
+_CAPTION_COLUMNS = ("caption", "text", "sentence", "prompt", "description", "name")
+"""Common column names for paths and captions, in order of preference."""
+_HF_METADATA_FILES = ("dataset_dict", "dataset_info", "dataset_infos")
+"""Metadata files of Hugging Face datasets, which are never caption tables."""
 
 
 def read_table(file: Path, path_column: str, caption_column: str) -> Iterator[tuple[str, str]]:
-    """The (path, caption) pairs of a table. Raises ClipError."""
-    usual = {"videoid": _PATHS, "name": _CAPTIONS}
+    """Yield the (path, caption) pairs of a table. Raises ClipError if the table is invalid."""
+    aliases = {"videoid": _PATH_COLUMNS, "name": _CAPTION_COLUMNS}
     wanted = [*path_column.split("/"), caption_column]
     columns = [TableColumn((normal(name),), required=True) for name in wanted]
-    others = [TableColumn(usual.get(name, (normal(name),)), required=True) for name in wanted]
+    fallbacks = [TableColumn(aliases.get(name, (normal(name),)), required=True) for name in wanted]
     try:
         with file.open("rb") as stream:
-            for row in Table(str(file), columns, others=others).rows(stream):
+            for row in Table(str(file), columns, others=fallbacks).rows(stream):
                 *parts, caption = ("" if cell is None else str(cell).strip() for cell in row.cells)
                 yield "/".join(filter(None, parts)), caption
     except OSError as error:
-        raise ClipError(f"{file}: cannot be read ({reason(error, file)})") from None
+        raise ClipError(f"Cannot read {file}: {reason(error, file)}.") from None
     except UserError as error:
         raise ClipError(str(error)) from None
 
 
 def read_folder(folder: Path, path_column: str, caption_column: str) -> Iterator[tuple[str, str]]:
-    """The path below `folder` and the caption of each video and picture."""
+    """Yield the path, relative to `folder`, and the caption of each video and image."""
     try:
         files = list_files(folder)
     except OSError as error:
-        raise ClipError(f"{folder}: cannot be read ({reason(error, folder)})") from None
+        raise ClipError(f"Cannot read {folder}: {reason(error, folder)}.") from None
     clips = find_clips(files)
     if not clips:
-        kinds = [", ".join(sorted(each[1:] for each in ends)) for ends in (VIDEOS, PICTURES)]
-        raise ClipError(f"{folder}: holds no videos ({kinds[0]}) or pictures ({kinds[1]})")
-    captions = _read_texts(clips, files)
-    usual = [*filter(has_usual_ending, clips)] or clips
-    parents = sorted({clip.parent for clip in usual})
+        kinds = [
+            ", ".join(sorted(suffix[1:] for suffix in suffixes)) for suffixes in (VIDEOS, PICTURES)
+        ]
+        raise ClipError(f"{folder} contains no videos ({kinds[0]}) or images ({kinds[1]}).")
+    captions = _read_sidecars(clips, files)
+    common_clips = [*filter(has_usual_ending, clips)] or clips
+    parents = sorted({clip.parent for clip in common_clips})
     tables = [file for file in files if file.suffix.lower() in TABLES | {".txt"}]
     if not captions and (table := _find_table(folder, tables)):
         inner = Path(os.path.commonpath(parents))
         rows = [*read_table(table, path_column, caption_column)]
-        moved = _find_moved(folder, inner, usual, [key for key, _ in rows])
+        moved = _resolve_keys(folder, inner, common_clips, [key for key, _ in rows])
         named = set[str]()
         for key, caption in rows:
             key = moved.get(key, key)
-            named |= _loose_names(PureWindowsPath(key).name)
+            named |= _name_variants(PureWindowsPath(key).name)
             yield key, caption
-        log_unused(folder, [clip for clip in clips if not _loose_names(clip.name) & named])
+        log_unused(folder, [clip for clip in clips if not _name_variants(clip.name) & named])
         return
     if not captions and folder not in parents and all(_find_table(p, tables) for p in parents):
-        for parent in parents:  # the splits of a data set of Hugging Face
+        for parent in parents:  # splits of a Hugging Face dataset
             for key, caption in read_folder(parent, path_column, caption_column):
                 yield (parent.relative_to(folder) / key).as_posix(), caption
         return
-    if silent := [str(clip.relative_to(folder)) for clip in usual if clip not in captions]:
-        first = Path(silent[0])
+    if uncaptioned := [
+        str(clip.relative_to(folder)) for clip in common_clips if clip not in captions
+    ]:
+        first = Path(uncaptioned[0])
         raise ClipError(
-            f"{folder}: {len(silent):,} of {len(clips):,} clips have no caption: "
-            f"{first_few(silent)}; write that of {first.name} into {first.stem}.txt beside it"
+            f"{folder}: {len(uncaptioned):,} of {len(clips):,} clips have no caption "
+            f"({first_few(uncaptioned)}). Add a text file next to each clip, such as "
+            f"{first.stem}.txt for {first.name}."
         )
     log_unused(folder, [file for file in files if file not in captions])
     for clip, caption in captions.items():
         yield clip.relative_to(folder).as_posix(), caption
 
 
-def _find_moved(
+def _resolve_keys(
     folder: Path, inner: Path, clips: Iterable[Path], keys: Iterable[str]
 ) -> dict[str, str]:
-    """Paths below `folder` for keys of a table that name no file there.
+    """Map table keys that match no file to paths relative to `folder`.
 
-    Keys may also begin at `inner`, the only folder with clips. Where none names a file, they may
-    all begin in a folder of another machine, or in the one above.
+    Keys may be relative to `inner`, the only folder that contains clips. If no key matches at all,
+    a shared prefix is stripped, such as a parent folder or a path from another machine.
     """
-    places = [clip.relative_to(folder).as_posix() for clip in clips]
-    known, keys = {*places}, {key for key in keys if key}
+    clip_paths = [clip.relative_to(folder).as_posix() for clip in clips]
+    known, keys = {*clip_paths}, {key for key in keys if key}
     missing = [key for key in keys - known if not find_video(folder, key).is_file()]
     if not missing:
         return {}
-    names = _names(places)
-    near = _names(places, len(inner.relative_to(folder).parts)) | names
-    paths = {key: _loose(key.replace("\\", "/")) for key in missing}
+    names = _index_by_name(clip_paths)
+    near = _index_by_name(clip_paths, len(inner.relative_to(folder).parts)) | names
+    paths = {key: _normalize(key.replace("\\", "/")) for key in missing}
     found = {key: near[path] for key, path in paths.items() if path in near}
     if found or len(missing) < len(keys):
         return found
     parts = {key: path.split("/") for key, path in paths.items()}
-    for above in range(min(map(len, parts.values())) - 1):
-        if found or len({part[above] for part in parts.values()}) > 1:
+    for depth in range(min(map(len, parts.values())) - 1):
+        if found or len({part[depth] for part in parts.values()}) > 1:
             break
-        tails = {key: "/".join(part[above + 1 :]) for key, part in parts.items()}
+        tails = {key: "/".join(part[depth + 1 :]) for key, part in parts.items()}
         found = {key: names[tail] for key, tail in tails.items() if tail in names}
     return found
 
 
-def _names(places: Iterable[str], start: int = 0) -> dict[str, str]:
-    """Paths of clips by the names that a table may have for them, without `start` outer folders.
+def _index_by_name(clip_paths: Iterable[str], start: int = 0) -> dict[str, str]:
+    """Index clip paths by every name that a table might use, dropping the first `start` folders.
 
-    Letter case does not matter, nor do zeros before a number, which spreadsheets drop.
+    Matching ignores case and leading zeros, which spreadsheets remove.
     """
     names: dict[str, str] = {}
-    for place in places:
-        name = _loose(place.split("/", start)[-1])
+    for clip_path in clip_paths:
+        name = _normalize(clip_path.split("/", start)[-1])
         stem = without_ending(name)
         for form in (name, stem, re.sub(r"(^|/)0+(?=\d+$)", r"\1", stem)):
-            names.setdefault(form, place)
+            names.setdefault(form, clip_path)
     return names
 
 
-def _read_texts(clips: Iterable[Path], files: Iterable[Path]) -> dict[Path, str]:
-    """The captions of the clips that have a text of the same name beside them.
+def _read_sidecars(clips: Iterable[Path], files: Iterable[Path]) -> dict[Path, str]:
+    """Read the sidecar caption file of each clip that has one.
 
-    Where endings are hidden, people write `dog.mp4.txt` and `dog.txt.txt`.
+    `dog.mp4.txt` and `dog.txt.txt` are accepted too, since hidden file extensions cause such names.
     """
-    # Both are usual endings; .txt comes last, and counts where both are there.
+    # Both extensions are common. .txt sorts last, so it wins if both files exist.
     texts = [file for file in files if file.suffix.lower() in (".caption", ".txt")]
     exact = {file.with_suffix(""): file for file in texts}
-    loose = {(file.parent, _loose(file.stem)): file for file in texts}
+    loose = {(file.parent, _normalize(file.stem)): file for file in texts}
     captions = {}
     for clip in clips:
         names = (clip.stem, clip.name, f"{clip.stem}.txt")
         found = [
             exact.get(clip.with_suffix("")),
-            *(loose.get((clip.parent, _loose(n))) for n in names),
+            *(loose.get((clip.parent, _normalize(n))) for n in names),
         ]
         text = next(filter(None, found), None)
         if text and (caption := read_text(text).strip()):
@@ -165,24 +170,28 @@ def _read_texts(clips: Iterable[Path], files: Iterable[Path]) -> dict[Path, str]
     return captions
 
 
-def _loose(name: str) -> str:
-    """A name in small letters, which are composed ones, without outer space."""
+def _normalize(name: str) -> str:
+    """Normalize a name for comparison (NFC, case-folded, stripped)."""
     return normalize("NFC", name).casefold().strip()
 
 
-def _loose_names(name: str) -> set[str]:
-    """A file's name with and without its ending."""
-    return {_loose(name), _loose(without_ending(name))}
+def _name_variants(name: str) -> set[str]:
+    """Return the normalized file name with and without its extension."""
+    return {_normalize(name), _normalize(without_ending(name))}
 
 
 def _find_table(folder: Path, files: Iterable[Path]) -> Path | None:
-    """The caption table in a folder: the only one, or `metadata` or `captions` among several."""
-    above = [file for file in files if file.parent == folder]
-    tables = [file for file in above if file.suffix.lower() in TABLES and file.stem not in _FACTS]
-    named = [file for file in above if file.stem.lower() in ("metadata", "captions")]
+    """Find the folder's caption table. Among several, prefer `metadata` or `captions`."""
+    top_level = [file for file in files if file.parent == folder]
+    tables = [
+        file
+        for file in top_level
+        if file.suffix.lower() in TABLES and file.stem not in _HF_METADATA_FILES
+    ]
+    named = [file for file in top_level if file.stem.lower() in ("metadata", "captions")]
     texts = [file for file in named if file.suffix.lower() == ".txt"]
     found = [file for file in named if file in tables] or tables or texts
     if len(found) > 1:
         names = first_few([file.name for file in found])
-        raise ClipError(f"{folder}: has several tables, {names}; keep that of the captions")
+        raise ClipError(f"{folder} contains several tables ({names}). Keep only the caption table.")
     return found[0] if found else None

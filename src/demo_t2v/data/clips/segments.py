@@ -1,4 +1,4 @@
-"""All clips of long videos, as a source in which each has a number."""
+"""A clip source that splits long videos into individually indexed segments."""
 
 from __future__ import annotations
 
@@ -10,33 +10,33 @@ from demo_t2v.data.video.sampling import Shape
 
 
 class SegmentedClips:
-    """The clips of `videos` by their numbers, those of a video one after another.
+    """A flat index over all segments of `videos`, with each video's segments stored consecutively.
 
-    The clips of a long video show all of it in every epoch, and begin elsewhere in each. Every file
-    is measured.
+    The segments of a long video cover the whole video in every epoch, at a different offset each
+    time. Construction reads the metadata of every file.
     """
 
     def __init__(self, videos: VideoClips) -> None:
         self.videos = videos
         counts = np.array([videos.pieces(row) for row in range(len(videos))])
         self._rows = np.repeat(np.arange(len(counts)), counts)
-        self._firsts = np.cumsum(counts) - counts
-        """The number of each row's first clip."""
+        self._offsets = np.cumsum(counts) - counts
+        """Index of the first segment of each row."""
 
     def __len__(self) -> int:
         return len(self._rows)
 
     def clip(self, index: int, seed: int) -> CaptionedClip:
-        """Clip `index`, or one of another video if this one is bad."""
+        """Return clip `index`, or a clip from another video if that video is bad."""
         row = int(self._rows[index])
-        return self.videos.clip(row, seed, index - int(self._firsts[row]))
+        return self.videos.clip(row, seed, index - int(self._offsets[row]))
 
     def of_same_video(self, index: int) -> range:
-        """The numbers of all clips of a clip's video."""
+        """Return the indices of all clips that come from the same video as clip `index`."""
         row = self._rows[index]
         return range(*np.searchsorted(self._rows, (row, row + 1)).tolist())
 
     def shapes(self) -> list[Shape | None]:
-        """The shape of each clip; None for those of videos that are missing or bad."""
+        """Return the shape of each clip, or None if its video is missing or bad."""
         shapes = self.videos.shapes()
         return [shapes[row] for row in self._rows.tolist()]

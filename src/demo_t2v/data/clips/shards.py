@@ -1,10 +1,12 @@
-"""Captioned clips in WebDataset shards, for training on many machines.
+"""Captioned clips in WebDataset shards, for multi-node training.
 
-A shard is a tar file with `<number>.mp4` and `<number>.json` for each sample, a JSON object with
-`key` and `caption`. Those of other programs may have the caption in `<number>.txt`. Hugging Face
-datasets reads them: it distributes samples to nodes and can resume within an epoch. The
-alternatives do not fit: litdata requires torchvision, mosaicml-streaming an older transformers, and
-webdataset has no state.
+A shard is a tar file that stores each sample as `<number>.mp4` and `<number>.json`, where the JSON
+object has `key` and `caption` fields. Shards from other tools may store the caption in
+`<number>.txt` instead.
+
+Shards are read with Hugging Face `datasets`, which distributes samples across nodes and can resume
+mid-epoch. We rejected the alternatives because litdata requires torchvision, mosaicml-streaming
+pins an older transformers, and webdataset cannot save its state.
 """
 
 from __future__ import annotations
@@ -38,34 +40,46 @@ if TYPE_CHECKING:
 
 
 def write_shards(clips: VideoClips, folder: Path, *, megabytes: float = 64, seed: int = 0) -> int:
-    """Copy the videos and captions of `clips` to `folder/00000.tar` ...; returns their number.
+    """Pack videos and captions into `folder/00000.tar`, `folder/00001.tar`, and so on.
 
-    The videos are shuffled by `seed` and copied without encoding. A shard has at least `megabytes`,
-    except the last one, and is in memory before it is written. The folder appears when it is
-    complete. Missing videos are skipped and counted in `clips.bad`. Raises ClipError when the
-    folder exists, too many videos are missing or `megabytes` is not positive, OSError.
+    Videos are copied without re-encoding. Missing videos are skipped and recorded in `clips.bad`.
+
+    Args:
+        clips: The dataset to pack.
+        folder: Output folder. It is created atomically once all shards are written.
+        megabytes: Minimum size of each shard except the last. A shard is buffered in memory.
+        seed: Seed for shuffling the videos.
+
+    Returns:
+        The number of videos written.
+
+    Raises:
+        ClipError: If `folder` exists, too many videos are missing, or `megabytes` is not positive.
+        OSError: If a shard cannot be written.
     """
     if not 0 < megabytes < math.inf:
-        raise ClipError(f"megabytes should be more than 0, not {megabytes:g}")
+        raise ClipError(f"`megabytes` must be positive, but got {megabytes:g}.")
     if path_exists(folder):
-        raise ClipError(f"{folder}: already exists; name a new folder, or delete it")
+        raise ClipError(f"{folder} already exists. Delete it or choose a new folder.")
     make_folder(folder.parent)
     written = 0
     with atomic_write(folder, new_folder=True) as partial:
-        for shard, samples in enumerate(_shards(clips, seed, int(megabytes * 1e6))):
+        for shard, samples in enumerate(_group_samples(clips, seed, int(megabytes * 1e6))):
             with tarfile.open(partial / f"{shard:05d}.tar", "w") as tar:
                 for video, text in samples:
-                    # Numbers, since a key may have dots, which end a sample's name in a shard.
-                    _add(tar, f"{written:09d}.mp4", video)
-                    _add(tar, f"{written:09d}.json", text)
+                    # Number the samples, because WebDataset cuts sample names at the first dot.
+                    _add_to_tar(tar, f"{written:09d}.mp4", video)
+                    _add_to_tar(tar, f"{written:09d}.json", text)
                     written += 1
         if not written:
-            raise ClipError(f"{clips.bad.where}: no video is there: {clips.bad.examples()}")
+            raise ClipError(
+                f"{clips.bad.where}: None of the videos could be read: {clips.bad.examples()}"
+            )
     return written
 
 
-def _shards(clips: VideoClips, seed: int, limit: int) -> Iterator[list[tuple[bytes, bytes]]]:
-    """Samples shard by shard: a video and its JSON each, of at least `limit` bytes in total."""
+def _group_samples(clips: VideoClips, seed: int, limit: int) -> Iterator[list[tuple[bytes, bytes]]]:
+    """Yield lists of (video, JSON) samples, starting a new list after `limit` bytes."""
     samples: list[tuple[bytes, bytes]] = []
     size = 0
     for row in np.random.default_rng(seed).permutation(len(clips)).tolist():
@@ -86,36 +100,49 @@ def _shards(clips: VideoClips, seed: int, limit: int) -> Iterator[list[tuple[byt
         yield samples
 
 
-def _add(tar: tarfile.TarFile, name: str, content: bytes) -> None:
+def _add_to_tar(tar: tarfile.TarFile, name: str, content: bytes) -> None:
     entry = tarfile.TarInfo(name)
     entry.size = len(content)
     tar.addfile(entry, io.BytesIO(content))
 
 
 def shard_files(folder: Path) -> list[Path]:
-    """The folder's shards in order. Raises ClipError when there are none."""
+    """List the folder's shards in sorted order. Raises ClipError if there are none."""
     files = sorted(
         file
         for file in folder.glob("*")
         if file.suffix.lower() == ".tar" and not is_leftover(file.name)
     )
     if not files:
-        raise ClipError(f"{folder}: has no shards, files that end in .tar")
+        raise ClipError(f"{folder} contains no shards (.tar files).")
     return files
 
 
 class ShardedClips:
-    """A stream of clips from shards, a folder or one file; iteration yields the rest of an epoch.
+    """A resumable stream of clips from local WebDataset shards.
 
-    `seed` and the epoch's number determine the order of an epoch and the start of each clip. Each
-    of `world_size` nodes reads a part of the samples; if the number of shards is a multiple of
-    `world_size`, it opens only its own shards. Parts may differ in length by a few clips: nodes
-    that step together should continue with the next epoch instead of stopping.
+    Iterating yields the remainder of the current epoch. Bad videos are skipped and tracked as in
+    `VideoClips`. Nothing is downloaded.
 
-    `threads` clips are decoded in parallel, a few in advance; `state_dict` counts only clips that
-    were yielded. `Sampling` describes how clips are cut. Bad videos are skipped, counted and judged
-    as in `VideoClips`. Nothing is downloaded. Raises ClipError for a folder without shards and for
-    a damaged shard.
+    Each node reads a subset of the samples. If the number of shards is a multiple of `world_size`,
+    a node opens only the shards assigned to it. Subsets may differ in length by a few clips, so
+    nodes that run in lockstep should continue into the next epoch instead of stopping.
+
+    Args:
+        shards: A folder of `.tar` files, or a single shard.
+        frames: Number of frames per clip.
+        fps: Frame rate at which clips are sampled.
+        resolution: Height and width of the clips in pixels.
+        seed: Determines the sample order and clip offsets, together with the epoch number.
+        rank: Index of this node.
+        world_size: Number of nodes.
+        threads: Number of decoding threads. A few clips are prefetched, but `state_dict` counts
+            only the clips already yielded.
+        max_bad_share: Maximum allowed fraction of bad videos.
+        repeat_frames: Pad short videos by repeating frames instead of skipping them.
+
+    Raises:
+        ClipError: If the folder contains no shards or a shard is corrupt.
     """
 
     def __init__(
@@ -145,11 +172,11 @@ class ShardedClips:
         if self._position is not None:
             self._stream.load_state_dict(dict(self._position))
         skipped: list[str] = []
-        for sample, position, cut in self._cut_in_threads():
+        for sample, position, future in self._prefetch():
             self._position = position
             self.bad.count(sample["__key__"])
             try:
-                frames = cut.result()
+                frames = future.result()
             except (ClipError, VideoError, OSError) as error:
                 skipped.append(self.bad.add(sample["__key__"], error))
                 continue
@@ -158,20 +185,20 @@ class ShardedClips:
         self.epoch, self._position = self.epoch + 1, None
 
     def state_dict(self) -> dict[str, Any]:
-        """The position after the last clip that was yielded, as numbers and strings."""
+        """Return the JSON-serializable position after the last yielded clip."""
         return {"epoch": self.epoch, "place": self._position}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from the state of a stream with the same shards, seed, rank and world size."""
+        """Resume from the state of a stream with the same shards, seed, rank and world size."""
         self.epoch, self._position = state["epoch"], state["place"]
 
-    def _cut_in_threads(self) -> Iterator[tuple[Mapping[str, Any], dict[str, Any], Future[Any]]]:
-        """Samples, each with the position after it and its frames, which threads decode."""
+    def _prefetch(self) -> Iterator[tuple[Mapping[str, Any], dict[str, Any], Future[Any]]]:
+        """Yield (sample, stream position after it, future of its frames), decoding ahead."""
         pending: deque[tuple[Mapping[str, Any], dict[str, Any], Future[Any]]] = deque()
         with ThreadPoolExecutor(self._threads) as pool:
             for sample in self._samples():
-                cut = pool.submit(self._cut, sample, self.epoch)
-                pending.append((sample, self._stream.state_dict(), cut))
+                future = pool.submit(self._decode, sample, self.epoch)
+                pending.append((sample, self._stream.state_dict(), future))
                 if len(pending) > 2 * self._threads:
                     yield pending.popleft()
             yield from pending
@@ -180,35 +207,37 @@ class ShardedClips:
         try:
             yield from self._stream
         except tarfile.TarError as error:
-            raise ClipError(f"{self.bad.where}: a shard is damaged ({error})") from None
+            raise ClipError(f"{self.bad.where}: A shard is corrupt ({error}).") from None
 
-    def _cut(self, sample: Mapping[str, Any], epoch: int) -> np.ndarray[Any, np.dtype[np.uint8]]:
+    def _decode(self, sample: Mapping[str, Any], epoch: int) -> np.ndarray[Any, np.dtype[np.uint8]]:
         if not _caption(sample):
-            stated = "JSON with `key` and `caption`" if sample["json"] else "txt with its caption"
-            raise ClipError(f"has no {stated}")
+            expected = "`caption` in its JSON" if sample["json"] else ".txt caption file"
+            raise ClipError(f"The sample has no {expected}.")
         if not sample["mp4"]:
-            raise ClipError("has no mp4")
+            raise ClipError("The sample has no .mp4 file.")
         rng = np.random.default_rng([self._seed, epoch, zlib.crc32(_key(sample).encode("utf-8"))])
         return sample_video(io.BytesIO(sample["mp4"]), self.sampling, rng)
 
 
 def _caption(sample: Mapping[str, Any]) -> str:
-    """The caption in a sample's JSON, or else its text; empty without both."""
+    """Return the sample's caption from its JSON or text file, or "" if there is none."""
     return str((sample["json"] or {}).get("caption") or (sample["txt"] or "").strip())
 
 
 def _key(sample: Mapping[str, Any]) -> str:
-    """The key in a sample's JSON, or else its name in the shard."""
+    """Return the key from the sample's JSON, falling back to its name in the shard."""
     return str((sample["json"] or {}).get("key") or sample["__key__"])
 
 
 def _open(files: list[str], seed: int, rank: int, world_size: int) -> IterableDataset:
-    """The node's samples by the endings of their files; `seed` determines the shards' order."""
+    """Open this node's samples, keyed by file extension, with shards shuffled by `seed`."""
     try:
         from datasets import Features, Value, load_dataset
         from datasets.distributed import split_dataset_by_node
     except ModuleNotFoundError as error:
-        raise ClipError(f"shards need {error.name}: {install_command('train')}") from None
+        raise ClipError(
+            f"Reading shards requires `{error.name}`. Install it with: {install_command('train')}"
+        ) from None
     text, video = Value("string"), Value("binary")
     stream = load_dataset(
         "webdataset",
@@ -219,5 +248,5 @@ def _open(files: list[str], seed: int, rank: int, world_size: int) -> IterableDa
             {"__key__": text, "json": {"key": text, "caption": text}, "txt": text, "mp4": video}
         ),
     )
-    # A buffer would be lost on resuming. `write_shards` has shuffled the samples.
+    # A shuffle buffer would be lost on resume, and `write_shards` already shuffles the samples.
     return split_dataset_by_node(stream.shuffle(seed, buffer_size=1), rank, world_size)

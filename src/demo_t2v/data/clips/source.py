@@ -1,6 +1,6 @@
-"""What a training reads: captioned clips, and where they come from.
+"""The interface between datasets and training.
 
-A source of one's own has `__len__` and `clip`, about twenty lines: see docs/own_dataset.md.
+A custom dataset only needs `__len__` and `clip`. See docs/own_dataset.md for a short example.
 """
 
 from __future__ import annotations
@@ -14,11 +14,16 @@ from numpy.typing import NDArray
 
 @dataclass(frozen=True)
 class CaptionedClip:
-    """One clip; `frames` is uint8 RGB of shape (F, H, W, 3), `key` identifies the video.
+    """A training clip with its caption.
 
-    `skipped` has a line for each bad video that was tried before this clip. `motions` has what
-    happens in the clip, where it is known: motion prompts and the frames at which they begin.
-    `latents` are float32 (C, F, h, w); None: the autoencoder computes them from the frames.
+    Attributes:
+        frames: uint8 RGB array of shape (F, H, W, 3).
+        caption: Text description of the clip.
+        key: Identifier of the source video.
+        skipped: One message for each bad video that was tried before this clip.
+        motions: (start frame, motion prompt) pairs that describe the action, if known.
+        latents: Precomputed float32 latents of shape (C, F, h, w). If None, the VAE encodes
+            `frames`.
     """
 
     frames: NDArray[np.uint8]
@@ -30,18 +35,26 @@ class CaptionedClip:
 
 
 class ClipSource(Protocol):
-    """What training reads: anything with a length that cuts a clip from its n-th video."""
+    """Protocol for training datasets: a sized collection of videos from which clips are sampled."""
 
     def __len__(self) -> int: ...
 
     def clip(self, index: int, seed: int) -> CaptionedClip:
-        """A clip of video `index`, below the length; the same for the same (index, seed)."""
+        """Sample a clip from a video. The same arguments must always return the same clip.
+
+        Args:
+            index: Index of the video, from 0 to `len(self) - 1`.
+            seed: Seed for any random choices, such as the start frame.
+
+        Returns:
+            The clip and its caption.
+        """
         ...
 
 
 @dataclass(frozen=True)
 class ClipItems:
-    """A source for torch's DataLoader, whose sampler yields pairs (index, seed)."""
+    """Adapts a `ClipSource` to a PyTorch `DataLoader` whose sampler yields (index, seed) pairs."""
 
     source: ClipSource
 

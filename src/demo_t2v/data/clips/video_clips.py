@@ -1,4 +1,4 @@
-"""Clips of the videos in a caption table or in a folder."""
+"""A clip dataset backed by video files and a caption table or folder."""
 
 from __future__ import annotations
 
@@ -25,28 +25,43 @@ from demo_t2v.data.video.reading import sample_video
 from demo_t2v.data.video.sampling import Sampling
 
 _MAX_DRAWS: Final = 100_000
-"""Rows to be drawn for one clip, since most videos of a table may be missing."""
+"""Maximum number of rows tried for one clip. Most videos in a table may be missing."""
 MEASURED: Final = 500
-"""Videos that are opened to describe a data set."""
-_LOOKED_AT: Final = 10_000
-"""Rows whose files are looked at before a training: on a network disk, looking for millions of
-files takes an hour."""
+"""Number of videos opened to summarize a dataset."""
+_MAX_CHECKED_ROWS: Final = 10_000
+"""Maximum number of files checked before training. Checking millions of files on a network drive
+takes an hour.
+"""
 
 
 class VideoClips:
-    """Clips of the videos in a caption table, or in a folder of both: `clip(index, seed)`.
+    """A dataset that samples clips from captioned video files and images.
 
-    The defaults are WebVid's layout: the file is `<videos>/<videoid>.mp4`, the caption is in the
-    column `name`. `path_column` is the column of a path below `videos` (`find_video`);
-    `page_dir/videoid` joins two columns. `Sampling` describes how clips are cut, `Buckets` their
-    other shapes with a `multiple` and `lengths`. A picture is a clip of one frame. With `split`
-    several clips show a long video (`pieces`).
+    The defaults match the WebVid layout, where each file is `<videos>/<videoid>.mp4` and its
+    caption is in the `name` column. An image is treated as a one-frame clip. No files are kept
+    open.
 
-    A video that is missing, damaged or too short is skipped: the same (index, seed) draws other
-    videos until one is good. `bad` counts and lists skipped videos, in each process separately,
-    without missing ones, which `missing` counts. Raises ClipError for an unusable CSV, when more
-    than the fraction `max_bad_share` of the videos is bad, and when a hundred in a row are. No file
-    stays open.
+    Missing, corrupt and too-short videos are deterministically replaced with other videos. `bad`
+    tracks the corrupt and too-short ones per process, and `missing()` reports the missing ones.
+
+    Args:
+        captions: A caption table, or a folder that contains both videos and captions.
+        videos: Folder that the video paths are relative to.
+        frames: Number of frames per clip.
+        fps: Frame rate at which clips are sampled.
+        resolution: Height and width of square clips in pixels.
+        path_column: Column with the video paths. `page_dir/videoid` joins two columns.
+        caption_column: Column with the captions.
+        max_bad_share: Maximum allowed fraction of bad videos.
+        repeat_frames: Pad short videos by repeating frames instead of skipping them.
+        multiple: If positive, enables aspect ratio buckets whose height and width are multiples of
+            this value.
+        lengths: Additional frame counts to use as buckets.
+        split: Split long videos into several clips (see `pieces`).
+
+    Raises:
+        ClipError: If the captions cannot be read. Sampling also raises it if more than
+            `max_bad_share` of the videos, or 100 in a row, are bad.
     """
 
     def __init__(
@@ -68,84 +83,85 @@ class VideoClips:
         self.sampling = Sampling(frames, fps, resolution, repeat_frames)
         self.buckets = Buckets(self.sampling, multiple, lengths)
         self.split = split
-        self._looked: dict[int, VideoMetadata] = {}
-        """Of the videos that `look` found usable."""
+        self._metadata: dict[int, VideoMetadata] = {}
+        """Cached metadata of the usable videos that `look` inspected."""
         self._shapes: dict[int, Shape] = {}
-        self._pieces: dict[int, int] = {}
-        """Of videos with several."""
+        self._segment_counts: dict[int, int] = {}
+        """Segment counts of the videos that have more than one segment."""
         self._squares = [Shape(length, resolution, resolution) for length in (frames, 1)]
-        """Of videos and of pictures."""
+        """Square clip shapes for videos and for images."""
         self.bad = BadVideos(str(captions), max_bad_share)
         self.folder = videos
         if not videos.is_dir():
-            raise ClipError(f"{videos}: is no folder of videos")
+            raise ClipError(f"{videos} is not a folder of videos.")
         self._keys, self._captions = TextList(), TextList()
         for key, caption in read_captions(captions, path_column, caption_column):
             self._keys.append(key)
             self._captions.append(caption)
         if not len(self):
-            raise ClipError(f"{captions}: names no videos, it has only a header")
-        if len(self) <= _LOOKED_AT:
+            raise ClipError(f"{captions} has a header but lists no videos.")
+        if len(self) <= _MAX_CHECKED_ROWS:
             self.bad.total = len({self.name(row) for row in range(len(self))})
 
     def __len__(self) -> int:
         return len(self._keys)
 
     def video(self, index: int) -> tuple[str, Path, str]:
-        """Key, file and caption of a row. Raises ClipError for an empty key or caption."""
+        """Return the key, file and caption of a row. Raises ClipError if a field is empty."""
         key, caption = self._keys[index], self._captions[index]
         if not key or not caption:
-            raise ClipError("has no caption" if key else "has no path")
+            raise ClipError("The caption is empty." if key else "The path is empty.")
         return key, find_video(self.folder, key), caption
 
     def name(self, index: int) -> str:
-        """Name of a row in messages."""
+        """Return the name used for a row in messages."""
         return self._keys[index] or f"row {index + 1}"
 
     def missing(self) -> str | None:
-        """A line that counts the missing videos and names the first; None if there are none.
+        """Return a message that summarizes the missing videos, or None if all are present.
 
-        Of a long table, rows at equal distances are looked at. Raises ClipError if all are missing.
+        Long tables are checked at evenly spaced rows. Raises ClipError if every video is missing.
         """
-        rows = self._looked_at(range(len(self)))
+        rows = self._checked_rows(range(len(self)))
         keys = [self._keys[row] for row in rows]
-        gone = [key for key in keys if key and not find_video(self.folder, key).is_file()]
-        if not gone:
+        missing_keys = [key for key in keys if key and not find_video(self.folder, key).is_file()]
+        if not missing_keys:
             return None
-        videos = "videos" if len(rows) == len(self) else "videos that were looked at"
-        count = f"{len(gone):,} of {len(rows):,} {videos} are missing"
-        line = f"{self.bad.where}: {count} in {self.folder}: {first_few(gone)}"
-        if len(gone) == len(rows):
-            raise ClipError(f"{line}; name their folder, and the column of their paths")
+        videos = "videos" if len(rows) == len(self) else "sampled videos"
+        count = f"{len(missing_keys):,} of {len(rows):,} {videos} are missing"
+        line = f"{self.bad.where}: {count} in {self.folder}: {first_few(missing_keys)}"
+        if len(missing_keys) == len(rows):
+            raise ClipError(f"{line}. Check the video folder and the path column.")
         return line
 
     def versions(self, rows: range) -> dict[str, list[int]]:
-        """Size and modification time in seconds of the videos of `rows` that are there, by path.
+        """Map each existing video in `rows` to its size and modification time in seconds.
 
-        Of a long table, rows at equal distances are looked at.
+        Long tables are checked at evenly spaced rows.
         """
         found = {}
-        for row in self._looked_at(rows):
+        for row in self._checked_rows(rows):
             with suppress(OSError):
-                facts = find_video(self.folder, self._keys[row]).stat()
-                found[self._keys[row]] = [facts.st_size, int(facts.st_mtime)]
+                stat = find_video(self.folder, self._keys[row]).stat()
+                found[self._keys[row]] = [stat.st_size, int(stat.st_mtime)]
         return found
 
     def checksum(self, rows: range, captions: bool = True) -> int:
-        """A number that differs where the paths of `rows` do, or their captions."""
+        """Compute a checksum of the paths in `rows` and, optionally, their captions."""
         columns = (self._keys, self._captions) if captions else (self._keys,)
         texts = [column[row] for row in rows for column in columns]
         return zlib.crc32("\0".join(texts).encode("utf-8", "surrogatepass"))
 
-    def _looked_at(self, rows: range) -> range:
-        step = -(-len(self) // _LOOKED_AT)
+    def _checked_rows(self, rows: range) -> range:
+        step = -(-len(self) // _MAX_CHECKED_ROWS)
         return range(-(-rows.start // step) * step, rows.stop, step)
 
     def look(self, samples: int) -> list[tuple[str, VideoMetadata]]:
-        """Captions and measures of usable videos, before a training of `samples` clips.
+        """Inspect the dataset before training and return the usable videos' captions and metadata.
 
-        Of a long table, rows at equal distances are looked at. `bad.on_bad` gets the others; damage
-        within a video is not found. Raises ClipError if the training would end by so many bad ones.
+        Long tables are checked at evenly spaced rows. Unusable videos are reported to `bad.on_bad`,
+        but corruption in the middle of a video is not detected. Raises ClipError if a run of
+        `samples` clips would abort because too many videos are bad.
         """
         share = self.bad.max_share if samples >= MIN_TRIED else 1.0
         bad = BadVideos(self.bad.where, share, on_bad=self.bad.on_bad, total=self.bad.total)
@@ -154,53 +170,54 @@ class VideoClips:
             name = self.name(row)
             try:
                 _, file, caption = self.video(row)
-                measures = self.buckets.measure(file, with_aspect=True)
-                frames = self.buckets.shape_of(measures).frames
-                replace(self.sampling, frames=frames).indices(measures.frames, measures.rate, None)
+                metadata = self.buckets.measure(file, with_aspect=True)
+                frames = self.buckets.shape_of(metadata).frames
+                replace(self.sampling, frames=frames).indices(metadata.frames, metadata.rate, None)
             except FileNotFoundError:
-                continue  # `missing` counts it
+                continue  # reported by `missing`
             except (ClipError, VideoError, OSError) as error:
                 bad.count(name)
                 bad.add(name, error)
             else:
                 bad.count(name)
-                self._looked[row] = measures
-                usable.append((caption, measures))
+                self._metadata[row] = metadata
+                usable.append((caption, metadata))
         bad.judge()
         return usable
 
     def of_same_video(self, index: int) -> range:
-        """The rows of a row's video: itself."""
+        """Return the rows that belong to the same video, which here is only `index`."""
         return range(index, index + 1)
 
     def pieces(self, row: int) -> int:
-        """The number of clips that show all of a row's video.
+        """Return the number of segments needed to cover a row's video.
 
-        It is 1 for a video that is at most two clips long, missing or bad, and without `split`.
+        The result is 1 if `split` is off, or if the video is missing, bad, or at most two clips
+        long.
         """
         if self.split:
             with suppress(ClipError, VideoError, OSError):
                 self._measure(row)
-        return self._pieces.get(row, 1)
+        return self._segment_counts.get(row, 1)
 
     def _measure(self, row: int) -> None:
-        """Find the shape and the number of a row's clips. Raises ClipError, VideoError, OSError."""
+        """Compute and cache the shape and number of a row's clips."""
         if row not in self._shapes:
-            found = self._looked.get(row) or self.buckets.measure(self.video(row)[1])
+            found = self._metadata.get(row) or self.buckets.measure(self.video(row)[1])
             self._shapes[row] = self.buckets.shape_of(found)
             if (pieces := self.pieces_of(found)) > 1:
-                self._pieces[row] = pieces
+                self._segment_counts[row] = pieces
 
     def pieces_of(self, file: VideoMetadata) -> int:
-        """The number of clips of a file with these measures."""
+        """Return the number of segments for a file with the given metadata."""
         frames = self.buckets.shape_of(file).frames
         whole = replace(self.sampling, frames=frames)
         return whole.pieces(file.frames, file.rate) if self.split else 1
 
     def shapes(self) -> list[Shape | None]:
-        """The shape of each row's clips; None for videos that are missing or bad.
+        """Return the clip shape of each row, or None if its video is missing or bad.
 
-        All files are read if the shapes vary. Raises ClipError when too many are bad.
+        With bucketing, this opens every file and raises ClipError if too many are bad.
         """
         if not self.buckets.vary:
             return [self._square(row) for row in range(len(self))]
@@ -210,29 +227,40 @@ class VideoClips:
                 self._measure(row)
                 self.bad.count(name)
             except FileNotFoundError:
-                pass  # `missing` counts it
+                pass  # reported by `missing`
             except (ClipError, VideoError, OSError) as error:
                 self.bad.count(name)
                 self.bad.add(name, error)
         if not self._shapes:
-            raise ClipError(f"{self.bad.where}: no video could be used: {self.bad.examples()}")
+            raise ClipError(
+                f"{self.bad.where}: None of the videos could be used: {self.bad.examples()}"
+            )
         return [self._shapes.get(row) for row in range(len(self))]
 
     def _square(self, row: int) -> Shape:
-        """The shape of a row's clips where all are squares.
+        """Return a row's clip shape when bucketing is off.
 
-        Only files whose names do not tell whether they are pictures are looked at: there may be
-        millions of rows.
+        There may be millions of rows, so a file is opened only if its extension is ambiguous.
         """
         key = self._keys[row]
-        shown = kind_by_ending(key) if "." in key else "video"
-        shown = shown or kind(find_video(self.folder, key))
-        return self._squares[shown == "picture"]
+        media_type = kind_by_ending(key) if "." in key else "video"
+        media_type = media_type or kind(find_video(self.folder, key))
+        return self._squares[media_type == "picture"]
 
     def clip(self, index: int, seed: int, piece: int = 0) -> CaptionedClip:
-        """A clip of row `index`, or of another row if it is bad; `seed` is not negative.
+        """Sample a clip from row `index`, or from another row if that video is bad.
 
-        `piece` is the number of the clip where `pieces` has several.
+        Args:
+            index: Row of the caption table.
+            seed: Non-negative seed for the start frame and for replacement rows.
+            piece: Index of the segment, if the video is split into several.
+
+        Returns:
+            The clip and its caption.
+
+        Raises:
+            ClipError: If too many videos are bad.
+            IndexError: If `index` is out of range.
         """
         skipped: list[str] = []
         bad = 0
@@ -240,15 +268,15 @@ class VideoClips:
         for row in self._candidates(index, seed):
             try:
                 key, file, caption = self.video(row)
-                own = self._shapes.get(row) or (
+                row_shape = self._shapes.get(row) or (
                     self.buckets.shape(file) if self.buckets.vary else self._square(row)
                 )
-                shape = shape or own
-                if own.frames < shape.frames:
+                shape = shape or row_shape
+                if row_shape.frames < shape.frames:
                     continue
                 rng = np.random.default_rng([seed, row])
-                one = piece if row == index and row in self._pieces else None
-                frames = self._cut(file, shape, one, rng)
+                segment = piece if row == index and row in self._segment_counts else None
+                frames = self._read_clip(file, shape, segment, rng)
             except FileNotFoundError as error:
                 skipped.append(f"{key}: {reason(error)}")
             except (ClipError, VideoError, OSError) as error:
@@ -261,24 +289,24 @@ class VideoClips:
                 self.bad.count(key)
                 return CaptionedClip(frames, caption, key, tuple(skipped))
         raise ClipError(
-            f"{self.bad.where}: none of {len(skipped):,} videos in a row could be used: "
+            f"{self.bad.where}: {len(skipped):,} videos in a row could not be used: "
             f"{first_few(list(dict.fromkeys(skipped)))}"
         )
 
-    def _cut(
+    def _read_clip(
         self, file: Path, shape: Shape, piece: int | None, rng: np.random.Generator
     ) -> NDArray[np.uint8]:
-        """A clip of this shape, from a video or a picture."""
+        """Read a clip of the given shape from a video or image."""
         size = (shape.height, shape.width)
-        if shape.frames == 1 and not holds_video(file):  # whatever its ending
+        if shape.frames == 1 and not holds_video(file):  # decided by content, not by extension
             return read_still(file, size)
         sampling = replace(self.sampling, frames=shape.frames, size=size, piece=piece)
         return sample_video(file, sampling, rng)
 
     def _candidates(self, index: int, seed: int) -> Iterator[int]:
-        """Row `index`, then random rows, so that no neighbour of bad rows is used more often."""
+        """Yield `index`, then random rows, so that neighbors of bad rows are not oversampled."""
         if not 0 <= index < len(self):
-            raise IndexError(f"there is no row {index} of {len(self)}")
+            raise IndexError(f"Row {index} is out of range for a dataset with {len(self)} rows.")
         yield index
         rng = np.random.default_rng([seed, index, len(self)])
         for _ in range(_MAX_DRAWS // MIN_TRIED):
@@ -286,7 +314,7 @@ class VideoClips:
 
 
 class TextList:
-    """A list of texts in two buffers, which forked processes share without copying."""
+    """A list of strings packed into two buffers, which forked workers share without copying."""
 
     def __init__(self) -> None:
         self._bytes, self._ends = bytearray(), array("q", [0])

@@ -1,4 +1,4 @@
-"""Clips that are given one by one: a video file or a folder of frames, over its whole length."""
+"""Read a single clip from a video file or a folder of frames."""
 
 from __future__ import annotations
 
@@ -23,27 +23,26 @@ from demo_t2v.data.video.reading import decode_frames, read_video, sample_clip
 from demo_t2v.data.video.sampling import Sampling
 
 Frames = NDArray[np.uint8]
-"""A video's RGB frames (F, H, W, 3)."""
-_SPREAD: Final = 1e-3
-"""Frames a second, so few that the frames of a clip are spread over the whole video."""
+"""RGB video frames of shape (F, H, W, 3)."""
+_SPREAD_FPS: Final = 1e-3
+"""A frame rate so low that the sampled frames are spread over the whole video."""
 
 
 def read_whole_clip(source: Path, frames: int, resolution: int) -> NDArray[np.uint8]:
-    """`frames` frames of a video file or a folder of pictures, uint8 RGB (F, side, side, 3).
+    """Read `frames` evenly spaced frames as a uint8 RGB array (F, resolution, resolution, 3).
 
-    They are spread evenly over the whole length, the first and the last one included. Pictures are
-    in the order of `in_order`. The short side is scaled to `resolution`, the centre is cropped.
-    Raises VideoError, which names the source, for a source that does not exist, does not decode or
-    has fewer frames.
+    The first and last frames are included. Images in a folder are sorted with `in_order`. Frames
+    are resized so that the short side equals `resolution`, then center-cropped. Raises a VideoError
+    that names the source if it is missing, cannot be decoded, or has too few frames.
     """
-    sampling = Sampling(frames, _SPREAD, resolution)
+    sampling = Sampling(frames, _SPREAD_FPS, resolution)
     return read_clip(source, sampling, Fraction(1))[0]
 
 
 def spread_indices(frames: int, count: int) -> list[int]:
-    """`count` indices of `frames` frames, evenly spread from the first to the last.
+    """Return `count` evenly spaced indices from the first frame to the last.
 
-    Indices repeat where `count` is more than `frames`.
+    Indices repeat if `count` exceeds `frames`.
     """
     return [round(index) for index in np.linspace(0, frames - 1, count)]
 
@@ -54,73 +53,83 @@ def read_clip(
     picture_rate: Fraction,
     rng: np.random.Generator | None = None,
 ) -> tuple[Frames, float]:
-    """A clip of a video file, a folder of pictures or frames in memory, and its frames a second.
+    """Sample a clip from a video file, a folder of images, or an array of frames.
 
-    The clip is uint8 RGB (F, side, side, 3). It begins at a random frame; without `rng`, at the
-    first one. Without `sampling` it has all frames as they are. Folders and frames in memory have
-    `picture_rate` pictures a second. Raises VideoError as `read_whole_clip`.
+    Args:
+        source: The video to read.
+        sampling: How to sample the clip. If None, all frames are returned unchanged.
+        picture_rate: Frame rate assumed for folders and arrays.
+        rng: Generator for a random start frame. If None, the clip starts at the first frame.
+
+    Returns:
+        The uint8 RGB clip of shape (F, H, W, 3) and its frame rate.
+
+    Raises:
+        VideoError: If the source is missing, cannot be decoded, or has too few frames.
     """
     if not isinstance(source, Path):
-        return _cut(source, sampling, picture_rate, rng)
+        return _sample_images(source, sampling, picture_rate, rng)
     try:
         if sampling is None and not source.is_dir():
             return read_video(source)
         with prefix_errors(source):
             if source.is_dir():
-                return _cut(list_frames(source), sampling, picture_rate, rng)
+                return _sample_images(list_frames(source), sampling, picture_rate, rng)
             assert sampling is not None
             return sample_clip(source, sampling, rng)
     except OSError as error:
-        raise VideoError(f"{source}: cannot be read ({reason(error, source)})") from None
+        raise VideoError(f"Cannot read {source}: {reason(error, source)}.") from None
 
 
-def _cut(
-    pictures: Sequence[Path] | Frames,
+def _sample_images(
+    images: Sequence[Path] | Frames,
     sampling: Sampling | None,
     rate: Fraction,
     rng: np.random.Generator | None,
 ) -> tuple[Frames, float]:
-    """A clip of pictures, and its frames a second. Raises VideoError, OSError."""
+    """Sample a clip from a sequence of images and return it with its frame rate."""
     if sampling is None:
-        frames = [np.asarray(_open(picture)) for picture in pictures]
+        frames = [np.asarray(_open(image)) for image in images]
         if len({frame.shape for frame in frames}) > 1:
-            raise VideoError("has frames of different sizes")
+            raise VideoError("The frames have different sizes.")
         return np.stack(frames), float(rate)
-    indices = sampling.indices(len(pictures), rate, rng)
-    side = sampling.resolution, sampling.resolution
-    opened = (_open(pictures[index]) for index in indices)  # one full size at a time
-    squares = [ImageOps.fit(picture, side, Image.Resampling.BOX) for picture in opened]
+    indices = sampling.indices(len(images), rate, rng)
+    size = sampling.resolution, sampling.resolution
+    # keep only one full-size image in memory
+    opened = (_open(images[index]) for index in indices)
+    squares = [ImageOps.fit(image, size, Image.Resampling.BOX) for image in opened]
     clip = np.stack([np.asarray(square) for square in squares])
-    return clip, sampling.clip_rate(len(pictures), rate)
+    return clip, sampling.clip_rate(len(images), rate)
 
 
-def _open(picture: Path | Frames) -> Image.Image:
-    return read_picture(picture) if isinstance(picture, Path) else Image.fromarray(picture)
+def _open(image: Path | Frames) -> Image.Image:
+    return read_picture(image) if isinstance(image, Path) else Image.fromarray(image)
 
 
 def list_frames(folder: Path) -> list[Path]:
-    """The frames in a folder in the order of `in_order`: its PNG files, or else all pictures.
+    """List a folder's PNG files, or all of its images if it has none, in natural order.
 
-    Raises VideoError, whose message does not name the folder, for one without pictures.
+    Raises a VideoError, which does not name the folder, if there are no images.
     """
     files = [file for file in folder.iterdir() if not is_leftover(file.name)]
-    pictures = in_order(file for file in files if kind(file) == "picture")
-    if not pictures:
-        raise VideoError("is a folder without pictures (png, jpg, webp, bmp)")
-    return [file for file in pictures if file.suffix.lower() == ".png"] or pictures
+    images = in_order(file for file in files if kind(file) == "picture")
+    if not images:
+        raise VideoError("The folder contains no images (png, jpg, webp, bmp).")
+    return [file for file in images if file.suffix.lower() == ".png"] or images
 
 
 def read_frames(source: Path) -> Frames:
-    """All frames of a video file or of a folder of pictures. Raises VideoError."""
+    """Read all frames of a video file or a folder of images. Raises VideoError on failure."""
     return read_clip(source, None, Fraction(1))[0]
 
 
 @dataclass(frozen=True)
 class StoredFrames:
-    """The frames (H, W, 3) of a video file or of a folder of pictures.
+    """A lazy, array-like (F, H, W, 3) view of a video file or a folder of images.
 
-    It is used as an array (F, H, W, 3), with a frame in memory at a time. Each iteration begins
-    anew, and keeps no file open, so that there may be a thousand. Raises VideoError, OSError.
+    Only one decoded frame is in memory at a time. Each iteration restarts from the first frame and
+    holds no file open, so thousands of instances can coexist. Iteration may raise VideoError or
+    OSError.
     """
 
     file: Path
@@ -138,16 +147,16 @@ class StoredFrames:
 
     @cached_property
     def shape(self) -> tuple[int, int, int, int]:
-        """(F, H, W, 3)."""
+        """The shape (F, H, W, 3)."""
         first, *others = (frame.shape for frame in self)
         return 1 + len(others), *first
 
 
 def in_order(frames: Iterable[Path]) -> list[Path]:
-    """Files in the order of the numbers in their names: `frame2.png` before `frame10.png`."""
+    """Sort files in natural order, so that `frame2.png` comes before `frame10.png`."""
 
     def key(file: Path) -> tuple[list[str | int], str]:
-        texts = re.split(r"(\d+)", file.name)  # every second one is a number
+        texts = re.split(r"(\d+)", file.name)  # odd positions hold the numbers
         return [int(text) if index % 2 else text for index, text in enumerate(texts)], file.name
 
     return sorted(frames, key=key)

@@ -1,4 +1,4 @@
-"""Reading and writing of videos. Each is loaded when it is used."""
+"""Video reading and writing. Exports are imported lazily so that PyAV loads only when needed."""
 
 from __future__ import annotations
 

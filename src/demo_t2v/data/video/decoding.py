@@ -1,7 +1,7 @@
-"""Timestamps of a video's frames, and decoding of the frames at given times.
+"""Frame-accurate video decoding by timestamp.
 
-The duration stated by a container is not used, because edit lists, longer audio, late starts,
-interrupted recordings and live streams make it wrong. It is read from the first and last packets.
+The duration is derived from the first and last packets. The container's own value is unreliable
+with edit lists, longer audio tracks, start offsets, interrupted recordings and live streams.
 """
 
 from __future__ import annotations
@@ -24,37 +24,38 @@ from demo_t2v.core.text_files import describe_other
 from demo_t2v.data.errors import VideoError as VideoError
 from demo_t2v.data.errors import prefix_errors as prefix_errors
 
-_REORDERED: Final = 32
-"""Frames between which decoding order may differ from presentation order; H.264 has 16."""
+_MAX_REORDER: Final = 32
+"""Maximum frame reordering between decode and presentation order. H.264 allows 16."""
 _MAX_VIDEO_LENGTH: Final = 10**6
-"""Seconds; a seek to this time after the first frame finds the last keyframe."""
+"""Seek offset in seconds that is large enough to land on the last keyframe."""
 
 
-_PLACES: Final = (0.17, 0.41, 0.62, 0.93)
-"""Positions at which the times of an MPEG-TS file are compared, as fractions of its bytes. Their
-distances differ, since joined files of equal lengths may have rising times at regular places."""
-_BEFORE_JOINT: Final = 3
-"""Packets before a joint of MPEG-TS files, one of which is marked as corrupt."""
+_PROBE_POSITIONS: Final = (0.17, 0.41, 0.62, 0.93)
+"""Relative byte positions at which MPEG-TS timestamps are compared. They are unevenly spaced
+because concatenated files of equal length can look monotonic at regular intervals.
+"""
+_SPLICE_WINDOW: Final = 3
+"""Number of packets before an MPEG-TS splice point, one of which FFmpeg flags as corrupt."""
 
 
 @contextmanager
 def ffmpeg_errors() -> Iterator[None]:
-    """Raise FFmpeg's errors as VideoError, except those that are OSErrors too."""
+    """Convert FFmpeg errors to VideoError, unless they are also OSErrors."""
     try:
         yield
     except av.error.FFmpegError as error:
         if isinstance(error, OSError):
             raise
-        raise VideoError(f"is no video that FFmpeg can read ({error.strerror})") from None
+        raise VideoError(f"FFmpeg cannot read this file as a video ({error.strerror}).") from None
 
 
 def mean_rate(
     frames: int, seconds: Fraction, tick: Fraction, stated: Fraction | None = None
 ) -> Fraction | None:
-    """Frames a second of `frames` frames, the first and last of which are `seconds` apart.
+    """Compute the mean frame rate, given the time in seconds between the first and last frame.
 
-    Files round times to multiples of `tick`, also in seconds. So the rate is the `stated` one, or
-    else a whole number, if it fits the rounded times. A single frame has the stated rate.
+    Containers round timestamps to multiples of `tick` seconds, so the `stated` rate or the nearest
+    integer is preferred if it is consistent with the timestamps. A single frame uses `stated`.
     """
     if frames < 2 or not seconds:
         return stated
@@ -66,12 +67,12 @@ def mean_rate(
 
 
 def local_name(file: Path) -> str:
-    """The file's name for FFmpeg, which reads text before a first colon as a protocol."""
+    """Format a path so that FFmpeg does not mistake text before a colon for a protocol."""
     return str(file) if file.is_absolute() else f"./{file}"
 
 
 def open_video(source: Path | BinaryIO) -> tuple[InputContainer, av.VideoStream]:
-    """The container and its main video stream, not a cover picture. Raises VideoError for none."""
+    """Open a container and its main video stream, ignoring cover art. Raises VideoError."""
     try:
         container = av.open(local_name(source) if isinstance(source, Path) else source, "r")
     except av.error.InvalidDataError:
@@ -83,12 +84,12 @@ def open_video(source: Path | BinaryIO) -> tuple[InputContainer, av.VideoStream]
     if stream := _main_stream(container):
         return container, stream
     container.close()
-    raise VideoError("holds no video")
+    raise VideoError("The file has no video stream.")
 
 
 def holds_video(file: Path) -> bool:
-    """Whether a file is a video, whatever its ending; pictures and texts are none."""
-    # The first bytes tell the format. FFmpeg would search a megabyte of other files for one.
+    """Check by content whether a file is a video. Still images and text files are not."""
+    # The first bytes identify the format. By default, FFmpeg would probe 1 MB of unknown files.
     options = {"formatprobesize": "4096"}
     try:
         with av.open(local_name(file), "r", container_options=options) as container:
@@ -99,7 +100,7 @@ def holds_video(file: Path) -> bool:
 
 
 def decoder_of(stream: av.VideoStream) -> av.VideoCodecContext:
-    """The stream's decoder. That of FFmpeg itself loses the transparency of VP8 and VP9."""
+    """Return a decoder for the stream. FFmpeg's native VP8 and VP9 decoders drop transparency."""
     name = {"vp8": "libvpx", "vp9": "libvpx-vp9"}.get(stream.codec_context.name)
     if not name or stream.metadata.get("alpha_mode") != "1":
         return stream.codec_context
@@ -116,12 +117,18 @@ def _main_stream(container: InputContainer) -> av.VideoStream | None:
 
 
 class VideoReader:
-    """An open video: the times of its frames, and the frames at given times.
+    """Reads frames from an open video, sequentially or by timestamp.
 
-    `first` and `last` are the times of the first and the last frame, `time_base` is their unit in
-    seconds. `rate` is the frame rate in Hz that the file states, perhaps a guess, or None; that of
-    a GIF, which states none, is the mean. Raises VideoError for a file that is no video, OSError
-    for one that cannot be read.
+    Attributes:
+        first: Timestamp of the first frame.
+        last: Timestamp of the last frame.
+        time_base: Duration of one timestamp unit in seconds.
+        rate: Frame rate reported by the container, which may be a guess or None. GIFs report none,
+            so their mean rate is used.
+
+    Raises:
+        VideoError: If the file is not a video.
+        OSError: If the file cannot be read.
     """
 
     def __init__(self, source: Path | BinaryIO) -> None:
@@ -129,13 +136,13 @@ class VideoReader:
         self._open()
         self.rate = self.stream.average_rate or self.stream.guessed_rate
         self.time_base = self.stream.time_base or Fraction(1, av.time_base)
-        # AVI has no presentation times, and FFmpeg does not compute them for these codecs: their
-        # frames are numbered in decoding order.
+        # AVI stores no presentation timestamps, and FFmpeg does not reconstruct them for these
+        # codecs, so frames are numbered in decode order.
         kind = (self._container.format.name, self.stream.codec_context.name)
         self._numbered = kind in (("avi", "h264"), ("avi", "hevc"))
-        self._timeless = False
+        self._ignore_timestamps = False
         try:
-            self._timeless = kind[0] == "mpegts" and self._begins_anew()
+            self._ignore_timestamps = kind[0] == "mpegts" and self._timestamps_reset()
             self.first = self._find_first()
             self.last = self._find_last()
             if kind[0] == "gif":
@@ -147,7 +154,7 @@ class VideoReader:
 
     @property
     def pixel_aspect(self) -> float:
-        """Width / height of a pixel."""
+        """The pixel aspect ratio (width / height)."""
         return float(self.stream.sample_aspect_ratio or 1)
 
     def close(self) -> None:
@@ -155,15 +162,15 @@ class VideoReader:
         self._container.close()
 
     def count(self) -> int:
-        """The number of frames that are shown; reads the complete file without decoding it."""
+        """Count the displayed frames by reading the whole file without decoding it."""
         return sum(map(_is_shown, self._packets()))
 
     def frames(self) -> Iterator[av.VideoFrame]:
-        """All frames."""
+        """Decode all frames in order."""
         return chain.from_iterable(map(self._decoder.decode, self._packets()))
 
     def frames_at(self, ticks: list[int]) -> Iterator[av.VideoFrame]:
-        """The frames shown at `ticks`, increasing times not before `first`."""
+        """Yield the frame displayed at each of `ticks`, which must increase and be >= `first`."""
         frames = self._decode_before(ticks)
         (_, shown), count = next(frames), 0
         for time, frame in frames:
@@ -173,9 +180,9 @@ class VideoReader:
             if count == len(ticks):
                 return
             shown = frame
-        # The last frame is shown from its time on.
+        # The last frame stays on screen after its timestamp.
         if any(tick < self.last for tick in ticks[count:]):
-            raise VideoError("is damaged: its end cannot be decoded")
+            raise VideoError("The video is corrupt: its last frames cannot be decoded.")
         yield from [shown] * (len(ticks) - count)
 
     def _open(self) -> None:
@@ -183,63 +190,64 @@ class VideoReader:
             self._source.seek(0)
         self._container, self.stream = open_video(self._source)
         self._decoder = decoder_of(self.stream)
-        self._decoder.thread_count = 1  # many processes read clips in parallel
-        self._untouched = True
+        self._decoder.thread_count = 1  # parallelism comes from the data loader workers
+        self._at_start = True
 
     def _packets(self, tick: int | None = None) -> Iterator[Packet[av.VideoStream]]:
-        """Packets from a keyframe near `tick`; from the first one for None or without seeking.
+        """Iterate over packets from a keyframe near `tick`, or from the start if it is None.
 
-        Containers seek in decoding order, so the keyframe may be shown after `tick`.
+        Unseekable files are also read from the start. Containers seek in decode order, so the
+        keyframe may be displayed after `tick`.
         """
-        if self._timeless:
+        if self._ignore_timestamps:
             tick = None
         if tick is not None:
             try:
                 self._container.seek(tick, stream=self.stream)
             except av.error.FFmpegError:
                 tick = None
-        if tick is None and not self._untouched:
+        if tick is None and not self._at_start:
             self._container.close()
             self._open()
-        self._untouched = False
+        self._at_start = False
         packets = self._container.demux(self.stream)
-        return _unmark_joints(packets) if self._container.format.name == "mpegts" else packets
+        return _clear_splice_flags(packets) if self._container.format.name == "mpegts" else packets
 
-    def _begins_anew(self) -> bool:
-        """Whether the times of an MPEG-TS file go back, as where `cat` joined it from several.
+    def _timestamps_reset(self) -> bool:
+        """Detect MPEG-TS timestamps that jump backward, as in files concatenated with `cat`.
 
-        Only a few packets are read, since a recording may be long.
+        Recordings can be long, so only a few packets are read.
         """
         times: list[int] = []
-        for place in _PLACES:
-            self._container.seek(int(place * self._container.size), unsupported_byte_offset=True)
+        for position in _PROBE_POSITIONS:
+            self._container.seek(int(position * self._container.size), unsupported_byte_offset=True)
             packets = self._container.demux(self.stream)
             times += islice((packet.dts for packet in packets if packet.dts is not None), 1)
-        self._untouched = False
+        self._at_start = False
         return any(later < time for time, later in pairwise(times))
 
     def _time(self, packet: Packet[av.VideoStream]) -> int | None:
-        if self._timeless:
+        if self._ignore_timestamps:
             return None
         return packet.dts if self._numbered else packet.pts
 
     def _find_first(self) -> int:
-        """Time of the first frame that can be decoded."""
+        """Return the timestamp of the first decodable frame."""
         packets = dropwhile(lambda packet: not packet.is_keyframe, self._packets())
         keyframe = next(packets, None)
         if keyframe is None:
-            raise VideoError("holds no frames that can be decoded")
+            raise VideoError("The video has no decodable frames.")
         start = self._time(keyframe)
-        if start is None:  # as in a raw stream
+        if start is None:  # raw streams have no timestamps
             self._numbered, self.rate = True, self.rate or Fraction(25)
             self.time_base = 1 / self.rate
             return 0
         shown = map(self._time, filter(_is_shown, chain([keyframe], packets)))
-        times = [time for time in islice(shown, _REORDERED) if time is not None]
+        times = [time for time in islice(shown, _MAX_REORDER) if time is not None]
         return max(start, min(times, default=start))
 
     def _find_last(self) -> int:
-        """Time of the last frame: from packets after the last keyframe, or from all packets."""
+        """Return the last frame's timestamp, scanning from the last keyframe if possible."""
         after_all = self.first + int(_MAX_VIDEO_LENGTH / self.time_base)
         for tick in (after_all, None):
             shown = [(p.is_keyframe, self._time(p)) for p in self._packets(tick) if _is_shown(p)]
@@ -251,12 +259,12 @@ class VideoReader:
         begins_with_keyframe, _ = shown[0]
         if begins_with_keyframe:
             return max(times)
-        # The seek by byte position ended between reordered frames.
+        # A byte-based seek landed in the middle of reordered frames.
         before = filter(_is_shown, self._packets(max(times) - int(1 / self.time_base)))
         return max(time for time in map(self._time, before) if time is not None)
 
     def _decode_before(self, ticks: list[int]) -> Iterator[tuple[int, av.VideoFrame]]:
-        """Decoded frames with their times; the first is not later than the first tick."""
+        """Yield (timestamp, frame) pairs, starting at or before the first tick."""
         second = int(1 / self.time_base)
         for lead in (0, second, 10 * second, None):
             frames = self._decode(ticks, None if lead is None else ticks[0] - lead)
@@ -265,26 +273,26 @@ class VideoReader:
                 yield first
                 yield from frames
                 return
-        raise VideoError("is damaged: no frame up to the clip can be decoded")
+        raise VideoError("The video is corrupt: no frame before the clip start can be decoded.")
 
     def _decode(self, ticks: list[int], start: int | None) -> Iterator[tuple[int, av.VideoFrame]]:
-        """Frames from a keyframe on, without those that no tick and no other frame needs."""
+        """Decode from a keyframe onward, skipping non-reference frames that no tick needs."""
         packets = dropwhile(lambda packet: not packet.is_keyframe, self._packets(start))
         context, interval = self._decoder, self._interval()
-        times: deque[int] = deque(maxlen=_REORDERED)
+        times: deque[int] = deque(maxlen=_MAX_REORDER)
         shown: int | None = None
         broken = False
         for packet in packets:
-            if packet.is_corrupt:  # the last packet of a file that was cut off
+            if packet.is_corrupt:  # expected for the last packet of a truncated file
                 broken = True
                 continue
             if broken and packet.size:
-                raise VideoError("is damaged: a packet is incomplete")
+                raise VideoError("The video is corrupt: a packet is incomplete.")
             if shown is None:
                 shown = (self._time(packet) or 0) - interval
             context.skip_frame = "DEFAULT"
             if packet.pts is not None and not packet.is_discard and not self._numbered:
-                # A frame is shown until the next one at the latest; stated durations may be wrong.
+                # Stored durations can be wrong, so treat a frame as visible until the next one.
                 until = min((time for time in times if time > packet.pts), default=None)
                 tick = bisect_left(ticks, packet.pts)
                 if until is not None and (tick == len(ticks) or ticks[tick] >= until):
@@ -292,20 +300,22 @@ class VideoReader:
                 times.append(packet.pts)
             for frame in context.decode(packet):
                 if frame.is_corrupt:
-                    raise VideoError("is damaged: a frame cannot be decoded")
+                    raise VideoError("The video is corrupt: a frame cannot be decoded.")
                 known = None if self._numbered else frame.pts
                 shown = shown + interval if known is None else known
                 yield shown, frame
 
     def _interval(self) -> int:
-        """Time from frame to frame, for frames without timestamps."""
+        """Return the frame interval to assume for frames without timestamps."""
         return max(1, round(1 / (self.rate or Fraction(25)) / self.time_base))
 
 
-def _unmark_joints(packets: Iterator[Packet[av.VideoStream]]) -> Iterator[Packet[av.VideoStream]]:
-    """The packets of an MPEG-TS file, without FFmpeg's marks of corrupt packets at its joints.
+def _clear_splice_flags(
+    packets: Iterator[Packet[av.VideoStream]],
+) -> Iterator[Packet[av.VideoStream]]:
+    """Clear the false corruption flags that FFmpeg sets at MPEG-TS splice points.
 
-    Where `cat` has joined two files, a keyframe follows soon. After real damage it seldom does.
+    A splice made with `cat` is closely followed by a keyframe, whereas real corruption rarely is.
     """
     waiting: deque[Packet[av.VideoStream]] = deque()
     for packet in packets:
@@ -313,11 +323,11 @@ def _unmark_joints(packets: Iterator[Packet[av.VideoStream]]) -> Iterator[Packet
             for earlier in waiting:
                 earlier.is_corrupt = False
         waiting.append(packet)
-        if len(waiting) > _BEFORE_JOINT:
+        if len(waiting) > _SPLICE_WINDOW:
             yield waiting.popleft()
     yield from waiting
 
 
 def _is_shown(packet: Packet[av.VideoStream]) -> bool:
-    """Whether a packet holds a frame that is shown; edit lists hide frames."""
+    """Return True if the packet holds a displayed frame. Edit lists can hide frames."""
     return packet.size > 0 and not packet.is_discard and not packet.is_corrupt

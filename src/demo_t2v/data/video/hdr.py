@@ -1,7 +1,7 @@
-"""Frames of HDR videos, as phones record them, in the colours of ordinary ones.
+"""Convert HDR frames, such as phone recordings, to SDR.
 
-The curves of PQ and HLG are those of ITU-R BT.2100. White of 203 nits (BT.2408) becomes white, and
-brighter parts do, too.
+The PQ and HLG transfer functions follow ITU-R BT.2100. Reference white (203 nits, BT.2408) maps to
+SDR white, and anything brighter is clipped.
 """
 
 from __future__ import annotations
@@ -14,31 +14,31 @@ from numpy.typing import NDArray
 
 PQ: Final = 16
 HLG: Final = 18
-"""FFmpeg's numbers of the transfer curves."""
+"""FFmpeg's IDs for the two transfer functions."""
 _WHITE: Final = 203
 _LUMINANCE: Final = np.array([0.2627, 0.6780, 0.0593], np.float32)
 _TO_BT709: Final = np.array(
     [[1.6605, -0.5876, -0.0728], [-0.1246, 1.1329, -0.0083], [-0.0182, -0.1006, 1.1187]], np.float32
 )
-"""From the primaries of BT.2020, as rows for red, green and blue."""
+"""Matrix that converts BT.2020 primaries to BT.709, with one row per output channel."""
 _STEPS: Final = 4095
 
 
 def to_sdr(frame: NDArray[np.uint8], curve: int) -> NDArray[np.uint8]:
-    """An RGB frame (H, W, 3) with the transfer curve `PQ` or `HLG` in sRGB; any other as it is."""
+    """Convert a PQ or HLG RGB frame (H, W, 3) to sRGB. Other frames are returned unchanged."""
     if curve not in (PQ, HLG):
         return frame
-    light = _light(curve)[frame]
-    if curve == HLG:  # how bright a screen shows the scene
+    light = _linear_lut(curve)[frame]
+    if curve == HLG:  # scene light to display light (OOTF)
         light = light * np.power(light @ _LUMINANCE, 0.2)[..., None] * (1000 / _WHITE)
     steps = np.clip(light @ _TO_BT709.T, 0, 1) * _STEPS
-    shown: NDArray[np.uint8] = _srgb()[np.rint(steps).astype(np.uint16)]
-    return shown
+    srgb: NDArray[np.uint8] = _srgb_lut()[np.rint(steps).astype(np.uint16)]
+    return srgb
 
 
 @cache
-def _light(curve: int) -> NDArray[np.float32]:
-    """The light of each of 256 values: of the scene for HLG, relative to white for PQ."""
+def _linear_lut(curve: int) -> NDArray[np.float32]:
+    """Build a 256-entry table of linear light: scene-referred for HLG, relative to white for PQ."""
     value = np.linspace(0, 1, 256)
     if curve == HLG:
         light = np.where(
@@ -52,8 +52,8 @@ def _light(curve: int) -> NDArray[np.float32]:
 
 
 @cache
-def _srgb() -> NDArray[np.uint8]:
-    """The 8-bit value of each step of light."""
+def _srgb_lut() -> NDArray[np.uint8]:
+    """Build a lookup table from quantized linear light to 8-bit sRGB."""
     light = np.linspace(0, 1, _STEPS + 1)
     value = np.where(light < 0.0031308, 12.92 * light, 1.055 * light ** (1 / 2.4) - 0.055)
     rounded: NDArray[np.uint8] = np.rint(255 * value).astype(np.uint8)

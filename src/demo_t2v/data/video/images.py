@@ -1,4 +1,4 @@
-"""Pictures as they are shown, and animated ones that FFmpeg does not read."""
+"""Read still images, and the animated image formats that FFmpeg does not support."""
 
 from __future__ import annotations
 
@@ -21,51 +21,52 @@ from demo_t2v.core.extras import install_command
 from demo_t2v.data.errors import VideoError
 from demo_t2v.data.video.decoding import mean_rate
 
-with suppress(ImportError):  # an option, for photos of iPhones
+with suppress(ImportError):  # optional dependency for iPhone photos
     from pillow_heif import register_heif_opener
 
     register_heif_opener()
 
 _HEIC: Final = re.compile(rb"....ftyp(hei[cx]|mif1)", re.DOTALL)
-_FFMPEG_READS_NOT: Final = re.compile(
+_PILLOW_ONLY: Final = re.compile(
     rb"RIFF....WEBP|....ftyp(avi[fs]|hei[cmsx]|hev[cx]|mif1|msf1)", re.DOTALL
 )
-"""Starts of WebP, AVIF and HEIC. Of animated ones and of tiled photos FFmpeg decodes a part."""
+"""Matches WebP, AVIF and HEIC headers. FFmpeg only partly decodes animated and tiled files."""
 
 
 def read_picture(file: Path) -> Image.Image:
-    """A picture as it is shown: upright, on white, in sRGB with 8 bits a channel.
+    """Read an image as 8-bit sRGB, applying its EXIF orientation and compositing it onto white.
 
-    Raises OSError for a file that cannot be read, and VideoError, which does not name the folder.
+    Raises OSError if the file is unreadable, or VideoError if it cannot be decoded. The VideoError
+    message includes the file name but not its folder.
     """
     try:
-        with _picture_errors(f"{file.name} "), Image.open(file) as picture:
-            return _as_shown(picture)
+        with _pillow_errors(file.name), Image.open(file) as image:
+            return _to_display_rgb(image)
     except VideoError:
         with file.open("rb") as stream:
             if not _HEIC.match(stream.read(12)):
                 raise
-        right = f"save it as JPEG, or run {install_command('heic')}"
-        raise VideoError(f"{file.name} is a HEIC photo; {right}") from None
+        hint = f"Save it as JPEG, or run: {install_command('heic')}"
+        raise VideoError(f"{file.name} is a HEIC photo. {hint}") from None
 
 
 def read_still(file: Path, size: tuple[int, int]) -> NDArray[np.uint8]:
-    """A picture as a clip of one frame, uint8 RGB (1, *size, 3): scaled, and its centre cropped.
+    """Read an image as a resized, center-cropped, one-frame uint8 RGB clip (1, *size, 3).
 
-    Raises as `read_picture`.
+    Raises the same errors as `read_picture`.
     """
     fitted = ImageOps.fit(read_picture(file), (size[1], size[0]), Image.Resampling.BICUBIC)
     return np.array(fitted)[None]
 
 
 def picture_aspect(file: Path) -> float:
-    """Width / height of a picture as it is shown. Raises as `read_picture`."""
+    """Return an image's display aspect ratio. Raises the same errors as `read_picture`."""
     width, height = read_picture(file).size
     return width / height
 
 
 def on_white(picture: Image.Image) -> Image.Image:
-    """The picture in RGB; white is behind what is transparent."""
+    """Convert an image to RGB, compositing any transparency onto white."""
     if picture.has_transparency_data:
         white = Image.new("RGBA", picture.size, "white")
         picture = Image.alpha_composite(white, picture.convert("RGBA"))
@@ -73,108 +74,110 @@ def on_white(picture: Image.Image) -> Image.Image:
 
 
 def is_read_by_pillow(source: Path | BinaryIO) -> bool:
-    """Whether `AnimatedPicture` reads a file, and not FFmpeg. Raises OSError."""
+    """Return True if the file must be read with Pillow instead of FFmpeg. May raise OSError."""
     if isinstance(source, Path):
         with source.open("rb") as stream:
             return is_read_by_pillow(stream)
     source.seek(0)
-    return _FFMPEG_READS_NOT.match(source.read(16)) is not None
+    return _PILLOW_ONLY.match(source.read(16)) is not None
 
 
 class AnimatedPicture:
-    """An open WebP or AVIF, with the interface of `VideoReader`; a still one has one frame.
+    """Reads WebP and AVIF files with the `VideoReader` interface. A still image has one frame.
 
-    Raises VideoError, OSError.
+    Raises VideoError or OSError if the file cannot be read.
     """
 
     time_base: Final = Fraction(1, 1000)
     pixel_aspect: Final = 1.0
 
     def __init__(self, source: Path | BinaryIO) -> None:
-        with _picture_errors():
-            self._picture = Image.open(source)
-            self.times = [
-                self._time(frame) for frame in range(getattr(self._picture, "n_frames", 1))
-            ]
+        with _pillow_errors():
+            self._image = Image.open(source)
+            self.times = [self._time(frame) for frame in range(getattr(self._image, "n_frames", 1))]
         self.first, self.last = self.times[0], self.times[-1]
         seconds = (self.last - self.first) * self.time_base
         self.rate = mean_rate(len(self.times), seconds, self.time_base) or Fraction(25)
 
     def close(self) -> None:
         """Close the file."""
-        self._picture.close()
+        self._image.close()
 
     def count(self) -> int:
-        """The number of frames."""
+        """Return the number of frames."""
         return len(self.times)
 
     def frames(self) -> Iterator[av.VideoFrame]:
-        """All frames."""
+        """Decode all frames in order."""
         return self.frames_at(self.times)
 
     def frames_at(self, ticks: list[int]) -> Iterator[av.VideoFrame]:
-        """The frames shown at `ticks`, times not before `first`."""
+        """Yield the frame displayed at each of `ticks`, which must be >= `first`."""
         for tick in ticks:
-            with _picture_errors():
-                self._picture.seek(bisect_right(self.times, tick) - 1)
-                shown = np.asarray(_as_shown(self._picture))
-            yield av.VideoFrame.from_ndarray(shown, format="rgb24")
+            with _pillow_errors():
+                self._image.seek(bisect_right(self.times, tick) - 1)
+                pixels = np.asarray(_to_display_rgb(self._image))
+            yield av.VideoFrame.from_ndarray(pixels, format="rgb24")
 
     def _time(self, frame: int) -> int:
-        self._picture.seek(frame)
-        self._picture.load()
-        return int(self._picture.info.get("timestamp", 0))
+        self._image.seek(frame)
+        self._image.load()
+        return int(self._image.info.get("timestamp", 0))
 
 
-def _as_shown(picture: Image.Image) -> Image.Image:
-    # PNG and PGM have 16 bits at most, though Pillow reads some of them as 32.
-    is_16_bits = picture.mode.startswith("I;16") or picture.format in ("PNG", "PPM")
-    picture = ImageOps.exif_transpose(picture)
-    if picture.mode.startswith(("I", "F")):  # which `convert` would not scale but cut off
-        grey = np.asarray(picture)
-        if picture.mode == "I":  # Pillow reads numbers without a sign as if they had one
-            grey = grey.view(np.uint32)
-        grey = np.nan_to_num(grey.astype(np.float64), posinf=0.0, neginf=0.0)
-        levels = 2.0**16 if is_16_bits and picture.mode != "F" else _levels(picture.mode, grey)
-        picture = Image.fromarray(np.clip(grey * (256 / levels), 0, 255).astype(np.uint8))
-    return on_white(_in_srgb(picture))
+def _to_display_rgb(image: Image.Image) -> Image.Image:
+    # PNG and PGM have at most 16 bits per sample, although Pillow loads some as 32-bit.
+    is_16_bits = image.mode.startswith("I;16") or image.format in ("PNG", "PPM")
+    image = ImageOps.exif_transpose(image)
+    if image.mode.startswith(("I", "F")):  # `convert` would clip these modes instead of scaling
+        gray = np.asarray(image)
+        if image.mode == "I":  # Pillow reads unsigned values as signed
+            gray = gray.view(np.uint32)
+        gray = np.nan_to_num(gray.astype(np.float64), posinf=0.0, neginf=0.0)
+        levels = (
+            2.0**16 if is_16_bits and image.mode != "F" else _guess_white_level(image.mode, gray)
+        )
+        image = Image.fromarray(np.clip(gray * (256 / levels), 0, 255).astype(np.uint8))
+    return on_white(_to_srgb(image))
 
 
-def _levels(mode: str, grey: NDArray[np.float64]) -> float:
-    """The number above white in a grey picture of 32 bits, whose file does not say it.
+def _guess_white_level(mode: str, gray: NDArray[np.float64]) -> float:
+    """Guess the white level of a 32-bit grayscale image, since the file does not store it.
 
-    Programs write 0 to 1, or the numbers of 8, 16 or 32 bits. Floats may be a little above white.
+    Common ranges are 0 to 1 and the 8-, 16- and 32-bit integers. Floats may overshoot white.
     """
-    above, scales = (8, (1.0, 2.0**8, 2.0**16)) if mode == "F" else (1, (2.0**8, 2.0**16, 2.0**31))
-    return next((scale for scale in scales if grey.max() < above * scale), 2.0**32)
+    headroom, scales = (
+        (8, (1.0, 2.0**8, 2.0**16)) if mode == "F" else (1, (2.0**8, 2.0**16, 2.0**31))
+    )
+    return next((scale for scale in scales if gray.max() < headroom * scale), 2.0**32)
 
 
-def _in_srgb(picture: Image.Image) -> Image.Image:
-    """The picture without its colour profile, such as Display P3 of phones."""
-    if not (profile := picture.info.get("icc_profile")):
-        return picture
-    if picture.mode in ("P", "RGB"):
-        picture = picture.convert("RGBA" if picture.has_transparency_data else "RGB")
+def _to_srgb(image: Image.Image) -> Image.Image:
+    """Convert an image from its embedded color profile, such as Display P3, to sRGB."""
+    if not (profile := image.info.get("icc_profile")):
+        return image
+    if image.mode in ("P", "RGB"):
+        image = image.convert("RGBA" if image.has_transparency_data else "RGB")
     try:
         source = ImageCms.ImageCmsProfile(io.BytesIO(profile))
         if "sRGB" in ImageCms.getProfileDescription(source):
-            return picture
-        mode = "RGBA" if picture.mode == "RGBA" else "RGB"
+            return image
+        mode = "RGBA" if image.mode == "RGBA" else "RGB"
         srgb = ImageCms.createProfile("sRGB")
-        return ImageCms.profileToProfile(picture, source, srgb, outputMode=mode) or picture
-    except (ImageCms.PyCMSError, OSError, TypeError, ValueError):  # a damaged profile
-        return picture
+        return ImageCms.profileToProfile(image, source, srgb, outputMode=mode) or image
+    except (ImageCms.PyCMSError, OSError, TypeError, ValueError):  # corrupt profile
+        return image
 
 
 @contextmanager
-def _picture_errors(label: str = "") -> Iterator[None]:
-    """Raise Pillow's errors as VideoError, except those of the disk."""
+def _pillow_errors(label: str = "The file") -> Iterator[None]:
+    """Convert Pillow errors to VideoError, letting I/O errors propagate."""
     try:
         yield
     except Image.DecompressionBombError:
-        most = f"{2 * (Image.MAX_IMAGE_PIXELS or 0):,}"
-        raise VideoError(f"{label}has more than {most} pixels; make it smaller") from None
+        limit = f"{2 * (Image.MAX_IMAGE_PIXELS or 0):,}"
+        raise VideoError(f"{label} has more than {limit} pixels. Downscale it first.") from None
     except (OSError, SyntaxError, ValueError, EOFError, struct.error) as error:
         if isinstance(error, OSError) and error.errno is not None:
             raise
-        raise VideoError(f"{label}is no complete picture") from None
+        raise VideoError(f"{label} is truncated or is not a valid image.") from None

@@ -1,4 +1,4 @@
-"""Pictures in 256 colours, as GIF has them, by filters of FFmpeg."""
+"""Quantize frames to a 256-color GIF palette with FFmpeg filters."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ import av
 def with_palette(
     pictures: Iterator[av.VideoFrame], palette: av.VideoFrame
 ) -> Iterator[av.VideoFrame]:
-    """The pictures in the colours of the palette, dithered."""
+    """Map the frames to the palette, with dithering."""
     first = next(pictures)
     graph = av.filter.Graph()
-    source, colours = _add_source(graph, first), _add_source(graph, palette)
-    quantise, sink = graph.add("paletteuse", "dither=sierra2_4a"), graph.add("buffersink")
-    source.link_to(quantise, 0, 0)
-    colours.link_to(quantise, 0, 1)
-    quantise.link_to(sink)
+    source, colors = _add_source(graph, first), _add_source(graph, palette)
+    quantize, sink = graph.add("paletteuse", "dither=sierra2_4a"), graph.add("buffersink")
+    source.link_to(quantize, 0, 0)
+    colors.link_to(quantize, 0, 1)
+    quantize.link_to(sink)
     graph.configure()
-    colours.push(palette)
-    colours.push(None)
-    for picture in chain([first], pictures, [None]):
-        source.push(picture)
+    colors.push(palette)
+    colors.push(None)
+    for frame in chain([first], pictures, [None]):
+        source.push(frame)
         yield from _pull(sink)
 
 
 def best_palette(pictures: Iterator[av.VideoFrame]) -> av.VideoFrame:
-    """The best 256 colours for the pictures."""
+    """Compute the optimal 256-color palette for the frames."""
     first = next(pictures)
     graph = av.filter.Graph()
     source, sink = _add_source(graph, first), graph.add("buffersink")
@@ -38,26 +38,26 @@ def best_palette(pictures: Iterator[av.VideoFrame]) -> av.VideoFrame:
     source.link_to(generate)
     generate.link_to(sink)
     graph.configure()
-    for picture in chain([first], pictures, [None]):
-        source.push(picture)
+    for frame in chain([first], pictures, [None]):
+        source.push(frame)
     (palette,) = _pull(sink)
     return palette
 
 
-def _add_source(graph: av.filter.Graph, picture: av.VideoFrame) -> av.filter.context.FilterContext:
-    """An input of a graph for pictures like this one."""
+def _add_source(graph: av.filter.Graph, frame: av.VideoFrame) -> av.filter.context.FilterContext:
+    """Add a graph input that matches the size and format of the given frame."""
     return graph.add_buffer(
-        width=picture.width,
-        height=picture.height,
-        format=picture.format,
-        time_base=picture.time_base or Fraction(1),
+        width=frame.width,
+        height=frame.height,
+        format=frame.format,
+        time_base=frame.time_base or Fraction(1),
     )
 
 
 def _pull(sink: av.filter.context.FilterContext) -> Iterator[av.VideoFrame]:
-    """The pictures that are ready."""
+    """Yield the frames that the filter graph has finished."""
     with suppress(BlockingIOError, EOFError):
         while True:
-            picture = sink.pull()
-            assert isinstance(picture, av.VideoFrame)
-            yield picture
+            frame = sink.pull()
+            assert isinstance(frame, av.VideoFrame)
+            yield frame

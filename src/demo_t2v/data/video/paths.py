@@ -1,4 +1,4 @@
-"""Finds the files that a table of videos names."""
+"""Resolve the video paths listed in a caption table."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from unicodedata import normalize
 
 
 def find_video(folder: Path, key: str) -> Path:
-    """The file below `folder` for a path of a caption table, with or without the suffix `.mp4`.
+    """Resolve a caption table path, with or without `.mp4`, to a file under `folder`.
 
-    Backslashes separate folders, as on Windows, unless a name has them.
-    Suffixes may be upper case, and names composed or decomposed Unicode, as on macOS. If no such
-    file exists, the result is its most likely name.
+    Backslashes are treated as Windows separators unless a file has that literal name. Extensions
+    may be uppercase, and names may be in NFC or NFD form (as on macOS). If no file matches, the
+    most likely path is returned.
     """
     if "\\" in key and not (folder / key).exists():
         key = key.replace("\\", "/")
@@ -30,5 +30,5 @@ def find_video(folder: Path, key: str) -> Path:
 
 
 def _forms(name: str) -> list[str]:
-    """A name unchanged, composed and decomposed, without repetitions."""
+    """Return the distinct original, NFC and NFD forms of a name."""
     return [*dict.fromkeys([name, normalize("NFC", name), normalize("NFD", name)])]

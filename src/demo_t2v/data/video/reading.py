@@ -1,4 +1,4 @@
-"""Reading of videos by PyAV, which contains FFmpeg."""
+"""Read videos with PyAV, which bundles FFmpeg."""
 
 from __future__ import annotations
 
@@ -20,81 +20,118 @@ from demo_t2v.data.video.hdr import to_sdr
 from demo_t2v.data.video.images import AnimatedPicture, is_read_by_pillow, on_white
 from demo_t2v.data.video.sampling import Sampling
 
-# Of itself, PyAV 16 converts to RGB by the matrix of BT.601 alone.
+# By default, PyAV 16 always uses the BT.601 matrix when converting to RGB.
 _RGB: Final[dict[str, Any]] = {"format": "rgb24", "dst_colorspace": Colorspace.DEFAULT}
-# Without ACCURATE_RND and FULL_CHR_H_INT swscale darkens small pictures by up to 3 of 255.
+# Without ACCURATE_RND and FULL_CHR_H_INT, swscale darkens small frames by up to 3/255.
 _SCALING: Final = _RGB | {"interpolation": Interpolation.AREA | 0x40000 | 0x2000}
-if int(av.__version__.split(".")[0]) > 16:  # PyAV 16 has one thread, and no names of the flags
+# PyAV 16 is single-threaded and does not expose the flags above by name.
+if int(av.__version__.split(".")[0]) > 16:
     _SCALING["threads"] = 1
 
 
 def read_video(file: Path) -> tuple[NDArray[np.uint8], float]:
-    """All frames of a video file as RGB, uint8 (F, H, W, 3), and its mean frame rate in Hz.
+    """Read all frames of a video file.
 
-    Rotation is applied, HDR becomes SDR, and white is behind what is transparent. Raises VideoError
-    for a file that holds no video or frames of different sizes, OSError for one that cannot be
-    read.
+    Rotation metadata is applied, HDR is converted to SDR, and transparency is composited onto
+    white.
+
+    Args:
+        file: Path to the video.
+
+    Returns:
+        A uint8 RGB array of shape (F, H, W, 3) and the mean frame rate.
+
+    Raises:
+        VideoError: If the file is not a video or its frames differ in size.
+        OSError: If the file cannot be read.
     """
     with prefix_errors(file), ffmpeg_errors(), closing(_open(file)) as video:
-        frames = [*_pictures(video)]
+        frames = [*_rgb_frames(video)]
         if not frames or not video.rate:
-            raise VideoError("holds no frames")
+            raise VideoError("The video has no frames.")
         if len({frame.shape for frame in frames}) > 1:
-            raise VideoError("has frames of different sizes")
+            raise VideoError("The frames have different sizes.")
         return np.stack(frames), float(video.rate)
 
 
 def decode_frames(source: BinaryIO) -> Iterator[NDArray[np.uint8]]:
-    """The frames (H, W, 3) of an open video file as in `read_video`, one in memory at a time.
+    """Yield the frames (H, W, 3) of an open file one at a time, processed as in `read_video`.
 
-    Raises VideoError, whose message does not name the file.
+    Raises a VideoError, which does not name the file, if decoding fails.
     """
     with ffmpeg_errors(), closing(_open(source)) as video:
-        yield from _pictures(video)
+        yield from _rgb_frames(video)
 
 
 def sample_video(
     source: Path | BinaryIO, sampling: Sampling, rng: np.random.Generator | None
 ) -> NDArray[np.uint8]:
-    """A clip as from `sample_clip`, without its frame rate."""
+    """Sample a clip from a video, like `sample_clip`, but return only the frames.
+
+    Args:
+        source: Path to the video, or an open binary file.
+        sampling: Length, frame rate and size of the clip.
+        rng: Generator for a random start frame. If None, the clip starts at the first frame.
+
+    Returns:
+        A uint8 RGB array of shape (F, H, W, 3).
+
+    Raises:
+        VideoError: If the file is not a video, is too short, or is corrupt within the clip.
+        OSError: If the file cannot be read.
+    """
     return sample_clip(source, sampling, rng)[0]
 
 
 def sample_clip(
     source: Path | BinaryIO, sampling: Sampling, rng: np.random.Generator | None
 ) -> tuple[NDArray[np.uint8], float]:
-    """One clip of a video, uint8 RGB (F, H, W, 3), and its frames a second.
+    """Sample a clip from a video and return it with its frame rate.
 
-    Frames are scaled as little as the size needs, and the centre is cropped. Decoding begins at the
-    keyframe before the clip. Frames are found by their timestamps, so the speed is right for
-    variable frame rates. Rotation and pixel aspect ratio are applied, HDR becomes SDR, and white is
-    behind what is transparent. Raises VideoError for a file that is no video, is too short, or is
-    damaged within the clip; its message does not name the file. Raises OSError for a file that
-    cannot be read.
+    Frames are resized to cover the target size and center-cropped. Decoding starts at the keyframe
+    before the clip, and frames are selected by timestamp, so variable frame rate videos play at the
+    correct speed. Rotation and pixel aspect ratio are applied, HDR is converted to SDR, and
+    transparency is composited onto white.
+
+    Args:
+        source: Path to the video, or an open binary file.
+        sampling: Length, frame rate and size of the clip.
+        rng: Generator for a random start frame. If None, the clip starts at the first frame.
+
+    Returns:
+        A uint8 RGB array of shape (F, H, W, 3) and the clip's frame rate.
+
+    Raises:
+        VideoError: If the file is not a video, is too short, or is corrupt within the clip. The
+            message does not name the file.
+        OSError: If the file cannot be read.
     """
     with ffmpeg_errors(), closing(_open(source)) as video:
         total, rate = _length(video, sampling)
-        # The middle of each frame's interval: rounding of timestamps cannot reach the next frame.
+        # Aim at the middle of each frame so that timestamp rounding cannot select its neighbor.
         middles = [(index + Fraction(1, 2)) / rate for index in sampling.indices(total, rate, rng)]
         ticks = [video.first + int(time / video.time_base) for time in middles]
         scaler = VideoReformatter()
         size = sampling.size or (sampling.resolution, sampling.resolution)
         frames = np.stack(
-            [_fit(frame, size, video.pixel_aspect, scaler) for frame in video.frames_at(ticks)]
+            [
+                _resize_and_crop(frame, size, video.pixel_aspect, scaler)
+                for frame in video.frames_at(ticks)
+            ]
         )
         return frames, sampling.clip_rate(total, rate)
 
 
 def measure_length(source: Path, sampling: Sampling) -> tuple[int, Fraction]:
-    """A video's number of frames, and their rate in Hz; nothing is decoded. Raises as `measure`."""
+    """Return a video's frame count and rate without decoding. Raises the errors of `measure`."""
     with ffmpeg_errors(), closing(_open(source)) as video:
         return _length(video, sampling)
 
 
 def measure(source: Path, sampling: Sampling) -> tuple[float, int, Fraction]:
-    """Width / height of a video as it is shown, its number of frames, and their rate in Hz.
+    """Return a video's display aspect ratio, frame count and frame rate.
 
-    Raises VideoError for a file that is no video, OSError for one that cannot be read.
+    Raises VideoError if the file is not a video, or OSError if it cannot be read.
     """
     with ffmpeg_errors(), closing(_open(source)) as video:
         frame = next(video.frames_at([video.first]))
@@ -106,18 +143,18 @@ def _open(source: Path | BinaryIO) -> VideoReader | AnimatedPicture:
     return AnimatedPicture(source) if is_read_by_pillow(source) else VideoReader(source)
 
 
-def _pictures(video: VideoReader | AnimatedPicture) -> Iterator[NDArray[np.uint8]]:
-    """All frames (H, W, 3) as they are shown."""
-    scaler = VideoReformatter()  # `to_ndarray` alone would set one up for each frame
+def _rgb_frames(video: VideoReader | AnimatedPicture) -> Iterator[NDArray[np.uint8]]:
+    """Yield every frame as a display-ready RGB array (H, W, 3)."""
+    scaler = VideoReformatter()  # reused, since `to_ndarray` would create one per frame
     for frame in video.frames():
-        yield _upright(scaler.reformat(_opaque(frame), **_RGB).to_ndarray(), frame)
+        yield _to_display(scaler.reformat(_flatten_alpha(frame), **_RGB).to_ndarray(), frame)
 
 
 def _length(video: VideoReader | AnimatedPicture, sampling: Sampling) -> tuple[int, Fraction]:
-    """The number of frames of a video, and the frame rate in Hz.
+    """Return a video's frame count and frame rate.
 
-    In short and in slow videos, of which a clip may need each frame, frames are counted. Otherwise
-    the rate is the one stated by the file.
+    Frames are counted exactly for short or low-rate videos, where a clip may need all of them.
+    Otherwise the count is estimated from the container's frame rate.
     """
     seconds = (video.last - video.first) * video.time_base
     rate = video.rate
@@ -127,37 +164,37 @@ def _length(video: VideoReader | AnimatedPicture, sampling: Sampling) -> tuple[i
     return total, mean_rate(total, seconds, video.time_base, rate) or Fraction(sampling.fps)
 
 
-def _fit(
-    frame: av.VideoFrame, size: tuple[int, int], pixel: float, scaler: VideoReformatter
+def _resize_and_crop(
+    frame: av.VideoFrame, size: tuple[int, int], pixel_aspect: float, scaler: VideoReformatter
 ) -> NDArray[np.uint8]:
-    """The scaled centre of a frame, uint8 (*size, 3); `pixel` is width / height of a pixel."""
+    """Resize and center-crop a frame to uint8 (*size, 3), given its pixel aspect ratio."""
     rows, columns = reversed(size) if _is_rotated_90(frame) else size
-    aspect = frame.width * pixel / frame.height
+    aspect = frame.width * pixel_aspect / frame.height
     height, width = max(rows, round(columns / aspect)), max(columns, round(rows * aspect))
-    scaled = scaler.reformat(_opaque(frame), width, height, **_SCALING)
+    scaled = scaler.reformat(_flatten_alpha(frame), width, height, **_SCALING)
     top, left = (height - rows) // 2, (width - columns) // 2
-    return _upright(scaled.to_ndarray()[top : top + rows, left : left + columns], frame)
+    return _to_display(scaled.to_ndarray()[top : top + rows, left : left + columns], frame)
 
 
-def _opaque(frame: av.VideoFrame) -> av.VideoFrame:
-    """The frame, with white behind what is transparent."""
+def _flatten_alpha(frame: av.VideoFrame) -> av.VideoFrame:
+    """Composite a transparent frame onto white."""
     parts = frame.format.components
     if frame.format.name != "pal8" and not any(part.is_alpha for part in parts):
         return frame
     pixels = frame.reformat(**_RGB | {"format": "rgba"}).to_ndarray()
     if pixels[..., 3].min() == 255:
         return frame
-    shown = np.asarray(on_white(Image.fromarray(pixels)))
-    return av.VideoFrame.from_ndarray(shown, format="rgb24")
+    flattened = np.asarray(on_white(Image.fromarray(pixels)))
+    return av.VideoFrame.from_ndarray(flattened, format="rgb24")
 
 
 def _is_rotated_90(frame: av.VideoFrame) -> bool:
-    """Whether a frame is stored on its side."""
+    """Return True if the frame is stored rotated by 90 or 270 degrees."""
     return round(frame.rotation / 90) % 2 == 1
 
 
-def _upright(picture: NDArray[Any], frame: av.VideoFrame) -> NDArray[np.uint8]:
-    """The picture of a frame as it is shown: in SDR, and turned as the file states."""
-    curve = getattr(frame, "color_trc", 0)  # PyAV 16 does not tell it
-    turned: NDArray[np.uint8] = np.rot90(to_sdr(picture, curve), round(frame.rotation / 90))
-    return turned
+def _to_display(rgb: NDArray[Any], frame: av.VideoFrame) -> NDArray[np.uint8]:
+    """Convert the pixels to SDR and apply the frame's rotation metadata."""
+    curve = getattr(frame, "color_trc", 0)  # not exposed by PyAV 16
+    rotated: NDArray[np.uint8] = np.rot90(to_sdr(rgb, curve), round(frame.rotation / 90))
+    return rotated

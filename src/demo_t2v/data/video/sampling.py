@@ -1,4 +1,4 @@
-"""Which frames of a video make a clip, and the shape of a clip."""
+"""Select the frames of a video that make up a clip."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from demo_t2v.data.errors import VideoError
 if TYPE_CHECKING:
     import numpy as np
 
-_RATE_ERROR: Final = 0.01
-"""Frame rates within this share are equal: containers round timestamps."""
+_RATE_TOLERANCE: Final = 0.01
+"""Relative tolerance for comparing frame rates, needed because containers round timestamps."""
 
 
 class Shape(NamedTuple):
-    """The frames, height and width of a clip."""
+    """The frame count, height and width of a clip."""
 
     frames: int
     height: int
@@ -26,12 +26,19 @@ class Shape(NamedTuple):
 
 @dataclass(frozen=True)
 class Sampling:
-    """How a clip is cut from a video: `frames` square pictures, `fps` of them a second.
+    """Settings for sampling a clip from a video.
 
-    `resolution` is their side in pixels; `size` is another height and width. With `repeat_frames` a
-    video with fewer frames than a clip is used too. `piece` is the number of one of the clips that
-    together show a long video (`pieces`); None: a clip from anywhere. Raises VideoError for values
-    that are not positive.
+    Args:
+        frames: Number of frames per clip.
+        fps: Frame rate at which frames are sampled.
+        resolution: Height and width of square clips in pixels.
+        repeat_frames: Repeat frames if the video has fewer frames than a clip.
+        size: Optional (height, width) that overrides `resolution`.
+        piece: Index of the segment to sample from a long video (see `pieces`). If None, the clip
+            can start anywhere.
+
+    Raises:
+        VideoError: If `frames`, `fps` or `resolution` is not positive.
     """
 
     frames: int = 16
@@ -43,44 +50,49 @@ class Sampling:
 
     def __post_init__(self) -> None:
         if self.frames < 1 or self.resolution < 1 or not 0 < self.fps < math.inf:
-            given = f"{self.frames} of {self.resolution} pixels at {self.fps:g} a second"
-            raise VideoError(f"frames, fps and resolution should be positive, not {given}")
+            values = f"frames={self.frames}, fps={self.fps:g}, resolution={self.resolution}"
+            raise VideoError(
+                f"The frame count, frame rate and resolution must be positive, but got {values}."
+            )
 
     def indices(self, total: int, rate: Fraction, rng: np.random.Generator | None) -> list[int]:
-        """Indices of the clip's frames in a video of `total` frames, `rate` of them a second.
+        """Choose the clip's frame indices in a video of `total` frames at `rate` fps.
 
-        They are 1/fps seconds apart, rounded down to integers, from a random start; without `rng`,
-        from the first frame. In a video too short for that, they are spread over its length; in one
-        slower than `fps`, they are consecutive. No frame is used twice. If the video has fewer
-        frames than a clip, frames are repeated evenly with `repeat_frames`; otherwise that is a
-        VideoError.
+        Frames are 1/fps seconds apart, rounded down to an index. If the video is too short for
+        that, they are spread over its whole length, and if its rate is below `fps`, they are
+        consecutive. The start is random, or 0 if `rng` is None.
+
+        A video with fewer frames than a clip raises VideoError unless `repeat_frames` is set, in
+        which case frames are repeated evenly. No frame is repeated otherwise.
         """
         if total < (1 if self.repeat_frames else self.frames):
-            raise VideoError(f"has {total} frames, a clip takes {self.frames}")
+            raise VideoError(
+                f"The video has {total} frame{'s' * (total != 1)}, but a clip needs {self.frames}."
+            )
         step = self._step(total, rate)
         latest = int(total - 1 - (self.frames - 1) * step)
         if self.piece is not None and (pieces := self.pieces(total, rate)) > 1:
-            phase = rng.random() if rng else 0.0  # the same for all pieces, which follow closely
+            phase = rng.random() if rng else 0.0  # shared by all segments to keep them contiguous
             start = min(max(int((self.piece - 1 + phase) * total / (pieces - 1)), 0), latest)
         else:
             start = int(rng.integers(latest + 1)) if rng else 0
         return [start + int(number * step) for number in range(self.frames)]
 
     def pieces(self, total: int, rate: Fraction) -> int:
-        """The number of clips that show a whole video; 1 for one that is at most two clips long."""
+        """Return the number of clips that cover a video, or 1 if it is at most two clips long."""
         length = self.frames * max(rate / Fraction(self.fps), Fraction(1))
         return math.ceil(total / length) + 1 if total > 2 * length else 1
 
     def clip_rate(self, total: int, rate: Fraction) -> float:
-        """Frames a second of a clip of a video of `total` frames, `rate` of them a second.
+        """Return the frame rate of a clip sampled from a video of `total` frames at `rate` fps.
 
-        It is `fps`, unless the video is too short or slower.
+        The result is `fps` unless the video is too short or has a lower frame rate.
         """
         step = self._step(total, rate)
         found = float(rate / step) if step else self.fps
-        return self.fps if math.isclose(found, self.fps, rel_tol=_RATE_ERROR) else found
+        return self.fps if math.isclose(found, self.fps, rel_tol=_RATE_TOLERANCE) else found
 
     def _step(self, total: int, rate: Fraction) -> Fraction:
-        """Frames of the video from one frame of the clip to the next."""
+        """Return the stride between sampled frames, in source frames."""
         step, gaps = max(rate / Fraction(self.fps), Fraction(1)), self.frames - 1
         return Fraction(total - 1, gaps) if gaps * step > total - 1 else step

@@ -1,4 +1,4 @@
-"""Writing of videos by PyAV, which contains FFmpeg."""
+"""Write videos with PyAV, which bundles FFmpeg."""
 
 from __future__ import annotations
 
@@ -16,23 +16,24 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from demo_t2v.data.errors import VideoError
+from demo_t2v.data.video.palette import best_palette, with_palette
 
 Format = Literal["mp4", "webm", "gif", "png"]
 
-# Encoder, pixel format and encoder options; the qualities are visually lossless.
+# Encoder, pixel format and encoder options. The quality settings are visually lossless.
 _CODECS: Final[dict[str, tuple[str, str, dict[str, str]]]] = {
-    # x264's macroblock tree is not the same twice on CPUs with AVX-512.
+    # x264's macroblock tree is nondeterministic on CPUs with AVX-512.
     "mp4": ("libx264", "yuv420p", {"crf": "18", "mbtree": "0"}),
     "webm": ("libvpx-vp9", "yuv420p", {"crf": "20", "b": "0", "cpu-used": "2"}),
     "gif": ("gif", "pal8", {}),
 }
 _MAX_GIF_FPS: Final = 50
 _BT709: Final = 1
-"""FFmpeg's number of matrix, primaries and transfer curve alike."""
+"""FFmpeg's ID for BT.709, shared by the color matrix, primaries and transfer function."""
 
 
 class FrameSequence(Protocol):
-    """An array of RGB frames, uint8 (F, H, W, 3), or an object that makes one frame at a time."""
+    """A uint8 RGB array of shape (F, H, W, 3), or an array-like that yields frames lazily."""
 
     @property
     def dtype(self) -> np.dtype[Any]: ...
@@ -48,11 +49,18 @@ def write_video(
     fps: int,
     format: Format,  # noqa: A002
 ) -> None:
-    """Write RGB `frames`, uint8 of shape (F, H, W, 3), to `file`, whatever the name's ending.
+    """Write RGB frames to a video file.
 
-    mp4 is H.264 and webm VP9, both yuv420p in the colours of BT.709. gif loops endlessly. png is a
-    folder of `0000.png`, `0001.png` ... without `fps`. Raises VideoError for frames that the format
-    cannot hold, OSError when the file cannot be written completely.
+    Args:
+        frames: uint8 frames of shape (F, H, W, 3).
+        file: Output path. Its extension is ignored.
+        fps: Frame rate. Ignored for `png`.
+        format: `mp4` (H.264) or `webm` (VP9), both yuv420p in BT.709; `gif`, which loops forever;
+            or `png`, a folder of `0000.png`, `0001.png`, and so on.
+
+    Raises:
+        VideoError: If the format does not support the frames or the frame rate.
+        OSError: If the file cannot be written completely.
     """
     if (
         frames.dtype != np.uint8
@@ -60,7 +68,9 @@ def write_video(
         or frames.shape[-1] != 3
         or not len(frames)
     ):
-        raise VideoError(f"frames should be uint8 (F, H, W, 3), not {frames.dtype} {frames.shape}")
+        raise VideoError(
+            f"Expected uint8 frames of shape (F, H, W, 3), but got {frames.dtype} {frames.shape}."
+        )
     check_format(format, fps, frames.shape[1], frames.shape[2])
     if format == "png":
         file.mkdir()
@@ -68,15 +78,15 @@ def write_video(
             Image.fromarray(frame).save(file / f"{index:04d}.png")
         return
     _encode(frames, str(file.absolute()), fps, format)
-    # FFmpeg may lose an error that comes while a file is being closed, as on a full disk.
+    # FFmpeg can swallow errors, such as a full disk, that occur while closing the file.
     written = _count_packets(file)
     if written != len(frames):
-        lost = f"only {written} of {len(frames)} frames were written; is the disk full?"
-        raise OSError(errno.EIO, lost, str(file))
+        message = f"Only {written} of {len(frames)} frames were written. Is the disk full?"
+        raise OSError(errno.EIO, message, str(file))
 
 
 def gif_bytes(frames: NDArray[np.uint8], fps: float) -> bytes:
-    """RGB frames, uint8 (F, H, W, 3), as a GIF that loops, of at most 50 frames a second."""
+    """Encode uint8 RGB frames (F, H, W, 3) as a looping GIF, capped at 50 fps."""
     stream = io.BytesIO()
     rate = Fraction(min(fps, _MAX_GIF_FPS)).limit_denominator(1000)
     _encode(frames, stream, rate, "gif")
@@ -89,7 +99,7 @@ def _encode(
     fps: int | Fraction,
     format: str,  # noqa: A002
 ) -> None:
-    """Write the frames by FFmpeg to a file, or to an open stream."""
+    """Encode the frames to a file or an open stream."""
     codec, pixels, options = _CODECS[format]
     muxing = {"mp4": {"movflags": "+faststart"}, "webm": {"fflags": "+bitexact"}}.get(format, {})
     with av.open(target, "w", format=format, options=muxing) as container:
@@ -97,43 +107,44 @@ def _encode(
         assert isinstance(stream, av.VideoStream)
         stream.height, stream.width = frames.shape[1:3]
         stream.pix_fmt = pixels
-        pictures = _timed(frames, fps)
+        av_frames = _with_timestamps(frames, fps)
         if format == "gif":
-            from demo_t2v.data.video.palette import best_palette, with_palette
-
-            pictures = with_palette(pictures, best_palette(_timed(frames, fps)))
+            av_frames = with_palette(av_frames, best_palette(_with_timestamps(frames, fps)))
         else:
-            pictures = _as_bt709(pictures, stream)
-        for picture in pictures:
-            container.mux(stream.encode(picture))
+            av_frames = _as_bt709(av_frames, stream)
+        for av_frame in av_frames:
+            container.mux(stream.encode(av_frame))
         container.mux(stream.encode())
 
 
 def check_format(format: str, fps: int, height: int, width: int) -> None:  # noqa: A002
-    """Raise VideoError unless `format` can hold pictures of this size at this rate."""
+    """Raise VideoError unless `format` supports the given frame size and rate."""
     if format not in get_args(Format):
-        raise VideoError(f"format {format!r} is unknown: use one of {', '.join(get_args(Format))}")
+        raise VideoError(f"Unknown format {format!r}. Use one of {', '.join(get_args(Format))}.")
     if format in ("mp4", "webm") and (height % 2 or width % 2):
         raise VideoError(
-            f"{format} needs an even width and height, not {width}x{height}; gif and png take any"
+            f"{format} needs an even width and height, but got {width}x{height}. Use gif or png "
+            "for odd sizes."
         )
     if format == "gif" and fps > _MAX_GIF_FPS:
-        raise VideoError(f"gif plays at most {_MAX_GIF_FPS} frames a second, not {fps}")
+        raise VideoError(f"GIF supports at most {_MAX_GIF_FPS} fps, but got {fps}.")
 
 
-def _timed(frames: FrameSequence, fps: int | Fraction) -> Iterator[av.VideoFrame]:
+def _with_timestamps(frames: FrameSequence, fps: int | Fraction) -> Iterator[av.VideoFrame]:
     for index, frame in enumerate(frames):
-        picture = av.VideoFrame.from_ndarray(np.ascontiguousarray(frame), format="rgb24")
-        picture.pts, picture.time_base = index, 1 / Fraction(fps)
-        yield picture
+        av_frame = av.VideoFrame.from_ndarray(np.ascontiguousarray(frame), format="rgb24")
+        av_frame.pts, av_frame.time_base = index, 1 / Fraction(fps)
+        yield av_frame
 
 
-def _as_bt709(pictures: Iterator[av.VideoFrame], stream: av.VideoStream) -> Iterator[av.VideoFrame]:
-    """The pictures in the colours of BT.709, which players expect; the stream states them too."""
+def _as_bt709(
+    av_frames: Iterator[av.VideoFrame], stream: av.VideoStream
+) -> Iterator[av.VideoFrame]:
+    """Convert frames to BT.709, which players expect, and tag the stream accordingly."""
     stream.colorspace = stream.color_primaries = stream.color_trc = _BT709
     stream.color_range = ColorRange.MPEG
-    for picture in pictures:
-        yield picture.reformat(
+    for av_frame in av_frames:
+        yield av_frame.reformat(
             format=stream.pix_fmt,
             dst_colorspace=Colorspace.ITU709,
             dst_color_range=ColorRange.MPEG,
