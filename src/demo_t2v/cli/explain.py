@@ -1,4 +1,4 @@
-"""`demo-t2v explain`: a picture of a video's motion and of what the motion prompt does to it."""
+"""`demo-t2v explain`: visualize a video's motion and the effect of its motion prompt."""
 
 from __future__ import annotations
 
@@ -15,11 +15,20 @@ from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import inference_options
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
-from demo_t2v.inference.jobs import check_prompt, make_jobs
+from demo_t2v.core.messages import log_once
+from demo_t2v.inference.built_in_limits import express_speed_in_words, warn_about_size
+from demo_t2v.inference.default_model import (
+    built_in_argument,
+    choose_base_model,
+    choose_model,
+    substitute_prompt,
+)
+from demo_t2v.inference.jobs import check_prompt, make_jobs, motion_text
+from demo_t2v.inference.routing import model_of_video
 from demo_t2v.inference.workload import check_speed
 from demo_t2v.model_zoo.resolve import resolve
 
-_FIXED: Final = {"height", "width", "format", "cache"}
+_UNSUPPORTED: Final = {"height", "width", "format", "cache"}
 
 
 @takes_options(
@@ -27,44 +36,48 @@ _FIXED: Final = {"height", "width", "format", "cache"}
     *(
         key
         for key, (_, option) in inference_options().items()
-        if option.shapes_video and key not in _FIXED
+        if option.shapes_video and key not in _UNSUPPORTED
     ),
 )
 def explain(
     source: Annotated[
         str,
         typer.Argument(
-            metavar="PROMPT|VIDEO", help="A prompt in quotes, a video file or a folder of frames."
+            metavar="PROMPT|VIDEO", help="A quoted prompt, a video file or a folder of frames."
         ),
     ],
-    prompt: Annotated[str | None, typer.Option(help="Prompt of the video.")] = None,
+    prompt: Annotated[str | None, typer.Option(help="Prompt that describes VIDEO.")] = None,
     against: Annotated[
         str | None,
-        typer.Option(help="Second motion prompt, to compare with (default: the negative prompt)."),
+        typer.Option(help="Motion prompt to compare against. Default: the negative prompt."),
     ] = None,
-    out: Annotated[Path, typer.Option(metavar="FILE.png", help="Picture to write.")] = Path(
+    out: Annotated[Path, typer.Option(metavar="FILE.png", help="Output image.")] = Path(
         "explanation.png"
     ),
     **options: Any,
 ) -> None:
-    """Draw frames, optical flow, motion attention, and what a second motion prompt changes."""
+    """Visualize optical flow, motion attention and the effect of a second motion prompt."""
     from demo_t2v.data.folder import kind
 
     file = Path(source)
-    is_file = os.path.exists(source)  # noqa: PTH110 - of a text, which may be too long for a path
+    is_file = os.path.exists(source)  # noqa: PTH110 - a prompt may be too long for Path.exists
     video = file if is_file or kind(file) == "video" else None
     text = _prompt(source, video, prompt)
     given: InferenceConfig = load(InferenceConfig, None, (), given_options(options))
+    if "model" not in given.model_fields_set:
+        given, text, against = _route(given, text, against, video)
     model = resolve(given.model, demo_only=True)
     config = model.complete(given)
-    (job,) = make_jobs([("1", text)], 1, config.seed, config)
-    check_speed([job])
+    jobs = make_jobs([("1", text)], 1, config.seed, config)
+    job = express_speed_in_words(jobs, model, config)[0].effective
+    check_speed([job], model)
 
     from demo_t2v.inference.runner import Runner
     from demo_t2v.visualization import explanation
 
     check_picture("--out", out)
     explanation.check_explainable(model, config, job, against, video is not None)
+    warn_about_size(model, config)
     frames = None if video is None else explanation.read_clip(video, config)
     runner = Runner.load(model, config)
     if frames is None:
@@ -80,13 +93,33 @@ def explain(
     typer.echo(out)
 
 
+def _route(
+    config: InferenceConfig, prompt: str, against: str | None, video: Path | None
+) -> tuple[InferenceConfig, str, str | None]:
+    """Choose the built-in model, and return the config, prompt and `against` that it can show."""
+    motion = motion_text(config.motion, config.motion_prompt)
+    model = (
+        choose_base_model(config)
+        or (model_of_video(video) if video else None)
+        or choose_model(prompt, [motion or prompt, *filter(None, [against])], config)
+    )
+    first = substitute_prompt(model.name, prompt, motion, config)
+    second = substitute_prompt(model.name, first.prompt, against, config)
+    for line in filter(None, (model.reason, first.message, second.message)):
+        log_once(line)
+    changes: dict[str, Any] = {"model": built_in_argument(model.name)}
+    if first.motion != motion:
+        changes |= {"motion": None, "motion_prompt": first.motion}
+    return config.model_copy(update=changes), first.prompt, second.motion
+
+
 def _prompt(source: str, video: Path | None, prompt: str | None) -> str:
-    """The prompt. Raises UserError where it is missing or given twice."""
+    """Return the prompt. Raises UserError if it is missing or given twice."""
     if video is None and prompt is not None:
-        raise UserError("a prompt and --prompt are both given: give one of them")
+        raise UserError("The prompt was given both as an argument and with --prompt. Remove one.")
     if video is None:
         return check_prompt(source)
     if prompt is None:
         command = f"demo-t2v explain {shlex.quote(source)} --prompt TEXT"
-        raise UserError(f"{source}: the prompt of this video is needed; write `{command}`")
+        raise UserError(f"{source} is a video, so its prompt is required. Run `{command}`.")
     return check_prompt(prompt, "--prompt")

@@ -1,4 +1,4 @@
-"""The command `demo-t2v generate`."""
+"""`demo-t2v generate`: generate videos from prompts."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from demo_t2v.core.launch import is_launched
 
 _EXAMPLES: Final = """Examples:
 
-demo-t2v generate "a rocket falls quickly at night"
+demo-t2v generate "a dog runs in the park"
 
-demo-t2v generate "a frog in the sky" --motion "0: a frog falls" --motion "8: a frog grows"
+demo-t2v generate "a cat in the snow" --motion "0: walks" --motion "8: jumps"
 
 demo-t2v generate --prompts list.csv --repeat 2 -o videos"""
 SETTINGS: Final = {"epilog": _EXAMPLES}
@@ -28,12 +28,13 @@ def generate(
         list[str] | None,
         typer.Argument(
             metavar="[PROMPT] [KEY=VALUE]...",
-            help="What the video shows, in quotes; and any key of the configuration.",
+            help="The prompt in quotes, followed by any config overrides.",
             show_default=False,
         ),
     ] = None,
     prompt: Annotated[
-        str | None, typer.Option(metavar="TEXT", help="Another way to give the prompt.")
+        str | None,
+        typer.Option(metavar="TEXT", help="The prompt, as an alternative to the argument."),
     ] = None,
     config: ConfigFile = None,
     overwrite: Overwrite = False,
@@ -41,9 +42,9 @@ def generate(
     quiet: Quiet = False,
     **options: Any,
 ) -> None:
-    """Make a video from a prompt, or one from each prompt of a file.
+    """Generate a video from a prompt, or one for each prompt in a file.
 
-    Existing videos are not made again. Without a prompt, a terminal asks for one after another.
+    Existing videos are skipped. Without a prompt, the command runs interactively.
     """
     settings = read_settings(config, words or [], prompt, options)
     has_prompt = settings.prompt is not None or settings.infer_dataset.csv_path is not None

@@ -1,4 +1,4 @@
-"""`demo-t2v grid`: each content prompt with each motion prompt, and one video of all."""
+"""`demo-t2v grid`: combine content prompts with motion prompts in a contact sheet."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from demo_t2v.cli.options import (
 from demo_t2v.cli.reporting import reported
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import inference_options
-from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.inference.grid import Grid, check_grid, keep_sheet, read_grid
+from demo_t2v.inference.routing import prepare_workload
 from demo_t2v.inference.workload import Workload
 
 _REPLACED: Final = {
@@ -28,7 +28,7 @@ _REPLACED: Final = {
     "motion",
     "motion_prompt",
 }
-"""Options of `generate` in whose place a grid has its own."""
+"""Options of `generate` that the grid's rows and columns replace."""
 
 
 @takes_options(*(key for key in inference_options() if key not in _REPLACED))
@@ -36,13 +36,13 @@ def grid(
     content: Annotated[
         list[str],
         typer.Option(
-            metavar="FILE|TEXT", help="Content prompt of a column, or a file of them. Repeatable."
+            metavar="FILE|TEXT", help="Content prompt for a column, or a prompt file. Repeatable."
         ),
     ],
     motion: Annotated[
         list[str],
         typer.Option(
-            metavar="FILE|TEXT", help="Motion prompt of a row, or a file of them. Repeatable."
+            metavar="FILE|TEXT", help="Motion prompt for a row, or a prompt file. Repeatable."
         ),
     ],
     overrides: Annotated[
@@ -54,9 +54,9 @@ def grid(
     quiet: Quiet = False,
     **options: Any,
 ) -> None:
-    """Combine each content prompt with each motion prompt, and show all videos in one.
+    """Generate every combination of content and motion prompts, and tile them in one video.
 
-    Existing videos are not made again.
+    Existing videos are skipped.
     """
     settings: InferenceConfig = load(
         InferenceConfig, config, overrides or [], given_options(options)
@@ -64,15 +64,15 @@ def grid(
     videos = read_grid(content, motion)
     check_grid(settings)
     jobs = videos.jobs(settings.seed, settings)
-    work = Workload.prepare(select_default_model(settings, jobs), jobs, overwrite)
+    work = prepare_workload(settings, jobs, overwrite, share_model=True)
     finish = partial(_write_sheet, videos, work, overwrite)
     with reported(work, as_json, finish, quiet) as display:
         work.run(display)
 
 
 def _write_sheet(grid: Grid, work: Workload, overwrite: bool) -> dict[str, str]:
-    """Write the contact sheet beside the videos."""
-    from demo_t2v.visualization.video_grid import write_sheet  # FFmpeg loads slowly
+    """Write the contact sheet next to the videos."""
+    from demo_t2v.visualization.video_grid import write_sheet  # imports PyAV
 
     file = keep_sheet(work.folder, work.jobs, partial(write_sheet, grid), overwrite)
     return {"grid": str(file)}

@@ -1,4 +1,4 @@
-"""The command `demo-t2v info`: a model's networks, the device, and the memory of each plan."""
+"""`demo-t2v info`: a model's components, the device, and memory estimates."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from demo_t2v.cli.terminal import print_tables
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.devices import name_and_memory, resolve_device
+from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.model_zoo.memory import peak, plans, read_networks, readable_size, requested
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.model_zoo.resolve import resolve
@@ -23,12 +24,14 @@ from demo_t2v.model_zoo.resolve import resolve
     "model", "num_frames", "window_frames", "height", "width", "device", "dtype", batch_size=1
 )
 def info(
-    as_json: Annotated[bool, typer.Option("--json", help="One JSON object on stdout.")] = False,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print one JSON object to stdout.")
+    ] = False,
     **options: Any,
 ) -> None:
-    """List a model's networks and estimate the memory for a video, without loading weights."""
-    config: InferenceConfig = load(InferenceConfig, None, (), given_options(options))
-    resolve_device(config.device, config.dtype)  # refuses a missing one before any download
+    """List a model's components and estimate its memory use, without loading weights."""
+    config = select_default_model(load(InferenceConfig, None, (), given_options(options)))
+    resolve_device(config.device, config.dtype)  # reject an unavailable device before downloading
     model = resolve(config.model, device=config.device, dtype=config.dtype)
     report = _report(model, config)
     if as_json:
@@ -38,7 +41,7 @@ def info(
 
 
 def _report(model: ModelInfo, config: InferenceConfig) -> dict[str, Any]:
-    """Sizes in bytes, as JSON values."""
+    """Build the report as JSON values. Sizes are in bytes."""
     vocabulary = Vocabulary.read(model.components)
     networks = read_networks(model.folder)
     request = requested(model, model.complete(config), config.batch_size)
@@ -76,18 +79,18 @@ def _report(model: ModelInfo, config: InferenceConfig) -> dict[str, Any]:
 
 def _print(report: Mapping[str, Any]) -> None:
     video, device = report["video"], report["device"]
-    networks = Table("part", "class", title=f"{report['model']}, {report['dtype']}")
-    networks.add_column("parameters, M", justify="right")
+    networks = Table("component", "class", title=f"{report['model']}, {report['dtype']}")
+    networks.add_column("parameters (M)", justify="right")
     networks.add_column("MiB", justify="right")
     for network in report["parts"]:
         millions, size = network["parameters"] / 1e6, network["bytes"] / 2**20
         networks.add_row(network["name"], network["class"], f"{millions:.2f}", f"{size:.1f}")
     print_tables(networks)
     if report["words"] is not None:
-        typer.echo(f"knows {len(report['words'])} words: {' '.join(report['words'])}")
+        typer.echo(f"Vocabulary ({len(report['words'])} words): {' '.join(report['words'])}")
     typer.echo(f"{device['name']} with {readable_size(device['bytes'])}")
-    what = f"{video['batch_size']} x {video['frames']} frames, {video['height']}x{video['width']}"
-    table = Table("plan", title=f"estimated peak, {what}")
+    shape = f"{video['batch_size']} x {video['frames']} frames, {video['height']}x{video['width']}"
+    table = Table("strategy", title=f"Estimated peak memory, {shape}")
     table.add_column("peak", justify="right")
     table.add_column("fits")
     for plan in report["plans"]:

@@ -1,10 +1,10 @@
-"""The command `demo-t2v learn-motion`: a motion word from clips."""
+"""`demo-t2v learn-motion`: learn a motion token from clips."""
 
 from __future__ import annotations
 
 import math
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -12,8 +12,20 @@ from demo_t2v.cli.options import given, given_options, takes_options
 from demo_t2v.cli.terminal import only_reports_on_stdout, progress
 from demo_t2v.conditioning.motion_words import check_name
 from demo_t2v.config import InferenceConfig, load
+from demo_t2v.core.messages import log_once, quoted
+from demo_t2v.inference.default_model import (
+    ModelChoice,
+    built_in_argument,
+    choose_model,
+    substitute_prompt,
+)
+from demo_t2v.inference.routing import model_of_video
+from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 from demo_t2v.model_zoo.fingerprint import cache
 from demo_t2v.model_zoo.resolve import resolve
+
+if TYPE_CHECKING:
+    from demo_t2v.training.config import MotionWordTrainConfig
 
 
 @takes_options("model", "seed")
@@ -24,25 +36,32 @@ def learn_motion(
             metavar="CLIPS...", help="1 to 8 videos or folders of frames.", show_default=False
         ),
     ],
-    name: Annotated[str, typer.Option(help="Motion prompts have the word as `<NAME>`.")],
+    name: Annotated[
+        str, typer.Option(help="Name of the token, written as `<NAME>` in motion prompts.")
+    ],
     content: Annotated[
         str | None,
         typer.Option(
-            metavar="TEXT", help="What the clips show, without a motion, as `a frog on the grass`."
+            metavar="TEXT",
+            help="What the clips show, without the motion, such as `a dog in the park`.",
         ),
     ] = None,
     out: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Default: NAME.safetensors.")
+        Path | None, typer.Option(metavar="FILE", help="Output file. Default: NAME.safetensors.")
     ] = None,
     steps: Annotated[int | None, typer.Option(min=1, help="Training steps.")] = None,
-    vectors: Annotated[int | None, typer.Option(min=1, max=16, help="Vectors of the word.")] = None,
+    vectors: Annotated[
+        int | None, typer.Option(min=1, max=16, help="Number of embedding vectors.")
+    ] = None,
     lr: Annotated[float | None, typer.Option(min=0, help="Learning rate.")] = None,
-    overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace the file.")] = False,
+    overwrite: Annotated[
+        bool, typer.Option("--overwrite", help="Overwrite the output file.")
+    ] = False,
     **options: Any,
 ) -> None:
-    """Learn a motion from clips as a word for motion prompts.
+    """Learn a motion from clips as a token for motion prompts.
 
-    Only the word's vectors are trained. An interrupted run resumes with the same command.
+    Only the token's embeddings are trained. Run the same command to resume an interrupted run.
     """
     with only_reports_on_stdout() as report:
         from demo_t2v.training.config import MotionWordTrainConfig
@@ -53,6 +72,8 @@ def learn_motion(
         settings |= {"name": name, "content": content, "seed": base.seed}
         settings["log_dir"] = cache() / "motion-words"
         config: MotionWordTrainConfig = load(MotionWordTrainConfig, None, (), settings)
+        if "model" not in base.model_fields_set:
+            base, config = _route(base, config, clips)
         model = resolve(base.model, demo_only=True)
         from demo_t2v.training.motion_words import learn_motion_word
 
@@ -62,5 +83,22 @@ def learn_motion(
                 losses.append(line.get("loss", math.nan))  # absent if all steps were skipped
                 bar.update(int(line["step"]), f"loss {losses[-1]:.3f}")
         for first in losses[:1]:
-            typer.echo(f"loss {first:.3f} at first, {losses[-1]:.3f} at the end", err=True)
+            typer.echo(f"Loss went from {first:.3f} to {losses[-1]:.3f}.", err=True)
         print(file, file=report)
+
+
+def _route(
+    base: InferenceConfig, config: MotionWordTrainConfig, clips: list[Path]
+) -> tuple[InferenceConfig, MotionWordTrainConfig]:
+    """Choose the built-in model by the content prompt, or else by the origin of the clips."""
+    if config.content:
+        model = choose_model(config.content)
+        content = substitute_prompt(model.name, config.content, f"<{config.name}>")
+        config = config.model_copy(update={"content": content.prompt})
+        if content.message:
+            log_once(f"Using {quoted(content.prompt)} as --content, the nearest known prompt.")
+    else:
+        model = model_of_video(clips[0]) or ModelChoice(DEFAULT_MODEL)
+    if model.reason:
+        log_once(model.reason)
+    return base.model_copy(update={"model": built_in_argument(model.name)}), config

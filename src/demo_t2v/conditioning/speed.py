@@ -1,10 +1,10 @@
-"""The speed of a motion, set by a calibrated number.
+"""Control the speed of a motion with a calibrated scalar.
 
-This number, the knob, moves the motion states along a line: at -1 they are those of the prompt with
-the word "slowly", at 0 those of the plain prompt, and at 1 those of the prompt with "quickly".
-Directions between the embeddings of two prompts control an attribute continuously, as Concept
-Sliders (arXiv 2311.12092) do with weights. A calibration has the speeds of a model's videos at some
-knobs. The knob of a speed is interpolated between them.
+This scalar, the knob, interpolates the motion embeddings linearly: -1 gives the embeddings of the
+prompt with "slowly", 0 the plain prompt, and 1 the prompt with "quickly". The direction between the
+embeddings of two prompts controls an attribute continuously, much as Concept Sliders (arXiv
+2311.12092) do in weight space. A calibration stores the measured speed of a model's videos at
+several knob values, and the knob for a requested speed is interpolated from them.
 """
 
 from __future__ import annotations
@@ -22,49 +22,67 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import quoted
 
 FILE: Final = "speed.json"
-"""The calibration's file in a model folder."""
+"""Name of the calibration file in a model folder."""
+NAMED_SPEEDS: Final = {"slow": -1.0, "slowly": -1.0, "fast": 1.0, "quickly": 1.0}
+"""Words that are accepted as a speed, and their knob values."""
 _SPEED: Final = re.compile(r"(\d+\.?\d*|\.\d+)\s*(px|sides/s|x)", re.ASCII)
 
-_ROUNDED: Final = 0.005
-"""Largest relative error of a number with three digits, as messages have the ends of a range."""
+_RANGE_TOLERANCE: Final = 0.005
+"""Error messages round the calibrated range to three digits, and those values must be accepted."""
 
 
 class SpeedError(UserError):
-    """A speed that the model cannot make; the message is one line."""
+    """Raised for a speed that the model cannot generate."""
+
+
+def parse_speed(speed: str) -> tuple[float, str]:
+    """Split a speed such as `2.5px` into its number and unit. Raises SpeedError."""
+    found = _SPEED.fullmatch(speed.strip())
+    if found is None:
+        raise SpeedError(
+            f"Invalid speed {quoted(speed)}. Use slow, fast, pixels per frame (2.5px), frame "
+            "widths per second (0.25sides/s) or a multiple of the normal speed (1.4x)."
+        )
+    return float(found[1]), found[2]
 
 
 @dataclass(frozen=True)
 class SpeedWords:
-    """The words for speed in a model's captions, and their position."""
+    """The speed adverbs in a model's captions, and their position in a caption."""
 
     slow: str
-    """The word at knob -1."""
+    """The adverb at knob -1."""
     fast: str
-    """The word at knob 1."""
+    """The adverb at knob 1."""
     before: tuple[str, ...] = ()
-    """The word stands before the first of these phrases, or else at the end of the prompt."""
+    """The adverb is inserted before the first of these phrases, or at the end of the prompt."""
 
     def steer(self, prompt: MotionPrompt, knob: float) -> Blend | Timeline:
-        """A motion prompt at a knob: a blend, or a timeline of blends.
+        """Set the speed of a motion prompt.
 
-        Where a prompt has one of the words, it is replaced.
+        Args:
+            prompt: A motion prompt, blend or timeline. Any speed adverb in it is replaced.
+            knob: -1 for the slow adverb, 0 for none, 1 for the fast one, or a value in between.
+
+        Returns:
+            A blend, or a timeline of blends.
         """
         if isinstance(prompt, Timeline):
-            blends = tuple(self._steer_blend(as_blend(one), knob) for one in prompt.prompts)
+            blends = tuple(self._steer_blend(as_blend(part), knob) for part in prompt.prompts)
             return replace(prompt, prompts=blends)
         return self._steer_blend(as_blend(prompt), knob)
 
     def _steer_blend(self, blend: Blend, knob: float) -> Blend:
-        share, word = abs(knob), self.slow if knob < 0 else self.fast
+        amount, word = abs(knob), self.slow if knob < 0 else self.fast
         prompts: list[str] = []
         weights: list[tuple[float, float]] = []
         for prompt, (first, last) in zip(blend.prompts, blend.ends, strict=True):
             prompts += [self._with_word(prompt, ""), self._with_word(prompt, word)]
-            weights += [(part * first, part * last) for part in (1 - share, share)]
+            weights += [(part * first, part * last) for part in (1 - amount, amount)]
         return Blend(tuple(prompts), tuple(weights))
 
     def _with_word(self, prompt: str, word: str) -> str:
-        """The prompt with `word` in place of a word of speed."""
+        """Return the prompt with `word` as its only speed adverb."""
         words = "|".join(map(re.escape, (self.slow, self.fast)))
         plain = re.sub(rf"\s*\b({words})\b", "", prompt).strip()
         if not word:
@@ -76,37 +94,47 @@ class SpeedWords:
 
 @dataclass(frozen=True)
 class SpeedCalibration:
-    """The speeds of a model's videos at K knobs, with its default size and settings.
+    """Measured speeds of a model's videos at several knob values, using its default settings.
 
-    `pipe.speed_calibration` is that of a model. With it a motion prompt gets a speed:
+    A pipeline exposes its calibration as `pipe.speed_calibration`:
 
         speeds = pipe.speed_calibration
         knob = speeds.knob("3px", side=128, fps=8)
         pipe(prompt, motion_prompt=speeds.words.steer(prompt, knob))
 
-    Raises SpeedError for numbers that are not finite or do not rise, and for lists that differ in
-    length.
+    Raises:
+        SpeedError: If the sequences differ in length, or are not finite and strictly increasing.
     """
 
     words: SpeedWords
     knobs: tuple[float, ...]
     sides_per_frame: tuple[float, ...]
-    """Speed of a thing that moves across, in frame sides a frame, at each knob."""
+    """Speed of an object that crosses the frame at each knob value, in frame widths per frame."""
     factors: tuple[float, ...]
-    """Speed of other motions at each knob, relative to that at knob 0."""
+    """Speed of other motions at each knob value, relative to knob 0."""
 
     def __post_init__(self) -> None:
         curves = (self.knobs, self.sides_per_frame, self.factors)
         if len(self.knobs) < 2 or len(set(map(len, curves))) > 1:
-            raise SpeedError("each list should have as many numbers, 2 or more")
-        import numpy as np  # too slow for a command's help
+            raise SpeedError("The lists must have the same length, with at least 2 values each.")
+        import numpy as np  # kept off the `--help` path
 
         if not np.isfinite(curves).all() or not (np.diff(curves) > 0).all():
-            raise SpeedError("knobs and speeds should be finite and rise")
+            raise SpeedError("Knob values and speeds must be finite and strictly increasing.")
 
     @classmethod
     def read(cls, folder: Path) -> Self | None:
-        """The calibration in a model folder, if it has one. Raises SpeedError."""
+        """Read the calibration of a model.
+
+        Args:
+            folder: The model folder.
+
+        Returns:
+            The calibration, or None if the folder has none.
+
+        Raises:
+            SpeedError: If the file is invalid.
+        """
         file = folder / FILE
         if not file.is_file():
             return None
@@ -116,39 +144,43 @@ class SpeedCalibration:
             words = SpeedWords(**(words | {"before": tuple(words["before"])}))
             return cls(words, **{key: tuple(curve) for key, curve in entries.items()})
         except (OSError, ValueError, TypeError, AttributeError, KeyError) as error:
-            raise SpeedError(f"{file}: is no speed calibration ({error})") from None
+            raise SpeedError(f"{file} is not a valid speed calibration: {error}") from None
 
     def write(self, folder: Path) -> None:
-        """Write the file of a model folder. Raises OSError."""
+        """Write the calibration to `speed.json` in the model folder `folder`."""
         text = json.dumps(asdict(self), indent=1) + "\n"
         with atomic_write(folder / FILE) as partial:
             partial.write_text(text, encoding="utf-8")
 
     def knob(self, speed: str, side: int, fps: float) -> float:
-        """The knob of a speed: `2.5px` (pixels a frame), `0.25sides/s` (frame sides a second) or
-        `1.4x` (times the usual speed).
+        """Convert a speed to a knob value.
 
-        `side` is that of a frame in pixels, `fps` the frames per second of the file. Raises
-        SpeedError for another form, and outside the calibrated range.
+        Args:
+            speed: `slow`, `fast`, pixels per frame (`2.5px`), frame widths per second
+                (`0.25sides/s`) or a multiple of the normal speed (`1.4x`).
+            side: The frame size in pixels.
+            fps: The frame rate of the video.
+
+        Returns:
+            The knob value for `SpeedWords.steer`.
+
+        Raises:
+            SpeedError: If the speed is malformed or outside the calibrated range.
         """
-        found = _SPEED.fullmatch(speed.strip())
-        if found is None:
-            raise SpeedError(
-                f"speed: {quoted(speed)} is no speed; write pixels a frame as 2.5px, frame sides a "
-                "second as 0.25sides/s, or times the usual speed as 1.4x"
-            )
+        if speed in NAMED_SPEEDS:
+            return NAMED_SPEEDS[speed]
+        number, unit = parse_speed(speed)
         import numpy as np
 
-        number, unit = float(found[1]), found[2]
         curve, scale = {
             "px": (self.sides_per_frame, side),
             "sides/s": (self.sides_per_frame, fps),
             "x": (self.factors, 1.0),
         }[unit]
         low, high = curve[0] * scale, curve[-1] * scale
-        if not low * (1 - _ROUNDED) <= number <= high * (1 + _ROUNDED):
+        if not low * (1 - _RANGE_TOLERANCE) <= number <= high * (1 + _RANGE_TOLERANCE):
             raise SpeedError(
-                f"speed: {speed.strip()} is outside the calibrated range; "
-                f"choose from {low:.3g}{unit} to {high:.3g}{unit}"
+                f"Speed {speed.strip()} is outside the calibrated range. "
+                f"Choose a value from {low:.3g}{unit} to {high:.3g}{unit}."
             )
         return float(np.interp(number / scale, curve, self.knobs))

@@ -1,66 +1,191 @@
-"""The built-in model of a command that names none."""
+"""Choose the built-in model for a prompt, and the nearest prompt that this model can show.
+
+Both decisions apply only when the user names no model. They depend on the text alone and do not
+import torch. `inference.routing` applies them to the jobs of a command.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Final
 
-from demo_t2v.conditioning.vocabulary import Vocabulary, tokens
+from demo_t2v.conditioning.blend import MotionPromptError
+from demo_t2v.conditioning.grammar import grammar_of
+from demo_t2v.conditioning.motion_segments import segment_texts
+from demo_t2v.conditioning.motion_text import read_motion
+from demo_t2v.conditioning.prompt_parser import Motion, parse_prompt
+from demo_t2v.conditioning.speed import NAMED_SPEEDS
+from demo_t2v.conditioning.substitution import PromptRewriter
+from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
+from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
-from demo_t2v.core.messages import log_once
+from demo_t2v.core.messages import quoted
 from demo_t2v.inference.jobs import Job
-from demo_t2v.inference.manifest import open_manifest
-from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.loaders.base_model import built_in_base
+from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, built_in_folder
 
-_OTHER: Final = "sprites"
+SECOND_MODEL: Final = "sprites"
+"""The model for subjects, motions and options that the default model lacks."""
+_DEFAULT_FRAMES: Final = 16
+_MAX_PROMPT_SHOWN: Final = 80
 
 
-def select_default_model(config: InferenceConfig, jobs: Sequence[Job]) -> InferenceConfig:
-    """The configuration with `toys`, where no model is named.
+@dataclass(frozen=True)
+class ModelChoice:
+    """The name of a built-in model, and why it was chosen."""
 
-    It is `sprites` where that knows more of what the prompts say, for speeds, and for adapters and
-    motion words, which were learned for it. A line says so where words remain that it does not
-    know; the report of a run names the model in any case. A folder that has some of the videos goes
-    on with their model.
+    name: str
+    reason: str = ""
+    """A sentence for the user; empty for the default model."""
+
+
+@dataclass(frozen=True)
+class Substitute:
+    """The prompts to generate in place of the typed ones."""
+
+    prompt: str
+    motion: str | None
+    message: str = ""
+    """What was replaced and why; empty if the prompts are unchanged."""
+
+
+def choose_model(
+    prompt: str, motion: str | Sequence[str] | None = None, config: InferenceConfig | None = None
+) -> ModelChoice:
+    """Choose the built-in model for a prompt.
+
+    A LoRA or motion token selects its base model. Otherwise the subject decides. If both models
+    have the subject, the default model is used unless only `sprites` has the motion or option.
+
+    Args:
+        prompt: The content prompt.
+        motion: A motion prompt or timeline, or several that the same model must show.
+        config: The other options. Its `model` is ignored.
+
+    Returns:
+        The model and the reason for choosing it.
+
+    Raises:
+        UserError: If the LoRA or motion token in `config` does not exist.
     """
+    config = config or InferenceConfig()
+    if base := choose_base_model(config):
+        return base
+    texts = [motion] if isinstance(motion, str) else motion or []
+    motions = [parsed for text in texts if (parsed := _read_motion(text, prompt, config))]
+    content = parse_prompt(prompt)
+    segments = [parse_prompt(text) for parsed in motions for text in segment_texts(parsed)]
+    subject = next((part.subject.concept for part in (content, *segments) if part.subject), None)
+    default, second = grammar_of(DEFAULT_MODEL), grammar_of(SECOND_MODEL)
+    if subject is None or subject not in second.characters:
+        return ModelChoice(DEFAULT_MODEL)
+    if subject not in default.characters:
+        return _use_second_model(f"has no {subject}")
+
+    wanted = [each for part in segments or [content] for each in part.motions]
+    if second.can_show(subject, wanted):
+        timelines = [timeline for timeline in motions if isinstance(timeline, Timeline)]
+        in_order = all(default.can_sequence(_motions_of(timeline)) for timeline in timelines)
+        if not default.can_show(subject, wanted) or not in_order:
+            return _use_second_model(f"cannot show this motion for the {subject}")
+        if config.speed is not None and config.speed not in NAMED_SPEEDS:
+            return _use_second_model("has no speed calibration")
+    return ModelChoice(DEFAULT_MODEL)
+
+
+def choose_base_model(config: InferenceConfig) -> ModelChoice | None:
+    """Return the base model of the LoRA or motion token in `config`, or None if there is neither.
+
+    If the base is not a built-in model, the default model is returned, and loading the file will
+    report the mismatch.
+    """
+    if config.lora is not None:
+        kind, base = "LoRA", built_in_base(Path(config.lora))
+        if base is None:  # possibly a Hub repository
+            from demo_t2v.loaders.lora_files import adapter_file  # imports torch
+
+            base = built_in_base(adapter_file(config.lora))
+    elif config.motion_word:
+        kind, base = "motion token", built_in_base(Path(config.motion_word[0]))
+        if base is None:
+            from demo_t2v.loaders.motion_token_files import word_file  # imports torch
+
+            base = built_in_base(word_file(config.motion_word[0]))
+    else:
+        return None
+    if base in (None, DEFAULT_MODEL):
+        return ModelChoice(DEFAULT_MODEL)
+    return ModelChoice(str(base), f"Using {base} because the {kind} was trained on it.")
+
+
+def substitute_prompt(
+    model: str, prompt: str, motion: str | None = None, config: InferenceConfig | None = None
+) -> Substitute:
+    """Find the nearest prompts that a built-in model was trained on.
+
+    Args:
+        model: The name of a built-in model. For any other model the prompts are unchanged.
+        prompt: The content prompt.
+        motion: A motion prompt or timeline. An invalid one is left for the pipeline to report.
+        config: The other options. With a LoRA, which may add words, the prompts are unchanged.
+
+    Returns:
+        The prompts to generate, and a message if they differ from the given ones.
+    """
+    config = config or InferenceConfig()
+    parsed = None if motion is None else _read_motion(motion, prompt, config)
+    if model not in BUILT_IN or config.lora is not None or (motion and parsed is None):
+        return Substitute(prompt, motion)
+    result = _rewriter(model).rewrite(prompt, parsed)
+    if not result.changed:
+        return Substitute(prompt, motion)
+    changes = [
+        f"{label}{_shorten(new)} instead of {_shorten(old)}"
+        for label, old, new in (("", prompt, result.prompt), ("the motion ", motion, result.motion))
+        if old and new and old != new
+    ]
+    message = " ".join([f"Generating {', and '.join(changes)}.", *result.reasons])
+    return Substitute(result.prompt, result.motion, message)
+
+
+def built_in_argument(name: str) -> str:
+    """Return the `model` option that selects a built-in model even if a local folder shadows it."""
+    return name if built_in_folder(name) else str(BUILT_IN[name])
+
+
+def select_default_model(config: InferenceConfig, jobs: Sequence[Job] = ()) -> InferenceConfig:
+    """Return `config` with the model for the first job, unless the user named a model."""
     if "model" in config.model_fields_set:
         return config
-    prompts, why = list(dict.fromkeys(job.prompt for job in jobs)), ""
-    toys, other = _vocabulary("toys"), _vocabulary(_OTHER)
-    missing, unknown = toys.unknown(" ".join(prompts)), other.unknown(" ".join(prompts))
-    if not unknown:
-        missing += [word for prompt in prompts for word in (*toys.apart(prompt), *_ways(prompt))]
-    if config.lora or config.motion_word:
-        why = "adapters and motion words are for it"
-    elif any(job.speed for job in jobs):
-        why = "toys has no calibration of speeds"
-    elif earlier := _earlier_model(config.out, prompts):
-        return config.model_copy(update={"model": earlier})
-    elif len(unknown) < len(missing):
-        why = f"toys does not know: {', '.join(dict.fromkeys(missing[:8]))}"
-    if why and unknown:
-        log_once(f"the model is {_OTHER}: {why}; --model toys makes the others")
-    return config.model_copy(update={"model": _OTHER if why else "toys"})
+    choice = choose_model(*((jobs[0].prompt, jobs[0].motion) if jobs else ("", None)), config)
+    return config.model_copy(update={"model": built_in_argument(choice.name)})
 
 
-def _vocabulary(model: str) -> Vocabulary:
-    """What a built-in model saw in training."""
-    vocabulary = Vocabulary.read(BUILT_IN[model])
-    assert vocabulary is not None
-    return vocabulary
+def _use_second_model(limitation: str) -> ModelChoice:
+    return ModelChoice(SECOND_MODEL, f"Using {SECOND_MODEL} because {DEFAULT_MODEL} {limitation}.")
 
 
-def _ways(prompt: str) -> list[str]:
-    """The directions in a prompt that only `sprites` has: `toys` knows "up" from other phrases."""
-    return [word for word in tokens(prompt) if word in ("up", "down")]
-
-
-def _earlier_model(out: str, prompts: Sequence[str]) -> str | None:
-    """The built-in model that made videos of these prompts in an output folder, if one did."""
-    if "://" in out or not Path(out).is_dir():
+def _read_motion(text: str, prompt: str, config: InferenceConfig) -> MotionPrompt | None:
+    """Parse a motion prompt, or return None if it is invalid."""
+    try:
+        return read_motion(text, config.fps, config.num_frames or _DEFAULT_FRAMES, prompt)
+    except MotionPromptError:
         return None
-    wanted = frozenset(prompts)
-    with open_manifest(Path(out)) as manifest:
-        made = {each.get("model") for each in manifest.entries() if each.get("prompt") in wanted}
-    return next((model for model in (_OTHER, "toys") if model in made), None)
+
+
+def _motions_of(timeline: Timeline) -> list[Motion]:
+    return [motion for text in segment_texts(timeline) for motion in parse_prompt(text).motions]
+
+
+@cache
+def _rewriter(model: str) -> PromptRewriter:
+    vocabulary = Vocabulary.read(BUILT_IN[model.removesuffix("-fast")])
+    assert vocabulary is not None
+    return PromptRewriter(model, grammar_of(model), vocabulary)
+
+
+def _shorten(text: str) -> str:
+    return quoted(text if len(text) <= _MAX_PROMPT_SHOWN else f"{text[:_MAX_PROMPT_SHOWN]}...")

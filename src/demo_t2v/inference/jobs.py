@@ -7,7 +7,7 @@ import json
 import logging
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
@@ -56,11 +56,30 @@ class Job:
     image: str | None = None
     image_hash: str | None = None
     size: tuple[int, int] | None = None
+    substitute: str | None = None
+    substitute_motion: str | None = None
+
+    def with_substitute(self, prompt: str, motion: str | None) -> Self:
+        """Return a job that is generated from these prompts but named after the typed ones."""
+        return replace(
+            self,
+            substitute=None if prompt == self.prompt else prompt,
+            substitute_motion=None if motion == self.motion else motion,
+        )
+
+    @property
+    def effective(self) -> Self:
+        """The job as the model sees it, with the substitutes in place of the typed prompts."""
+        if self.substitute is None and self.substitute_motion is None:
+            return self
+        prompt, motion = self.substitute or self.prompt, self.substitute_motion or self.motion
+        return replace(self, prompt=prompt, motion=motion, substitute=None, substitute_motion=None)
 
     @property
     def texts(self) -> Texts:
         """What the text encoders read depends on these."""
-        return self.prompt, self.motion, self.negative_prompt, self.speed
+        job = self.effective
+        return job.prompt, job.motion, job.negative_prompt, job.speed
 
     @property
     def entry(self) -> dict[str, Any]:

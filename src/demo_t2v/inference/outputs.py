@@ -398,6 +398,8 @@ def _texts(entry: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, A
     return {
         "motion": entry.get("motion") or motion,
         "negative_prompt": entry.get("negative_prompt") or settings.get("negative_prompt"),
+        "substitute": entry.get("substitute"),
+        "substitute_motion": entry.get("substitute_motion"),
         "image": entry.get("image"),
         "image_hash": entry.get("image_hash"),
     }

@@ -140,6 +140,7 @@ class Runner:
         offloaded.
         """
         plan = plan or Plan(config.decode_chunk_size)
+        jobs = [job.effective for job in jobs]
         changes = {"decode_chunk_size": plan.decode_chunk_size}
         complete = model.complete(config).model_copy(update=changes)
         if config.compile:
@@ -260,7 +261,10 @@ class Runner:
                 call = partial(call.for_pictures(), image=read_pictures(here, height, width))
             output = call(
                 **prompt_arguments(
-                    jobs, self.config, self.prompt_embeds, self.pipeline.speed_calibration
+                    [job.effective for job in jobs],
+                    self.config,
+                    self.prompt_embeds,
+                    self.pipeline.speed_calibration,
                 ),
                 **own_arguments(self.pipeline, self.config),
                 **({"output_attention": True} if output_attention else {}),

@@ -7,7 +7,6 @@ Ray cluster makes them.
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -24,6 +23,7 @@ from demo_t2v.core.launch import is_launched, world_size
 from demo_t2v.core.messages import log_once, quoted
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.inference.backends.processes import Coordinator, Counts
+from demo_t2v.inference.built_in_limits import express_speed_in_words, warn_about_size
 from demo_t2v.inference.folders import open_folder
 from demo_t2v.inference.jobs import Failure, Job, Outcome, Video, batches_of_one_size, describe
 from demo_t2v.inference.outputs import OutputFolder
@@ -96,6 +96,7 @@ class Workload:
         jobs: Sequence[Job],
         overwrite: bool = False,
         loaded: dict[str, Runner] | None = None,
+        coordinator: Coordinator | None = None,
     ) -> Self:
         """Find the model, the other processes, and what is missing in the output folder.
 
@@ -115,8 +116,10 @@ class Workload:
             from demo_t2v.inference.pictures import with_pictures
 
             jobs = with_pictures(jobs, model, config, complete)
-        check_motion(jobs, complete, model.speed_calibration, model.frames_per_latent)
-        check_speed(jobs)
+        jobs = express_speed_in_words(jobs, model, complete)
+        effective = [job.effective for job in jobs]
+        check_motion(effective, complete, model.speed_calibration, model.frames_per_latent)
+        check_speed(jobs, model)
         asked = any(job.motion for job in jobs)
         if asked and not model.has_motion:
             raise ConfigError(
@@ -144,9 +147,11 @@ class Workload:
             raise ConfigError(
                 f"out: {config.out}: several processes need a folder; or use engine=ray"
             )
-        coordinator = Coordinator.join()
+        coordinator = coordinator or Coordinator.join()
         new_folders = [path for path in (folder.path, *folder.path.parents) if not path.exists()]
         missing = coordinator.find_missing(folder, jobs, overwrite)
+        if missing:
+            warn_about_size(model, complete)
         shared = {} if loaded is None else loaded
         return cls(model, complete, folder, jobs, missing, coordinator, new_folders, shared)
 
@@ -185,7 +190,7 @@ class Workload:
         if not self.missing:
             return Summary([], len(self.jobs), 0, "")
         order = {self.folder.file(job).name: number for number, job in enumerate(self.jobs)}
-        made = sorted(self.coordinator.records("made"), key=lambda entry: order[entry["file"]])
+        made = sorted(self.records("made"), key=lambda entry: order[entry["file"]])
         videos = [
             {key: entry[key] for key in ("id", "prompt", "repeat", "seed")}
             | {"file": self.folder.shown(self.folder.path / entry["file"])}
@@ -193,13 +198,17 @@ class Workload:
             for entry in made
         ]
         missing = len(self.missing)
-        lost, failures, problem = missing - len(videos), self.coordinator.records("failed"), ""
+        lost, failures, problem = missing - len(videos), self.records("failed"), ""
         if failures:
             first = describe(failures[0])
             problem = f"{len(failures)} of {missing} videos failed, first {first}"
         elif lost:
             problem = f"{lost} of {missing} videos were not made: another process ended early"
         return Summary(videos, len(self.jobs) - missing, lost, problem)
+
+    def records(self, kind: Outcome) -> list[Mapping[str, Any]]:
+        """Return the records of the videos that all processes generated or failed to generate."""
+        return self.coordinator.records(kind)
 
     def _run_on_ray(self, observer: Observer) -> None:
         from demo_t2v.inference.backends.ray_data import run_on_ray
@@ -269,7 +278,8 @@ class Workload:
 def _settings(config: InferenceConfig, model: ModelInfo) -> dict[str, Any]:
     """What shapes the videos, for the manifest. Raises UserError."""
     settings = video_settings(config)
-    if config.speed is not None:  # the model's fingerprint does not cover the calibration
+    # The model's fingerprint does not cover the speed calibration.
+    if config.speed is not None and model.speed_calibration is not None:
         settings["speed_calibration"] = digest(model.components / SPEED_FILE)[:16]
     if config.motion_word:
         from demo_t2v.loaders.motion_token_files import word_file  # few videos need one
@@ -299,26 +309,26 @@ def _check_device(config: InferenceConfig) -> None:
             check_compiler(device)
 
 
-def check_speed(jobs: Sequence[Job]) -> None:
-    """Raise ConfigError for a speed across the picture, for a motion that stays at its place."""
-    asked = {(job.speed, job.motion or job.prompt) for job in jobs if job.speed is not None}
-    distances = [(speed, text) for speed, text in asked if re.search("px|s$", speed)]
-    if not distances:
+def check_speed(jobs: Sequence[Job], model: ModelInfo | None = None) -> None:
+    """Raise ConfigError if a speed is given as a distance for a motion that stays in place.
+
+    The dataset that `model` was trained on determines which motions stay in place.
+    """
+    distances = {
+        (job.speed, job.effective.motion or job.effective.prompt)
+        for job in jobs
+        if job.speed is not None and job.speed.endswith(("px", "sides/s"))
+    }
+    if not distances or model is None:
         return
-    from demo_t2v.synthetic.sprites.renderer import (
-        MOTIONS,  # loads slowly; the models with speeds know these
-    )
+    from demo_t2v.synthetic.dataset import find_model_dataset  # imports numpy
 
-    def has(text: str, motions: Sequence[str]) -> bool:
-        words = "|".join(re.escape(words) for motion in motions for words in MOTIONS[motion])
-        return re.search(rf"\b({words})\b", text, re.IGNORECASE) is not None
-
-    across = [*MOTIONS][: [*MOTIONS].index("falls") + 1]
+    dataset = find_model_dataset(model.folder)
     for speed, text in distances:
-        if has(text, [*MOTIONS.keys() - across]) and not has(text, across):
+        if dataset is not None and dataset.moves_in_place(text):
             raise ConfigError(
-                f"speed: {speed} is for what moves across the picture, and not for "
-                f"{quoted(text[:60])}; write times the usual speed, as in 1.4x"
+                f"--speed {speed} applies only to motions that travel across the frame, but got "
+                f"{quoted(text[:60])}. Use a multiple of the normal speed, such as 1.4x."
             )
 
 

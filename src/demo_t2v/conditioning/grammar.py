@@ -1,0 +1,107 @@
+"""What a built-in model can show, and how its training captions phrase it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cache
+from typing import Final
+
+from demo_t2v.conditioning.lexicon import ASSETS, read_yaml
+from demo_t2v.conditioning.prompt_parser import TRAVEL_ACTIONS, Motion
+
+_NIGHT: Final = "at night"
+
+
+@dataclass(frozen=True)
+class Grammar:
+    """The contents of a `grammar.yaml`. `assets/tiny/grammar.yaml` documents the fields."""
+
+    characters: Mapping[str, Mapping[str, int]]
+    """Each character's actions with their speed in pixels per frame; the default comes first."""
+    verbs: Mapping[str, str]
+    scenes: Mapping[str, str]
+    action_fallbacks: Mapping[str, Sequence[str]]
+    character_fallbacks: Mapping[str, str]
+    scene_characters: Mapping[str, str]
+    default_characters: Sequence[str]
+    directed: Sequence[str] = field(default_factory=list)
+    first_only: Sequence[str] = field(default_factory=list)
+    last_only: Sequence[str] = field(default_factory=list)
+    max_actions: int = 1
+    default_scene: str = ""
+    night_is_scene: bool = False
+    accepts_any_phrase: bool = False
+
+    def nearest_character(self, name: str) -> str | None:
+        """Return `name` or the most similar character, or None if nothing is similar."""
+        return name if name in self.characters else self.character_fallbacks.get(name)
+
+    def default_character(self, motions: Sequence[Motion], scene: str) -> str:
+        """Pick a character that suits the actions and scene of a prompt that names none."""
+        candidates = [*filter(None, [self.scene_characters.get(scene)]), *self.default_characters]
+        actions = {motion.action for motion in motions} - {"move"}
+        capable = (name for name in candidates if actions <= self.characters[name].keys())
+        return next(capable, candidates[0])
+
+    def nearest_motion(self, character: str, motion: Motion) -> Motion:
+        """Return `motion`, or the most similar one that the character can perform."""
+        actions = self.characters[character]
+        candidates = (motion.action, *self.action_fallbacks.get(motion.action, ()), *actions)
+        action = next(name for name in candidates if name in actions)
+        keeps_direction = f"{action} {motion.direction}" in self.verbs or (
+            action in self.directed and motion.direction in ("left", "right")
+        )
+        return replace(motion, action=action, direction=motion.direction * keeps_direction)
+
+    def can_show(self, character: str, motions: Sequence[Motion]) -> bool:
+        """Return True if the character can perform each motion in its direction.
+
+        Ways of traveling count as interchangeable: a car that "runs to the left" can be shown.
+        """
+        for motion in motions:
+            nearest = self.nearest_motion(character, motion)
+            same_action = nearest.action == motion.action or motion.action in TRAVEL_ACTIONS
+            if not same_action or nearest.direction != motion.direction:
+                return False
+        return True
+
+    def can_sequence(self, motions: Sequence[Motion]) -> bool:
+        """Return True if the model was trained on timelines with the motions in this order."""
+        return not any(motion.action in self.first_only for motion in motions[1:]) and not any(
+            motion.action in self.last_only for motion in motions[:-1]
+        )
+
+    def write(
+        self, character: str, motions: Sequence[Motion], scene: str = "", night: bool = False
+    ) -> str:
+        """Write a caption. The motions must come from `nearest_motion`."""
+        article = "an" if character[0] in "aeiou" and character != "ufo" else "a"
+        actions = ", then ".join(map(self._write_motion, motions))
+        place = "" if night and self.night_is_scene else self.scenes.get(scene, "")
+        return " ".join(filter(None, (article, character, actions, place, _NIGHT * night)))
+
+    def _write_motion(self, motion: Motion) -> str:
+        verb = self.verbs.get(f"{motion.action} {motion.direction}")
+        if verb is None:
+            verb = self.verbs[motion.action]
+            verb += f" to the {motion.direction}" if motion.direction else ""
+        return f"{verb} {motion.speed}" if motion.speed and motion.action != "stand" else verb
+
+
+@cache
+def load_grammar(family: str) -> Grammar:
+    """Load the grammar in `assets/<family>`."""
+    fields = read_yaml(ASSETS / family / "grammar.yaml")
+    common = fields.pop("common_actions")
+    characters = {
+        name: group["actions"] | {action: 0 for action in common if action not in group["actions"]}
+        for group in fields.pop("groups")
+        for name in group["characters"]
+    }
+    return Grammar(characters, **fields)
+
+
+def grammar_of(model: str) -> Grammar:
+    """Return the grammar of a built-in model. `tiny` and `toys` share one."""
+    return load_grammar("sprites" if model.startswith("sprites") else "tiny")

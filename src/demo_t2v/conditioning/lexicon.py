@@ -1,0 +1,111 @@
+"""Look up English phrases in `assets/prompt_words.yaml`, including inflected forms and typos."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from difflib import get_close_matches
+from functools import cache, lru_cache
+from pathlib import Path
+from typing import Any, Final, Literal
+
+import yaml
+
+ASSETS: Final = Path(__file__).parent.parent / "assets"
+MAX_PHRASE_WORDS: Final = 6
+_MIN_TYPO_LENGTH: Final = 5
+_MIN_TYPO_SIMILARITY: Final = 0.85
+
+Role = Literal["character", "action", "scene", "modifier"]
+Phrase = tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class Meaning:
+    """The concept that a phrase refers to, such as `horse` for "deer"."""
+
+    concept: str
+    known: bool = False
+    """True if the phrase occurs in the training captions of a built-in model."""
+
+
+def read_yaml(file: Path) -> Any:
+    """Parse a YAML asset, using the C parser if it is available."""
+    loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+    return yaml.load(file.read_text(encoding="utf-8"), loader)
+
+
+def look_up(phrase: Phrase) -> Mapping[Role, Meaning]:
+    """Return the meaning of a lowercase phrase in each role that it can play."""
+    return _phrases().get(phrase, {})
+
+
+@lru_cache(maxsize=10_000)
+def correct_typo(word: str, role: Role) -> Meaning | None:
+    """Return the meaning of the listed word that `word` is probably a misspelling of."""
+    if len(word) < _MIN_TYPO_LENGTH:
+        return None
+    # Typos rarely affect the first or last letter, whereas different words often differ there.
+    candidates = _words_by_outer_letters().get((role, word[0], word[-1]), [])
+    matches = get_close_matches(word, candidates, n=1, cutoff=_MIN_TYPO_SIMILARITY)
+    return Meaning(look_up((matches[0],))[role].concept) if matches else None
+
+
+@cache
+def _words_by_outer_letters() -> Mapping[tuple[Role, str, str], list[str]]:
+    words: dict[tuple[Role, str, str], list[str]] = {}
+    for (word, *rest), meanings in _phrases().items():
+        for role in () if rest else meanings:
+            words.setdefault((role, word[0], word[-1]), []).append(word)
+    return words
+
+
+@cache
+def _phrases() -> Mapping[Phrase, Mapping[Role, Meaning]]:
+    sections = read_yaml(ASSETS / "prompt_words.yaml")
+    table: dict[Phrase, dict[Role, Meaning]] = {}
+
+    def add(
+        role: Role, phrases: str, meaning: Meaning, inflect: Callable[[Phrase], Iterator[Phrase]]
+    ) -> None:
+        for text in phrases.split(","):
+            for phrase in inflect(tuple(text.split())):
+                table.setdefault(phrase, {}).setdefault(role, meaning)
+
+    for tier in ("known", "similar"):
+        for name, entry in sections["characters"].items():
+            add("character", entry[tier], Meaning(name, tier == "known"), _noun_forms)
+        for name, entry in sections["actions"].items():
+            add("action", entry[tier], Meaning(name, tier == "known"), _verb_forms)
+    for name, phrases in sections["scenes"].items():
+        add("scene", phrases, Meaning(name), _noun_forms)
+    for name, phrases in sections["modifiers"].items():
+        add("modifier", phrases, Meaning(name), lambda phrase: iter([phrase]))
+    return table
+
+
+def _noun_forms(phrase: Phrase) -> Iterator[Phrase]:
+    yield phrase
+    yield (*phrase[:-1], _add_s(phrase[-1]))
+    yield (*phrase[:-1], f"{phrase[-1]}s")
+
+
+def _verb_forms(phrase: Phrase) -> Iterator[Phrase]:
+    """Yield the forms of a verb phrase. Some are not English ("runing"), which is harmless."""
+    verb, *rest = phrase
+    stems = [verb[:-1]] if verb.endswith("e") and not verb.endswith("ee") else [verb]
+    if verb[-1] in "bdglmnpt":
+        stems.append(verb + verb[-1])
+    forms = [verb, _add_s(verb), *(stem + end for stem in stems for end in ("ing", "ed"))]
+    if verb.endswith("y"):
+        forms.append(f"{verb[:-1]}ied")
+    for form in forms:
+        yield (form, *rest)
+
+
+def _add_s(word: str) -> str:
+    if word.endswith(("s", "x", "z", "ch", "sh", "o")):
+        return f"{word}es"
+    if word.endswith("y") and word[-2:-1] not in "aeiou":
+        return f"{word[:-1]}ies"
+    return f"{word}s"

@@ -1,0 +1,32 @@
+"""Read and rewrite the individual prompts inside a motion prompt, blend or timeline."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable
+from dataclasses import replace
+
+from demo_t2v.conditioning.blend import Blend
+from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
+
+
+def segment_texts(motion: MotionPrompt) -> list[str]:
+    """Return the plain prompts in `motion`, in order."""
+    if isinstance(motion, str):
+        return [motion]
+    return [text for part in motion.prompts for text in segment_texts(part)]
+
+
+def rewrite_segments(motion: MotionPrompt, rewrite: Callable[[str], str]) -> str:
+    """Apply `rewrite` to each plain prompt, and return a text that `read_motion` accepts."""
+    if isinstance(motion, str):
+        return rewrite(motion)
+    if isinstance(motion, Blend):
+        return str(replace(motion, prompts=tuple(map(rewrite, motion.prompts))))
+    assert isinstance(motion, Timeline)
+    texts = [rewrite_segments(part, rewrite) for part in motion.prompts]
+    entries = list(zip(motion.starts, texts, strict=True))
+    if any(re.search(r"[;|\n\[]", text) for text in texts):  # these would split an entry
+        return json.dumps(entries, ensure_ascii=False)
+    return "; ".join(f"{start}: {text}" for start, text in entries)

@@ -1,0 +1,213 @@
+"""Extract the subject, actions and scene from an English prompt, independently of any model.
+
+This is keyword matching with a few word-order rules, which is enough to choose among a few dozen
+characters. The keywords come from `conditioning.lexicon`.
+"""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from typing import Final
+
+from demo_t2v.conditioning.lexicon import MAX_PHRASE_WORDS, Meaning, Role, correct_typo, look_up
+
+TRAVEL_ACTIONS: Final = frozenset(("move", "walk", "run", "fly", "swim", "drive", "ride"))
+"""Actions that carry a character across the frame."""
+
+_TOKEN: Final = re.compile(r"[^\W\d_]+(?:'[^\W\d_]+)?|[^\w\s-]")
+_ARTICLES: Final = frozenset(("a", "an", "the", "his", "her", "its", "their", "my"))
+_PREPOSITIONS: Final = frozenset((
+    "above", "across", "against", "along", "among", "around", "at", "behind", "below", "beneath",
+    "beside", "between", "by", "from", "in", "inside", "into", "like", "near", "on", "onto", "over",
+    "past", "through", "to", "toward", "towards", "under", "wearing", "with",
+))  # fmt: skip
+_DIRECTIONS: Final = ("left", "right", "clockwise", "counter-clockwise")
+_SPEEDS: Final = ("slowly", "quickly")
+_WEAK_ACTIONS: Final = ("stand", "move")
+"""Actions that yield to any other: "standing and waving" is a wave."""
+
+
+@dataclass(frozen=True)
+class Motion:
+    """One action with its direction and speed. Empty fields are unspecified."""
+
+    action: str = ""
+    direction: str = ""
+    speed: str = ""
+    known: bool = True
+    """False if the action is worded differently than in the training captions."""
+    end: int = 0
+    """Offset in the prompt just after the action and its direction."""
+
+
+@dataclass(frozen=True)
+class ParsedPrompt:
+    """The concepts in a prompt. Empty fields are unspecified."""
+
+    subject: Meaning | None
+    has_other_characters: bool
+    motions: tuple[Motion, ...]
+    """Consecutive motions, as in "runs, then jumps"."""
+    other_actions: tuple[str, ...]
+    """Actions that are named in addition to `motions`."""
+    scene: str
+    night: bool
+
+
+@dataclass(frozen=True)
+class _Match:
+    role: Role
+    meaning: Meaning
+    first: int
+    last: int
+    """Indices of the first and last token."""
+    end: int
+    """Offset in the prompt just after the phrase."""
+    after_preposition: bool
+
+
+@lru_cache(maxsize=4096)
+def parse_prompt(text: str) -> ParsedPrompt:
+    """Parse a content prompt or a single motion prompt."""
+    tokens = list(_tokenize(text))
+    matches = _match_phrases(tokens)
+    characters = [match for match in matches if match.role == "character"]
+    # "under a tree, a dog sits" is about the dog; "a deer in the snow" names its scene after "in".
+    subject = _head([match for match in characters if not match.after_preposition] or characters)
+    scenes = [match for match in matches if match.role == "scene"]
+    scene = _head([match for match in scenes if match.after_preposition] or scenes)
+    motions = tuple(filter(None, map(_parse_motion, _split_at_then(matches))))
+    actions = {match.meaning.concept for match in matches if match.role == "action"}
+    return ParsedPrompt(
+        subject=subject,
+        has_other_characters=len(characters) > 1,
+        motions=motions,
+        other_actions=tuple(sorted(actions - {"move", *(motion.action for motion in motions)})),
+        scene=scene.concept if scene else "",
+        night=any(match.meaning.concept == "night" for match in matches),
+    )
+
+
+def _tokenize(text: str) -> Iterator[tuple[str, int]]:
+    """Yield lowercase words and punctuation with their end offsets. Emoji become their names."""
+    for found in _TOKEN.finditer(text.replace("\u2019", "'")):
+        token = found[0].lower()
+        if unicodedata.category(token[0]) == "So":
+            for word in unicodedata.name(token[0], "").lower().split():
+                yield word, found.end()
+        else:
+            yield token if token == "bird's" else token.removesuffix("'s"), found.end()
+
+
+def _match_phrases(tokens: Sequence[tuple[str, int]]) -> list[_Match]:
+    """Match the longest listed phrase at each position, then fill missing roles from typos."""
+    words = [word for word, _ in tokens]
+    matches: list[_Match] = []
+    unlisted: list[tuple[int, bool]] = []
+    index, after_preposition, has_subject = 0, False, False
+    while index < len(words):
+        length, meanings = _longest_phrase(words, index)
+        last = index + length - 1
+        after_article = index > 0 and words[index - 1] in _ARTICLES
+        role = _choose_role(meanings, words[index], after_article, after_preposition, has_subject)
+        if role is not None:
+            match = _Match(role, meanings[role], index, last, tokens[last][1], after_preposition)
+            matches.append(match)
+            has_subject |= role == "character" and not after_preposition
+            # A prepositional phrase ends with its noun, which may be a compound: "in a dog park".
+            following = _longest_phrase(words, last + 1)[1]
+            is_compound = role in ("character", "scene") and "scene" in following
+            after_preposition &= is_compound or role == "action"
+        elif words[index] in _PREPOSITIONS:
+            after_preposition = True
+        elif not words[index].isalpha():
+            after_preposition = False
+        elif not meanings:
+            unlisted.append((index, after_preposition))
+        index = last + 1
+
+    roles: tuple[Role, ...] = ("character", "action", "scene")
+    for role in roles:
+        if any(match.role == role for match in matches):
+            continue
+        for index, after_preposition in unlisted:
+            if meaning := correct_typo(words[index], role):
+                end = tokens[index][1]
+                matches.append(_Match(role, meaning, index, index, end, after_preposition))
+                unlisted.remove((index, after_preposition))
+                break
+    return sorted(matches, key=lambda match: match.first)
+
+
+def _longest_phrase(words: Sequence[str], start: int) -> tuple[int, Mapping[Role, Meaning]]:
+    for length in range(min(MAX_PHRASE_WORDS, len(words) - start), 0, -1):
+        if meanings := look_up(tuple(words[start : start + length])):
+            return length, meanings
+    return 1, {}
+
+
+def _choose_role(
+    meanings: Mapping[Role, Meaning],
+    word: str,
+    after_article: bool,
+    after_preposition: bool,
+    has_subject: bool,
+) -> Role | None:
+    """Disambiguate words such as "fly", "train" and "trees" by their position."""
+    if "modifier" in meanings:
+        return "modifier"
+    if "scene" in meanings and (after_preposition or has_subject or "character" not in meanings):
+        return "scene"
+    action, character = meanings.get("action"), meanings.get("character")
+    if after_article and not word.endswith("ing"):  # "a swing" is a noun, "a dancing dog" is not
+        action = None
+    if action and character:
+        is_verb = word.endswith("ing") or (has_subject and word.endswith("s"))
+        return "action" if is_verb or (action.known and not character.known) else "character"
+    return "action" if action else "character" if character else None
+
+
+def _head(nouns: Sequence[_Match]) -> Meaning | None:
+    """Return the first noun, or the last word of the compound it starts ("tiger shark")."""
+    if not nouns:
+        return None
+    head = nouns[0]
+    for noun in nouns[1:]:
+        if noun.first == head.last + 1:
+            head = noun
+    return head.meaning
+
+
+def _split_at_then(matches: Sequence[_Match]) -> list[list[_Match]]:
+    clauses: list[list[_Match]] = [[]]
+    for match in matches:
+        if match.meaning.concept == "then":
+            clauses.append([])
+        else:
+            clauses[-1].append(match)
+    return clauses
+
+
+def _parse_motion(clause: Sequence[_Match]) -> Motion | None:
+    """Return the main action of a clause with its modifiers, or None if it describes no motion."""
+    modifiers = {match.meaning.concept: match for match in clause if match.role == "modifier"}
+    direction = next((name for name in modifiers if name in _DIRECTIONS), "")
+    speed = next((name for name in modifiers if name in _SPEEDS), "")
+    vertical = next((name for name in modifiers if name in ("up", "down")), "")
+    verbs = [match for match in clause if match.role == "action"]
+    if verbs:
+        verb = min(verbs, key=lambda v: (v.meaning.concept in _WEAK_ACTIONS, not v.meaning.known))
+        motion = Motion(verb.meaning.concept, direction, speed, verb.meaning.known, verb.end)
+    elif direction or speed or vertical:
+        motion = Motion("turn" if "clockwise" in direction else "move", direction, speed, False)
+    else:
+        return None
+    if direction:
+        motion = replace(motion, end=max(motion.end, modifiers[direction].end))
+    if vertical and motion.action in (*TRAVEL_ACTIONS, "float"):
+        motion = replace(motion, action="rise" if vertical == "up" else "sink", known=False)
+    return motion

@@ -1,0 +1,134 @@
+"""Replace a prompt that a built-in model cannot show by the nearest one that it was trained on.
+
+The small text encoders of the built-in models turn unfamiliar prompts into shapeless blobs. A
+prompt is kept as typed if all its words are known and it names one character with an action that
+the character can perform. Otherwise it is rewritten, keeping its scene, direction, speed and time
+of day.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from demo_t2v.conditioning.grammar import Grammar
+from demo_t2v.conditioning.motion_segments import rewrite_segments, segment_texts
+from demo_t2v.conditioning.prompt_parser import Motion, ParsedPrompt, parse_prompt
+from demo_t2v.conditioning.timeline import MotionPrompt
+from demo_t2v.conditioning.vocabulary import Vocabulary, tokens
+from demo_t2v.core.messages import quoted
+
+_MAX_WORDS: Final = 30
+"""Prompts that are longer than this are unlike any training caption."""
+_MAX_WORDS_SHOWN: Final = 6
+_MOTION_TOKEN: Final = re.compile(r"<[^<>\s]+>")
+_ACTION_NAMES: Final = {"nearer": "come nearer", "away": "go away", "sink": "move down"}
+
+
+@dataclass(frozen=True)
+class Substitution:
+    """A rewritten content prompt and motion prompt."""
+
+    prompt: str
+    motion: str | None
+    """None if there is no motion prompt."""
+    changed: bool
+    reasons: Sequence[str]
+    """Sentences that explain the changes."""
+
+
+class PromptRewriter:
+    """Rewrites prompts for one built-in model, whose `name` appears in the explanations."""
+
+    def __init__(self, name: str, grammar: Grammar, vocabulary: Vocabulary) -> None:
+        self.name, self.grammar, self.vocabulary = name, grammar, vocabulary
+
+    def rewrite(self, prompt: str, motion: MotionPrompt | None = None) -> Substitution:
+        """Return the nearest content prompt and motion prompt that the model can show."""
+        content = parse_prompt(prompt)
+        texts = [] if motion is None else segment_texts(motion)
+        editable = [text for text in texts if text.strip() and not _MOTION_TOKEN.search(text)]
+        reasons: list[str] = []
+        character = self._choose_character(content, [*map(parse_prompt, editable)], reasons)
+
+        unknown = [word for text in (prompt, *editable) for word in self._unknown_words(text)]
+        if unknown:
+            words = list(dict.fromkeys(unknown))
+            shown = ", ".join(f"{word:.30}" for word in words[:_MAX_WORDS_SHOWN])
+            shown += ", ..." * (len(words) > _MAX_WORDS_SHOWN)
+            reasons.insert(0, f"{self.name} does not know these words: {shown}.")
+
+        subject = content.subject
+        names_character = subject is not None and subject.known and subject.concept == character
+        new_prompt = prompt
+        if not self._is_usable(prompt, character, reasons) or not names_character:
+            # The content prompt needs no action if a motion prompt supplies one.
+            needs_action = motion is None and bool(self.grammar.default_scene)
+            motions = content.motions or (Motion(),) * needs_action
+            scene = content.scene or self.grammar.default_scene
+            new_prompt = self._write(character, motions, scene, content.night)
+
+        replacements = {
+            text: self._write(character, parse_prompt(text).motions or (Motion(),))
+            for text in editable
+            if not self._is_usable(text, character, reasons)
+        }
+        new_motion = None
+        if motion is not None:
+            new_motion = rewrite_segments(motion, lambda text: replacements.get(text, text))
+        changed = new_prompt != prompt or any(old != new for old, new in replacements.items())
+        return Substitution(new_prompt, new_motion, changed, list(dict.fromkeys(reasons)))
+
+    def _choose_character(
+        self, content: ParsedPrompt, segments: Sequence[ParsedPrompt], reasons: list[str]
+    ) -> str:
+        subject = next((part.subject for part in (content, *segments) if part.subject), None)
+        if subject and (character := self.grammar.nearest_character(subject.concept)):
+            return character
+        reasons.append(
+            f"The prompt names no character that {self.name} can show. Write it in English with "
+            f"one of these: {', '.join(self.grammar.characters)}."
+        )
+        motions = [motion for part in segments or [content] for motion in part.motions]
+        return self.grammar.default_character(motions, content.scene)
+
+    def _unknown_words(self, text: str) -> list[str]:
+        # In "it falls", "it" stands for the character of the content prompt.
+        return [word for word in self.vocabulary.unknown(text) if word != "it"]
+
+    def _is_usable(self, text: str, character: str, reasons: list[str]) -> bool:
+        """Return True if `text` can stay as typed. Otherwise append any specific reasons."""
+        parsed, grammar = parse_prompt(text), self.grammar
+        problems = []
+        if parsed.has_other_characters:
+            problems.append(f"{self.name} shows only one character at a time.")
+        actions = grammar.characters[character]
+        for motion in (*parsed.motions, *map(Motion, parsed.other_actions)):
+            if motion.action not in (*actions, "move"):
+                possible = ", ".join(_ACTION_NAMES.get(name, name) for name in actions)
+                action = _ACTION_NAMES.get(motion.action, motion.action)
+                problems.append(
+                    f"In {self.name}, the {character} cannot {action} (it can {possible})."
+                )
+            elif grammar.nearest_motion(character, motion).direction != motion.direction:
+                problems.append(
+                    f"{self.name} cannot combine this action with the direction "
+                    f"{quoted(motion.direction)}."
+                )
+        reasons += problems
+        if self._unknown_words(text) or not 0 < len(tokens(text)) <= _MAX_WORDS:
+            return False
+        if grammar.accepts_any_phrase:
+            return not parsed.has_other_characters
+        return not problems and all(motion.known for motion in parsed.motions)
+
+    def _write(
+        self, character: str, motions: Sequence[Motion], scene: str = "", night: bool = False
+    ) -> str:
+        nearest = [self.grammar.nearest_motion(character, motion) for motion in motions]
+        nearest = nearest[: self.grammar.max_actions]
+        if not self.grammar.can_sequence(nearest):
+            nearest = nearest[:1]
+        return self.grammar.write(character, nearest, scene, night)

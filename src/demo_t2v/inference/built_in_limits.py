@@ -1,0 +1,129 @@
+"""Adapt or check the options that the built-in models support only in part: speed and size."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import cache
+from typing import Final
+
+from demo_t2v.conditioning.grammar import grammar_of
+from demo_t2v.conditioning.motion_segments import rewrite_segments
+from demo_t2v.conditioning.motion_text import read_motion
+from demo_t2v.conditioning.prompt_parser import Motion, parse_prompt
+from demo_t2v.conditioning.speed import NAMED_SPEEDS, SpeedError, parse_speed
+from demo_t2v.config.inference import ResolvedConfig
+from demo_t2v.core.messages import log_once, quoted
+from demo_t2v.inference.jobs import Job
+from demo_t2v.loaders.base_model import identify_folder
+from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.model_zoo.model import ModelInfo
+
+_SPEED_FACTORS: Final = {"": 1.0, "slowly": 0.5, "quickly": 2.0}
+"""Speed of each adverb in the training clips of `tiny` and `toys`, relative to no adverb."""
+_MAX_PIXELS_PER_FRAME: Final = 8
+_SPEED_PHRASE: Final = re.compile(
+    r"\s*\b(very )?(slowly|quickly|fast|rapidly|gently|in slow motion)\b", re.IGNORECASE
+)
+
+
+def warn_about_size(model: ModelInfo, config: ResolvedConfig) -> None:
+    """Warn if a built-in model is asked for a resolution or length that it was not trained on."""
+    name = identify_folder(model.folder)
+    if name not in BUILT_IN:
+        return
+    side, frames = model.defaults.side, model.defaults.frames
+    if (config.height, config.width) != (side, side):
+        log_once(
+            f"{name} was trained only at {side}x{side}. At {config.width}x{config.height}, the "
+            "character may be distorted, repeated or missing."
+        )
+    if config.num_frames > frames:
+        log_once(
+            f"{name} was trained on {frames} frames. In longer videos the motion restarts or "
+            f"stalls, and the character may fade; a timeline with one motion per {frames} frames "
+            "works best."
+        )
+    elif config.num_frames < frames:
+        log_once(f"{name} was trained on {frames} frames. Shorter videos may be distorted.")
+
+
+def express_speed_in_words(
+    jobs: Sequence[Job], model: ModelInfo, config: ResolvedConfig
+) -> Sequence[Job]:
+    """Turn `speed` into "slowly" or "quickly" for built-in models without a speed calibration.
+
+    Jobs for any other model are returned unchanged.
+
+    Raises:
+        SpeedError: If the speed is malformed, or no motion of a job travels across the frame.
+    """
+    if all(job.speed is None for job in jobs) or model.speed_calibration is not None:
+        return jobs
+    name = identify_folder(model.folder)
+    if name not in BUILT_IN or not model.has_motion:
+        return jobs
+    grammar = grammar_of(name)
+
+    @cache
+    def rewrite(prompt: str, motion: str | None, speed: str) -> tuple[str, str | None]:
+        subject = parse_prompt(prompt).subject
+        character = grammar.nearest_character(subject.concept) if subject else None
+        character = character or grammar.default_characters[0]
+        adjusted: list[str] = []
+
+        def add_adverb(text: str) -> str:
+            plain = _SPEED_PHRASE.sub("", text).strip()
+            # From the end, so that an insertion does not shift the offsets of the other motions.
+            for each in reversed(parse_prompt(plain).motions or [Motion()]):
+                action = grammar.nearest_motion(character, each).action
+                if usual := grammar.characters[character][action]:
+                    adverb = _nearest_adverb(speed, usual, name, config)
+                    end = each.end or len(plain)
+                    plain = f"{plain[:end]} {adverb}".rstrip() + plain[end:]
+                    adjusted.append(action)
+            return plain
+
+        if motion is None:
+            prompt = add_adverb(prompt)
+        else:
+            parsed = read_motion(motion, config.fps, config.num_frames, prompt)
+            motion = rewrite_segments(parsed, add_adverb)
+        if not adjusted:
+            raise SpeedError(
+                f"{name} supports --speed only for actions that travel across the frame, such as "
+                f"walking or flying, but got {quoted((motion or prompt)[:60])}. Remove --speed."
+            )
+        return prompt, motion
+
+    return [
+        job
+        if job.speed is None
+        else replace(job, speed=None).with_substitute(
+            *rewrite(job.effective.prompt, job.effective.motion, job.speed)
+        )
+        for job in jobs
+    ]
+
+
+def _nearest_adverb(speed: str, usual: int, model: str, config: ResolvedConfig) -> str:
+    """Return the adverb closest to `speed` for an action that moves `usual` pixels per frame."""
+    number, unit = (
+        (2.0 ** NAMED_SPEEDS[speed], "x") if speed in NAMED_SPEEDS else parse_speed(speed)
+    )
+    side = min(config.height, config.width)
+    wanted = number * {"px": 1, "sides/s": side / config.fps, "x": usual}[unit]
+    pixels = {
+        adverb: min(usual * factor, _MAX_PIXELS_PER_FRAME)
+        for adverb, factor in _SPEED_FACTORS.items()
+    }
+    adverb = min(pixels, key=lambda key: abs(math.log(pixels[key] / max(wanted, 1e-3))))
+    if not math.isclose(pixels[adverb], wanted):
+        trained = ", ".join(f"{value:g}px" for value in sorted(set(pixels.values())))
+        log_once(
+            f"Using {pixels[adverb]:g}px per frame for --speed {speed}, the closest of the speeds "
+            f"that {model} was trained on for this action ({trained})."
+        )
+    return adverb

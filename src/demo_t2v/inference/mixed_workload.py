@@ -1,0 +1,124 @@
+"""A command whose videos come from several models and share one output folder."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+from demo_t2v.config import InferenceConfig
+from demo_t2v.inference.backends.processes import Coordinator, Counts
+from demo_t2v.inference.jobs import Job, Outcome
+from demo_t2v.inference.workload import Observer, Workload
+
+if TYPE_CHECKING:
+    from demo_t2v.inference.runner import Runner
+
+
+@dataclass(frozen=True)
+class MixedWorkload(Workload):
+    """Runs one `Workload` per model in turn, and reports them as one.
+
+    `jobs` and `missing` cover all parts, and `config.model` lists their models. The other inherited
+    fields are those of the first part.
+    """
+
+    parts: Sequence[Workload] = ()
+
+    @staticmethod
+    def prepare_models(
+        config: InferenceConfig,
+        assignments: Sequence[tuple[str, Job]],
+        overwrite: bool = False,
+        loaded: dict[str, Runner] | None = None,
+    ) -> Workload:
+        """Prepare each `(model, job)` pair. A single model results in a plain `Workload`."""
+        groups: dict[str, list[Job]] = {}
+        for model, job in assignments:
+            groups.setdefault(model, []).append(job)
+        configs = {model: config.model_copy(update={"model": model}) for model in groups}
+        if len(groups) == 1:
+            ((model, jobs),) = groups.items()
+            return Workload.prepare(configs[model], jobs, overwrite, loaded)
+
+        loaded = {} if loaded is None else loaded
+        coordinator = Coordinator.join()
+        parts = {
+            model: Workload.prepare(
+                configs[model], jobs, overwrite, loaded, _with_own_counters(coordinator, model)
+            )
+            for model, jobs in groups.items()
+        }
+        # `prepare` may fill in job fields, so take the jobs from the parts in their original order.
+        remaining = {model: iter(part.jobs) for model, part in parts.items()}
+        first = next(iter(parts.values()))
+        work = MixedWorkload(
+            model=first.model,
+            config=first.config.model_copy(update={"model": ", ".join(parts)}),
+            folder=replace(first.folder, names={}, new={}),
+            jobs=[next(remaining[model]) for model, _ in assignments],
+            missing=[job for part in parts.values() for job in part.missing],
+            coordinator=coordinator,
+            parts=[*parts.values()],
+        )
+        work._collect_names()
+        return work
+
+    def run(self, observer: Observer) -> None:
+        """Generate the missing videos of each model in turn."""
+        finished = Counts(0, 0, 0)
+        try:
+            for part in self.parts:
+                scale = self.config.num_inference_steps / part.config.num_inference_steps
+                cumulative = _CumulativeObserver(observer, finished, scale)
+                part.run(cumulative)
+                if part.missing:
+                    finished = cumulative.total(part.coordinator.counts())
+        finally:
+            self._collect_names()
+
+    def records(self, kind: Outcome) -> list[Mapping[str, Any]]:
+        """Return the records of all parts."""
+        return [record for part in self.parts for record in part.records(kind)]
+
+    def _collect_names(self) -> None:
+        for part in self.parts:
+            self.folder.names.update({job: part.folder.file(job).name for job in part.jobs})
+
+
+@dataclass(frozen=True)
+class _CumulativeObserver:
+    """Adds the progress of one part to that of the finished parts."""
+
+    observer: Observer
+    finished: Counts
+    step_scale: float
+    """Converts this part's denoising steps to those of the first part, which size the bar."""
+
+    def total(self, counts: Counts) -> Counts:
+        return Counts(
+            self.finished.steps + round(counts.steps * self.step_scale),
+            self.finished.made + counts.made,
+            self.finished.failed + counts.failed,
+        )
+
+    def progress(self, counts: Counts) -> None:
+        self.observer.progress(self.total(counts))
+
+    def message(self, line: str) -> None:
+        self.observer.message(line)
+
+    def made(self, entry: Mapping[str, Any]) -> None:
+        self.observer.made(entry)
+
+    def failed(self, failure: Mapping[str, Any]) -> None:
+        self.observer.failed(failure)
+
+
+def _with_own_counters(coordinator: Coordinator, prefix: str) -> Coordinator:
+    """Return a coordinator for the same processes with a separate key space in their store."""
+    if coordinator.shared is None:
+        return Coordinator()
+    from torch.distributed import PrefixStore  # type: ignore[attr-defined]
+
+    return replace(coordinator, shared=PrefixStore(prefix, coordinator.shared), begun=[])

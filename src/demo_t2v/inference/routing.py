@@ -1,0 +1,177 @@
+"""Assign each job of a command to a built-in model when the user names none.
+
+`inference.default_model` decides for a single prompt. This module adds what the output folder
+already contains, groups the jobs by model, and reports the decisions on stderr.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from demo_t2v.config import InferenceConfig
+from demo_t2v.core.launch import rank
+from demo_t2v.inference.default_model import (
+    ModelChoice,
+    Substitute,
+    built_in_argument,
+    choose_base_model,
+    choose_model,
+    substitute_prompt,
+)
+from demo_t2v.inference.folders import open_folder
+from demo_t2v.inference.jobs import Job
+from demo_t2v.inference.manifest import MANIFEST, open_manifest
+from demo_t2v.inference.mixed_workload import MixedWorkload
+from demo_t2v.inference.workload import Workload
+from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL
+
+if TYPE_CHECKING:
+    from demo_t2v.inference.runner import Runner
+
+_MAX_MESSAGES: Final = 20
+"""Number of substitutions that are described individually."""
+_NAMES: Final = {name: name for name in BUILT_IN} | {str(BUILT_IN[DEFAULT_MODEL]): DEFAULT_MODEL}
+"""Built-in models by the `model` field of a manifest record."""
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class Route:
+    """A job with its substitute prompts filled in, and the model that generates it."""
+
+    job: Job
+    model: ModelChoice
+    message: str = ""
+    """Describes the substitution, if there is one."""
+
+
+def prepare_workload(
+    config: InferenceConfig,
+    jobs: Sequence[Job],
+    overwrite: bool = False,
+    loaded: dict[str, Runner] | None = None,
+    share_model: bool = False,
+) -> Workload:
+    """Prepare the jobs like `Workload.prepare`, choosing models and prompts if no model is named.
+
+    With `share_model`, jobs with the same content prompt use one model, as a grid column must.
+    """
+    if "model" in config.model_fields_set:
+        return Workload.prepare(config, jobs, overwrite, loaded)
+    records = _read_records(config.out)
+    routes = route_jobs(config, jobs, records, overwrite, share_model)
+    assignments = [(built_in_argument(route.model.name), route.job) for route in routes]
+    work = MixedWorkload.prepare_models(config, assignments, overwrite, loaded)
+    missing = {_identity(job.entry) for job in work.missing}
+    report_routes([route for route in routes if _identity(route.job.entry) in missing])
+    return work
+
+
+def route_jobs(
+    config: InferenceConfig,
+    jobs: Sequence[Job],
+    records: Iterable[Mapping[str, Any]] = (),
+    overwrite: bool = False,
+    share_model: bool = False,
+) -> list[Route]:
+    """Choose the model and prompts of each job, given the `records` of the output manifest.
+
+    A prompt that is in the manifest keeps its model. A video that is in the manifest also keeps its
+    substitute, or its lack of one, so that an interrupted run resumes unchanged.
+    """
+    records = [record for record in records if str(record.get("model")) in _NAMES]
+    by_video = {_identity(record): record for record in records}
+    by_prompt = {str(record.get("prompt")): record for record in records}
+    by_texts = {
+        (str(record.get("prompt")), str(record.get("motion"))): record for record in records
+    }
+    base = choose_base_model(config)
+    shared_motions: dict[str, dict[str, None]] = {}
+    for job in jobs if share_model else ():
+        shared_motions.setdefault(job.prompt, {})[job.motion or job.prompt] = None
+
+    @cache
+    def choose(prompt: str, motion: str | None) -> ModelChoice:
+        record = None if share_model else by_texts.get((prompt, str(motion)))
+        if record := record or by_prompt.get(prompt):
+            return _recorded_model(record)
+        return choose_model(prompt, [*shared_motions[prompt]] if share_model else motion, config)
+
+    @cache
+    def substitute(model: str, prompt: str, motion: str | None) -> Substitute:
+        return substitute_prompt(model, prompt, motion, config)
+
+    routes = []
+    for job in jobs:
+        record = by_video.get(_identity(job.entry))
+        model = base or (_recorded_model(record) if record else choose(job.prompt, job.motion))
+        if record and not overwrite:
+            prompt, motion = record.get("substitute"), record.get("substitute_motion")
+            new = Substitute(str(prompt or job.prompt), str(motion) if motion else job.motion)
+        else:
+            new = substitute(model.name, job.prompt, job.motion)
+        routes.append(Route(job.with_substitute(new.prompt, new.motion), model, new.message))
+    return routes
+
+
+def report_routes(routes: Sequence[Route]) -> None:
+    """Tell the user which prompts are replaced and which do not use the default model."""
+    if rank() != 0:
+        return
+    prompts = {route.job.prompt for route in routes}
+    by_model: dict[str, list[Route]] = {}
+    for route in routes:
+        if route.model.reason:
+            by_model.setdefault(route.model.name, []).append(route)
+    lines = []
+    for name, group in by_model.items():
+        reasons = {route.model.reason for route in group}
+        count = len({route.job.prompt for route in group})
+        if len(reasons) == 1 and count == len(prompts):
+            lines.append(reasons.pop())
+        else:
+            lines.append(
+                f"Using {name} for {count:,} of {len(prompts):,} prompts. {MANIFEST} records the "
+                "model of each video."
+            )
+    messages = list(dict.fromkeys(route.message for route in routes if route.message))
+    lines += messages[:_MAX_MESSAGES]
+    if len(messages) > _MAX_MESSAGES:
+        lines.append(
+            f"Replaced {len(messages) - _MAX_MESSAGES:,} more prompts. {MANIFEST} records each "
+            "replacement as `substitute`."
+        )
+    for line in lines:
+        _log.warning("%s", line, extra={"each": True})
+
+
+def model_of_video(file: Path) -> ModelChoice | None:
+    """Return the built-in model that generated a video, according to the manifest next to it."""
+    with open_manifest(file.parent) as manifest:
+        record = manifest.entry(file.name) or {}
+    name = _NAMES.get(str(record.get("model")))
+    if name is None:
+        return None
+    return ModelChoice(name, f"Using {name} because it generated {file}." * (name != DEFAULT_MODEL))
+
+
+def _read_records(out: str) -> Iterable[Mapping[str, Any]]:
+    return open_folder(out, model="", settings={}, model_hash="").entries()
+
+
+def _recorded_model(record: Mapping[str, Any]) -> ModelChoice:
+    name = _NAMES[record["model"]]
+    if name == DEFAULT_MODEL:
+        return ModelChoice(name)
+    reason = f"Using {name} because the output folder already has a {name} video of this prompt."
+    return ModelChoice(name, reason)
+
+
+def _identity(record: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the fields that identify a video, whatever its model and substitute."""
+    return tuple(str(record.get(key)) for key in ("id", "prompt", "repeat", "seed", "motion"))
