@@ -17,13 +17,13 @@ from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.schema import is_key
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import quoted
-from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.inference.jobs import (
     FILES,
     Job,
     check_prompt,
     make_jobs,
 )
+from demo_t2v.inference.routing import prepare_workload
 from demo_t2v.inference.workload import Workload
 
 if TYPE_CHECKING:
@@ -66,8 +66,7 @@ def make_videos(
         jobs = _jobs(settings)
         if label:
             jobs = [replace(job, id=f"{job.id}-{label}") for job in jobs]
-        settings = select_default_model(settings, jobs)
-        work = Workload.prepare(settings, jobs, overwrite, loaded)
+        work = prepare_workload(settings, jobs, overwrite, loaded)
     with reported(work, as_json, quiet=quiet) as display:
         work.run(display)
     return work
