@@ -1,4 +1,4 @@
-"""Recognizes figure, acts and scene of a `toys` video without a learned network."""
+"""Classifies the character, actions and scene of a `toys` video by template matching."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.synthetic.rendering import Track
+from demo_t2v.synthetic.toys.defects import Defects, find_defects
 from demo_t2v.synthetic.toys.renderer import (
     FIGURES,
     GRID,
@@ -21,119 +22,168 @@ from demo_t2v.synthetic.toys.renderer import (
     first_cells,
     perform,
 )
+from demo_t2v.synthetic.toys.sampling import travels
 from demo_t2v.synthetic.toys.tracker import FigureMatch, find_figure, read_place
 
 MIN_SHARE: Final = 0.6
-"""Share of a frame that the figure must explain in order to count as visible."""
+"""Fraction of a frame's foreground that the character must explain to count as visible."""
 MIN_VISIBLE_FRAMES: Final = 0.8
-"""Share of the frames in which the figure must be visible."""
+"""Fraction of the frames in which the character must be visible."""
 TOLERANCE: Final = np.array([0.02, 0.02, 0.08])
-"""One unit of deviation in x, y and the logarithm of the size."""
+"""One unit of deviation in x, y and log size."""
 SHARE_TOLERANCE: Final = 0.05
-"""Loss of explained share by the pictures of a movement that counts as one squared unit."""
+"""Drop in explained fraction, caused by using an action's sprites, that adds 1 to the error."""
 OTHER_POSE: Final = 4.0
-"""Squared deviation of a frame in which the figure looks to the other side, or sits."""
+"""Squared error of a frame in which the character faces the wrong way or has the wrong tilt."""
 ALIKE: Final = 0.5
-"""An action is also recognized if its deviation is at most so much above that of the nearest."""
+"""An action is also accepted if its deviation exceeds the lowest one by at most this margin."""
+_MIN_SEPARATION: Final = 1.5
+"""Deviation between two ideal tracks above which their actions are reliably distinguished."""
 
 
 @dataclass(frozen=True)
 class SeenAct:
-    """What a figure does in a part of a video."""
+    """The action recognized in one segment of a video."""
 
     act: Act
-    """The nearest act."""
+    """The best-matching action, with its direction and speed."""
     deviation: float
-    """Its deviation, in units of TOLERANCE."""
+    """RMS distance between the track and that action, in units of `TOLERANCE`."""
     alike: frozenset[str]
-    """Its action, and others that cannot be told from it."""
+    """The best-matching action and all actions that match about equally well."""
 
 
 @dataclass(frozen=True)
 class ToyClassification:
-    """What a video of F frames shows; the figure is None where none is recognized."""
+    """The classifier's result for a video of F frames."""
 
     figure: str | None
+    """The character, or None if no character is recognized."""
     acts: Sequence[SeenAct]
-    """One for each part of the video; none without a figure."""
+    """One entry per segment. Empty if no character is recognized."""
     scene: str
     night: bool
     share: NDArray[np.float64]
-    """(F,) explained share of each frame: at most 1, may be negative."""
+    """(F,) explained fraction of each frame's foreground. At most 1, and may be negative."""
+    defects: Defects | None = None
+    """Frames with a doubled or missing character, or None unless `strict` is set."""
 
 
-def classify_toys(frames: NDArray[np.uint8], starts: Sequence[int] = (0,)) -> ToyClassification:
-    """Recognize figure, acts and scene of a video, uint8 RGB (F, H, W, 3).
+def classify_toys(
+    frames: NDArray[np.uint8], starts: Sequence[int] = (0,), *, strict: bool = False
+) -> ToyClassification:
+    """Recognize the character, actions and scene of a video.
 
-    Each part of the video, from one of `starts` to the next, has an act. Raises EvaluationError for
-    a shape that cannot be matched.
+    Args:
+        frames: RGB video, (F, H, W, 3).
+        starts: First frame of each segment. One action is recognized per segment.
+        strict: Check each frame for a doubled or missing character, and reject an in-place action
+            if the character travels. Otherwise a driving car also matches "stand", for example.
+
+    Raises:
+        EvaluationError: If the video has another shape or is smaller than 32x32.
     """
     scene, name, night = read_place(frames)
     match = find_figure(scene)
-    visible = (match.share >= MIN_SHARE).mean() >= MIN_VISIBLE_FRAMES
-    acts = []
-    for start, end in pairwise((*starts, len(frames))) if visible else ():
-        acts.append(classify_act(match, start, end))
-    return ToyClassification(match.figure if visible else None, acts, name, night, match.share)
+    defects = find_defects(scene, match) if strict else None
+    if (match.share >= MIN_SHARE).mean() < MIN_VISIBLE_FRAMES:
+        return ToyClassification(None, [], name, night, match.share, defects)
+    segments = pairwise((*starts, len(frames)))
+    acts = [classify_act(match, start, end, strict=strict) for start, end in segments]
+    return ToyClassification(match.figure, acts, name, night, match.share, defects)
 
 
-def classify_act(match: FigureMatch, start: int, end: int) -> SeenAct:
-    """The act nearest to a figure's track from the frame `start` to `end`."""
+def classify_act(match: FigureMatch, start: int, end: int, *, strict: bool = False) -> SeenAct:
+    """Find the action that best matches a character's track in frames [start, end)."""
     track = match.track[start:end]
-    path, lost = _path(track), match.lost[start:end]
-    found: dict[Act, float] = {}
-    for act, other in _templates(match.figure, len(track)):
-        apart = ((path - _path(other)) ** 2).sum(1)
-        loops = _loops(match.figure)[other.cell]
-        apart = apart + lost[np.arange(len(lost)), loops] / SHARE_TOLERANCE
-        apart = apart + OTHER_POSE * (np.sign(track.width) != np.sign(other.width))
-        apart = apart + OTHER_POSE * (_is_tilted(track) != _is_tilted(other))
-        found[act] = min(float(np.sqrt(apart.mean())), found.get(act, np.inf))
-    act = min(found, key=lambda each: found[each])
-    alike = frozenset(each.action for each in found if found[each] <= found[act] + ALIKE)
-    return SeenAct(replace(act, direction=_direction(track), start=start), found[act], alike)
+    deviations = _measure_deviations(match.figure, track, match.lost[start:end], strict)
+    best = min(deviations, key=deviations.__getitem__)
+    limit = deviations[best] + ALIKE
+    alike = frozenset(act.action for act, deviation in deviations.items() if deviation <= limit)
+    return SeenAct(replace(best, direction=_direction(track), start=start), deviations[best], alike)
+
+
+def are_distinguishable(character: str, first: str, second: str) -> bool:
+    """Return True if the strict classifier can tell two actions apart from position and pose alone.
+
+    For example, it cannot tell a walk from a slow run this way.
+    """
+    return second in _distinct_actions(character, first) and first in _distinct_actions(
+        character, second
+    )
+
+
+@cache
+def _distinct_actions(character: str, action: str) -> frozenset[str]:
+    """Return the actions that differ clearly from an ideal 16-frame clip of `action`."""
+    track = perform(character, [Act(action)])
+    same_sprites = np.zeros((len(track), len(FIGURES[character].loops)))
+    deviations = _measure_deviations(character, track, same_sprites, strict=True)
+    similar = {act.action for act, deviation in deviations.items() if deviation < _MIN_SEPARATION}
+    return frozenset(FIGURES[character].actions) - similar
+
+
+def _measure_deviations(
+    character: str, track: Track, lost: NDArray[np.float64], strict: bool
+) -> dict[Act, float]:
+    """Return the RMS distance from `track` to each action. `lost` is as in `FigureMatch`."""
+    path = _normalize_path(track)
+    deviations: dict[Act, float] = {}
+    for act, template in _templates(character, len(track)):
+        if (
+            strict
+            and act.direction
+            and not (travels(character, act.action) or act.action == "jump")
+        ):
+            continue
+        error = ((path - _normalize_path(template)) ** 2).sum(1)
+        loops = _loop_indices(character)[template.cell]
+        error = error + lost[np.arange(len(lost)), loops] / SHARE_TOLERANCE
+        error = error + OTHER_POSE * (np.sign(track.width) != np.sign(template.width))
+        error = error + OTHER_POSE * (_is_tilted(track) != _is_tilted(template))
+        deviations[act] = min(float(np.sqrt(error.mean())), deviations.get(act, np.inf))
+    return deviations
 
 
 def _is_tilted(track: Track) -> NDArray[np.bool_]:
-    """Whether an animal sits; one that dances leans less."""
+    """Detect the tilt of a sitting animal. A dancing animal leans less than the threshold."""
     return np.asarray(np.abs(track.angle) > 18)
 
 
-def _path(track: Track) -> NDArray[np.float64]:
-    """Position and size (F, 3) in units of TOLERANCE, from their means."""
+def _normalize_path(track: Track) -> NDArray[np.float64]:
+    """Return the zero-mean position and log size (F, 3), in units of `TOLERANCE`."""
     path = np.stack([track.x, track.y, np.log(track.size)], 1) / TOLERANCE
     return np.asarray(path - path.mean(0))
 
 
 @cache
-def _loops(figure: str) -> NDArray[np.int64]:
-    """The number of the movement that each picture belongs to; other figures' are -1."""
-    cells = np.full(sum(sum(each.loops.values()) for each in FIGURES.values()), -1)
-    for number, (loop, count) in enumerate(FIGURES[figure].loops.items()):
-        first = first_cells()[figure, loop]
-        cells[first : first + count] = number
-    return cells
+def _loop_indices(character: str) -> NDArray[np.int64]:
+    """Map each sprite index to the character's animation loop, or to -1 for other characters."""
+    indices = np.full(sum(sum(figure.loops.values()) for figure in FIGURES.values()), -1)
+    for index, (loop, length) in enumerate(FIGURES[character].loops.items()):
+        first = first_cells()[character, loop]
+        indices[first : first + length] = index
+    return indices
 
 
 @cache
-def _templates(figure: str, frames: int) -> Sequence[tuple[Act, Track]]:
-    """All that a figure can do, to both sides and at all speeds."""
+def _templates(character: str, frames: int) -> Sequence[tuple[Act, Track]]:
+    """Return the ideal track of each of a character's actions, in both directions at all speeds."""
     tracks = []
-    for action in FIGURES[figure].actions:
+    for action in FIGURES[character].actions:
         for speed in SPEEDS:
             for direction in ("", "left", "right"):
                 act = Act(action, direction, speed)
-                track = perform(figure, [act], frames)
-                tracks += [(act, track)] if direction else [(act, track), (act, _mirrored(track))]
+                track = perform(character, [act], frames)
+                tracks += [(act, track)] if direction else [(act, track), (act, _mirror(track))]
     return tracks
 
 
-def _mirrored(track: Track) -> Track:
-    """The same to the other side."""
+def _mirror(track: Track) -> Track:
     return replace(track, x=1 - track.x, width=-track.width)
 
 
 def _direction(track: Track) -> Direction:
-    """Where a figure goes, which is half a unit of GRID in a frame at least."""
-    way = (track.x[-1] - track.x[0]) / max(1, len(track) - 1) / GRID
-    return "" if abs(way) < 0.3 else "left" if way < 0 else "right"
+    """Return the direction of travel. The slowest characters move half a `GRID` unit per frame."""
+    velocity = (track.x[-1] - track.x[0]) / max(1, len(track) - 1) / GRID
+    return "" if abs(velocity) < 0.3 else "left" if velocity < 0 else "right"

@@ -16,7 +16,7 @@ import numpy as np
 
 from demo_t2v.synthetic.toys.captions import Writer
 from demo_t2v.synthetic.toys.renderer import FIGURES, Act, home, perform, render
-from demo_t2v.synthetic.toys.sampling import ToyClip, _draw_act, _told, _travels, draw_scene
+from demo_t2v.synthetic.toys.sampling import ToyClip, _draw_act, _told, draw_scene, travels
 
 OPEN_SCENES: Final = {
     "park": ("park", "meadow", "beach", "forest", "snow"),
@@ -54,7 +54,7 @@ def sample_decomposed_clip(
         scene, named_scene = str(rng.choice(OPEN_SCENES[home(figure, acts)])), ""
     night = bool(rng.random() < P_NIGHT)
     shown = acts
-    if not acts[0].direction and _travels(figure, acts[0].action):
+    if not acts[0].direction and travels(figure, acts[0].action):
         shown = (replace(acts[0], direction="left" if rng.integers(2) else "right"), *acts[1:])
 
     writer = Writer(rng)

@@ -146,7 +146,7 @@ def _draw_act(name: str, start: int, is_last: bool, rng: np.random.Generator) ->
     action = by_nature if rng.random() < 0.2 else allowed[rng.integers(len(allowed))]
     direction = draw_direction(name, action, rng)
     speed = ""
-    if _travels(name, action) and rng.random() < 0.3:
+    if travels(name, action) and rng.random() < 0.3:
         speed = (SPEEDS[0], SPEEDS[2])[rng.integers(2)]
     return Act(action, direction, speed, start)
 
@@ -158,7 +158,7 @@ def _has_own_pictures(figure: Figure, action: str) -> bool:
     return loop != loops[0] and loops.count(loop) == 1 and figure.loops[loop] > 1
 
 
-def _travels(name: str, action: str) -> bool:
+def travels(name: str, action: str) -> bool:
     """Whether the figure goes somewhere."""
     moves = FIGURES[name].moves
     return action in moves and moves[action].step > 0
@@ -166,8 +166,8 @@ def _travels(name: str, action: str) -> bool:
 
 def draw_direction(name: str, action: str, rng: np.random.Generator) -> Direction:
     """A direction for half of the figures that go somewhere, and for some that jump."""
-    travels = _travels(name, action)
-    if (travels or action == "jump") and rng.random() < (0.5 if travels else 0.3):
+    is_traveling = travels(name, action)
+    if (is_traveling or action == "jump") and rng.random() < (0.5 if is_traveling else 0.3):
         return "left" if rng.integers(2) else "right"
     return ""
 

@@ -1,10 +1,10 @@
-"""Finds the figure of a video among the pictures of the world `toys`, in each frame."""
+"""Tracks the character in a `toys` video by matching each frame against the sprite sheet."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import cache, lru_cache
+from functools import cache
 from typing import Final
 
 import numpy as np
@@ -28,140 +28,138 @@ from demo_t2v.synthetic.toys.renderer import (
 )
 
 COARSE: Final = 16
-"""Side in pixels of the first search, over all figures."""
+"""Resolution of the first search, which tries every character."""
 REACH: Final = {COARSE: 1, SIDE: 2}
-"""Pixels to each side of the estimated centre."""
+"""Search radius in pixels around the estimated center, by resolution."""
 SIZES: Final[Mapping[int, Sequence[float]]] = {
     COARSE: (0.4, 0.5, 0.6),
     SIDE: tuple(0.28 * 1.15**step for step in range(8)),  # 0.28 ... 0.74
 }
 WIDTHS: Final = (1.0, -1.0)
-"""A picture and its mirror image."""
+"""Horizontal scales of a sprite and its mirror image."""
 NARROW: Final = (0.75, -0.75, 0.4, -0.4)
-"""Widths of a figure that turns."""
+"""Additional horizontal scales for a character that is turning around."""
 CANDIDATES: Final = 3
+"""Number of characters that advance from the coarse search to the fine search."""
 
 Pose = tuple[int, float, float, float]
-"""Number of the picture, size, angle and width."""
+"""Sprite index, size, angle and horizontal scale."""
 
 
 @dataclass(frozen=True)
 class FigureMatch:
-    """The best match of one figure with a video of F frames."""
+    """The best match between one character and a video of F frames."""
 
     figure: str
     track: Track
     share: NDArray[np.float64]
-    """(F,) share, at most 1, that the figure explains of each frame."""
+    """(F,) fraction of each frame's foreground that the character explains, at most 1."""
     lost: NDArray[np.float64]
-    """(F, L) what less the pictures of each of its L loops explain."""
+    """(F, L) drop in `share` if the match is restricted to each of the L animation loops."""
 
 
 def read_place(frames: NDArray[np.uint8]) -> tuple[Scene, str, bool]:
-    """The scene of a video, uint8 RGB (F, H, W, 3), its name, and whether it is night.
+    """Identify the scene of a uint8 RGB video (F, H, W, 3).
 
-    Raises EvaluationError for a shape that cannot be matched.
+    Returns:
+        The downscaled video with its background, the scene's name, and whether it is night.
+
+    Raises:
+        EvaluationError: If the video has another shape or is smaller than 32x32.
     """
     pixels = read_pixels(frames)
-    places = [(name, night) for name in SCENES for night in (False, True)]
+    candidates = [(name, night) for name in SCENES for night in (False, True)]
     name, night = min(
-        places, key=lambda place: np.minimum(np.abs(pixels - _backdrop(*place)), 0.2).mean()
+        candidates, key=lambda scene: np.minimum(np.abs(pixels - _backdrop(*scene)), 0.2).mean()
     )
     return Scene(pixels, _backdrop(name, night), name), name, night
 
 
 def find_figure(scene: Scene) -> FigureMatch:
-    """The figure that matches a video best, by the sum of its shares over the frames."""
+    """Find the character whose explained fraction, summed over all frames, is highest."""
     windows = windows_about(frame_factors(scene, COARSE), scene.centres, REACH[COARSE])
-    coarse = {name: _shares(windows, name).max(2) for name in FIGURES}  # (F, V * V) each
-    near = sorted(coarse, key=lambda name: -np.clip(coarse[name].max(1), 0, None).sum())
+    coarse = {name: _score_poses(windows, name).max(2) for name in FIGURES}  # (F, V * V) each
+    ranking = sorted(coarse, key=lambda name: -np.clip(coarse[name].max(1), 0, None).sum())
     factors = frame_factors(scene, SIDE)
     matches = []
-    for name in near[:CANDIDATES]:
-        centres = _shifted(scene.centres, coarse[name].argmax(1), COARSE)
-        matches.append(_match(name, factors, centres))
+    for name in ranking[:CANDIDATES]:
+        centers = _shift_centers(scene.centres, coarse[name].argmax(1), COARSE)
+        matches.append(match_character(name, factors, centers))
     return max(matches, key=lambda match: float(np.clip(match.share, 0, None).sum()))
 
 
-def _match(name: str, factors: Floats, centres: NDArray[np.float64]) -> FigureMatch:
-    """The best pose of a figure in each frame."""
-    shares = _shares(windows_about(factors, centres, REACH[SIDE]), name)  # (F, V * V, P)
-    poses, count = _poses(name, SIDE), len(factors)
-    best = shares.max((1, 2)).astype(np.float64)
-    of_loops = [
-        shares[:, :, [first <= cell < first + number for cell, *_ in poses]].max((1, 2))
-        for loop, number in FIGURES[name].loops.items()
+def match_character(name: str, factors: Floats, centers: NDArray[np.float64]) -> FigureMatch:
+    """Find a character's best pose in each frame, near `centers` (F, 2) given as (y, x)."""
+    scores = _score_poses(windows_about(factors, centers, REACH[SIDE]), name)  # (F, V * V, P)
+    poses = _list_poses(name, SIDE)
+    per_pose = scores.max(1)  # (F, P)
+    best = per_pose.max(1).astype(np.float64)
+    per_loop = [
+        per_pose[:, [first <= cell < first + length for cell, *_ in poses]].max(1)
+        for loop, length in FIGURES[name].loops.items()
         for first in [first_cells()[name, loop]]
     ]
-    shift, pose = np.divmod(shares.reshape(count, -1).argmax(1), len(poses))
-    y, x = _shifted(centres, shift, SIDE).T
-    found = zip(*(poses[number] for number in pose), strict=True)
-    cells, sizes, angles, widths = map(np.array, found)
+    shifts, indices = np.divmod(scores.reshape(len(factors), -1).argmax(1), len(poses))
+    y, x = _shift_centers(centers, shifts, SIDE).T
+    cells, sizes, angles, widths = map(np.array, zip(*(poses[i] for i in indices), strict=True))
     track = Track(x, y, sizes, angles, widths, cells)
-    return FigureMatch(name, track, best, best[:, None] - np.stack(of_loops, 1))
+    return FigureMatch(name, track, best, best[:, None] - np.stack(per_loop, 1))
 
 
-def _shifted(
-    centres: NDArray[np.float64], shift: NDArray[np.int64], side: int
+def _shift_centers(
+    centers: NDArray[np.float64], shifts: NDArray[np.int64], resolution: int
 ) -> NDArray[np.float64]:
-    """Centres (F, 2) moved by the numbers (F,) of shifts within `REACH`."""
-    reach = REACH[side]
-    steps = np.stack(np.divmod(shift, 2 * reach + 1), 1) - reach
-    return np.asarray((nearest_pixel(centres, side) + steps) / side, dtype=np.float64)
+    """Move `centers` (F, 2) by `shifts` (F,), which are flat indices into the search window."""
+    reach = REACH[resolution]
+    offsets = np.stack(np.divmod(shifts, 2 * reach + 1), 1) - reach
+    return np.asarray((nearest_pixel(centers, resolution) + offsets) / resolution, dtype=np.float64)
 
 
-def _shares(windows: Floats, name: str) -> Floats:
-    """Shares of all poses in windows (F, V, V, N, N, 9): (F, V * V, P)."""
-    features = _features(name, windows.shape[3])
-    return (windows.reshape(-1, features.shape[1]) @ features.T).reshape(
-        len(windows), -1, len(features)
-    )
+def _score_poses(windows: Floats, name: str) -> Floats:
+    """Score every pose in every window: (F, V, V, N, N, 9) -> (F, V * V, P)."""
+    (rows, columns), features = _pose_features(name, windows.shape[3])
+    cropped = windows[:, :, :, rows, columns].reshape(-1, features.shape[1])
+    return (cropped @ features.T).reshape(len(windows), -1, len(features))
 
 
 @cache
-def _poses(name: str, side: int) -> Sequence[Pose]:
-    """All poses of a figure. The first search does with every second picture of a loop."""
-    figure, step = FIGURES[name], 1 + (side == COARSE)
-    turns = move_of(figure, "turn").loop
+def _list_poses(name: str, resolution: int) -> Sequence[Pose]:
+    """List a character's poses. The coarse search uses only every second sprite of a loop."""
+    figure, step = FIGURES[name], 1 + (resolution == COARSE)
+    turning_loop = move_of(figure, "turn").loop
     poses = []
-    for loop, count in figure.loops.items():
+    for loop, length in figure.loops.items():
         first = first_cells()[name, loop]
-        widths = (*WIDTHS, *NARROW) if loop == turns else WIDTHS
+        widths = (*WIDTHS, *NARROW) if loop == turning_loop else WIDTHS
         tilts = {0.0} | {move.tilt for move in figure.moves.values() if move.loop == loop}
         poses += [
             (cell, size, -np.sign(width) * tilt, width)
-            for cell in range(first, first + count, step)
-            for size in SIZES[side]
+            for cell in range(first, first + length, step)
+            for size in SIZES[resolution]
             for width in widths
             for tilt in sorted(tilts)
         ]
     return poses
 
 
-def _features(name: str, side: int) -> Floats:
-    """Features of all poses, centred in a frame of N = `side`: (P, N * N * 9)."""
-    return _coarse_features(name) if side == COARSE else _fine_features(name)
+@cache  # about 350 MB for all characters
+def _pose_features(name: str, resolution: int) -> tuple[tuple[slice, slice], Floats]:
+    """Return the bounding box of all centered poses, and their features (P, h * w * 9) inside it.
 
-
-@cache
-def _coarse_features(name: str) -> Floats:
-    return _draw_features(name, COARSE)
-
-
-@lru_cache(maxsize=12)  # those of a person have 70 MB
-def _fine_features(name: str) -> Floats:
-    return _draw_features(name, SIDE)
-
-
-def _draw_features(name: str, side: int) -> Floats:
-    drawn = [
+    Features are zero outside the box, so cropping halves the cost without changing the scores.
+    """
+    sprites = [
         draw_figure(picture(cell), 0.5, 0.5, size, angle, 2 * SIDE, width)
-        for cell, size, angle, width in _poses(name, side)
+        for cell, size, angle, width in _list_poses(name, resolution)
     ]
-    return picture_features(np.stack(drawn), side)
+    features = picture_features(np.stack(sprites), resolution)
+    features = features.reshape(len(sprites), resolution, resolution, -1)
+    y, x = np.nonzero(features.any(0).any(-1))
+    rows, columns = slice(y.min(), y.max() + 1), slice(x.min(), x.max() + 1)
+    return (rows, columns), features[:, rows, columns].reshape(len(sprites), -1)
 
 
 @cache
 def _backdrop(scene: str, night: bool) -> Floats:
-    """A scene without a figure, (SIDE, SIDE, 3) in [0, 1]."""
+    """Render an empty scene: (SIDE, SIDE, 3) in [0, 1]."""
     return np.asarray(shrink(background(scene, night, 2 * SIDE)[None], SIDE)[0] / 255)

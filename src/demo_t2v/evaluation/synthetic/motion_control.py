@@ -1,0 +1,213 @@
+"""Test cases and scoring for `benchmarks/motion_control.py`, on the `toys` dataset.
+
+The benchmark measures which prompt controls the action: it generates videos from plain prompts,
+from contradicting content and motion prompts, with the motion branch off, and from timelines.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import cycle, islice
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from demo_t2v.evaluation.statistics import Proportion
+from demo_t2v.synthetic.toys.captions import Writer
+from demo_t2v.synthetic.toys.classifier import (
+    ToyClassification,
+    are_distinguishable,
+    classify_toys,
+)
+from demo_t2v.synthetic.toys.renderer import FIGURES, Act
+from demo_t2v.synthetic.toys.sampling import FIRST, LAST, draw_direction, draw_scene
+
+ROWS: Final = ("plain", "contradiction", "branch-off", "timeline", "seeds", "then")
+"""Groups of videos. `then` asks for the actions of `timeline` in one prompt ("..., then ...")."""
+DEFAULT_ROWS: Final = ROWS[:-1]
+NUM_SEEDS: Final = 8
+SEEDS_PROMPT: Final = "a dog runs"
+SWITCH_FRAME: Final = 8
+"""First frame of a timeline's second action."""
+_P_OPEN_SCENE: Final = 0.25
+_P_NIGHT: Final = 0.15
+_STILL_ACTIONS: Final = ("stand", "sit")
+
+
+@dataclass(frozen=True)
+class Case:
+    """The prompts of one video and what they request."""
+
+    prompt: str
+    motion_prompt: str
+    """Empty if the content prompt is also the motion prompt."""
+    character: str
+    acts: tuple[Act, ...]
+    scene: str = ""
+    """Empty if the prompt leaves the scene open."""
+    night: bool = False
+    distractor: str = ""
+    """The action in the content prompt, if it contradicts the motion prompt."""
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """A test case and the classification of its video."""
+
+    case: Case
+    result: ToyClassification
+
+    @property
+    def recognized(self) -> bool:
+        """True if the video shows the requested character."""
+        return self.result.figure == self.case.character
+
+    @property
+    def shows_actions(self) -> bool:
+        """True if the requested character performs every requested action, in any direction."""
+        return self.recognized and all(
+            act.action in seen.alike and self.case.distractor not in seen.alike
+            for act, seen in zip(self.case.acts, self.result.acts, strict=True)
+        )
+
+    @property
+    def correct(self) -> bool:
+        """True if the character, the actions and all named directions are correct."""
+        return self.shows_actions and all(
+            act.direction in ("", seen.act.direction)
+            for act, seen in zip(self.case.acts, self.result.acts, strict=True)
+        )
+
+    @property
+    def moving(self) -> bool:
+        """True if the best-matching action is neither standing nor sitting."""
+        return any(seen.act.action not in _STILL_ACTIONS for seen in self.result.acts)
+
+    @property
+    def defective(self) -> bool:
+        """True if the character is doubled or missing in any frame."""
+        return bool(self.result.defects)
+
+    @property
+    def shows_scene(self) -> bool:
+        """True if the scene and the time of day are the requested ones."""
+        return (self.result.scene, self.result.night) == (self.case.scene, self.case.night)
+
+    def describe(self) -> str:
+        """Summarize the classification in one line."""
+        result = self.result
+        acts = (f"{seen.act.action} {seen.act.direction}".strip() for seen in result.acts)
+        parts = [result.figure or "no character", *acts, result.scene + " at night" * result.night]
+        if result.defects is not None:
+            defects = vars(result.defects).items()
+            parts += [f"{name} in {len(frames)} frames" for name, frames in defects if frames]
+        return ", ".join(parts)
+
+
+def make_cases(row: str, count: int, seed: int) -> list[Case]:
+    """Return `count` test cases for one of `ROWS`, or `NUM_SEEDS` cases for the row `seeds`.
+
+    Characters take turns and actions are balanced, including the pairs held out from training.
+    `branch-off` uses the prompts of `plain`. A longer list starts with the cases of a shorter one.
+    """
+    if row == "seeds":
+        return [Case(SEEDS_PROMPT, "", "dog", (Act("run"),))] * NUM_SEEDS
+    stream = {"plain": 0, "branch-off": 0, "contradiction": 1, "timeline": 2, "then": 2}[row]
+    return list(islice(_sample_cases(row, np.random.default_rng([seed, stream])), count))
+
+
+def _sample_cases(row: str, rng: np.random.Generator) -> Iterator[Case]:
+    writer = Writer()
+    uses: Counter[str] = Counter()
+    pair_uses: Counter[tuple[str, str]] = Counter()
+
+    def sample_act(character: str, excluded: Sequence[str] = ()) -> Act:
+        actions = [action for action in FIGURES[character].actions if action not in excluded]
+        rng.shuffle(actions)
+        action = min(actions, key=lambda action: (pair_uses[character, action], uses[action]))
+        uses[action] += 1
+        pair_uses[character, action] += 1
+        return Act(action, draw_direction(character, action, rng))
+
+    for character in cycle(rng.permutation(list(FIGURES)).tolist()):
+        acts: tuple[Act, ...]
+        if row in ("timeline", "then"):
+            first = sample_act(character, LAST)
+            second = sample_act(character, (first.action, *FIRST))
+            acts = first, replace(second, start=SWITCH_FRAME)
+        else:
+            acts = (sample_act(character),)
+        scene = "" if rng.random() < _P_OPEN_SCENE else draw_scene(character, acts, rng)
+        night = bool(rng.random() < _P_NIGHT)
+
+        named_acts, motion_prompt, distractor = acts, "", ""
+        if row == "contradiction":
+            others = [
+                action
+                for action in FIGURES[character].actions
+                if are_distinguishable(character, acts[0].action, action)
+            ]
+            distractor = str(rng.choice(others))
+            named_acts, motion_prompt = (Act(distractor),), writer.motion(character, acts[0])
+        elif row == "timeline":
+            segments = (f"{act.start}: {writer.motion(character, act)}" for act in acts)
+            named_acts, motion_prompt = (), "; ".join(segments)
+        prompt = writer.caption(character, named_acts, scene, night)
+        yield Case(prompt, motion_prompt, character, acts, scene, night, distractor)
+
+
+def judge_video(case: Case, frames: NDArray[np.uint8]) -> Verdict:
+    """Classify the video (F, H, W, 3) of a test case and check each frame for defects."""
+    starts = [act.start for act in case.acts]
+    return Verdict(case, classify_toys(frames, starts, strict=True))
+
+
+def count_distinct(verdicts: Iterable[Verdict]) -> int:
+    """Count the combinations of scene, time of day and direction among the usable videos.
+
+    A video is usable if the requested character is recognized, moves, and has no defects.
+    """
+    results = [v.result for v in verdicts if v.recognized and v.moving and not v.defective]
+    return len({(result.scene, result.night, result.acts[0].act.direction) for result in results})
+
+
+def summarize(verdicts: Mapping[str, Sequence[Verdict]]) -> dict[str, Proportion | float | int]:
+    """Compute the table's metrics from the verdicts of each row that was run."""
+    metrics: dict[str, Proportion | float | int] = {}
+
+    def add(label: str, group: Sequence[Verdict], attribute: str) -> None:
+        metrics[label] = Proportion.of([getattr(verdict, attribute) for verdict in group])
+
+    if plain := verdicts.get("plain"):
+        add("plain prompt: character and action correct", plain, "correct")
+    if contradiction := verdicts.get("contradiction"):
+        add("contradicting motion prompt: character and action correct", contradiction, "correct")
+    if off := verdicts.get("branch-off"):
+        recognized = [verdict for verdict in off if verdict.recognized]
+        add("branch off: character recognized", off, "recognized")
+        add("branch off, of those: moving", recognized, "moving")
+        add("branch off, of those: doing the requested action", recognized, "shows_actions")
+        if recognized:
+            chance = [
+                len(verdict.result.acts[0].alike) / len(FIGURES[verdict.case.character].actions)
+                for verdict in recognized
+            ]
+            metrics["branch off, of those: chance level"] = float(np.mean(chance))
+    if timeline := verdicts.get("timeline"):
+        add("two-action timeline: both halves correct", timeline, "correct")
+    if then := verdicts.get("then"):
+        add("two actions in one prompt: both halves correct", then, "correct")
+
+    on = [v for row, group in verdicts.items() if row not in ("branch-off", "seeds") for v in group]
+    groups = {label: group for label, group in (("branch on", on), ("branch off", off)) if group}
+    for label, group in groups.items():
+        add(f"{label}: doubled or missing character", group, "defective")
+    for label, group in groups.items():
+        add(f"{label}: named scene correct", [v for v in group if v.case.scene], "shows_scene")
+    if seeds := verdicts.get("seeds"):
+        label = f'clearly different videos among {len(seeds)} seeds of "{SEEDS_PROMPT}"'
+        metrics[label] = count_distinct(seeds)
+    return metrics

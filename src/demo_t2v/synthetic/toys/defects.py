@@ -1,0 +1,136 @@
+"""Finds the frames of a `toys` video in which the character is doubled or missing.
+
+The classifier tolerates a few bad frames and a faint second character. This check does not: it
+renders the matched character back into each frame and compares the two. A character that enters or
+leaves through the edge of the frame is not a defect.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from itertools import groupby
+from typing import Final
+
+import numpy as np
+from numpy.lib.stride_tricks import sliding_window_view
+from numpy.typing import NDArray
+
+from demo_t2v.synthetic.rendering import draw_figure
+from demo_t2v.synthetic.scene import SIDE, Floats, Scene, shrink
+from demo_t2v.synthetic.template_matching import frame_factors
+from demo_t2v.synthetic.toys.renderer import picture
+from demo_t2v.synthetic.toys.tracker import FigureMatch, match_character
+
+MIN_OPACITY: Final = 0.7
+"""A character with a lower estimated opacity counts as missing."""
+MIN_EXPLAINED: Final = 0.5
+"""A character that explains a smaller fraction of the frame's foreground counts as missing."""
+MIN_INSIDE: Final = 0.15
+"""Fraction of a character that must be inside the frame for its opacity to be measurable."""
+MAX_INSIDE_AT_EXIT: Final = 0.5
+"""A character may be absent next to a frame that contains at most this fraction of it."""
+MIN_CONTRAST: Final = 0.07
+"""Difference from the background, in [0, 1], above which a pixel is foreground."""
+MAX_STRAY_AREA: Final = 0.15
+MAX_STRAY_ENERGY: Final = 0.04
+"""A frame is doubled if the foreground outside the character exceeds both of these fractions of the
+character's area and squared contrast. A half-transparent copy has 25% of the squared contrast."""
+_EDGE: Final = 0.25
+"""Distance from the edge, as a fraction of the frame size, within which a character is cropped."""
+
+_Pose = tuple[int, float, float, float, float, float]
+
+
+@dataclass(frozen=True)
+class Defects:
+    """Indices of the defective frames of a video. The object is truthy if there are any."""
+
+    doubled: tuple[int, ...] = ()
+    """Frames with a second character, even a half-transparent one, or another stray shape."""
+    missing: tuple[int, ...] = ()
+    """Frames in which the character is absent or half-transparent."""
+
+    def __bool__(self) -> bool:
+        return bool(self.doubled or self.missing)
+
+
+def find_defects(scene: Scene, match: FigureMatch) -> Defects:
+    """Check each frame of `scene` against the character that `find_figure` matched in it."""
+    poses, explained = _refine_at_edges(scene, match)
+    sprites = _render(poses)  # (F, N, N, 4)
+    alpha = sprites[..., 3]
+    centered = _render([(cell, 0.5, 0.5, *shape) for cell, _, _, *shape in poses])  # type: ignore[misc]
+    area = centered[..., 3].sum((1, 2))
+    inside = alpha.sum((1, 2)) / area
+
+    # Least-squares opacity: the factor that best scales the expected difference to the actual one.
+    expected = sprites[..., :3] - alpha[..., None] * scene.backdrop
+    energy = (expected**2).sum((1, 2, 3))
+    opacity = (expected * scene.difference).sum((1, 2, 3)) / (energy + 1e-6)
+    present = (opacity >= MIN_OPACITY) & (inside >= MIN_INSIDE)
+    # A faded character can pass for a smaller opaque one, but that explains the frame poorly.
+    present &= (explained >= MIN_EXPLAINED) | (inside <= MAX_INSIDE_AT_EXIT)
+
+    stray = _find_stray_pixels(scene, alpha)
+    stray_energy = (stray * (scene.difference**2).sum(-1)).sum((1, 2))
+    doubled = stray.sum((1, 2)) > MAX_STRAY_AREA * area
+    doubled &= stray_energy * inside >= MAX_STRAY_ENERGY * energy
+    return Defects(tuple(np.flatnonzero(doubled).tolist()), _find_missing(present, inside))
+
+
+def _refine_at_edges(scene: Scene, match: FigureMatch) -> tuple[list[_Pose], NDArray[np.float64]]:
+    """Return each frame's pose and score, searching farther outward for a cropped character.
+
+    The tracker searches around the centroid of the visible pixels, which is biased inward.
+    """
+    poses, best = list(match.track.poses()), match.share.copy()
+    outward = (scene.centres > 1 - _EDGE).astype(float) - (scene.centres < _EDGE)  # (F, 2)
+    indices = np.flatnonzero(outward.any(1) & (best < 0.9))
+    if not len(indices):
+        return poses, best
+    factors = frame_factors(scene, SIDE)[indices]
+    for distance in (0, 4 / SIDE):
+        centers = (scene.centres + distance * outward)[indices]
+        retry = match_character(match.figure, factors, centers)
+        for index, pose, score in zip(indices, retry.track.poses(), retry.share, strict=True):
+            if score > best[index]:
+                poses[index], best[index] = pose, score
+    return poses, best
+
+
+def _render(poses: list[_Pose]) -> Floats:
+    """Render poses with premultiplied alpha: (F, SIDE, SIDE, 4) in [0, 1]."""
+    sprites = [
+        draw_figure(picture(int(cell)), x, y, size, angle, 2 * SIDE, width)
+        for cell, x, y, size, angle, width in poses
+    ]
+    return shrink(np.stack(sprites).astype(np.float32) / 255, SIDE)
+
+
+def _find_stray_pixels(scene: Scene, alpha: Floats) -> NDArray[np.bool_]:
+    """Return the mask (F, N, N) of foreground pixels that are not next to the character."""
+    contrast = np.abs(scene.difference).max(-1)
+    noise = np.median(contrast, axis=(1, 2), keepdims=True)
+    foreground = contrast > np.maximum(MIN_CONTRAST, 3 * noise)
+    stray = foreground & ~_neighborhoods(alpha > 0.1, 3).any((-1, -2))
+    # A morphological opening removes the thin errors along the edges of the scenery.
+    cores = sliding_window_view(stray, (2, 2), (1, 2)).all((-1, -2))
+    return np.asarray(_neighborhoods(cores, 2).any((-1, -2)))
+
+
+def _neighborhoods(masks: NDArray[np.bool_], size: int) -> NDArray[np.bool_]:
+    """Return the size x size windows of masks (F, H, W) that are padded by one pixel."""
+    return sliding_window_view(np.pad(masks, ((0, 0), (1, 1), (1, 1))), (size, size), (1, 2))
+
+
+def _find_missing(present: NDArray[np.bool_], inside: Floats) -> tuple[int, ...]:
+    """Return the frames without a character, except where it has left through an edge."""
+    missing: list[int] = []
+    for is_present, group in groupby(range(len(present)), key=present.__getitem__):
+        if is_present:
+            continue
+        gap = list(group)
+        neighbors = [index for index in (gap[0] - 1, gap[-1] + 1) if 0 <= index < len(present)]
+        if not neighbors or (inside[neighbors] > MAX_INSIDE_AT_EXIT).any():
+            missing += gap
+    return tuple(missing)

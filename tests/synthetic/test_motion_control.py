@@ -1,0 +1,92 @@
+"""The prompts and the scoring of `benchmarks/motion_control.py`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from demo_t2v.evaluation.synthetic.motion_control import (
+    ROWS,
+    Case,
+    count_distinct,
+    judge_video,
+    make_cases,
+    summarize,
+)
+from demo_t2v.synthetic.dataset import get_dataset
+from demo_t2v.synthetic.toys.renderer import Act, perform, render
+from demo_t2v.synthetic.toys.sampling import held_out
+
+
+def judge_rendered(case: Case, acts=(), character="", scene=""):
+    """Judge a rendered clip of the case, optionally with other actions, character or scene."""
+    track = perform(character or case.character, acts or case.acts)
+    return judge_video(case, render(track, scene or case.scene or "park", case.night, 64))
+
+
+@pytest.mark.parametrize("row", ["plain", "contradiction", "timeline"])
+def test_prompts_cover_the_dataset(row):
+    toys, cases = get_dataset("toys"), make_cases(row, 100, seed=0)
+    acts = [(case.character, act) for case in cases for act in case.acts]
+    assert {case.character for case in cases} == set(toys.characters)
+    assert {act.action for _, act in acts} == set(toys.actions)
+    assert {act.direction for _, act in acts} == {"", "left", "right"}
+    assert any(held_out(character, act.action) for character, act in acts)
+    assert {bool(case.scene) for case in cases} == {False, True}
+    vocabulary = toys.vocabulary()
+    assert not any(vocabulary.unknown(case.prompt) for case in cases)
+
+
+def test_prompts_depend_only_on_the_row_and_the_seed():
+    for row in set(ROWS) - {"seeds"}:
+        assert make_cases(row, 30, 1)[:10] == make_cases(row, 10, 1) != make_cases(row, 10, 2)
+    assert make_cases("branch-off", 10, 1) == make_cases("plain", 10, 1)
+    assert [case.prompt for case in make_cases("seeds", 100, 1)] == ["a dog runs"] * 8
+
+
+def test_following_the_content_verb_fails_a_contradiction():
+    for case in make_cases("contradiction", 8, seed=0):
+        assert judge_rendered(case).correct, case
+        assert not judge_rendered(case, [Act(case.distractor)]).shows_actions, case
+
+
+def test_traveling_does_not_count_as_standing():
+    case = Case("a car stands", "", "car", (Act("stand"),))
+    assert not judge_rendered(case, [Act("drive", speed="slowly")]).correct
+
+
+def test_timeline_needs_both_actions_in_order_and_the_named_direction():
+    case = Case("a dog", "", "dog", (Act("run", "left"), Act("jump", start=8)))
+    assert judge_rendered(case).correct
+    for acts in (
+        [Act("run", "left")],
+        [Act("jump"), Act("run", "left", start=8)],
+        [Act("run", "right"), Act("jump", start=8)],
+    ):
+        assert not judge_rendered(case, acts).correct
+
+
+def test_branch_off_metrics_are_relative_to_the_recognized_videos():
+    case = Case("a dog jumps in the park", "", "dog", (Act("jump"),), "park")
+    correct, walking = judge_rendered(case), judge_rendered(case, [Act("walk")])
+    standing, other = judge_rendered(case, [Act("stand")]), judge_rendered(case, character="cat")
+    metrics = summarize({"plain": [correct], "branch-off": [correct, walking, standing, other]})
+    expected = {
+        "plain prompt: character and action correct": (1, 1),
+        "branch off: character recognized": (3, 4),
+        "branch off, of those: moving": (2, 3),
+        "branch off, of those: doing the requested action": (1, 3),
+        "branch on: doubled or missing character": (0, 1),
+        "branch off: doubled or missing character": (0, 4),
+    }
+    assert {key: (metrics[key].right, metrics[key].count) for key in expected} == expected
+
+
+def test_only_recognized_videos_with_another_scene_or_direction_are_distinct():
+    case = make_cases("seeds", 8, 0)[0]
+    park = judge_rendered(case)
+    left, beach = judge_rendered(case, [Act("run", "left")]), judge_rendered(case, scene="beach")
+    wrong = replace(judge_rendered(case, scene="snow"), case=replace(case, character="cat"))
+    assert count_distinct([park, park]) == 1
+    assert count_distinct([park, park, left, beach, wrong]) == 3

@@ -1,0 +1,101 @@
+"""The per-frame check for a doubled or missing character, validated on rendered clips."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from PIL import Image, ImageFilter
+
+from demo_t2v.synthetic.toys.classifier import classify_toys
+from demo_t2v.synthetic.toys.defects import Defects
+from demo_t2v.synthetic.toys.renderer import Act, background, perform, render
+
+SIZE = 64
+CLIPS = [
+    ("dog", Act("walk"), "park", False),
+    ("woman", Act("dance"), "room", False),
+    ("car", Act("stand"), "city", True),
+    ("ghost", Act("float"), "snow", False),  # low contrast
+    ("airplane", Act("turn"), "sky", False),
+    ("shark", Act("swim", "left"), "sea", False),
+]
+each_clip = pytest.mark.parametrize("clip", CLIPS, ids=[clip[0] for clip in CLIPS])
+
+
+def render_layers(clip, offset=0.0):
+    """Return the empty scene and the character's difference from it, shifted sideways."""
+    character, act, scene, night = clip
+    track = perform(character, [act])
+    frames = render(replace(track, x=track.x + offset), scene, night, SIZE)
+    empty = background(scene, night, SIZE)
+    return empty, frames - empty
+
+
+def check(frames) -> Defects:
+    """Blur the frames and add noise, as in a generated video, and return their defects."""
+    pixels = np.clip(frames, 0, 255).astype(np.uint8)
+    blurred = [Image.fromarray(frame).filter(ImageFilter.GaussianBlur(0.5)) for frame in pixels]
+    noisy = np.stack(blurred) + np.random.default_rng(0).normal(0, 4, pixels.shape)
+    defects = classify_toys(np.clip(noisy, 0, 255).astype(np.uint8), strict=True).defects
+    assert defects is not None
+    return defects
+
+
+@each_clip
+def test_clean_clip_has_no_defects(clip):
+    empty, character = render_layers(clip)
+    assert not check(empty + character)
+
+
+@pytest.mark.parametrize(
+    ("character", "acts"),
+    [
+        ("dog", [Act("run", "left")]),
+        ("woman", [Act("ride", "right")]),
+        ("woman", [Act("fall")]),
+        ("airplane", [Act("land")]),
+        ("airplane", [Act("rise", speed="quickly")]),
+        ("airplane", [Act("land"), Act("rise", start=8)]),
+        ("dog", [Act("stand"), Act("run", start=4)]),  # leaves the frame entirely
+        ("car", [Act("drive"), Act("drive", "left", start=4)]),
+    ],
+)
+def test_entering_or_leaving_the_frame_is_not_a_defect(character, acts):
+    assert check(render(perform(character, acts), "meadow", False, SIZE)) == Defects()
+
+
+@each_clip
+@pytest.mark.parametrize("opacity", [1.0, 0.5])
+def test_second_character_is_found_in_exactly_its_frames(clip, opacity):
+    (empty, character), (_, copy) = render_layers(clip), render_layers(clip, offset=0.3)
+    frames = empty + character
+    frames[[7, 9]] += opacity * copy[[7, 9]]
+    assert check(frames).doubled == (7, 9)
+
+
+@each_clip
+def test_half_transparent_copy_in_every_frame_is_found(clip):
+    (empty, character), (_, copy) = render_layers(clip, -0.15), render_layers(clip, 0.15)
+    assert check(empty + character + 0.5 * copy).doubled
+    assert check(empty + 0.5 * character + 0.5 * copy)
+
+
+@each_clip
+@pytest.mark.parametrize("opacity", [0.0, 0.4])
+def test_missing_character_is_found_in_exactly_its_frames(clip, opacity):
+    empty, character = render_layers(clip)
+    character[[0, 7, 8, 15]] *= opacity
+    assert check(empty + character).missing == (0, 7, 8, 15)
+
+
+def test_vanishing_before_reaching_the_edge_is_a_defect():
+    empty, character = render_layers(("dog", Act("run"), "park", False))
+    character[12:] = 0
+    assert check(empty + character).missing == (12, 13, 14, 15)
+
+
+def test_every_frame_of_an_empty_video_is_missing():
+    empty, character = render_layers(CLIPS[0])
+    assert check(empty + 0 * character) == Defects(missing=tuple(range(16)))
