@@ -1,7 +1,7 @@
-# Defines `deepspeed` for the two launchers; scripts/launch.py says what it takes.
+# Defines the `deepspeed` function used by both launcher scripts. See launch.py for its arguments.
 deepspeed() {
     if ! type -P deepspeed demo-t2v > /dev/null; then
-        echo "demo-t2v: needs DeepSpeed; run \`pip install -r requirements.txt\`" >&2
+        echo "demo-t2v: DeepSpeed is not installed. Run \`pip install -r requirements.txt\`." >&2
         exit 2
     fi
     exec python "$(dirname "${BASH_SOURCE[0]}")/launch.py" "$@"

@@ -1,10 +1,10 @@
-"""Starts a command of the program by DeepSpeed's launcher, one process for each GPU.
+"""Run a `demo-t2v` command with the DeepSpeed launcher, using one process per GPU.
 
-    launch.py [OPTION]... generate|train CONFIG [OPTION]... [-- [WORD]...]
+    launch.py [OPTION]... generate|train CONFIG [OPTION]... [-- [ARG]...]
 
-The options are DeepSpeed's, the words those of the command. Without words, and with KEY=VALUE
-alone, the command runs CONFIG. Settings and weights are checked before: errors are one line, and
-published weights are converted once rather than in every process.
+OPTIONs go to DeepSpeed and ARGs go to the command. CONFIG is used if there are no ARGs or if all of
+them are KEY=VALUE overrides. The config and weights are checked before launching, so errors are
+reported once and the official weights are converted once rather than in every process.
 """
 
 import logging
@@ -29,38 +29,38 @@ COMMANDS = ("generate", "train")
 KEY_AND_VALUE = re.compile(r"[\w.]+=.*", re.DOTALL)
 
 
-def split(words: Sequence[str]) -> tuple[list[str], list[str]]:
-    """The options of the launcher, and the words of the program."""
-    inside = list(takewhile(lambda word: word not in COMMANDS, words))
-    command, config, *others = words[len(inside) :]
-    behind = list(takewhile(lambda word: word != "--", others))
-    own = others[len(behind) + 1 :]
-    if all(map(KEY_AND_VALUE.fullmatch, own)):
-        own = ["--config", config, *own]
-    return [*inside, *behind], [command, *own]
+def split(args: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Split the arguments into launcher options and command arguments."""
+    before = list(takewhile(lambda arg: arg not in COMMANDS, args))
+    command, config, *others = args[len(before) :]
+    after = list(takewhile(lambda arg: arg != "--", others))
+    command_args = others[len(after) + 1 :]
+    if all(map(KEY_AND_VALUE.fullmatch, command_args)):
+        command_args = ["--config", config, *command_args]
+    return [*before, *after], [command, *command_args]
 
 
 def with_free_port(options: Sequence[str]) -> list[str]:
-    """The options with a free port: theirs or, where it is taken or none is named, any other."""
-    named = "--master_port" in options[:-1]
-    place = options.index("--master_port") if named else 0
-    with socket.socket() as own:
-        own.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as torch does
+    """Set `--master_port` to the requested port if it is free, and to any free port otherwise."""
+    has_port = "--master_port" in options[:-1]
+    index = options.index("--master_port") if has_port else 0
+    with socket.socket() as sock:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as torch does
         try:
-            own.bind(("", int(options[place + 1]) if named else 0))
+            sock.bind(("", int(options[index + 1]) if has_port else 0))
         except OSError:
-            own.bind(("", 0))
-        port = str(own.getsockname()[1])
-    return [*options[:place], "--master_port", port, *options[place + 2 * named :]]
+            sock.bind(("", 0))
+        port = str(sock.getsockname()[1])
+    return [*options[:index], "--master_port", port, *options[index + 2 * has_port :]]
 
 
-def check(command: str, option: str, *words: str) -> None:
-    """Raise UserError for what `command --config FILE [KEY=VALUE]...` would refuse."""
-    if option not in ("--config", "--cfg") or not all(map(KEY_AND_VALUE.fullmatch, words[1:])):
-        return  # the processes themselves check other words
-    logging.disable()  # the first process logs the same
+def check(command: str, option: str, *args: str) -> None:
+    """Validate `command --config FILE [KEY=VALUE]...`, raising UserError if it would fail."""
+    if option not in ("--config", "--cfg") or not all(map(KEY_AND_VALUE.fullmatch, args[1:])):
+        return  # other arguments are validated by the launched processes
+    logging.disable()  # rank 0 will log the same warnings
     kind = InferenceConfig if command == "generate" else AnyTrainConfig
-    config = load(kind, Path(words[0]), words[1:])
+    config = load(kind, Path(args[0]), args[1:])
     logging.disable(logging.NOTSET)
     if command == "generate":
         if config.infer_dataset.csv_path:
@@ -72,19 +72,19 @@ def check(command: str, option: str, *words: str) -> None:
 
 
 def main() -> None:
-    """Check, and start the processes."""
-    options, words = split(sys.argv[1:])
+    """Validate the command and launch the processes."""
+    options, args = split(sys.argv[1:])
     with one_line_errors():
-        check(*words)
-        from deepspeed.launcher import runner  # prints lines of its own
+        check(*args)
+        from deepspeed.launcher import runner  # logs on import
 
         try:
             runner.main(
-                [*with_free_port(options), "--no_local_rank", "--module", "demo_t2v", *words]
+                [*with_free_port(options), "--no_local_rank", "--module", "demo_t2v", *args]
             )
-        except (RuntimeError, ValueError) as error:  # as for a GPU that is not here
-            here = f"GPUs on this machine: {torch.cuda.device_count()}"
-            raise UserError(f"deepspeed {' '.join(options)}: {error} ({here})") from None
+        except (RuntimeError, ValueError) as error:  # for example, a nonexistent GPU was requested
+            gpu_count = f"GPUs on this machine: {torch.cuda.device_count()}"
+            raise UserError(f"deepspeed {' '.join(options)}: {error} ({gpu_count})") from None
 
 
 if __name__ == "__main__":

@@ -1,9 +1,10 @@
-"""Try the lowest versions that pyproject.toml allows, in an environment of their own.
+"""Smoke-test the lowest dependency versions that pyproject.toml allows.
 
     python scripts/lowest_versions.py FOLDER [PACKAGE==VERSION ...]
 
-Installs them into FOLDER, or the given versions instead, then makes a video, also a compiled one,
-trains a step and starts the web page. Prints a line for each, and the versions.
+Creates a virtual environment in FOLDER and installs the lowest versions, or any versions given on
+the command line. It then generates a video with and without compilation, runs one training step and
+starts the web UI. Prints the result of each check and the pinned versions.
 """
 
 from __future__ import annotations
@@ -32,54 +33,56 @@ model: {block_out_channels: [8, 8], down_block_types: [DownEncoderBlock2D, DownE
 
 
 def lowest(requirements: list[str]) -> dict[str, str]:
-    """The version of each `package>=version` that every system needs."""
-    found = (re.match(r"([\w.-]+)>=([\d.]+)", each) for each in requirements if ";" not in each)
+    """Return the lower bound of each `package>=version` requirement that has no platform marker."""
+    found = (re.match(r"([\w.-]+)>=([\d.]+)", item) for item in requirements if ";" not in item)
     return {match[1]: match[2] for match in found if match}
 
 
-def main(folder: Path, *given: str) -> int:
+def main(folder: Path, *overrides: str) -> int:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    extras = [each for name in EXTRAS for each in project["optional-dependencies"][name]]
+    extras = [item for name in EXTRAS for item in project["optional-dependencies"][name]]
     python = folder / ("Scripts/python.exe" if sys.platform == "win32" else "bin/python")
     if not python.exists():
         subprocess.run([sys.executable, "-m", "venv", folder], check=True)
     install = [python, "-m", "pip", "install", "--quiet", "--no-compile"]
-    versions = lowest(project["dependencies"] + extras) | dict(each.split("==") for each in given)
+    versions = lowest(project["dependencies"] + extras) | dict(
+        item.split("==") for item in overrides
+    )
     pins = [f"{name}=={versions[name]}" for name in sorted(versions, key=str.lower)]
     subprocess.run([*install, *pins], check=True)
     subprocess.run([*install, "--no-deps", "--editable", ROOT], check=True)
-    with tempfile.TemporaryDirectory() as place:
-        work = Path(place)
+    with tempfile.TemporaryDirectory() as temp_dir:
+        work = Path(temp_dir)
         (work / "training.yaml").write_text(TRAINING, encoding="utf-8")
         program = [python, "-m", "demo_t2v"]
         video = ["generate", "a duck falls", "--steps", "1", "--frames", "2"]
         codes = [
-            _run("a video", [*program, *video], work),
-            _run("a compiled video", [*program, *video, "--compile", "--out", "compiled"], work),
-            _run("a step of training", [*program, "train", "--config", "training.yaml"], work),
-            _page([*program, "web", "--port", "0"], work),
+            _run("generation", [*program, *video], work),
+            _run("compiled generation", [*program, *video, "--compile", "--out", "compiled"], work),
+            _run("training step", [*program, "train", "--config", "training.yaml"], work),
+            _check_web_ui([*program, "web", "--port", "0"], work),
         ]
     print("with", *pins)
     return max(codes)
 
 
-def _run(what: str, command: list[object], work: Path) -> int:
+def _run(name: str, command: list[object], work: Path) -> int:
     done = subprocess.run(command, cwd=work, capture_output=True, text=True, check=False)
     last = (done.stderr.strip().splitlines() or [""])[-1]
-    print(f"{what}: {'works' if done.returncode == 0 else last}", flush=True)
+    print(f"{name}: {'works' if done.returncode == 0 else last}", flush=True)
     return done.returncode
 
 
-def _page(command: list[object], work: Path) -> int:
+def _check_web_ui(command: list[object], work: Path) -> int:
     with subprocess.Popen(
         command, cwd=work, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
-    ) as page:
-        assert page.stdout
-        assert page.stderr
-        serves = page.stdout.readline().startswith("http://127.0.0.1")
-        page.terminate()
-        last = "" if serves else (page.stderr.read().strip().splitlines() or [""])[-1]
-    print(f"the web page: {'starts' if serves else last}", flush=True)
+    ) as server:
+        assert server.stdout
+        assert server.stderr
+        serves = server.stdout.readline().startswith("http://127.0.0.1")
+        server.terminate()
+        last = "" if serves else (server.stderr.read().strip().splitlines() or [""])[-1]
+    print(f"web UI: {'starts' if serves else last}", flush=True)
     return 0 if serves else 1
 
 

@@ -1,12 +1,12 @@
-"""Write the generated parts of docs/reference from the code.
+"""Regenerate the generated sections of docs/reference from the source code.
 
     python scripts/docs/docs_reference.py
 
-A comment in a page, which is not shown, names the source of a part. `<!-- end -->` ends the part.
+Each section starts with an HTML comment that names its source and ends with `<!-- end -->`:
 
-    <!-- options: demo_t2v.config.InferenceConfig -->       the fields of a configuration
-    <!-- command: data sprites -->                          arguments and options of a command
-    <!-- api: demo_t2v.data.clips.ClipSource clip -->       docstrings of a class and of its methods
+    <!-- options: demo_t2v.config.InferenceConfig -->       the fields of a config class
+    <!-- command: data sprites -->                          the arguments and options of a command
+    <!-- api: demo_t2v.data.clips.ClipSource clip -->       the docstrings of a class and methods
 """
 
 from __future__ import annotations
@@ -26,99 +26,110 @@ import typer
 from pydantic import BaseModel
 
 from demo_t2v.cli import app
+from demo_t2v.cli.help import parameter_groups, usage_pieces
 from demo_t2v.config import Option
 from demo_t2v.config.inference import flag, inference_options
 from demo_t2v.config.schema import aliases_of
 
 PAGES = Path(__file__).parents[2] / "docs" / "reference"
 TAG = re.compile(r"(```.*?```|`[^`]*`)|<(?=\w)", re.DOTALL)
-"""What would be a tag of HTML, outside of code."""
+"""Matches code (group 1), or a `<` outside code that Markdown would treat as an HTML tag."""
 PART = re.compile(r"(<!-- (\w+): ([\w. -]+?) -->\n).*?(?=<!-- end -->)", re.DOTALL)
 KINDS = {
     "array": "list",
-    "boolean": "true or false",
-    "integer": "whole number",
+    "boolean": "boolean",
+    "integer": "integer",
     "number": "number",
-    "object": "keys",
-    "string": "text",
+    "object": "mapping",
+    "string": "string",
 }
-"""Types of JSON Schema in words."""
+"""Display names of JSON Schema types."""
 LIMITS = {
     "minimum": "at least {}",
-    "exclusiveMinimum": "more than {}",
-    "gt": "more than {}",
+    "exclusiveMinimum": "greater than {}",
+    "gt": "greater than {}",
     "maximum": "at most {}",
     "exclusiveMaximum": "less than {}",
 }
+SECTION = re.compile(
+    r"^(Args|Attributes|Raises|Returns|Yields|Notes?|Examples?):\n((?:(?: +.*)?\n)+)", re.MULTILINE
+)
+"""A section of a Google-style docstring: its title and its indented body."""
+ENTRY = re.compile(r"([\w.*, ]+?)( \(.*?\))?:(?: (.*)|$)")
+"""An entry of a docstring section: `name: description` or `name (type): description`."""
 
 
 def renew(page: str) -> str:
-    """A page with the present contents of its generated parts."""
-    make = {"options": options_table, "command": command_options, "api": docstrings}
+    """Return the text of a page with its generated sections updated."""
+    renderers = {"options": options_table, "command": command_options, "api": docstrings}
 
     def fill(part: re.Match[str]) -> str:
-        text = make[part[2]](part[3])
+        text = renderers[part[2]](part[3])
         return f"{part[1]}\n{TAG.sub(lambda found: found[1] or '&lt;', text)}\n\n"
 
     return PART.sub(fill, page)
 
 
 def find(path: str) -> Any:
-    """A class or function by its dotted path."""
+    """Import a class or function by its dotted path."""
     module, _, name = path.rpartition(".")
     return getattr(import_module(module), name)
 
 
-def definition(thing: Any) -> tuple[list[str], Any]:
-    """The source lines of a class or function, and its syntax tree."""
-    source = dedent(inspect.getsource(thing))
+def definition(obj: Any) -> tuple[list[str], Any]:
+    """Return the source lines and the syntax tree of a class or function."""
+    source = dedent(inspect.getsource(obj))
     return source.splitlines(), ast.parse(source).body[0]
 
 
 def fields(kind: type) -> dict[str, tuple[str, str]]:
-    """A class's own fields by name: the type of each, and the docstring below it."""
+    """Map each field that a class itself declares to its annotation and docstring."""
     found = {}
     for statement, following in pairwise([*definition(kind)[1].body, None]):
         if isinstance(statement, ast.AnnAssign) and isinstance(statement.target, ast.Name):
             match following:
                 case ast.Expr(value=ast.Constant(value=str(text))):
-                    meaning = " ".join(text.split())
+                    description = " ".join(text.split())
                 case _:
-                    meaning = ""
-            found[statement.target.id] = ast.unparse(statement.annotation), meaning
+                    description = ""
+            found[statement.target.id] = ast.unparse(statement.annotation), description
     return found
 
 
 def options_table(path: str) -> str:
-    """A table of a configuration's fields, without those of its base classes."""
+    """Render the fields of a config class as a table, excluding inherited fields."""
     model: type[BaseModel] = find(path)
     schema = model.model_json_schema()
-    rows = ["| key, flag | value | default | meaning |", "|---|---|---|---|"]
-    for name, (_, meaning) in fields(model).items():
+    rows = ["| Key, flag | Type | Default | Description |", "|---|---|---|---|"]
+    for name, (_, description) in fields(model).items():
         if (field := model.model_fields.get(name)) is None:
             continue
         key = field.alias or name
         entry = schema["properties"][key]
         names, value = f"`{key}`", shown_type(entry, schema)
-        for option in (each for each in field.metadata if isinstance(each, Option)):
+        default = "required" if field.is_required() else shown_default(entry)
+        for option in (item for item in field.metadata if isinstance(item, Option)):
             names += f", `--{option.flag or name.replace('_', '-')}`"
-            meaning = option.help
+            description = option.help
+            if option.default and field.default is None:
+                default = option.default
+            elif option.default:
+                description += f" On the command line, the default is {option.default}."
             if option.metavar:
                 value = f"`{option.metavar.replace('|', '`, `')}`"
         for alias in aliases_of(field):
-            meaning += f" Alias: `{alias}`."
-        default = "required" if field.is_required() else shown_default(entry)
-        rows.append(f"| {names} | {value} | {default} | {meaning} |")
+            description += f" Alias: `{alias}`."
+        rows.append(f"| {names} | {value} | {default} | {description} |")
     return "\n".join(rows)
 
 
 def shown_type(entry: dict[str, Any], schema: dict[str, Any]) -> str:
-    """The values that a JSON schema accepts, in words."""
+    """Describe the values that a JSON Schema entry accepts."""
     if "anyOf" in entry or ("oneOf" in entry and "discriminator" not in entry):
         kinds = [e for e in entry.get("anyOf") or entry["oneOf"] if e.get("type") != "null"]
-        return " or ".join(shown_type(each, schema) for each in kinds)
+        return " or ".join(shown_type(item, schema) for item in kinds)
     if "oneOf" in entry:
-        return "keys of one of these: " + ", ".join(
+        return "mapping whose type is one of " + ", ".join(
             f"`{name}`" for name in entry["discriminator"]["mapping"]
         )
     if "$ref" in entry:
@@ -127,14 +138,14 @@ def shown_type(entry: dict[str, Any], schema: dict[str, Any]) -> str:
         return ", ".join(f"`{value}`" for value in values)
     kind = entry["type"]
     if kind == "array" and "prefixItems" in entry:
-        return f"list of two: {shown_type(entry['prefixItems'][0], schema)}"
+        return f"list of two values: {shown_type(entry['prefixItems'][0], schema)}"
     word = "path" if entry.get("format") == "path" else KINDS[kind]
     limits = (text.format(entry[key]) for key, text in LIMITS.items() if key in entry)
     return ", ".join([word, *limits]).replace(str(2**63), "2^63")
 
 
 def shown_default(entry: dict[str, Any]) -> str:
-    """A field's default in YAML."""
+    """Format a field's default value as YAML."""
     value = entry.get("default")
     if value is None or value in ("", [], {}) or isinstance(value, dict):
         return "none"
@@ -143,94 +154,111 @@ def shown_default(entry: dict[str, Any]) -> str:
 
 @cache
 def help_records(name: str) -> tuple[str, str, dict[str, str]]:
-    """Usage and explanation of a command such as `data sprites`, and the help of its options."""
+    """Return the usage, description and option help of a command such as `data sprites`."""
     command: Any = typer.main.get_command(app)
     context = command.make_context("demo-t2v", ["--help"], resilient_parsing=True)
     for word in name.split():
         command = command.get_command(context, word)
         context = type(context)(command, info_name=word, parent=context)
-    usage = " ".join(["demo-t2v", name, *command.collect_usage_pieces(context)])
-    records = (param.get_help_record(context) for param in command.get_params(context))
-    options = {plain(option): " ".join(text.split()) for option, text in filter(None, records)}
-    return usage, command.help or "", options
-
-
-def plain(option: str) -> str:
-    """An option as in the command's help, without its range; an argument also without its type."""
-    option = option.replace(" range>", ">")
-    return option if option.startswith("-") else re.sub(r" <[\w\[\]]+>$", "", option)
+    usage = " ".join(["demo-t2v", name, *usage_pieces(command, context)])
+    options = dict(row for rows in parameter_groups(command, context).values() for row in rows)
+    return usage, inspect.cleandoc(command.help or ""), options
 
 
 def long_name(option: str) -> str:
-    """The name of an option as in `--out` of `-o, --out DIR`; that of an argument is itself."""
+    """Return the long flag of an option, such as `--out` for `-o, --out DIR`."""
     words = option.split()
     return next((word for word in words if word.startswith("--")), words[0])
 
 
 def command_options(name: str) -> str:
-    """Usage and explanation of a command, its own options, and the names of those of generation."""
-    usage, explanation, options = help_records(name)
+    """Render a command's help, linking to the generation options instead of repeating them."""
+    usage, summary, options = help_records(name)
     flags = {flag(key) for key in inference_options()}
     shared = {
         long_name(option)
         for option, text in help_records("generate")[2].items()
         if long_name(option) in flags and options.get(option) == text
     }
-    own = {
+    specific = {
         option: text
         for option, text in options.items()
         if long_name(option) not in shared and not option.endswith("--help")
     }
-    sections = [f"```text\n{usage}\n```", explanation, listed(own)]
+    sections = [f"```text\n{usage}\n```", summary, listed(specific)]
     if shared:
         missing = flags - shared
-        some = "" if len(missing) > len(shared) else "all" + " but " * bool(missing)
-        names = ", ".join(f"`{one}`" for one in sorted(missing if some else shared))
-        sections.append(f"[Options of generation](configuration.md#generation): {some}{names}.")
+        prefix = "" if len(missing) > len(shared) else "all" + " except " * bool(missing)
+        names = ", ".join(f"`{one}`" for one in sorted(missing if prefix else shared))
+        sections.append(f"[Generation options](configuration.md#generation): {prefix}{names}.")
     return "\n\n".join(filter(None, sections))
 
 
 def listed(entries: Mapping[str, str]) -> str:
-    """A list in Markdown of pieces of code, each with its meaning."""
+    """Render code snippets and their descriptions as a Markdown list."""
     return "\n".join(f"- `{code}`: {text}".removesuffix(": ") for code, text in entries.items())
 
 
 def docstrings(names: str) -> str:
-    """Signatures and docstrings of a function, or of a class and of the methods named after it."""
+    """Render the signature and docstring of a function, or of a class and the listed methods."""
     path, *methods = names.split()
-    thing = find(path)
-    sections = [f"### `{thing.__name__}`"]
-    if not inspect.isclass(thing):
-        sections += [signature(thing), inspect.getdoc(thing) or ""]
+    obj = find(path)
+    sections = [f"### `{obj.__name__}`"]
+    if not inspect.isclass(obj):
+        sections += [signature(obj), docstring(obj)]
     else:
-        if "def __init__(" in inspect.getsource(thing):
-            sections.append(signature(thing.__init__))
-        sections += [inspect.getdoc(thing) or "", listed(declared(thing))]
+        if "def __init__(" in inspect.getsource(obj):
+            sections.append(signature(obj.__init__))
+        sections += [docstring(obj), listed(declared(obj))]
+        if "def __init__(" in inspect.getsource(obj) and obj.__init__.__doc__:
+            sections.append(docstring(obj.__init__))
     for method in methods:
-        function = getattr(thing, method)
-        sections += [f"#### `{thing.__name__}.{method}`", signature(function)]
-        sections.append(inspect.getdoc(function) or "")
+        function = getattr(obj, method)
+        sections += [f"#### `{obj.__name__}.{method}`", signature(function)]
+        sections.append(docstring(function))
     return "\n\n".join(filter(None, sections))
 
 
+def docstring(obj: Any) -> str:
+    """Render the docstring of a class or function as Markdown."""
+    return SECTION.sub(render_section, f"{inspect.getdoc(obj) or ''}\n").strip()
+
+
+def render_section(section: re.Match[str]) -> str:
+    """Render a section of a Google-style docstring as a bold title and a list or paragraph."""
+    title, body = section[1], dedent(section[2]).strip("\n")
+    if title in ("Args", "Attributes", "Raises"):
+        # An entry starts at the left margin. Its continuation lines are indented.
+        entries = (" ".join(entry.split()) for entry in re.split(r"\n(?=\S)", body))
+        body = "\n".join(
+            f"- `{match[1]}`{match[2] or ''}: {match[3] or ''}"
+            if (match := ENTRY.fullmatch(entry))
+            else f"- {entry}"
+            for entry in entries
+        )
+    elif body.startswith(">>>"):
+        body = f"```pycon\n{body}\n```"
+    return f"**{title}:**\n\n{body}\n\n"
+
+
 def declared(kind: type) -> dict[str, str]:
-    """The docstrings of a class's own fields by name, type and default."""
+    """Map `name: type = default` to the docstring of each field that a class declares."""
     defaults = {name: f" = {value!r}" for name, value in vars(kind).items()}
     return {
-        f"{name}: {annotation}{defaults.get(name, '')}": meaning
-        for name, (annotation, meaning) in fields(kind).items()
+        f"{name}: {annotation}{defaults.get(name, '')}": description
+        for name, (annotation, description) in fields(kind).items()
     }
 
 
 def signature(function: Any) -> str:
-    """The first lines of a function as they are in its source."""
+    """Render a function's signature as written in the source, without comments."""
     lines, tree = definition(function)
     head = "\n".join(lines[tree.lineno - 1 : tree.body[0].lineno - 1])
     return f"```py\n{re.sub('  # .*', '', head).removesuffix(':')}\n```"
 
 
 def renewed_pages() -> Iterable[tuple[Path, str, str]]:
-    """Each page's file, its text, and its text with the present contents."""
+    """Yield each page's path, its current text and its regenerated text."""
     for file in sorted(PAGES.glob("*.md")):
         text = file.read_text(encoding="utf-8")
         yield file, text, renew(text)

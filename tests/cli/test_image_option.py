@@ -1,4 +1,4 @@
-"""Videos that start from a picture, on the command line and in lists, by tiny models."""
+"""Tests for image-to-video generation with `--image` and prompt files, using tiny models."""
 
 import json
 from pathlib import Path
@@ -25,19 +25,19 @@ TIMELINE = ("--motion", "0: rises", "--motion", "5: falls")
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Two models, and pictures: wide, high, and a turned one with a transparent half."""
-    place = tmp_path_factory.mktemp("pictures")
-    WanImageToVideoMotionPipeline(**wan_image_components("2.2")).save_pretrained(place / "wan")
-    LTXMotionPipeline(**ltx_components()).save_pretrained(place / "ltx")
+    """A folder with two models and three images: landscape, portrait and EXIF-rotated."""
+    root = tmp_path_factory.mktemp("pictures")
+    WanImageToVideoMotionPipeline(**wan_image_components("2.2")).save_pretrained(root / "wan")
+    LTXMotionPipeline(**ltx_components()).save_pretrained(root / "ltx")
     pixels = np.random.default_rng(0).integers(0, 255, (64, 128, 3), dtype=np.uint8)
     wide = Image.fromarray(pixels)
-    (place / "photos").mkdir()
-    wide.save(place / "photos/wide.png")
-    wide.rotate(90, expand=True).save(place / "photos/high.png")
-    turned = Image.Exif()
-    turned[0x0112] = 6  # a phone was held upright
-    wide.save(place / "phone.jpg", exif=turned)
-    return place
+    (root / "photos").mkdir()
+    wide.save(root / "photos/wide.png")
+    wide.rotate(90, expand=True).save(root / "photos/high.png")
+    exif = Image.Exif()
+    exif[0x0112] = 6  # EXIF orientation of a portrait phone photo
+    wide.save(root / "phone.jpg", exif=exif)
+    return root
 
 
 def shapes(folder: Path) -> list[tuple[int, ...]]:
@@ -53,7 +53,7 @@ def shapes(folder: Path) -> list[tuple[int, ...]]:
         ({"height": 160, "width": 160}, (160, 160), "50% of its width"),
     ],
 )
-def test_the_size_of_a_video(
+def test_video_size_follows_the_image(
     folder: Path,
     caplog: pytest.LogCaptureFixture,
     given: dict[str, int],
@@ -68,14 +68,14 @@ def test_the_size_of_a_video(
     assert (cut in caplog.text) if cut else not caplog.text
 
 
-def test_a_photo_is_shown_upright(folder: Path) -> None:
+def test_exif_orientation_is_applied(folder: Path) -> None:
     words = ("generate", "a cat", "--model", "wan", "--image", "phone.jpg", "--height", "64")
     done = in_process.run(folder, *words, *SMALL, "--out", "upright")
     assert done.returncode == 0, done.stderr
     assert shapes(folder / "upright") == [(9, 64, 32, 3)]
 
 
-def test_a_runner_on_another_machine_has_copies_of_pictures(folder: Path) -> None:
+def test_remote_runner_uses_local_image_copies(folder: Path) -> None:
     config = InferenceConfig(image="gone.png", num_frames=9, num_inference_steps=1)
     (job,) = make_jobs([("1", "a cat")], 1, 0, config)
     model = resolve(str(folder / "ltx"))
@@ -86,8 +86,8 @@ def test_a_runner_on_another_machine_has_copies_of_pictures(folder: Path) -> Non
     assert runner.denoise([job]).jobs == [job]
 
 
-def test_a_list_has_pictures_beside_it(folder: Path) -> None:
-    """The first frames are nearer to the row's own picture."""
+def test_image_paths_are_relative_to_the_prompt_file(folder: Path) -> None:
+    """Each row uses its own image, and changing an image invalidates the row's video."""
     rows = ["prompt,motion,image", "a cat,rises,wide.png", "a dog,,high.png", "a frog,falls,"]
     (folder / "photos/list.csv").write_text("\n".join(rows))
     words = ("generate", "--prompts", "photos/list.csv", "--model", "ltx", "--width", "64", *SMALL)
@@ -106,8 +106,8 @@ def test_a_list_has_pictures_beside_it(folder: Path) -> None:
     assert_one_line(changed, 2, "a-dog-0", "image_hash", "--overwrite")
 
 
-def test_offloading_with_and_without_a_picture(folder: Path) -> None:
-    """On a pretended GPU; both pipelines have the same networks, which are offloaded in turn."""
+def test_offloading_with_and_without_an_image(folder: Path) -> None:
+    """Runs on a simulated GPU. The two pipelines share their models and offload them in turn."""
     rows = ["prompt,image", "a cat,wide.png", "a dog,", "a frog,wide.png"]
     (folder / "photos/mixed.csv").write_text("\n".join(rows))
     words = ("generate", "--prompts", "photos/mixed.csv", "--model", "ltx", *TIMELINE, *SMALL)
@@ -116,43 +116,45 @@ def test_offloading_with_and_without_a_picture(folder: Path) -> None:
     assert made.returncode == 0, made.stderr
     assert in_process.run(folder, *words, "--device", "cpu", "--out", "cpu").returncode == 0
     for video in (folder / "cpu").glob("*/"):
-        right, found = (read_frames(folder / device / video.name) for device in ("cpu", "gpu"))
-        assert np.abs(right.astype(int) - found).max() <= 1  # the devices round differently
+        expected, found = (read_frames(folder / device / video.name) for device in ("cpu", "gpu"))
+        assert np.abs(expected.astype(int) - found).max() <= 1  # the devices round differently
 
 
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (("--model", "wan"), "starts from a picture; give --image FILE, or a column `image`"),
+        (("--model", "wan"), "requires an input image. Pass --image FILE or add an `image` column"),
         (("--model", "wan", "--image", "photos"), "image photos: cannot be read"),
         (("--model", "wan", "--image", "none.png"), "image none.png: cannot be read"),
         (("--model", "wan", "--image", "list.csv"), "image list.csv: "),
         (("--image", "photos/wide.png"), "image: toys starts from no picture; use a model that"),
         (
             ("--image", "photos/wide.png", "--model", "Ryan-PR/DEMO"),
-            "image: Ryan-PR/DEMO starts from no picture",  # before its download
+            "image: Ryan-PR/DEMO starts from no picture",  # fails before downloading
         ),
     ],
 )
-def test_what_is_refused(folder: Path, words: tuple[str, ...], message: str) -> None:
+def test_invalid_image_input_is_rejected(
+    folder: Path, words: tuple[str, ...], message: str
+) -> None:
     (folder / "list.csv").write_text("prompt\na cat\n")
     in_process.assert_refused(folder, message, "generate", "a cat", *words)
 
 
-def test_a_model_without_pictures_leaves_the_column_out(
+def test_text_only_model_ignores_image_column(
     folder: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (folder / "cats.csv").write_text("prompt,image\na cat,https://example.org/cat.png\n")
     words = ("generate", "--prompts", "cats.csv", "--steps", "1", "--out", "sprites")
     done = in_process.run(folder, *words)
     assert done.returncode == 0, done.stderr
-    assert "column `image`: has no effect with this model" in caplog.text
+    assert "Ignoring the `image` column" in caplog.text
 
 
 @pytest.mark.slow
 @needs_chromium
-def test_the_page_starts_a_video_from_a_picture(folder: Path, tmp_path: Path) -> None:
-    """An upload gives the video its shape; the command names the visitor's file."""
+def test_web_ui_generates_from_an_uploaded_image(folder: Path, tmp_path: Path) -> None:
+    """The upload sets the aspect ratio, and the copyable command names the uploaded file."""
     with served(tmp_path, model=str(folder / "ltx")) as address, chromium() as browser:
         visitor = Visitor(browser.new_page(), address)
         page = visitor.page
@@ -168,7 +170,7 @@ def test_the_page_starts_a_video_from_a_picture(folder: Path, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("model", ["ltx", "wan"])
-def test_half_precision_makes_nearly_the_same_video(folder: Path, model: str) -> None:
+def test_half_precision_is_close_to_float32(folder: Path, model: str) -> None:
     words = ("generate", "a cat", "--model", model, "--image", "photos/wide.png", *TIMELINE)
     words += ("--height", "32", "--width", "64", *SMALL)
     videos = []

@@ -1,4 +1,4 @@
-"""Usage errors and bad input end with one line and exit code 2, and make no folder."""
+"""Tests that invalid input gives a one-line error and exit code 2, and creates no folder."""
 
 import shlex
 import shutil
@@ -26,7 +26,7 @@ DENOISER = (
 
 @pytest.fixture(scope="module")
 def files(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Path:
-    """A folder with a model, trainings, invalid files of every kind, and broken links."""
+    """A folder with a model, training runs, various invalid files and broken symlinks."""
     folder = tmp_path_factory.mktemp("newcomer")
     shutil.copytree(tiny_folder, folder / "model")
     (folder / "dir").mkdir()
@@ -37,10 +37,10 @@ def files(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Path:
     (folder / "text").write_text("hello\n")
     (folder / "cat.jpg").touch()
     (folder / "deep").write_text("[" * 100_000)
-    for ending in ("jsonl", "parquet", "json"):
-        (folder / f"dir.{ending}").mkdir()
-        shutil.copy(folder / "deep", folder / f"deep.{ending}")
-        (folder / f"empty.{ending}").touch()
+    for extension in ("jsonl", "parquet", "json"):
+        (folder / f"dir.{extension}").mkdir()
+        shutil.copy(folder / "deep", folder / f"deep.{extension}")
+        (folder / f"empty.{extension}").touch()
     (folder / "ids.csv").write_text("videoid,name\na,b\n")
     (folder / "my two.csv").write_text("id,prompt\n1,a car\n2,a fish\n")
     (folder / "prompt.yaml").write_text("prompt: a car\n")
@@ -60,7 +60,7 @@ def files(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Path:
 @pytest.fixture
 def folder(files: Path) -> Iterator[Path]:
     yield files
-    shutil.rmtree(files / "outputs", ignore_errors=True)  # of a run that should have failed
+    shutil.rmtree(files / "outputs", ignore_errors=True)  # in case a run unexpectedly succeeded
 
 
 @pytest.mark.parametrize(
@@ -72,33 +72,36 @@ def folder(files: Path) -> Iterator[Path]:
         ("generate --seedd 3", "No such option: --seedd (Possible options: --seed, --speed)"),
         ("data sprites --out x", "Missing option '--clips' (see demo-t2v data sprites --help)"),
         ("data nonsense", "No such command 'nonsense' (see demo-t2v data --help)"),
-        ("'a car'", "'a car' is no command; to make a video, put generate before it"),
+        ("'a car'", "'a car' is not a command. To generate a video, use `demo-t2v generate"),
         ("generate a --resolution 64", "No such option: --resolution; use --height and --width"),
         ("generate a --duration 2", "No such option: --duration; use --frames and --fps"),
         ("generate a --prompt b", "'a' and 'b': put the prompt in quotes, as one"),
-        ("train --config clip.yaml --lr 1", "No such option: --lr; a key of the configuration is"),
+        ("train --config clip.yaml --lr 1", "No such option: --lr; pass config keys as key=value"),
         ("web --port 99999", "Invalid value for '--port': "),
         ("web --model nowhere", "nowhere: is no model"),
-        ("web --device xla --model nowhere", "device xla: is not available; use cpu"),
+        ("web --device xla --model nowhere", "Device xla is not available"),
         ("web --auth ada", "auth: write it as USER:PASSWORD"),
         ("web --auth :x", "auth: write it as USER:PASSWORD"),
         ("web --host ::1 --port 0", "give another --host"),
-        ("web --lora nowhere.safetensors", "nowhere.safetensors: there is no such adapter"),
+        ("web --lora nowhere.safetensors", "nowhere.safetensors: No such"),
         ("convert a b --dtype int8", "'--dtype': 'int8' is not one of 'float32', 'float16'"),
-        ("convert a b c", "(c); put texts in quotes (see demo-t2v convert --help)"),
+        (
+            "convert a b c",
+            "(c); put quotes around arguments that contain spaces (see demo-t2v convert",
+        ),
         ("card", "Missing argument "),
         ("card text", "text/model_index.json: is missing"),
-        ("card model --scores deep.json", "deep.json: is nested too deeply"),
+        ("card model --scores deep.json", "deep.json: The JSON is nested too deeply"),
         ("info --model nowhere", "nowhere: is no model"),
         ("info --height 0", "height: Input should be greater than or equal to 8 (got 0)"),
-        ("info --device gpu", "device: should be auto, cpu, cuda, cuda:1, mps, xpu or alike, not"),
-        ("info --device xla", "device xla: is not available; use cpu"),
+        ("info --device gpu", "device: Expected a device such as auto, cpu, cuda, cuda:1, mps"),
+        ("info --device xla", "Device xla is not available"),
         ("generate", "no prompt"),
         ("generate ''", "prompt is empty"),
         ("generate 'prompt=a=b c' --model none", "none: is no model"),
         ("generate 'E=mc2 on a board' --model none", "none: is no model"),
         ("generate a 'motion_promt=falls down'", "motion_promt; did you mean motion_prompt?"),
-        ("generate E=mc2", "unknown key E; known are prompt, "),
+        ("generate E=mc2", "unknown key E; expected one of: prompt, "),
         ("generate 'prompt=a' b", "'a' and 'b': put the prompt in quotes"),
         ("generate 'a frog' 'a car'", "'a frog' and 'a car': write several prompts into a file"),
         ("generate --config prompt.yaml --model none", "none: is no model"),
@@ -120,7 +123,7 @@ def folder(files: Path) -> Iterator[Path]:
         ("generate cat.jpg", "cat.jpg: is a file, not a prompt; write what the video shows"),
         ("generate tow.CSV", "tow.CSV: is no prompt, and there is no such file; see --prompts F"),
         ("generate a --prompts none.csv", "prompt and prompts none.csv are both given"),
-        ("generate --config clip.yaml", "clip.yaml: is a training; run it by `demo-t2v train"),
+        ("generate --config clip.yaml", "clip.yaml: This is a training config. Run it with `demo"),
         ("generate a --scheduler ddim --steps 220", "220: too far from a divisor of 1000"),
         ("generate a --model sprites-base --motion-guidance 2", "has no motion branch"),
         ("generate a --model sprites-base --motion-prompt falls", "leave them out"),
@@ -128,17 +131,17 @@ def folder(files: Path) -> Iterator[Path]:
         ("generate a --model dir", "dir: is a folder without model_index.json"),
         ("generate a --model run", "run: is a folder without model_index.json; use run/final"),
         ("generate a --model adapted/final", "is an adapter, not a model; use it as lora"),
-        ("generate a --lora adapted", "there is no such adapter; use adapted/final"),
+        ("generate a --lora adapted", ". Use adapted/final."),
         ("generate a --model model --height 34", "height 34: "),
-        ("generate a --model model --out text", "text: a file is in the way"),
-        ("generate a --model model --device xla", "device xla: is not available; use cpu"),
+        ("generate a --model model --out text", "text: Cannot create this folder because a file"),
+        ("generate a --model model --device xla", "Device xla is not available"),
         ("generate a --model model --format gif --fps 90", "gif plays at most 50"),
         ("generate a --frames 257", "num_frames: Input should be less"),
         ("generate a --window-frames 0", "window_frames: Input should be greater"),
         ("generate a --window-stride 0", "window_stride: Input should be greater"),
         ("generate a --model model --window-stride 5", "at most the window's 4 frames, not 5"),
         ("generate a --window-frames 3 --window-stride 4", "at most the window's 3 frames, not 4"),
-        ("generate a --model model --speed 1x", "speed: model has no speed calibration (speed.js"),
+        ("generate a --model model --speed 1x", "model has no speed calibration (speed.js"),
         ("generate a --speed 9x", "9x is outside the calibrated range; choose from"),
         ("generate a --speed 2", "speed: '2' is no speed; write pixels a frame"),
         (
@@ -153,7 +156,7 @@ def folder(files: Path) -> Iterator[Path]:
         ("generate a --motion-crossfade nan", "motion_crossfade: Input should be a finite number"),
         ("generate --model model --prompts late.csv", "id 'x': timeline: frame 9 is beyond the cl"),
         ("generate --prompts zero.csv", "id 'x': blend: all weights are 0"),
-        ("generate --prompts deep.jsonl", "deep.jsonl: is nested too deeply"),
+        ("generate --prompts deep.jsonl", "deep.jsonl: The JSON is nested too deeply"),
         ("generate --prompts none.parquet", "none.parquet: cannot be read (No such file"),
         ("generate --prompts dir.parquet", "dir.parquet: cannot be read (Is a directory"),
         ("generate --prompts empty.parquet", "empty.parquet: is empty; it needs a column `prompt`"),
@@ -163,9 +166,9 @@ def folder(files: Path) -> Iterator[Path]:
         (f"generate a --model model --lora {'a' * 300}.safetensors", "File name too long"),
         (f"evaluate sprites --out {'a' * 300}", "File name too long"),
         (f"train --config clip.yaml log_dir={'a' * 300}", "File name too long"),
-        ("generate car deepspeed_config=deep.json", "deep.json: is nested too deeply"),
+        ("generate car deepspeed_config=deep.json", "deep.json: The JSON is nested too deeply"),
         ("grid --content a --content b.csv --motion falls", "--content b.csv: is a file; give it"),
-        ("grid --content none.csv --motion falls", "none.csv: has no prompts"),
+        ("grid --content none.csv --motion falls", "none.csv contains no prompts"),
         ("grid --content no.csv --motion falls", "no.csv: cannot be read"),
         ("grid --content ' ' --motion falls", "--content 1 is empty"),
         ("grid --content a --motion falls --motion ''", "--motion 2 is empty"),
@@ -176,19 +179,19 @@ def folder(files: Path) -> Iterator[Path]:
         ("grid --content a --motion falls --model sprites-base", "has no motion branch"),
         ("data shards --csv ids.csv --videos dir --out new --megabytes -1", "more than 0, not -1"),
         ("data shards --csv ids.csv --videos dir --out new --megabytes nan", "more than 0, not n"),
-        ("evaluate sprites --out dir", "dir: is a folder; name a file"),
+        ("evaluate sprites --out dir", "dir is a folder. Specify a file path"),
         ("evaluate sprites --model nowhere", "nowhere: is no model"),
         ("evaluate sprites --model model --base nowhere", "nowhere: is no model"),
         ("evaluate sensitivity --clip dir", "dir/config.json: is missing"),
         ("evaluate sensitivity --words none.yaml", "none.yaml"),
-        ("evaluate sensitivity --plot s.jpg", "--plot s.jpg: should be a .png file"),
-        ("evaluate sensitivity --out dir", "dir: is a folder; name a file"),
+        ("evaluate sensitivity --plot s.jpg", "--plot must be a .png file, but got s.jpg"),
+        ("evaluate sensitivity --out dir", "dir is a folder. Specify a file path"),
         ("train --config clip.yaml", "model: text_config.max_position_embeddings is missing"),
-        ("train --config clip.yaml model={text_config:3}", "needs a space behind the colon"),
+        ("train --config clip.yaml model={text_config:3}", "Add a space after the colon"),
         ("train --config clip.yaml 'model={text_config: 3}'", "text_config.max_position_embedding"),
         ("train --config clip.yaml text=dir", "text: dir: holds no content_encoder/config.json"),
-        ("train --config clip.yaml teacher=a", "unknown key teacher; known are"),
-        ("train --config denoiser.yaml log_dir=text", "a file is in the way"),
+        ("train --config clip.yaml teacher=a", "unknown key teacher; expected one of:"),
+        ("train --config denoiser.yaml log_dir=text", "because a file exists at that path"),
         ("train --config denoiser.yaml autoencoder=no", "autoencoder: no: holds no vae/config."),
         ("train --config denoiser.yaml clip=text", "clip: text: holds no content_encoder/config."),
         ("train --config denoiser.yaml base=dir", "base: dir: holds no unet/config.json"),
@@ -203,8 +206,8 @@ def test_an_error_is_one_line(folder: Path, words: str, line: str) -> None:
     in_process.assert_refused(folder, line, *shlex.split(words))
 
 
-def test_an_option_without_its_value(folder: Path) -> None:
-    """Typer does not say of which command, so no help is named."""
+def test_missing_option_value_is_reported(folder: Path) -> None:
+    """Typer provides no context for this error, so the message cannot point to `--help`."""
     done = in_process.run(folder, "generate", "--seed")
     assert (done.returncode, done.stderr) == (2, "demo-t2v: Option '--seed' requires an argument\n")
 
@@ -226,32 +229,32 @@ def test_an_option_without_its_value(folder: Path) -> None:
     ],
 )
 def test_broken_links(folder: Path, words: str) -> None:
-    in_process.assert_refused(folder, "is a link to gone, which does not exist", *words.split())
+    in_process.assert_refused(folder, "(its target gone does not exist)", *words.split())
 
 
-def test_the_names_of_other_programs_are_flags_too(
-    folder: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Those of diffusers, of the release and of the configuration's keys."""
+def test_flag_aliases_are_accepted(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """Covers diffusers names, official names and config keys."""
     words = "--prompt 'x = a car' --model model --num-frames 2 --num_inference_steps 1"
     words += " --cfg-scale 2 --negative_prompt b --output-dir other.mp4 --format GIF --decoder_bs 1"
     done = in_process.run(folder, "generate", *shlex.split(words), "-q")
     assert done.stdout == "other.mp4/1-x-a-car-0.gif\n", done.stderr
-    assert "1 made" not in done.stderr
-    assert "out: other.mp4 is a folder; the videos are in it" in caplog.messages
+    assert "1 generated" not in done.stderr
+    assert (
+        "--out expects a folder, so the videos will be saved inside other.mp4." in caplog.messages
+    )
     (entry,) = read_manifest(folder / "other.mp4").values()
     assert entry["prompt"] == "x = a car"
     used = {"num_frames": 2, "num_inference_steps": 1, "guidance_scale": 2, "negative_prompt": "b"}
     assert entry["settings"].items() >= used.items()
 
 
-def test_no_flag_is_the_other_name_of_another_one() -> None:
+def test_no_flag_is_shadowed_by_an_alias() -> None:
     def check(command: Any) -> None:
         for parameter in command.params:
             for name in (flag.lstrip("-") for flag in parameter.opts if flag[0] == "-"):
                 assert flag_name(name) == name
-        for below in getattr(command, "commands", {}).values():
-            check(below)
+        for subcommand in getattr(command, "commands", {}).values():
+            check(subcommand)
 
     check(typer.main.get_command(app))
 
@@ -269,7 +272,5 @@ def test_help_and_version(folder: Path) -> None:
         assert done.returncode == 0
         assert f" {command} [" in done.stdout
     shown = in_process.run(folder, "generate", "-h").stdout
-    order = [
-        shown.index(f" {part} ") for part in ("--json", "Motion", "--motion", "Time and memory")
-    ]
+    order = [shown.index(part) for part in ("--json", "Motion:", "--speed", "Performance and")]
     assert order == sorted(order)

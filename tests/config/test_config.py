@@ -1,16 +1,16 @@
-"""Configurations: precedence, and one clear line for each mistake."""
+"""Tests for config loading: precedence, value parsing and one-line error messages."""
 
 import contextlib
 import json
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import pytest
 import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
-from demo_t2v.config import ConfigError, InferenceConfig, canonical_keys, load
+from demo_t2v.config import ConfigError, InferenceConfig, StrictConfig, canonical_keys, load
 from demo_t2v.config.inference import InferDataset, flag, inference_options
 from demo_t2v.core.errors import UserError
 from demo_t2v.evaluation.protocol import EvaluationProtocol
@@ -30,7 +30,7 @@ def write(folder: Path, text: str) -> Path:
     return file
 
 
-def test_the_order_of_precedence(tmp_path: Path) -> None:
+def test_override_beats_option_beats_file(tmp_path: Path) -> None:
     file = write(tmp_path, "fps: 10\nbatch_size: 3\nddim_timesteps: 20\ninfer_dataset:\n")
     config = load(
         InferenceConfig,
@@ -58,7 +58,7 @@ def test_the_order_of_precedence(tmp_path: Path) -> None:
         ("motion: falls", "motion-prompt=null", {"motion", "motion_prompt"}),
     ],
 )
-def test_what_is_given_replaces_its_rivals_in_a_file(
+def test_override_drops_mutually_exclusive_keys_from_file(
     tmp_path: Path, text: str, given: str, left: set[str]
 ) -> None:
     config = load(InferenceConfig, write(tmp_path, text), [given])
@@ -66,10 +66,33 @@ def test_what_is_given_replaces_its_rivals_in_a_file(
     assert config.prompt is None or config.infer_dataset.csv_path is None
 
 
-def test_a_seed_may_be_drawn(caplog: pytest.LogCaptureFixture) -> None:
+def test_subclasses_can_use_either_name_for_mutually_exclusive_keys(tmp_path: Path) -> None:
+    conflicts = {"fps": ("seed",), "seed": ("fps",)}
+
+    class Old(InferenceConfig):
+        rivals: ClassVar = InferenceConfig.rivals | conflicts
+
+    class Unannotated(StrictConfig):
+        fps: int = 8
+        seed: int = 0
+        rivals = conflicts
+
+    class New(InferenceConfig):
+        mutually_exclusive: ClassVar = conflicts
+
+    class Derived(Old):
+        pass
+
+    for kind in (Old, Unannotated, New, Derived):
+        assert kind.rivals == kind.mutually_exclusive
+        assert load(kind, write(tmp_path, "fps: 9"), ["seed=1"]).model_fields_set == {"seed"}
+    assert "fps" not in InferenceConfig.mutually_exclusive
+
+
+def test_seed_minus_one_picks_a_random_seed(caplog: pytest.LogCaptureFixture) -> None:
     first, second = (load(InferenceConfig, None, ["seed=-1"]).seed for _ in range(2))
     assert first != second
-    assert caplog.messages == [f"seed: {first} is drawn", f"seed: {second} is drawn"]
+    assert caplog.messages == [f"Using random seed {first}.", f"Using random seed {second}."]
 
 
 def test_an_override_changes_one_of_two_yaml_aliases(tmp_path: Path) -> None:
@@ -81,13 +104,13 @@ def test_an_override_changes_one_of_two_yaml_aliases(tmp_path: Path) -> None:
     assert config.model == sizes
 
 
-def test_the_names_of_the_release_are_aliases(tmp_path: Path) -> None:
+def test_official_key_names_are_aliases(tmp_path: Path) -> None:
     file = write(
         tmp_path,
         "pretrained: mine\nddim_timesteps: 20\nguide_scale: 5\nmax_frames: 8\ndecoder_bs: 2\n"
         "inference_seed: 7\nresolution: [64, 96]\n",
     )
-    # By either name an override counts more.
+    # Overrides win regardless of which name they use.
     config = load(InferenceConfig, file, ["ddim_timesteps=40", "width=128"], {"num_frames": 4})
     expected = {"model": "mine", "num_inference_steps": 40, "guidance_scale": 5, "num_frames": 4}
     expected |= {"decode_chunk_size": 2, "seed": 7, "height": 64, "width": 128}
@@ -96,7 +119,7 @@ def test_the_names_of_the_release_are_aliases(tmp_path: Path) -> None:
     assert load(InferenceConfig, None, ["resolution=[64, 96]"]).width == 96
 
 
-def test_names_in_other_letters_and_sizes_without_a_b() -> None:
+def test_values_are_case_insensitive_and_size_suffix_is_optional() -> None:
     words = ["format=MP4", "scheduler=DDIM", "dtype=BF16", "device=CPU", "max_memory=8G"]
     config = load(InferenceConfig, None, words)
     found = (config.format, config.scheduler, config.dtype, config.device, config.max_memory)
@@ -106,65 +129,68 @@ def test_names_in_other_letters_and_sizes_without_a_b() -> None:
 @pytest.mark.parametrize(
     ("text", "line"),
     [
-        ("model: a\npretrained: a", "model and pretrained are two names of one key; keep model"),
-        ("resolution: [64, 64]\nheight: 64", "resolution and height are two names of one key"),
+        ("model: a\npretrained: a", "model and pretrained set the same option. Keep only model."),
+        ("resolution: [64, 64]\nheight: 64", "resolution and height set the same option"),
         ("guide_scal: 3", "unknown key guide_scal; did you mean guide_scale?"),
-        ("xyz: 3", "unknown key xyz; known are prompt, infer_dataset.type, infer_dataset.csv"),
+        (
+            "xyz: 3",
+            "unknown key xyz; expected one of: prompt, infer_dataset.type, infer_dataset.csv",
+        ),
         ("infer_dataset: {csv: a}", "infer_dataset.csv; did you mean infer_dataset.csv_path?"),
         ("fps: 0", "fps: Input should be greater than or equal to 1 (got 0)"),
         ("format: avi", "format: Input should be 'mp4', 'webm', 'gif' or 'png' (got avi)"),
-        ("resolution: 64", "resolution: should be [height, width], not 64"),
+        ("resolution: 64", "resolution: Expected [height, width], but got 64"),
         ("resolution: [64, 4]", "resolution: Input should be greater than or equal to 8 (got 4)"),
-        ("- a\n- b", "should hold `key: value` lines, not a list"),
-        ("fps: [1\nformat: x", "line 2: is not valid YAML"),
+        ("- a\n- b", "Expected `key: value` lines, but found a list"),
+        ("fps: [1\nformat: x", "line 2: Invalid YAML"),
         ("fps: yes", "fps: Input should be a valid integer"),
-        ("fps: '8'x", "is not valid YAML"),
+        ("fps: '8'x", "Invalid YAML"),
         ("fps:", "fps: Input should be a valid integer (got None)"),
         ("inference_seed: 9223372036854775808", "should be less than 9223372036854775808"),
-        ("resolution: [64]", "resolution: should be [height, width], not [64]"),
-        ("resolution: [8, 8, 8]", "resolution: should be [height, width], not [8, 8, 8]"),
+        ("resolution: [64]", "resolution: Expected [height, width], but got [64]"),
+        ("resolution: [8, 8, 8]", "resolution: Expected [height, width], but got [8, 8, 8]"),
         ("infer_dataset: no", "infer_dataset: Input should be a valid dictionary"),
         ("out: [a]", "out: Input should be a valid string (got ['a'])"),
-        ("out: ''", "out: should not be empty (got '')"),
+        ("out: ''", "out: Input should not be empty (got '')"),
         ("infer_dataset: {csv_path: [a]}", "infer_dataset.csv_path: Input is not a valid path"),
         (
             "max_memory: lots",
-            "max_memory: should be a size such as 8GB, 512MB or 7.5GiB (got lots)",
+            "max_memory: Input should be a size such as 8GB, 512MB or 7.5GiB (got lots)",
         ),
-        ("fps: 8\nout: a\nfps: 9", "line 3: has the key fps twice"),
-        ("infer_dataset:\n  type: csv\n  type: csv", "line 3: has the key type twice"),
-        ("no", "should hold `key: value` lines, not a text"),
+        ("fps: 8\nout: a\nfps: 9", "line 3: The key fps appears twice"),
+        ("infer_dataset:\n  type: csv\n  type: csv", "line 3: The key type appears twice"),
+        ("no", "Expected `key: value` lines, but found a string"),
         ("infer_dataset: {repeat_times: 0}", "infer_dataset.repeat_times: Input should be gr"),
-        ("guidance_interval: 0.6", "guidance_interval: should be two noise levels, as in 0.3-1"),
-        ("content_guidance_interval: 0.6-0.3", "content_guidance_interval: should have the lower"),
+        ("guidance_interval: 0.6", "guidance_interval: Input should be a range of noise levels"),
+        ("content_guidance_interval: 0.6-0.3", "content_guidance_interval: The lower noise level"),
         ("bypass_guidance_interval: 0-2", "bypass_guidance_interval: Input should be less"),
-        (f"resolution: {'[' * 600}", "is not valid YAML"),
+        (f"resolution: {'[' * 600}", "Invalid YAML"),
         (
             "repeat: 2\ninfer_dataset: {repeat_times: 2}",
-            "infer_dataset.repeat_times is there twice",
+            "infer_dataset.repeat_times is set twice",
         ),
-        ("model: a\nout: $GONE/b", "out: has the variable $GONE, which is not set"),
-        ('out: "D:\\videos\\new"', "out: has a control character; write a path with back"),
-        ("out: |\n  a\n", r"without any (got 'a\n')"),
+        ("model: a\nout: $GONE/b", "out: The environment variable $GONE is not set"),
+        ('out: "D:\\videos\\new"', "out: The path contains a control character. Use single"),
+        ("out: |\n  a\n", r"contains backslashes (got 'a\n')"),
         (
             'fps: 8\nout: "D:\\users"',
-            "line 2: is not valid YAML; write a text with backslashes in s",
+            "line 2: Invalid YAML. Use single quotes or no quotes",
         ),
-        ("prompt: a frog: it falls", "line 1: is not valid YAML; put the whole text in quotes"),
-        ("fps: 8\nprompt: 'a frog's leg'", "line 2: is not valid YAML; put the whole text in quo"),
-        ("infer_dataset: {type:csv}", "line 1: needs a space behind the colon of type:csv"),
-        ("fps:\xa08\nout: a", "write a space behind each colon, not a no-break"),
-        ("motion: {0: rises, 4: }", "motion: has no motion prompt at 4; write 4: falls"),
+        ("prompt: a frog: it falls", "line 1: Invalid YAML. Put the whole value in quotes"),
+        ("fps: 8\nprompt: 'a frog's leg'", "line 2: Invalid YAML. Put the whole value in quo"),
+        ("infer_dataset: {type:csv}", "line 1: Add a space after the colon in `type:csv`"),
+        ("fps:\xa08\nout: a", "Use a regular space after each colon, not a non-breaking"),
+        ("motion: {0: rises, 4: }", "motion: The motion prompt at 4 is empty"),
         (
             f"negative_prompt: {'a' * 10_001}",
             "String should have at most 10000 characters (got aa",
         ),
-        (f"motion: {'a' * 100_001}", "should have at most 100,000 characters, not 100,001"),
-        ("motion: &a [x, *a]", "its aliases stand for more than 1,000,000 values"),
-        (NESTED_ALIASES, "its aliases stand for more than 1,000,000 values"),
+        (f"motion: {'a' * 100_001}", "contain 100,001 characters, but the limit is 100,000"),
+        ("motion: &a [x, *a]", "YAML aliases expand to more than 1,000,000 values"),
+        (NESTED_ALIASES, "YAML aliases expand to more than 1,000,000 values"),
     ],
 )
-def test_a_bad_file(tmp_path: Path, text: str, line: str) -> None:
+def test_invalid_file_gives_one_line_error(tmp_path: Path, text: str, line: str) -> None:
     file = write(tmp_path, text)
     with pytest.raises(ConfigError) as error:
         load(InferenceConfig, file)
@@ -187,13 +213,13 @@ def test_a_bad_file(tmp_path: Path, text: str, line: str) -> None:
         ("prompt: 1e5", "prompt", "1e5"),
     ],
 )
-def test_what_people_write(tmp_path: Path, text: str, key: str, value: Any) -> None:
+def test_common_yaml_variants_are_accepted(tmp_path: Path, text: str, key: str, value: Any) -> None:
     assert getattr(load(InferenceConfig, write(tmp_path, text)), key) == value
 
 
-def test_files_that_cannot_be_read(tmp_path: Path) -> None:
+def test_unreadable_files_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "zeros.yaml").write_bytes(b"\x00\x01\x02\xff")
-    with pytest.raises(ConfigError, match=r"zeros\.yaml: is no text file"):
+    with pytest.raises(ConfigError, match=r"zeros\.yaml is not a text file"):
         load(InferenceConfig, tmp_path / "zeros.yaml")
     with pytest.raises(ConfigError, match=r"none\.yaml: cannot be read \(No such file"):
         load(InferenceConfig, tmp_path / "none.yaml")
@@ -202,23 +228,27 @@ def test_files_that_cannot_be_read(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("overrides", "options", "line"),
     [
-        (["fsp=3"], {}, "the command line: unknown key fsp; did you mean fps?"),
-        (["stpes=3"], {}, "the command line: unknown key stpes; did you mean steps?"),
-        (["steps=0"], {}, "the command line: steps: Input should be greater"),
-        (["repeat=100000000"], {}, "the command line: repeat: Input should be less"),
-        (["steps=4", "num_inference_steps=4"], {}, "steps and num_inference_steps are two names"),
-        (["max_frames=4", "num_frames=4"], {}, "max_frames and num_frames are two names"),
-        (["fps=0"], {}, "the command line: fps: "),
-        ([], {"fps": 0}, "the command line: fps: "),
-        (["resolution=[1,2]"], {}, "the command line: resolution: "),
-        (["fps=[1"], {}, "fps=[1: the value is not valid YAML"),
-        (["resolution=[1: 2"], {}, "resolution=[1: 2: the value is not valid YAML"),
-        (["out="], {}, "the command line: out: should not be empty"),
-        (["fps.a=1"], {}, "fps.a: fps is a value"),
-        (["=1"], {}, "'=1' is not an override; write key=value"),
+        (["fsp=3"], {}, "command line: unknown key fsp; did you mean fps?"),
+        (["stpes=3"], {}, "command line: unknown key stpes; did you mean steps?"),
+        (["steps=0"], {}, "command line: steps: Input should be greater"),
+        (["repeat=100000000"], {}, "command line: repeat: Input should be less"),
+        (
+            ["steps=4", "num_inference_steps=4"],
+            {},
+            "steps and num_inference_steps set the same option",
+        ),
+        (["max_frames=4", "num_frames=4"], {}, "max_frames and num_frames set the same option"),
+        (["fps=0"], {}, "command line: fps: "),
+        ([], {"fps": 0}, "command line: fps: "),
+        (["resolution=[1,2]"], {}, "command line: resolution: "),
+        (["fps=[1"], {}, "fps=[1: Invalid YAML"),
+        (["resolution=[1: 2"], {}, "resolution=[1: 2: Invalid YAML"),
+        (["out="], {}, "command line: out: Input should not be empty"),
+        (["fps.a=1"], {}, "Cannot set fps.a because fps is not a mapping"),
+        (["=1"], {}, "'=1' is not a valid override. Use key=value"),
     ],
 )
-def test_a_bad_command_line(
+def test_invalid_overrides_are_rejected(
     tmp_path: Path, overrides: list[str], options: dict[str, Any], line: str
 ) -> None:
     file = write(tmp_path, "fps: 8")
@@ -231,7 +261,7 @@ TEXTS = ["no", "off", "true", "null", "2026-11-28", "2024-02-30", "123", "1e3", 
 
 
 @pytest.mark.parametrize("typed", TEXTS)
-def test_a_text_is_what_was_typed(tmp_path: Path, typed: str) -> None:
+def test_string_fields_keep_values_verbatim(tmp_path: Path, typed: str) -> None:
     quoted = f"'{typed}'" if typed == "null" else typed
     keys = ("out", "model", "negative_prompt", "motion_prompt")
     file = write(tmp_path, "".join(f"{key}: {quoted}\n" for key in keys))
@@ -263,12 +293,12 @@ def test_a_text_is_what_was_typed(tmp_path: Path, typed: str) -> None:
         ("", ""),
     ],
 )
-def test_an_override_of_a_text_needs_no_yaml(typed: str, text: str) -> None:
+def test_string_overrides_need_no_yaml_quoting(typed: str, text: str) -> None:
     for key in ("negative_prompt", "motion_prompt"):
         assert getattr(load(InferenceConfig, None, [f"{key}={typed}"]), key) == text
 
 
-PIECES = (
+FRAGMENTS = (
     *(
         "1",
         "0",
@@ -305,12 +335,12 @@ PIECES = (
         "a",
     ),
 )
-values = st.lists(st.sampled_from(PIECES), max_size=8).map("".join) | st.text()
+values = st.lists(st.sampled_from(FRAGMENTS), max_size=8).map("".join) | st.text()
 keys = st.sampled_from([*inference_options(), "resolution", "steps", "fps.a", "xyz", ""])
 
 
-def loaded(kind: Any, file: Path | None, *words: str, **options: str) -> Any:
-    """The configuration; None if it is refused, which takes one line."""
+def try_load(kind: Any, file: Path | None, *words: str, **options: str) -> Any:
+    """Load a config, or check that the error is a single line and return None."""
     try:
         return load(kind, file, words, options)
     except UserError as error:
@@ -324,24 +354,26 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @given(key=keys, text=values)
-def test_any_override_is_read_or_refused(folder: Path, key: str, text: str) -> None:
-    """What it sets reads back from a file."""
-    if config := loaded(InferenceConfig, None, f"{key}={text}"):
+def test_any_override_loads_or_fails_cleanly(folder: Path, key: str, text: str) -> None:
+    """An accepted override must also round-trip through a YAML file."""
+    if config := try_load(InferenceConfig, None, f"{key}={text}"):
         changes = config.model_dump(mode="json", exclude_defaults=True)
         assert load(InferenceConfig, write(folder, yaml.safe_dump(changes))) == config
 
 
 @given(key=keys, text=values)
-def test_any_file_is_read_or_refused(folder: Path, key: str, text: str) -> None:
-    loaded(InferenceConfig, write(folder, f"{key}: {text}"))
-    loaded(AnyTrainConfig, write(folder, text))
+def test_any_file_loads_or_fails_cleanly(folder: Path, key: str, text: str) -> None:
+    try_load(InferenceConfig, write(folder, f"{key}: {text}"))
+    try_load(AnyTrainConfig, write(folder, text))
 
 
 @given(key=keys, text=st.text(st.characters(exclude_categories=["C"]), min_size=1))
-def test_a_text_is_the_same_by_flag_override_and_file(folder: Path, key: str, text: str) -> None:
-    flag = loaded(InferenceConfig, None, **{key: text})
-    assert loaded(InferenceConfig, write(folder, yaml.safe_dump({key: text}))) == flag
-    assert loaded(InferenceConfig, None, f"{key}={json.dumps(text, ensure_ascii=False)}") == flag
+def test_flag_override_and_file_parse_strings_identically(
+    folder: Path, key: str, text: str
+) -> None:
+    flag = try_load(InferenceConfig, None, **{key: text})
+    assert try_load(InferenceConfig, write(folder, yaml.safe_dump({key: text}))) == flag
+    assert try_load(InferenceConfig, None, f"{key}={json.dumps(text, ensure_ascii=False)}") == flag
 
 
 DENOISER = """
@@ -356,7 +388,7 @@ clip: 2
 SPRITES = DENOISER + "train_dataset: {type: sprites}\n"
 
 
-def test_words_and_places_of_a_training(tmp_path: Path) -> None:
+def test_scalars_are_converted_by_field_type(tmp_path: Path) -> None:
     text = (
         "mixed_precision: no\nwandb: no\ntensorboard: off\nstills: yes\nencode_text: 'off'\n"
         "preview_prompts: [no, 1]\nmodel: {motion: no, layers_per_block: 2, name: a}\n"
@@ -376,7 +408,7 @@ def test_words_and_places_of_a_training(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("word", ["no", "off", "Off", "false", "none", "null", ""])
-def test_what_is_switched_off(tmp_path: Path, word: str) -> None:
+def test_off_values_disable_optional_fields(tmp_path: Path, word: str) -> None:
     keys = {"tensorboard": None, "wandb": None, "deepspeed_config": None, "base": None}
     lines = "".join(f"{key}: {word}\n" for key in keys)
     file = write(tmp_path, SPRITES + lines)
@@ -387,12 +419,12 @@ def test_what_is_switched_off(tmp_path: Path, word: str) -> None:
     assert load(InferenceConfig, None, [f"lora={word}"]).lora is None
 
 
-def test_quoted_words_are_names(tmp_path: Path) -> None:
+def test_quoted_off_values_are_literal(tmp_path: Path) -> None:
     config = load(AnyTrainConfig, write(tmp_path, SPRITES + "tensorboard: 'off'\nwandb: \"no\"\n"))
     assert (config.tensorboard, config.wandb) == (Path("off"), "no")
 
 
-def test_the_names_of_flags_are_keys(tmp_path: Path) -> None:
+def test_flag_names_work_as_config_keys(tmp_path: Path) -> None:
     for key in inference_options():
         for name in (flag(key)[2:], flag(key)[2:].replace("-", "_")):
             assert canonical_keys({name: 1}, InferenceConfig) == ({key: 1}, {key: name})
@@ -405,15 +437,17 @@ def test_the_names_of_flags_are_keys(tmp_path: Path) -> None:
     assert config.infer_dataset == InferDataset(csv_path=Path("b: c.csv"), repeat_times=3)
 
 
-def test_a_file_of_a_chat_program(tmp_path: Path) -> None:
+def test_yaml_in_a_code_fence_is_accepted(tmp_path: Path) -> None:
     file = write(tmp_path, "Sure:\n\n```yaml\nfps: 9\n```\n\nEnjoy!")
     assert load(InferenceConfig, file).fps == 9
     file = write(tmp_path, "```\nfps: 9\nfsp: [\n```")
-    with pytest.raises(ConfigError, match="line 4: is not valid YAML"):
+    with pytest.raises(ConfigError, match="line 4: Invalid YAML"):
         load(InferenceConfig, file)
 
 
-def test_variables_in_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_variables_expand_in_paths(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("DATA", "/data")
     text = "out: $DATA/out\nprompts: ${DATA}/a.csv\nmodel: a$5\nmotion_prompt: $DATA\nprompt: ~/x"
     config = load(InferenceConfig, write(tmp_path, text))
@@ -423,20 +457,20 @@ def test_variables_in_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.parametrize("typed", ["clips/cash$money", r"clips\cash$money"])
-def test_a_folder_as_it_is_and_as_on_windows(tmp_path: Path, typed: str) -> None:
+def test_existing_paths_may_contain_dollars_and_backslashes(tmp_path: Path, typed: str) -> None:
     (tmp_path / "clips/cash$money").mkdir(parents=True)
     with contextlib.chdir(tmp_path):
         assert load(InferenceConfig, None, [f"out={typed}"]).out == "clips/cash$money"
 
 
-def test_home_in_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tilde_expands_in_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/ada")
     text = "out: ~/out\nlora: ~/lora\ninfer_dataset: {csv_path: ~/p.csv}\nmotion_prompt: ~/x"
     overrides = ["pretrained=~/model", "deepspeed_config=~/d.json", "negative_prompt=~/x"]
     config = load(InferenceConfig, write(tmp_path, text), overrides)
     expected = {key: f"/home/ada/{key}" for key in ("out", "lora", "model")}
     expected |= {"deepspeed_config": Path("/home/ada/d.json")}
-    expected |= {"motion_prompt": "~/x", "negative_prompt": "~/x"}  # texts
+    expected |= {"motion_prompt": "~/x", "negative_prompt": "~/x"}  # prompts are not expanded
     assert config.model_dump(include=set(expected)) == expected
     assert config.infer_dataset.csv_path == Path("/home/ada/p.csv")
     assert load(InferenceConfig, None, (), {"out": "~"}).out == "/home/ada"
@@ -467,7 +501,7 @@ def test_home_in_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         (SPRITES + "preview_prompts: a", "preview_prompts: Input should be a"),
         (SPRITES + "model: 3", "model: Input should be a valid dictionary (got 3)"),
         ("task: clip\nlog_dir: a", "num_steps: Field required"),
-        (SPRITES + "preview_prompts: a", "preview_prompts: Input should be a list, as in [a, b] "),
+        (SPRITES + "preview_prompts: a", "preview_prompts: Input should be a list such as [a, b] "),
         (
             "task: sleep",
             "'sleep' found using 'task' does not match any of the expected tags: 'autoencoder'",
@@ -475,7 +509,7 @@ def test_home_in_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ],
     ids=lambda text: text[-40:],
 )
-def test_a_bad_training(tmp_path: Path, text: str, line: str) -> None:
+def test_invalid_training_config_is_rejected(tmp_path: Path, text: str, line: str) -> None:
     with pytest.raises(ConfigError) as error:
         load(AnyTrainConfig, write(tmp_path, text))
     assert line in str(error.value)
@@ -483,7 +517,7 @@ def test_a_bad_training(tmp_path: Path, text: str, line: str) -> None:
 
 
 @pytest.mark.parametrize("file", sorted(ROOT.glob("configs/**/*.yaml")), ids=lambda f: f.stem)
-def test_every_configuration_that_ships_loads(file: Path) -> None:
+def test_every_shipped_config_loads(file: Path) -> None:
     keys = yaml.safe_load(file.read_text(encoding="utf-8"))
     trains = "task" in keys or "train_dataset" in keys
     if file.parent.name == "evaluation":

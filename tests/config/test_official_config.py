@@ -1,4 +1,4 @@
-"""Configuration files of the published code: used, named once, or refused."""
+"""Tests for loading official configs, whose keys are applied, ignored with a warning or rejected."""
 
 import copy
 import json
@@ -21,13 +21,13 @@ JSON = Path("ds_configs/ds_config_inference.json")
 
 @pytest.fixture
 def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Path, Path]:
-    """The two published configurations; the first process of none reads them."""
+    """Write the official inference and training configs and return their relative paths."""
     monkeypatch.chdir(tmp_path)
     inference, training = write_configurations(tmp_path)
     return inference.relative_to(tmp_path), training.relative_to(tmp_path)
 
 
-def test_the_published_inference(
+def test_official_inference_config_loads(
     files: tuple[Path, Path], caplog: pytest.LogCaptureFixture
 ) -> None:
     config = load(InferenceConfig, files[0])
@@ -46,9 +46,9 @@ def test_the_published_inference(
         dtype="auto",  # float16 on a GPU
     )
     (message,) = caplog.messages
-    told = f"{files[0]}: without a counterpart, and not used: "
-    assert message.startswith(told)
-    named = message.removeprefix(told).split(", ")
+    prefix = f"{files[0]}: Ignoring keys that have no equivalent here: "
+    assert message.startswith(prefix)
+    named = message.removeprefix(prefix).split(", ")
     assert len(named) == len(set(named)) == 19
     assert {"num_workers", "prefetch_factor", "max_words", "use_ema", "sample_fps"} <= set(named)
     assert {"UNet.text_reweight", "Diffusion.var_type"} <= set(named)
@@ -62,25 +62,27 @@ def test_the_published_inference(
         (None, {"dtype": "auto", "deepspeed_config": None}),
     ],
 )
-def test_the_json_of_an_inference(
+def test_inference_reads_deepspeed_config(
     files: tuple[Path, Path],
     caplog: pytest.LogCaptureFixture,
     settings: dict[str, Any] | None,
     keys: dict[str, Any],
 ) -> None:
-    """Precision and sharding are those of the file."""
+    """The DeepSpeed config determines the precision and sharding."""
     JSON.unlink() if settings is None else JSON.write_text(json.dumps(settings))
     assert load(InferenceConfig, files[0]).model_dump(include=keys) == keys
     assert ("deepspeed_config" in caplog.messages[0]) == (settings is None)
 
 
-def test_the_published_training(files: tuple[Path, Path], caplog: pytest.LogCaptureFixture) -> None:
+def test_official_training_config_loads(
+    files: tuple[Path, Path], caplog: pytest.LogCaptureFixture
+) -> None:
     config = load(AnyTrainConfig, files[1])
     assert isinstance(config, DenoiserTrainConfig)
     model = Path(f"models/modelscopet2v/text2video_pytorch_model.pth,{VAE},{CLIP}")
     assert (config.base, config.clip, config.autoencoder) == (model, model, model)
-    asked = {"type", "csv_path", "video_dir", "repeat_frames"}
-    assert config.train_dataset.model_dump(include=asked) == {
+    keys_to_check = {"type", "csv_path", "video_dir", "repeat_frames"}
+    assert config.train_dataset.model_dump(include=keys_to_check) == {
         "type": "webvid",
         "csv_path": Path("data/webvid/train_sample.csv"),
         "video_dir": Path("data/webvid/videos"),
@@ -102,17 +104,20 @@ def test_the_published_training(files: tuple[Path, Path], caplog: pytest.LogCapt
     }  # fmt: skip
     assert config.model_dump(include=set(expected)) == expected
     unused, counted = caplog.messages
-    assert unused.startswith(f"{files[1]}: without a counterpart, and not used: noise_strength, ")
-    named = unused.partition("not used: ")[2].split(", ")
+    assert unused.startswith(
+        f"{files[1]}: Ignoring keys that have no equivalent here: noise_strength, "
+    )
+    named = unused.partition("equivalent here: ")[2].split(", ")
     assert len(named) == 18
     assert {"num_workers", "use_zero_infer", "resume_step"} <= set(named)
     assert counted == (
-        f"{files[1]}: counted in steps, of 4 micro-batches: num_steps 250000 for 1000000, "
-        "save_ckp_interval 500 for 2000, log_interval 25 for 100"
+        f"{files[1]}: Converted micro-batch counts to optimizer steps (4 micro-batches per "
+        "step): num_steps 1000000 -> 250000, save_ckp_interval 2000 -> 500, log_interval 100 -> "
+        "25"
     )
 
 
-def test_each_process_adds_to_the_batch_and_the_first_warns(
+def test_batch_size_scales_with_world_size_and_only_rank_0_warns(
     files: tuple[Path, Path], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv("WORLD_SIZE", "8")
@@ -121,7 +126,7 @@ def test_each_process_adds_to_the_batch_and_the_first_warns(
     assert caplog.messages == []
 
 
-def test_overrides_take_the_keys_of_both(files: tuple[Path, Path]) -> None:
+def test_overrides_accept_keys_of_both_projects(files: tuple[Path, Path]) -> None:
     config = load(
         InferenceConfig,
         files[0],
@@ -136,28 +141,28 @@ def test_overrides_take_the_keys_of_both(files: tuple[Path, Path]) -> None:
     assert (config.model, config.out, config.dtype) == ("sprites", "d", "bfloat16")
     overrides = ["num_steps=2", "train_dataset.video_folder=v", "train_dataset.sample_fps=4"]
     config = load(AnyTrainConfig, files[1], [*overrides, "flow=raft"])
-    assert config.num_steps == 2  # in steps: the key is this project's too
+    assert config.num_steps == 2  # not converted, because the key also exists in this project
     assert (config.train_dataset.video_dir, config.train_dataset.sample_fps) == (Path("v"), 4)
 
 
-def test_a_training_goes_on_from_demo(files: tuple[Path, Path]) -> None:
+def test_training_can_start_from_demo_weights(files: tuple[Path, Path]) -> None:
     denoiser, encoder = "models/demo/demo.pth", "models/demo/motion_encoder.pth"
     overrides = ["Pretrain.from_modelscope=false", f"Pretrain.resume_checkpoint={denoiser}"]
     config = load(AnyTrainConfig, files[1], [*overrides, f"motion_encoder.pretrained={encoder}"])
     assert config.base == config.clip == Path(f"{denoiser},{VAE},{CLIP},{encoder}")
 
 
-def test_without_deepspeed_the_training_is_as_the_json_says(
+def test_deepspeed_settings_apply_without_deepspeed(
     files: tuple[Path, Path], caplog: pytest.LogCaptureFixture
 ) -> None:
     config = load(AnyTrainConfig, files[1], ["deepspeed_config=null"])
-    (note,) = [text for text in caplog.messages if "without DeepSpeed" in text]
-    assert "not used of ds_configs/ds_config_train.json: " in note
+    (note,) = [text for text in caplog.messages if "require DeepSpeed" in text]
+    assert "Ignoring keys in ds_configs/ds_config_train.json that require DeepSpeed: " in note
     for key in ("optimizer.params.betas", "scheduler.type", "scheduler.params.cycle_max_lr"):
         assert key in note
     assert "optimizer.params.lr" not in note
     assert config.deepspeed_config is None
-    assert (config.lr, config.batch_size) == (5e-5, 16)  # the file says it still
+    assert (config.lr, config.batch_size) == (5e-5, 16)  # still read from the JSON file
     Path("ds_configs/ds_config_train.json").unlink()
     with pytest.raises(ConfigError, match=r"ds_config_train\.json: cannot be read \(No such file"):
         load(AnyTrainConfig, files[1])
@@ -167,7 +172,7 @@ def test_without_deepspeed_the_training_is_as_the_json_says(
     assert (config.batch_size, config.gradient_accumulation) == (2, 1)
 
 
-def test_the_json_s_other_forms(files: tuple[Path, Path]) -> None:
+def test_deepspeed_config_variants(files: tuple[Path, Path]) -> None:
     file = Path("ds_configs/ds_config_train.json")
     plain = {k: v for k, v in DEEPSPEED.items() if k not in ("scheduler", "gradient_clipping")}
     adam = {"type": "Adam", "params": {"lr": 1e-4, "weight_decay": 0.1}}
@@ -177,7 +182,7 @@ def test_the_json_s_other_forms(files: tuple[Path, Path]) -> None:
     assert (config.lr, config.weight_decay, config.grad_clip) == (1e-4, 0.1, 1.0)
     assert (config.lr_schedule, config.warmup_steps) == ("constant", 0)
     file.write_text("{")
-    with pytest.raises(ConfigError, match=r"ds_config_train\.json, line 1: is not valid JSON"):
+    with pytest.raises(ConfigError, match=r"ds_config_train\.json, line 1: Invalid JSON"):
         load(AnyTrainConfig, files[1])
     file.write_text("[]")
     with pytest.raises(ConfigError, match="batch_size: Field required"):
@@ -185,15 +190,15 @@ def test_the_json_s_other_forms(files: tuple[Path, Path]) -> None:
 
 
 def changed(tree: dict[str, Any], dotted: str, value: Any) -> dict[str, Any]:
-    """A copy of `tree` with another value at a dotted key; without the key for None."""
+    """Return a copy of `tree` with a dotted key set to `value`, or removed if `value` is None."""
     tree = copy.deepcopy(tree)
-    place, *parents, last = tree, *dotted.split(".")
+    node, *parents, last = tree, *dotted.split(".")
     for parent in parents:
-        place = place[parent]
+        node = node[parent]
     if value is None:
-        del place[last]
+        del node[last]
     else:
-        place[last] = value
+        node[last] = value
     return tree
 
 
@@ -203,22 +208,32 @@ BOTH = (INFERENCE, TRAINING)
 @pytest.mark.parametrize(
     ("trees", "key", "value", "line"),
     [
-        (BOTH, "Diffusion.schedule", "cosine", '"cosine" is not what DEMO was published with, "l'),
-        (BOTH, "Diffusion.schedule_param.zero_terminal_snr", True, "true is not what DEMO"),
-        (BOTH, "UNet.dim_mult", [1, 2, 4], "[1, 2, 4] is not what DEMO was published with, [1, 2,"),
-        (BOTH, "scale_factor", 0.2, "results would differ"),
-        ([INFERENCE], "TASK_TYPE", "train_t2v_deepspeed", "is for `demo-t2v train`"),
-        ([INFERENCE], "TASK_TYPE", "inference_i2v", "inference_i2v is no task of DEMO's"),
-        ([INFERENCE], "Pretrain.from_modelscope", True, "true begins a training"),
+        (
+            BOTH,
+            "Diffusion.schedule",
+            "cosine",
+            '"cosine" is not supported. The official weights require',
+        ),
+        (BOTH, "Diffusion.schedule_param.zero_terminal_snr", True, "true is not supported"),
+        (
+            BOTH,
+            "UNet.dim_mult",
+            [1, 2, 4],
+            "[1, 2, 4] is not supported. The official weights require [",
+        ),
+        (BOTH, "scale_factor", 0.2, "The official weights require 0.18215"),
+        ([INFERENCE], "TASK_TYPE", "train_t2v_deepspeed", "is meant for `demo-t2v train`"),
+        ([INFERENCE], "TASK_TYPE", "inference_i2v", "inference_i2v is not a DEMO task"),
+        ([INFERENCE], "Pretrain.from_modelscope", True, "true is only valid for training"),
         ([INFERENCE], "Pretrain.resume_checkpoint", None, "is missing"),
-        ([TRAINING], "TASK_TYPE", "inference_t2v_deepspeed", "is for `demo-t2v generate`"),
+        ([TRAINING], "TASK_TYPE", "inference_t2v_deepspeed", "is meant for `demo-t2v generate`"),
         ([TRAINING], "train_dataset.csv_path", None, "Field required"),
-        ([TRAINING], "clip_visual.pretrained", "a", f"should be embedder.pretrained, {CLIP}"),
-        ([TRAINING], "motion_encoder.pretrained", "a", f"should be embedder.pretrained, {CLIP}"),
+        ([TRAINING], "clip_visual.pretrained", "a", f"must match embedder.pretrained ({CLIP})"),
+        ([TRAINING], "motion_encoder.pretrained", "a", f"must match embedder.pretrained ({CLIP})"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_what_would_change_results_is_refused(
+def test_settings_that_change_results_are_rejected(
     files: tuple[Path, Path], trees: Sequence[dict[str, Any]], key: str, value: Any, line: str
 ) -> None:
     for tree in trees:
@@ -230,17 +245,19 @@ def test_what_would_change_results_is_refused(
             load(kind, file)
 
 
-def test_unknown_keys_and_sizes_that_are_no_square(files: tuple[Path, Path]) -> None:
+def test_unknown_keys_and_non_square_sizes_are_rejected(files: tuple[Path, Path]) -> None:
     files[0].write_text(json.dumps(INFERENCE | {"batch_sise": 3}))
     with pytest.raises(ConfigError, match="unknown key batch_sise; did you mean batch_size"):
         load(InferenceConfig, files[0])
     files[1].write_text(json.dumps(changed(TRAINING, "train_dataset.resolution", [256, 448])))
-    with pytest.raises(ConfigError, match=r"resolution: should be a square, as in .256, 256., got"):
+    with pytest.raises(
+        ConfigError, match=r"resolution: Expected a square size such as .256, 256., but"
+    ):
         load(AnyTrainConfig, files[1])
 
 
-def test_what_a_file_leaves_out_is_as_in_the_published_code(tmp_path: Path) -> None:
-    """Keys of this project may stand among the others."""
+def test_omitted_keys_use_official_defaults(tmp_path: Path) -> None:
+    """This project's keys can be mixed with the official ones."""
     file = tmp_path / "short.yaml"
     tree = {"Pretrain": {"resume_checkpoint": "a.pth"}, "infer_dataset": {"csv_path": "a.csv"}}
     file.write_text(json.dumps(tree | {"log_dir": "b", "format": "webm"}))
@@ -249,24 +266,24 @@ def test_what_a_file_leaves_out_is_as_in_the_published_code(tmp_path: Path) -> N
     assert (config.model, config.out, config.format) == ("a.pth", "b", "webm")
 
 
-def test_the_shipped_files_have_the_published_values(
+def test_shipped_configs_match_official_values(
     files: tuple[Path, Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """But for the weights' other files, which are found, and the folder of the videos."""
-    published = load(InferenceConfig, files[0]), load(AnyTrainConfig, files[1])
+    """Only the output folder and the automatically located weight files differ."""
+    official = load(InferenceConfig, files[0]), load(AnyTrainConfig, files[1])
     monkeypatch.chdir(ROOT)
     shipped = load(InferenceConfig, files[0]), load(AnyTrainConfig, files[1])
     model, base = "models/demo/demo.pth", "models/modelscopet2v/text2video_pytorch_model.pth"
-    assert shipped[0] == published[0].model_copy(
+    assert shipped[0] == official[0].model_copy(
         update={"model": model, "out": "inference"}
-        | dict.fromkeys(("num_frames", "height", "width", "negative_prompt"))  # the model's own
+        | dict.fromkeys(("num_frames", "height", "width", "negative_prompt"))  # model defaults
     )
     paths = dict.fromkeys(("base", "clip", "autoencoder"), Path(base))
-    assert shipped[1] == published[1].model_copy(update=paths | {"num_inference_steps": None})
+    assert shipped[1] == official[1].model_copy(update=paths | {"num_inference_steps": None})
 
 
-def test_a_file_of_one_s_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keys of this project stand in place of what is published, and `pretrained` names a model."""
+def test_custom_config_in_official_format(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This project's keys override the official defaults, and `pretrained` names the model."""
     monkeypatch.chdir(tmp_path)
     file = tmp_path / "own.yaml"
     tree = {"TASK_TYPE": "train_t2v_deepspeed", "pretrained": "a.pth", "deepspeed_config": None}
@@ -286,10 +303,12 @@ def test_a_file_of_one_s_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.parametrize("name", ["models/dmeo", "models/dmeo/demo.pth", "a.pth,models/b.bin"])
-def test_a_path_that_is_not_there(tmp_path: Path, name: str) -> None:
-    """Without a question to the hub, where `models/dmeo` could be a repository."""
+def test_missing_weight_path_is_rejected(tmp_path: Path, name: str) -> None:
+    """The Hub is not queried, even though `models/dmeo` looks like a repository ID."""
     file = tmp_path / "own.yaml"
     file.write_text(f"TASK_TYPE: inference_t2v_deepspeed\npretrained: {name}")
     for overrides in ([], [f"pretrained={name}"]):
-        with pytest.raises(ConfigError, match=r"pretrained: there is no .*; `bash models/download"):
+        with pytest.raises(
+            ConfigError, match=r"pretrained: .* does not exist\. Run `bash models/down"
+        ):
             load(InferenceConfig, file, overrides)

@@ -1,4 +1,4 @@
-"""`--compile`: compiled blocks predict what the others do, and a missing compiler is named."""
+"""Tests for `--compile`: compiled blocks match eager mode, and missing build tools are reported."""
 
 import sys
 from collections.abc import Iterator
@@ -29,16 +29,16 @@ from helpers.tiny_networks import tiny_unet
 
 @pytest.fixture
 def pipeline(tiny_pipeline: DemoPipeline) -> Iterator[DemoPipeline]:
-    """A pipeline of one level, since each size of a block is compiled; a test may change it."""
-    own = {"unet": tiny_unet(block_out_channels=(16,), attention=(True,))}
-    own["motion_encoder"] = deepcopy(tiny_pipeline.motion_encoder)
-    yield changed(in_one_step(tiny_pipeline), **own, guidance_scale=1.0)
+    """A mutable pipeline whose UNet has one level, because each block size compiles separately."""
+    components = {"unet": tiny_unet(block_out_channels=(16,), attention=(True,))}
+    components["motion_encoder"] = deepcopy(tiny_pipeline.motion_encoder)
+    yield changed(in_one_step(tiny_pipeline), **components, guidance_scale=1.0)
     torch._dynamo.reset()
 
 
 @pytest.mark.slow
-def test_compiled_blocks_predict_what_the_others_do(pipeline: DemoPipeline, tmp_path: Path) -> None:
-    """Each block is one graph, which this backend runs as it is traced. It is saved as before."""
+def test_compiled_blocks_match_eager_mode(pipeline: DemoPipeline, tmp_path: Path) -> None:
+    """Each block traces as a single graph, and compiling does not affect the saved model."""
     calls: list[dict[str, Any]] = [
         {"motion_strength": 0.5},
         {"motion_prompt": [[(0, "rises"), (2, "falls")]]},
@@ -54,20 +54,24 @@ def test_compiled_blocks_predict_what_the_others_do(pipeline: DemoPipeline, tmp_
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-4)
 
 
-def test_bad_input(tiny_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_compile_setup_is_rejected(
+    tiny_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("CXX", "no-such-compiler")
     car = ("generate", "a car", "--model", tiny_folder, "--device", "cpu", "--compile")
-    line = "compile: needs a C++ compiler, and there is no no-such-compiler; install it, or name"
-    in_process.assert_refused(tmp_path, f"{line} another in the variable CXX", *car)
+    line = "--compile requires a C++ compiler, but no-such-compiler could not be found."
+    in_process.assert_refused(tmp_path, f"{line} Install one, or set CXX", *car)
     line = "compile: cannot be combined with deepspeed_config"
     in_process.assert_refused(tmp_path, line, *car, "--deepspeed-config", "some.json")
 
 
-def test_what_a_device_needs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(UserError, match="compile: has no compiler for mps"):
+def test_build_tools_are_checked_per_device(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with pytest.raises(UserError, match="--compile is not supported on mps"):
         check_compiler("mps:0")
     monkeypatch.setitem(sys.modules, "triton", None)
-    with pytest.raises(UserError, match="compile: needs triton on cuda"):
+    with pytest.raises(UserError, match="--compile requires Triton on cuda"):
         check_compiler("cuda:0")
     monkeypatch.setitem(sys.modules, "triton", ModuleType("triton"))
     sys.modules["triton"].__spec__ = ModuleSpec("triton", None)
@@ -78,15 +82,15 @@ def test_what_a_device_needs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.delenv("CC", raising=False)
     check_compiler("cuda:0")
     monkeypatch.setenv("CC", "no-such-compiler")
-    with pytest.raises(UserError, match="needs a C compiler, and there is no no-such-comp"):
+    with pytest.raises(UserError, match="requires a C compiler, but no-such-compiler could not"):
         check_compiler("cuda:0")
     monkeypatch.delenv("CC")
     monkeypatch.setenv("PATH", "/nowhere")
-    with pytest.raises(UserError, match=r"there is no gcc and no clang; .* the variable CC"):
+    with pytest.raises(UserError, match=r"gcc or clang could not be found.* set CC"):
         check_compiler("cuda:0")
 
 
-def test_the_lock_of_a_killed_compilation_is_named(
+def test_stale_build_lock_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv("TORCH_EXTENSIONS_DIR", str(tmp_path))
@@ -100,7 +104,7 @@ def test_the_lock_of_a_killed_compilation_is_named(
     assert line.startswith(f"{lock}: ")
 
 
-def test_not_with_an_offloaded_denoiser(tiny_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compile_rejects_offloading(tiny_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("demo_t2v.core.build_tools.check_compiler", lambda _: None)
     config = InferenceConfig(compile=True)
     with pytest.raises(ConfigError, match="compile: needs the denoiser in the device's memory"):
@@ -108,8 +112,10 @@ def test_not_with_an_offloaded_denoiser(tiny_folder: Path, monkeypatch: pytest.M
 
 
 @pytest.mark.slow
-def test_videos_of_the_program_are_the_same(pipeline: DemoPipeline, tmp_path: Path) -> None:
-    """By the real compiler, with an adapter."""
+def test_cli_output_matches_with_and_without_compile(
+    pipeline: DemoPipeline, tmp_path: Path
+) -> None:
+    """Uses the real compiler and a LoRA."""
     pipeline.save_pretrained(tmp_path / "model")
     add_lora(pipeline.unet, pipeline.motion_encoder, "all", rank=2)
     for name, weight in pipeline.unet.named_parameters():
@@ -124,7 +130,7 @@ def test_videos_of_the_program_are_the_same(pipeline: DemoPipeline, tmp_path: Pa
         done = run(tmp_path, *words, "--out", out, *more)
         assert done.returncode == 0, done.stderr
         (line,) = messages(done.stderr)
-        assert line.startswith("1 made (")
+        assert line.startswith("1 generated (")
         frames.append([np.asarray(Image.open(file)) for file in sorted(out.glob("*/*.png"))])
     assert np.ptp(frames[0]) > 0
     assert np.abs(np.subtract(*frames, dtype=int)).max() <= 2

@@ -1,7 +1,7 @@
-"""Names of devices, and errors for devices that are missing or lack an operation.
+"""Tests for device selection and for errors about missing devices and unsupported operations.
 
-Where a test needs an accelerator that this machine lacks, it pretends that torch finds one; what
-torch then reports is unchanged.
+Tests that need an accelerator patch torch's device discovery. The errors that torch then raises are
+real.
 """
 
 from pathlib import Path
@@ -32,12 +32,14 @@ from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
 
-no_gpu = pytest.mark.skipif(torch.accelerator.is_available(), reason="there is a GPU here")
+no_gpu = pytest.mark.skipif(
+    torch.accelerator.is_available(), reason="requires a machine without a GPU"
+)
 
 
 @pytest.fixture
-def pretend(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Make torch report accelerators of a kind."""
+def fake_accelerators(monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Return a function that makes torch report `count` accelerators of a given type."""
 
     def with_accelerators(kind: str, count: int) -> None:
         module = torch.get_device_module(kind)
@@ -50,7 +52,7 @@ def pretend(monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 @no_gpu
-def test_without_an_accelerator_it_is_the_cpu() -> None:
+def test_auto_falls_back_to_cpu() -> None:
     assert resolve_device("auto", "auto") == ("cpu", "float32")
     assert resolve_device("cpu", "auto") == ("cpu", "float32")
     assert resolve_device("cpu:0", "bfloat16") == ("cpu", "bfloat16")
@@ -59,21 +61,23 @@ def test_without_an_accelerator_it_is_the_cpu() -> None:
 
 @no_gpu
 @pytest.mark.parametrize("name", ["cuda", "cuda:1", "mps", "xpu", "meta", "gpu", "xla", "cpu:1"])
-def test_a_missing_device(name: str) -> None:
-    with pytest.raises(UserError, match=f"^device {name}: is not available; use cpu$"):
+def test_missing_device_is_rejected(name: str) -> None:
+    with pytest.raises(UserError, match=rf"^Device {name} is not available\. .*: cpu\.$"):
         resolve_device(name, "auto")
 
 
 @no_gpu
-def test_a_missing_device_is_refused_before_the_model_is_looked_for(tmp_path: Path) -> None:
+def test_device_is_checked_before_model_lookup(tmp_path: Path) -> None:
     words = ("generate", "a car", "--model", "nowhere", "--device", "cuda")
-    in_process.assert_refused(tmp_path, "device cuda: is not available; use cpu", *words)
+    in_process.assert_refused(
+        tmp_path, "Device cuda is not available. Available devices: cpu.", *words
+    )
 
 
 @no_gpu
 @pytest.mark.parametrize("kind", ["cuda", "mps", "xpu", "mtia"])
-def test_auto_is_the_accelerator_that_torch_finds(pretend: Any, kind: str) -> None:
-    pretend(kind, 1)
+def test_auto_selects_the_available_accelerator(fake_accelerators: Any, kind: str) -> None:
+    fake_accelerators(kind, 1)
     assert resolve_device("auto", "auto") == (f"{kind}:0", "float16")
     assert resolve_device(kind, "float32") == (f"{kind}:0", "float32")
     assert resolve_device("cpu", "auto") == ("cpu", "float32")
@@ -81,10 +85,10 @@ def test_auto_is_the_accelerator_that_torch_finds(pretend: Any, kind: str) -> No
 
 
 @no_gpu
-def test_each_process_has_an_accelerator_of_its_own(
-    pretend: Any, monkeypatch: pytest.MonkeyPatch
+def test_local_rank_selects_the_accelerator(
+    fake_accelerators: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pretend("cuda", 3)
+    fake_accelerators("cuda", 3)
     taken: list[int] = []
     monkeypatch.setattr(torch.accelerator, "current_device_index", lambda: 0)
     monkeypatch.setattr(torch.accelerator, "set_device_index", taken.append)
@@ -95,39 +99,39 @@ def test_each_process_has_an_accelerator_of_its_own(
         assert resolve_device("cuda:1", "auto")[0] == "cuda:1"
         devices.use_process_device()
     assert taken == [2, 1]
-    with pytest.raises(UserError, match=r"use cpu, cuda:0, cuda:1, cuda:2$"):
+    with pytest.raises(UserError, match=r"devices: cpu, cuda:0, cuda:1, cuda:2\.$"):
         resolve_device("cuda:3", "auto")
 
 
 @no_gpu
 def test_several_processes_do_not_train_on_mps(
-    pretend: Any, monkeypatch: pytest.MonkeyPatch
+    fake_accelerators: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pretend("mps", 1)
+    fake_accelerators("mps", 1)
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "2")
     assert trains_on_cpu()
-    pretend("xpu", 2)
+    fake_accelerators("xpu", 2)
     assert not trains_on_cpu()
 
 
 @pytest.mark.parametrize("name", ["auto", "cpu", "cuda:1", "mps", "xpu:11", "hpu", "privateuseone"])
-def test_names_of_devices(name: str) -> None:
+def test_valid_device_names(name: str) -> None:
     assert load(InferenceConfig, None, [f"device={name}"]).device == name
 
 
 @pytest.mark.parametrize("name", ["GPU", "cuda:", "cuda:x", "cuda:-1", "cuda 1", "1", "''"])
-def test_names_of_no_device(name: str) -> None:
-    with pytest.raises(ConfigError, match="device: should be auto, cpu, cuda, cuda:1, mps, xpu"):
+def test_invalid_device_names(name: str) -> None:
+    with pytest.raises(ConfigError, match="device: Expected a device such as auto, cpu, cuda"):
         load(InferenceConfig, None, [f"device={name}"])
 
 
 @no_gpu
-def test_a_device_is_tried_before_a_model_is_loaded(pretend: Any, tiny_folder: Path) -> None:
-    """This torch has no code for MPS, and says so in three lines of names of backends."""
-    pretend("mps", 1)
+def test_device_is_probed_before_model_loading(fake_accelerators: Any, tiny_folder: Path) -> None:
+    """This torch build has no MPS kernels and raises a three-line error that lists its backends."""
+    fake_accelerators("mps", 1)
     line = (
-        r"device mps:0: does not compute in float16 \(device mps: has no aten::.*; use another --d"
+        r"Device mps:0 cannot run in float16 \(Device mps does not support aten::.* different --d"
     )
     with pytest.raises(UserError, match=line):
         load_pipeline(str(tiny_folder), "mps")
@@ -135,18 +139,16 @@ def test_a_device_is_tried_before_a_model_is_loaded(pretend: Any, tiny_folder: P
 
 
 @no_gpu
-def test_what_shares_the_memory_of_the_computer_offloads_nothing(
-    pretend: Any, tiny_folder: Path
-) -> None:
+def test_shared_memory_devices_do_not_offload(fake_accelerators: Any, tiny_folder: Path) -> None:
     assert [plan.offload for plan in plans(16, "mps:0")] == ["none"] * 4
     for device in ("cuda:1", "xpu:0", "cuda"):
         assert [plan.offload for plan in plans(16, device)][-2:] == ["model", "sequential"]
-    pretend("mps", 1)
+    fake_accelerators("mps", 1)
     with pytest.raises(ModelError, match="needs a GPU with memory of its own; on mps use none"):
         resolve(str(tiny_folder)).load("mps", offload="model")
 
 
-def test_names_and_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_device_name_and_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     assert name_and_memory("cpu") == ("CPU", psutil.virtual_memory().total)
     monkeypatch.setattr(torch.mps, "recommended_max_memory", lambda: 12 << 30)
     assert name_and_memory("mps:0") == ("Apple GPU", 12 << 30)
@@ -154,7 +156,7 @@ def test_names_and_memory(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(scope="module")
 def elsewhere() -> Any:
-    """An operation that torch has for the meta device alone."""
+    """A custom operation that is only implemented for the meta device."""
     library = torch.library.Library("demo_t2v_test", "DEF")
     library.define("elsewhere(Tensor x) -> Tensor")
     library.impl("elsewhere", lambda x: x, "Meta")
@@ -163,20 +165,22 @@ def elsewhere() -> Any:
 
 
 def error_of(call: Any, *arguments: Any) -> Exception:
-    with pytest.raises(Exception) as error:  # noqa: PT011 (what torch raises is the question)
+    with pytest.raises(Exception) as error:  # noqa: PT011 (the exception type is up to torch)
         call(*arguments)
     return error.value
 
 
-def test_what_a_device_lacks_is_named(elsewhere: Any) -> None:
+def test_unsupported_operation_is_named(elsewhere: Any) -> None:
     there = elsewhere(torch.ones(1, device="meta"))
     assert there.device.type == "meta"
     known = str(as_device_error(error_of(elsewhere, torch.ones(1))))
-    assert known == "device cpu: has no demo_t2v_test::elsewhere; use another --device"
+    assert (
+        known == "Device cpu does not support demo_t2v_test::elsewhere. Use a different --device."
+    )
     half = error_of(torch.linalg.eigh, torch.ones(2, 2, dtype=torch.float16))
     assert str(as_device_error(half)) == (
-        "the operation linalg_eigh_cpu does not support float16 on this device; "
-        "use --dtype float32, or another --device"
+        "The operation linalg_eigh_cpu does not support float16 on this device. Use --dtype "
+        "float32 or a different --device."
     )
     assert as_device_error(error_of(torch.ones(2).reshape, 3)) is None
 
@@ -187,23 +191,23 @@ def test_what_a_device_lacks_is_named(elsewhere: Any) -> None:
         (
             "The operator 'aten::upsample_nearest3d.out' is not currently implemented for the MPS "
             "device. If you want this op to be",
-            "has no aten::upsample_nearest3d.out",
+            "does not support aten::upsample_nearest3d.out",
         ),
-        ("Conv3D is not supported on MPS", "has no Conv3D"),
+        ("Conv3D is not supported on MPS", "does not support Conv3D"),
         (
             "Cannot convert a MPS Tensor to float64 dtype as the MPS framework doesn't support "
             "float64. Please use float32 instead.",
-            "has no float64",
+            "does not support float64",
         ),
     ],
 )
-def test_what_mps_lacks(text: str, what: str) -> None:
-    """As torch words it on a Mac."""
-    ways = "use another --device, or set PYTORCH_ENABLE_MPS_FALLBACK=1 to compute it on the CPU"
-    assert str(as_device_error(RuntimeError(text))) == f"device mps: {what}; {ways}"
+def test_mps_errors_suggest_cpu_fallback(text: str, what: str) -> None:
+    """Uses the wording of torch's errors on macOS."""
+    hint = "Use a different --device, or set PYTORCH_ENABLE_MPS_FALLBACK=1 to fall back to the CPU."
+    assert str(as_device_error(RuntimeError(text))) == f"Device mps {what}. {hint}"
 
 
-def test_a_run_ends_where_an_operation_is_lacking(
+def test_unsupported_operation_stops_the_run(
     elsewhere: Any, tiny_pipeline: DemoPipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runner = Runner(tiny_pipeline, InferenceConfig(device="cpu", num_inference_steps=1))
@@ -213,11 +217,11 @@ def test_a_run_ends_where_an_operation_is_lacking(
         monkeypatch.setattr(owner, step, call)
         with pytest.raises(NotImplementedError) as error:
             list(runner.videos(jobs))
-        assert "has no demo_t2v_test::elsewhere; use another" in str(as_device_error(error.value))
-        call.assert_called_once()  # nothing is tried again in halves
+        assert "not support demo_t2v_test::elsewhere. Use" in str(as_device_error(error.value))
+        call.assert_called_once()  # no retry with a smaller batch
 
 
-def test_ray_numbers_the_devices_itself() -> None:
+def test_ray_rejects_device_index() -> None:
     config = InferenceConfig(device="cuda:1", engine="ray")
-    with pytest.raises(ConfigError, match="device: ray gives each actor a GPU of its own"):
+    with pytest.raises(ConfigError, match="Ray assigns a GPU to each actor"):
         next(run_on_ray(None, [], config))  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""Files that are written atomically."""
+"""Tests for atomic file writes."""
 
 import errno
 import hashlib
@@ -43,7 +43,7 @@ def test_a_file_is_written_atomically(tmp_path: Path) -> None:
     assert [file.read_text() for file in tmp_path.iterdir()] == ["whole"]
 
 
-def test_a_poor_disk_takes_files_and_folders(
+def test_writes_work_on_a_limited_file_system(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     use_poor_disk(monkeypatch)
@@ -62,7 +62,7 @@ def test_a_poor_disk_takes_files_and_folders(
     assert sorted(os.listdir(tmp_path)) == ["a", "folder", "lines"]
 
 
-def test_a_process_that_was_killed_while_it_wrote_a_line(tmp_path: Path) -> None:
+def test_stale_lock_is_broken(tmp_path: Path) -> None:
     lock = tmp_path / ".lines.lock.partial"
     lock.write_bytes(b"killed")
     with locked(lambda _: lock.open("xb").close(), lock.read_bytes, lock.unlink, patience=0.1):
@@ -71,9 +71,7 @@ def test_a_process_that_was_killed_while_it_wrote_a_line(tmp_path: Path) -> None
     assert os.listdir(tmp_path) == ["lines"]
 
 
-def test_a_file_that_cannot_be_replaced_stays(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_replace_keeps_the_old_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "a").write_text("first")
     use_poor_disk(monkeypatch)
     rename = os.rename
@@ -93,7 +91,7 @@ def test_a_file_that_cannot_be_replaced_stays(
 
 
 @pytest.mark.parametrize("mask", [0o022, 0o077])
-def test_weights_have_the_mode_of_other_files(tmp_path: Path, mask: int) -> None:
+def test_weight_files_follow_the_umask(tmp_path: Path, mask: int) -> None:
     before = os.umask(mask)
     try:
         with atomic_write(tmp_path / "model") as partial:
@@ -106,7 +104,7 @@ def test_weights_have_the_mode_of_other_files(tmp_path: Path, mask: int) -> None
     assert os.listdir(tmp_path) == ["model"]
 
 
-def test_only_the_weights_of_a_saved_model_become_readable(
+def test_saving_a_model_keeps_permissions_of_unrelated_files(
     tmp_path: Path, tiny_pipeline: DemoPipeline
 ) -> None:
     (tmp_path / "secret").touch(0o600)
@@ -116,7 +114,7 @@ def test_only_the_weights_of_a_saved_model_become_readable(
     assert stat.S_IMODE((tmp_path / "secret").stat().st_mode) == 0o600
 
 
-def test_a_full_disk_is_an_error_about_the_file(tmp_path: Path) -> None:
+def test_full_disk_error_names_the_target_file(tmp_path: Path) -> None:
     with (
         pytest.raises(OSError, match=r"No space left on device: '.*/a'"),
         atomic_write(tmp_path / "a"),
@@ -126,20 +124,20 @@ def test_a_full_disk_is_an_error_about_the_file(tmp_path: Path) -> None:
         pytest.raises(OSError, match=r"No space left on device: '.*/b'"),
         atomic_write(tmp_path / "b"),
     ):
-        raise ValueError("I/O error: No space left on device (os error 28)")  # as of safetensors
+        raise ValueError("I/O error: No space left on device (os error 28)")  # safetensors format
     with pytest.raises(OSError, match="other"), atomic_write(tmp_path / "c"):
         (tmp_path / "other").read_bytes()
     assert os.listdir(tmp_path) == []
 
 
-def test_the_longest_name_has_a_temporary_one(tmp_path: Path) -> None:
-    name = "ä" * 127  # two bytes each, of 255
+def test_maximum_length_name_can_be_written(tmp_path: Path) -> None:
+    name = "ä" * 127  # 254 of the 255 allowed bytes
     with atomic_write(tmp_path / name) as partial:
         partial.touch()
     assert os.listdir(tmp_path) == [name]
 
 
-def test_a_disk_whose_clock_stands_still_keeps_temporary_files(
+def test_cleanup_uses_the_file_system_clock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     theirs = tmp_path / ".a.partial"
@@ -149,8 +147,8 @@ def test_a_disk_whose_clock_stands_still_keeps_temporary_files(
     assert os.listdir(tmp_path) == [theirs.name]
 
 
-def test_a_new_folder_replaces_nothing(tmp_path: Path) -> None:
-    """What a killed process left is deleted."""
+def test_new_folder_never_overwrites(tmp_path: Path) -> None:
+    """Leftovers from a killed process are deleted."""
     (tmp_path / ".a.partial").mkdir()
     (tmp_path / ".a.partial" / "left").touch()
     with atomic_write(tmp_path / "a", new_folder=True) as partial:
@@ -158,10 +156,10 @@ def test_a_new_folder_replaces_nothing(tmp_path: Path) -> None:
         (partial / "b").touch()
     assert [path.name for path in tmp_path.rglob("*")] == ["a", "b"]
     with (
-        pytest.raises(UserError, match="a: already exists; give the name of a new folder"),
+        pytest.raises(UserError, match=r"a already exists\. Choose a new folder name"),
         atomic_write(tmp_path / "a", new_folder=True),
     ):
-        pytest.fail("the block runs")
+        pytest.fail("the block should not run")
 
 
 def test_suffixes_separate_writers(tmp_path: Path) -> None:
@@ -171,19 +169,19 @@ def test_suffixes_separate_writers(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_folder_that_takes_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_only_folder_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     check_folder(tmp_path)
     assert list(tmp_path.iterdir()) == []
 
     def touch(path: Path) -> None:
         raise PermissionError(errno.EACCES, "Permission denied", str(path))
 
-    monkeypatch.setattr(Path, "touch", touch)  # root may write everywhere
-    with pytest.raises(UserError, match="cannot be written to"):
+    monkeypatch.setattr(Path, "touch", touch)  # permissions do not apply to root
+    with pytest.raises(UserError, match="Cannot write to this folder"):
         check_folder(tmp_path)
 
 
-def test_a_digest_is_of_all_the_bytes(tmp_path: Path) -> None:
+def test_folder_digest_covers_all_files(tmp_path: Path) -> None:
     one, other = tmp_path / "1.png", tmp_path / "2.png"
     one.write_bytes(b"ab")
     other.write_bytes(b"c")
@@ -196,14 +194,15 @@ def test_a_digest_is_of_all_the_bytes(tmp_path: Path) -> None:
 def test_broken_links(tmp_path: Path) -> None:
     link = tmp_path / "link"
     link.symlink_to("gone")
-    assert describe_broken_link(link) == "is a link to gone, which does not exist"
+    assert describe_broken_link(link) == "broken symlink (its target gone does not exist)"
     assert (
-        describe_broken_link(link / "a" / "b") == f"{link} is a link to gone, which does not exist"
+        describe_broken_link(link / "a" / "b")
+        == f"broken symlink at {link} (its target gone does not exist)"
     )
     assert path_exists(link)
     assert not path_exists(tmp_path / "gone")
     for folder in (link, link / "a"):
-        with pytest.raises(UserError, match="is a link to gone, which does not exist"):
+        with pytest.raises(UserError, match="its target gone does not exist"):
             make_folder(folder)
     make_folder(tmp_path / "gone")
     assert describe_broken_link(link) == ""
@@ -211,6 +210,6 @@ def test_broken_links(tmp_path: Path) -> None:
     assert (tmp_path / "gone" / "a").is_dir()
 
 
-def test_a_folder_that_cannot_be_made(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match=r"aaa: cannot be made \(File name too long\)"):
+def test_folder_creation_failure_is_reported(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match=r"aaa: Cannot create this folder \(File name too long\)"):
         make_folder(tmp_path / ("a" * 300))

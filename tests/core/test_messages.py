@@ -1,4 +1,4 @@
-"""Control characters of names and texts are escaped in messages; letters and emoji are not."""
+"""Tests for escaping control characters in messages and for limiting repeated warnings."""
 
 import logging
 import subprocess
@@ -37,14 +37,14 @@ def test_printable() -> None:
 
 
 def test_quoted() -> None:
-    """As by `repr`, but people can read their words and paths."""
+    """Like `repr`, but non-ASCII text and paths stay readable."""
     assert quoted("it's") == '"it\'s"'
     assert quoted("a\u202e\n\t\\b") == r"'a\u202e\n\t\b'"
     assert quoted("\U0001f469\u200d\U0001f680\u3000") == "'\U0001f469\u200d\U0001f680\u3000'"
     assert quoted([1, "a"]) == "[1, 'a']"
 
 
-def test_tables(capsys: pytest.CaptureFixture[str]) -> None:
+def test_tables_escape_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
     table = Table("name")
     table.add_row("a\u202eb \u5317")
     print_tables(table)
@@ -54,29 +54,29 @@ def test_tables(capsys: pytest.CaptureFixture[str]) -> None:
 @pytest.mark.parametrize(
     "words", [["info", "--model", "\x1b[2J"], ["info", "--\x1b[2J"], ["info", "\x1b[2J"]]
 )
-def test_errors(tmp_path: Path, words: list[str]) -> None:
+def test_errors_escape_control_characters(tmp_path: Path, words: list[str]) -> None:
     assert_one_line(in_process.run(tmp_path, *words), 2, r"\x1b[2J")
 
 
-def test_many_warnings_of_a_kind_are_counted(capsys: pytest.CaptureFixture[str]) -> None:
+def test_repeated_warnings_are_summarized(capsys: pytest.CaptureFixture[str]) -> None:
     log = logging.getLogger("some.package")
-    log.propagate = False  # pytest's handlers are above
+    log.propagate = False  # bypass pytest's root handlers
     with counted_warnings():
         for number in range(1, 12):
-            log.warning("row %d is torn", number)
+            log.warning("row %d is corrupt", number)
         for _ in range(2):
             log.warning("another")
         for _ in range(4):
             log.warning("left out", extra={"each": True})
     assert capsys.readouterr().err.splitlines() == [
-        *(f"row {number} is torn" for number in (1, 2, 3)),
+        *(f"row {number} is corrupt" for number in (1, 2, 3)),
         "another",
         *["left out"] * 4,
-        "8 more such warnings, the last: row 11 is torn",
+        "Suppressed 8 similar warnings. The last was: row 11 is corrupt",
     ]
 
 
-def test_a_warning_has_a_line_above_the_progress_bar(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_warning_is_printed_above_the_progress_bar(monkeypatch: pytest.MonkeyPatch) -> None:
     terminal = TextIOWrapper(BytesIO(), "utf-8", write_through=True)
     monkeypatch.setattr(terminal, "isatty", lambda: True, raising=False)
     monkeypatch.setattr("sys.stderr", terminal)
@@ -84,12 +84,14 @@ def test_a_warning_has_a_line_above_the_progress_bar(monkeypatch: pytest.MonkeyP
     log = logging.getLogger("another.package")
     log.propagate = False
     with counted_warnings(), progress("steps", 3):
-        log.warning("a row is torn")
+        log.warning("a row is corrupt")
     written = terminal.buffer.getvalue().decode()  # type: ignore[attr-defined]
-    assert "\r\x1b[2Ka row is torn\n" in written  # after an erased line
+    assert "\r\x1b[2Ka row is corrupt\n" in written  # after an erased line
 
 
-def test_warnings(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_warnings_escape_control_characters(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     file = tmp_path / "a.csv"
     file.write_text("id,prompt,\x1b[2J\x1b]0;title\x07red\n1,a frog,2\n")
     logging.getLogger("demo_t2v").propagate = False
@@ -100,8 +102,8 @@ def test_warnings(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().err == line
 
 
-def test_a_machine_without_torchvision(tmp_path: Path) -> None:
-    """transformers reads pictures without it, which needs no message."""
+def test_missing_torchvision_is_silent(tmp_path: Path) -> None:
+    """The Pillow fallback in transformers works, so it should not print a warning."""
     code = """if True:
         import sys
         from demo_t2v.core.messages import silence_library_logs

@@ -1,4 +1,4 @@
-"""Saving memory changes no video: prompts encoded before, parts left out, parts offloaded."""
+"""Tests that precomputed embeddings, skipped components and offloading do not change outputs."""
 
 import json
 from pathlib import Path
@@ -27,7 +27,7 @@ PROMPTS = ["a car falls", "the fish grows"]
 
 @pytest.fixture
 def fresh(tiny_folder: Path) -> DemoPipeline:
-    """A pipeline that a test may change."""
+    """A pipeline that the test is free to modify."""
     return load_pipeline(str(tiny_folder), "cpu")
 
 
@@ -36,8 +36,8 @@ def networks(pipeline: DemoPipeline) -> dict[str, nn.Module]:
 
 
 @pytest.mark.parametrize("scale", [1.0, 3.0])
-def test_dropped_text_encoders_change_no_bit(tiny_folder: Path, scale: float) -> None:
-    """Also in the last batch, which is smaller, and with the scheduler of a preset."""
+def test_dropping_text_encoders_is_bit_exact(tiny_folder: Path, scale: float) -> None:
+    """Covers a smaller final batch and a preset's scheduler."""
     config = InferenceConfig(
         device="cpu", preset="fast", guidance_scale=scale, batch_size=2, negative_prompt="snow"
     )
@@ -54,7 +54,7 @@ def test_dropped_text_encoders_change_no_bit(tiny_folder: Path, scale: float) ->
         assert np.array_equal(one.frames, other.frames)
 
 
-def test_parts_are_left_out_and_the_rest_is_in_the_precision(tiny_folder: Path) -> None:
+def test_load_skips_components_and_casts_the_rest(tiny_folder: Path) -> None:
     for without, others in ((TEXT, DENOISING), (DENOISING, TEXT)):
         pipeline = resolve(str(tiny_folder)).load("cpu", "bfloat16", without=without)
         assert all(getattr(pipeline, name) is None for name in without)
@@ -62,13 +62,13 @@ def test_parts_are_left_out_and_the_rest_is_in_the_precision(tiny_folder: Path) 
         assert {weight.dtype for weight in weights} == {torch.bfloat16}
 
 
-def test_every_network_is_called_for_before_its_weights_are_used(
+def test_offload_hooks_run_before_weights_are_used(
     tiny_pipeline: DemoPipeline,
 ) -> None:
-    """What offloading hangs on: accelerate's hook comes first, in the order of the sequence."""
+    """Offloading relies on accelerate's hooks firing first, in `model_cpu_offload_seq` order."""
     order: list[str] = []
 
-    class Arrival(ModelHook):
+    class RecordingHook(ModelHook):
         def __init__(self, name: str) -> None:
             self.name = name
 
@@ -78,7 +78,7 @@ def test_every_network_is_called_for_before_its_weights_are_used(
 
     projection = tiny_pipeline.unet.mid_block.attentions[0].transformer_blocks[0].attn2.to_k
     for name, module in networks(tiny_pipeline).items():
-        add_hook_to_module(module, Arrival(name))
+        add_hook_to_module(module, RecordingHook(name))
     hook = projection.register_forward_pre_hook(lambda *_: order.append("keys"))
     try:
         tiny_pipeline("a car", num_inference_steps=1)
@@ -93,12 +93,12 @@ def test_every_network_is_called_for_before_its_weights_are_used(
     assert set(first) == set(networks(tiny_pipeline))
 
 
-def test_model_offload_changes_no_video(tiny_pipeline: DemoPipeline, fresh: DemoPipeline) -> None:
-    """accelerate's hooks as on a GPU; here the device that they move weights to is the CPU."""
+def test_model_offload_preserves_output(tiny_pipeline: DemoPipeline, fresh: DemoPipeline) -> None:
+    """Uses the same accelerate hooks as on a GPU, with the CPU as the execution device."""
     options = {"num_inference_steps": 1, "output_type": "np"}
     expected = latents_of(tiny_pipeline, PROMPTS, **options)
     fresh.enable_model_cpu_offload(device="cpu")
-    for _ in range(2):  # the hooks are set anew after a call
+    for _ in range(2):  # the hooks are reinstalled after each call
         assert np.array_equal(latents_of(fresh, PROMPTS, **options), expected)
     assert hasattr(fresh.unet, "_hf_hook")
     states, negatives = fresh.encode_prompt(PROMPTS, negative_prompt="")
@@ -106,12 +106,13 @@ def test_model_offload_changes_no_video(tiny_pipeline: DemoPipeline, fresh: Demo
     assert np.array_equal(fresh(**embeds, generator=seeded(0, 1), **options).frames, expected)
 
 
-def test_offloading_every_layer_changes_no_video(
+def test_sequential_offload_preserves_output(
     tiny_pipeline: DemoPipeline, fresh: DemoPipeline
 ) -> None:
-    """Without a GPU the pipeline's own method would name the device cpu:0.
+    """Without a GPU, `cpu_offload` is called directly.
 
-    For accelerate that is another one than the weights' cpu.
+    The pipeline's method would use the device `cpu:0`, which accelerate treats as different from
+    `cpu`.
     """
     modules = networks(fresh).values()
     if torch.cuda.is_available():
@@ -125,7 +126,7 @@ def test_offloading_every_layer_changes_no_video(
     assert {w.device.type for module in modules for w in module.parameters()} == {"meta"}
 
 
-def test_max_memory_says_what_it_picked(tiny_folder: Path, tmp_path: Path) -> None:
+def test_max_memory_reports_the_chosen_plan(tiny_folder: Path, tmp_path: Path) -> None:
     words = ("generate", "a car", "--model", tiny_folder, "--steps", 1, "--device", "cpu")
     done = in_process.run(tmp_path, *words, "--json", "--max-memory", "64GB")
     assert done.returncode == 0, done.stderr

@@ -1,4 +1,4 @@
-"""Several real processes, some of them killed, make and train what one does: torchrun, Ray, ..."""
+"""Tests that multi-process runs match single-process runs, even when workers are killed."""
 
 import json
 import os
@@ -47,7 +47,7 @@ ACCELERATE = [PYTHON, "-m", "accelerate.commands.launch", "--multi_gpu", "--num_
 ACCELERATE += ["--num_machines", "1", "--mixed_precision", "no", "--dynamo_backend", "no"]
 ACCELERATE += ["--main_process_port", "0", "-m", "demo_t2v"]
 RAY = {
-    "RAY_worker_niceness": "0",  # its workers would wait behind everything else on the machine
+    "RAY_worker_niceness": "0",  # otherwise Ray's workers starve on a busy machine
     "RAY_JOB_CONFIG_JSON_ENV_VAR": json.dumps({"runtime_env": {"py_executable": PYTHON}}),
 }
 
@@ -55,8 +55,8 @@ IN_WINDOWS = ("--prompts", "timeline.jsonl", "--window-frames", "1", "--format",
 
 
 @pytest.fixture(scope="module")
-def place(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Path:
-    """A folder with a model and six prompts, of which two videos each are asked for."""
+def workdir(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Path:
+    """A working directory with a model and a file of six prompts."""
     folder = tmp_path_factory.mktemp("processes")
     (folder / "model").symlink_to(tiny_folder)
     lines = [json.dumps({"id": f"p{number}", "prompt": f"a car {number}"}) for number in range(6)]
@@ -64,7 +64,7 @@ def place(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Path:
     return folder
 
 
-def asked(out: str, *more: str) -> list[str]:
+def generate_args(out: str, *more: str) -> list[str]:
     words = ["generate", "--prompts", "six.jsonl", "--repeat", "2", "--model", "model"]
     words += ["--batch-size", "2", "--steps", "1", "--frames", "2", "--device", "cpu"]
     return [*words, "--out", out, *more]
@@ -73,7 +73,7 @@ def asked(out: str, *more: str) -> list[str]:
 def launch(
     *commands: Sequence[object], folders: Sequence[Path], **environment: str
 ) -> list[subprocess.CompletedProcess[str]]:
-    """Run commands at the same time, each in its folder; each has its number as RANK."""
+    """Run commands concurrently, each in its own folder and with its index as RANK."""
 
     def run_one(rank: int) -> subprocess.CompletedProcess[str]:
         words = [str(word) for word in commands[rank]]
@@ -87,13 +87,13 @@ def launch(
 
 
 def manifest(folder: Path) -> list[dict[str, Any]]:
-    """Its entries; none where there is no file yet."""
+    """Return the manifest records, or an empty list if there is no manifest yet."""
     file = folder / MANIFEST
     return [json.loads(line) for line in file.read_text().splitlines()] if file.exists() else []
 
 
 def hashes(folder: Path) -> dict[str, str]:
-    """The hash of each video: twelve, each once, as the manifest says, and nothing else."""
+    """Check that the folder holds exactly the 12 videos in its manifest, and return their hashes."""
     entries = {entry["file"]: entry["sha256"] for entry in manifest(folder)}
     assert len(entries) == len(manifest(folder)) == 12
     assert {path.name for path in folder.iterdir()} == {*entries, MANIFEST}
@@ -102,43 +102,49 @@ def hashes(folder: Path) -> dict[str, str]:
 
 
 @pytest.fixture(scope="module")
-def alone(place: Path) -> dict[str, str]:
-    """What one process makes: the hash of each file."""
-    done = in_process.run(place, *asked("alone"))
+def reference(workdir: Path) -> dict[str, str]:
+    """The file hashes of a single-process run."""
+    done = in_process.run(workdir, *generate_args("alone"))
     assert done.returncode == 0, done.stderr
-    return hashes(place / "alone")
+    return hashes(workdir / "alone")
 
 
-def test_two_processes_make_what_one_makes(place: Path, alone: dict[str, str]) -> None:
-    (done,) = launch([*TORCHRUN, *asked("two", "--json")], folders=[place])
+def test_two_processes_match_one(workdir: Path, reference: dict[str, str]) -> None:
+    (done,) = launch([*TORCHRUN, *generate_args("two", "--json")], folders=[workdir])
     assert done.returncode == 0, done.stderr
-    report = json.loads(done.stdout)  # of the first process alone
+    report = json.loads(done.stdout)  # printed by rank 0 only
     assert (report["skipped"], report["failed"]) == (0, 0)
     assert [video["id"] for video in report["videos"]] == [f"p{n // 2}" for n in range(12)]
     assert [video["repeat"] for video in report["videos"]] == [0, 1] * 6
-    assert hashes(place / "two") == alone
-    (again,) = launch([*TORCHRUN, *asked("two", "--json")], folders=[place])
+    assert hashes(workdir / "two") == reference
+    (again,) = launch([*TORCHRUN, *generate_args("two", "--json")], folders=[workdir])
     assert json.loads(again.stdout) == report | {"videos": [], "skipped": 12}
 
 
-def test_two_nodes(place: Path, alone: dict[str, str]) -> None:
-    """Two of torchrun's agents, as on two machines, meet at a rendezvous."""
+def test_two_nodes(workdir: Path, reference: dict[str, str]) -> None:
+    """Two torchrun agents simulate two nodes that meet at a rendezvous."""
     words = [*RUN, "--nnodes", "2", "--nproc-per-node", "1", "--rdzv-backend", "c10d"]
-    words += ["--rdzv-endpoint", f"127.0.0.1:{free_port()}", "-m", "demo_t2v", *asked("nodes")]
-    nodes = launch(words, words, folders=[place, place])
+    words += [
+        "--rdzv-endpoint",
+        f"127.0.0.1:{free_port()}",
+        "-m",
+        "demo_t2v",
+        *generate_args("nodes"),
+    ]
+    nodes = launch(words, words, folders=[workdir, workdir])
     assert [node.returncode for node in nodes] == [0, 0], nodes
-    assert hashes(place / "nodes") == alone
+    assert hashes(workdir / "nodes") == reference
 
 
-def test_accelerate_launch(place: Path, alone: dict[str, str]) -> None:
-    words = [*ACCELERATE, *asked("accelerated")]
-    (done,) = launch(words, folders=[place], ACCELERATE_USE_CPU="true")
+def test_accelerate_launch(workdir: Path, reference: dict[str, str]) -> None:
+    words = [*ACCELERATE, *generate_args("accelerated")]
+    (done,) = launch(words, folders=[workdir], ACCELERATE_USE_CPU="true")
     assert done.returncode == 0, done.stderr
-    assert hashes(place / "accelerated") == alone
+    assert hashes(workdir / "accelerated") == reference
 
 
-def by_deepspeed(command: str) -> list[object]:
-    """The words before those of the program, for two processes."""
+def deepspeed_launcher(command: str) -> list[object]:
+    """Return the launcher prefix that starts two processes with DeepSpeed."""
     words = ["bash", ROOT / f"scripts/{command}_deepspeed.sh", "--num_accelerators", "2"]
     return [*words, "--master_port", free_port(), "--"]
 
@@ -147,11 +153,11 @@ def by_deepspeed(command: str) -> list[object]:
 @pytest.mark.parametrize(
     "launcher", [pytest.param("deepspeed", marks=compiles), "accelerate", "torchrun", "fsdp"]
 )
-def test_two_processes_have_the_losses_of_one(stages: Path, launcher: str) -> None:
-    """In the DEMO stage."""
+def test_two_process_losses_match_single_process(stages: Path, launcher: str) -> None:
+    """Covers the training stage that adds the motion branch."""
     words = {
         "deepspeed": [
-            *by_deepspeed("train"),
+            *deepspeed_launcher("train"),
             f"deepspeed_config={ROOT}/configs/deepspeed/train_zero2_offload.json",
         ],
         "accelerate": [*ACCELERATE, "train"],
@@ -160,7 +166,7 @@ def test_two_processes_have_the_losses_of_one(stages: Path, launcher: str) -> No
     }[launcher]
     stage = DENOISER | {"batch_size": 4}
     stage["model"] = DENOISER["model"] | {"motion": True, "dropout": 0.0}
-    # The text motion loss makes ten times as much of a rounding error in every step.
+    # The text-motion loss amplifies rounding errors tenfold per step.
     stage["text_motion_weight"] = 0.1 if launcher == "torchrun" else 0
     latents = f"latents={stages}/launched"
     one, two = load(stages, stage, f"{launcher}-alone", latents), load(stages, stage, launcher)
@@ -174,14 +180,14 @@ def test_two_processes_have_the_losses_of_one(stages: Path, launcher: str) -> No
         assert line["loss"] == pytest.approx(single["loss"], rel=1e-3), line["step"]
 
 
-def kill_one(place: Path, out: str, rng: random.Random) -> bool:
-    """Start two processes, and kill one of them at a random moment; whether it was in time."""
-    wanted = len(manifest(place / out)) + rng.randrange(2)
+def kill_one(workdir: Path, out: str, rng: random.Random) -> bool:
+    """Start two workers, kill one at a random time, and return whether the run was interrupted."""
+    wanted = len(manifest(workdir / out)) + rng.randrange(2)
     program = "import os, runpy; print(os.getpid(), flush=True); "
     program += "runpy.run_module('torch.distributed.run', run_name='__main__')"
     with subprocess.Popen(
-        [PYTHON, "-c", program, *TORCHRUN[3:], *asked(out)],
-        cwd=place,
+        [PYTHON, "-c", program, *TORCHRUN[3:], *generate_args(out)],
+        cwd=workdir,
         env=ENVIRONMENT,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
@@ -190,56 +196,58 @@ def kill_one(place: Path, out: str, rng: random.Random) -> bool:
         pid, workers = int(launcher.stdout.readline()), list[int]()
         while launcher.poll() is None:
             workers = children(pid)
-            if len(workers) == 2 and len(manifest(place / out)) >= wanted:
+            if len(workers) == 2 and len(manifest(workdir / out)) >= wanted:
                 break
             time.sleep(0.02)
         time.sleep(rng.random() * 0.3)
         if launcher.poll() is None and len(workers) == 2:
-            with suppress(ProcessLookupError):  # it may have ended by itself
+            with suppress(ProcessLookupError):  # it may have exited already
                 os.kill(rng.choice(workers), signal.SIGKILL)
         return launcher.wait(TIMEOUT) != 0
 
 
 @pytest.mark.slow
 @needs_proc
-def test_processes_that_are_killed_lose_nothing(place: Path, alone: dict[str, str]) -> None:
+def test_run_resumes_after_workers_are_killed(workdir: Path, reference: dict[str, str]) -> None:
     rng, out = random.Random(10), "killed"
-    killed = sum(kill_one(place, out, rng) for _ in range(3))
+    killed = sum(kill_one(workdir, out, rng) for _ in range(3))
     assert killed >= 1
-    for left in (place / out).glob(".*.partial"):  # the next run is after a day
+    for left in (workdir / out).glob(".*.partial"):  # make the leftovers look over a day old
         os.utime(left, (0, 0))
-    (done,) = launch([*TORCHRUN, *asked(out)], folders=[place])
+    (done,) = launch([*TORCHRUN, *generate_args(out)], folders=[workdir])
     assert done.returncode == 0, done.stderr
-    if not done.stdout:  # all videos were there already, so the folder was left as it was
-        for left in (place / out).glob(".*.partial"):
+    if not done.stdout:  # nothing was left to generate, so no cleanup ran
+        for left in (workdir / out).glob(".*.partial"):
             left.unlink()
-    assert hashes(place / out) == alone
+    assert hashes(workdir / out) == reference
 
 
-def test_a_folder_that_one_process_does_not_see(place: Path) -> None:
-    """The second process is elsewhere, as on a machine without the shared disk."""
-    other = place / "other"
+def test_unshared_output_folder_is_rejected(workdir: Path) -> None:
+    """The second process runs in another directory, like a node without the shared disk."""
+    other = workdir / "other"
     other.mkdir()
     for name in ("model", "six.jsonl"):
-        (other / name).symlink_to(place / name)
-    words = [*COMMAND, *asked("apart")]
+        (other / name).symlink_to(workdir / name)
+    words = [*COMMAND, *generate_args("apart")]
     where = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
-    first, second = launch(words, words, folders=[place, other], **where)
+    first, second = launch(words, words, folders=[workdir, other], **where)
     assert (first.returncode, first.stdout, messages(first.stderr)) == (2, "", [])
     assert second.stdout == ""
-    assert_one_line(second, 2, f"does not see the folder {other / 'apart'}")
-    assert not list((place / "apart").iterdir())
+    assert_one_line(second, 2, f"cannot access the output folder {other / 'apart'}")
+    assert not list((workdir / "apart").iterdir())
 
 
-def test_several_processes_write_no_bucket(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_multiple_processes_reject_bucket_output(
+    workdir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "2")
-    line = f"out: file://{place}/bucket: several processes need a folder; or use engine=ray"
-    in_process.assert_refused(place, line, *asked(f"file://{place}/bucket"))
+    line = f"out: file://{workdir}/bucket: several processes need a folder; or use engine=ray"
+    in_process.assert_refused(workdir, line, *generate_args(f"file://{workdir}/bucket"))
 
 
-def test_a_process_that_ends_early_is_missed(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The other one takes a batch and leaves without a word, as after an error."""
+def test_early_exit_of_a_rank_is_reported(workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The other rank claims a batch and exits without reporting it, as it would after an error."""
     store = HashStore()
     other = Coordinator(store, 1, 2)
     store.set("ready/1", '""')
@@ -248,39 +256,37 @@ def test_a_process_that_ends_early_is_missed(place: Path, monkeypatch: pytest.Mo
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "2")
     monkeypatch.setattr(Coordinator, "join", lambda: Coordinator(store, 0, 2))
-    done = in_process.run(place, *asked("early"))
+    done = in_process.run(workdir, *generate_args("early"))
     assert done.returncode == 1
-    assert len(manifest(place / "early")) == len(done.stdout.splitlines()) == 10
-    said = "demo-t2v: 2 of 12 videos were not made: another process ended early"
-    assert messages(done.stderr)[-1] == said
+    assert len(manifest(workdir / "early")) == len(done.stdout.splitlines()) == 10
+    expected = "demo-t2v: 2 of 12 videos were not made: another process ended early"
+    assert messages(done.stderr)[-1] == expected
 
 
-def test_an_actor_finds_what_was_named_from_here(
-    place: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(place)
+def test_actor_config_uses_absolute_paths(workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(workdir)
     config = with_absolute_paths(InferenceConfig(pretrained="model", lora="six.jsonl"))
-    model = str((place / "model").resolve())
-    assert (config.model, config.lora) == (model, f"{place}/six.jsonl")
+    model = str((workdir / "model").resolve())
+    assert (config.model, config.lora) == (model, f"{workdir}/six.jsonl")
     on_the_hub = InferenceConfig(pretrained="org/name", lora="org/other")
     assert with_absolute_paths(on_the_hub) == on_the_hub
-    (place / "sprites").mkdir()  # the built-in model goes before it
+    (workdir / "sprites").mkdir()  # the built-in model takes precedence
     assert with_absolute_paths(InferenceConfig()).model == "sprites"
 
 
 @pytest.fixture(scope="module")
-def pictures(place: Path) -> dict[str, np.ndarray[Any, Any]]:
-    """The frames that one process makes, in two windows; the first prompt has a timeline."""
-    lines = (place / "six.jsonl").read_text().splitlines()
+def pictures(workdir: Path) -> dict[str, np.ndarray[Any, Any]]:
+    """The frames of a single-process run with two windows and a timeline in the first prompt."""
+    lines = (workdir / "six.jsonl").read_text().splitlines()
     first = json.loads(lines[0]) | {"motion": "0: a car falls; 1: a car grows"}
-    (place / "timeline.jsonl").write_text("\n".join([json.dumps(first), *lines[1:]]))
-    done = in_process.run(place, *asked("pictures", *IN_WINDOWS))
+    (workdir / "timeline.jsonl").write_text("\n".join([json.dumps(first), *lines[1:]]))
+    done = in_process.run(workdir, *generate_args("pictures", *IN_WINDOWS))
     assert done.returncode == 0, done.stderr
-    return read_pictures(place / "pictures")
+    return read_pictures(workdir / "pictures")
 
 
 def read_pictures(folder: Path) -> dict[str, np.ndarray[Any, Any]]:
-    """Each frame of a folder of videos, by its path in there."""
+    """Read all frames in an output folder, keyed by relative path."""
     files = sorted(folder.glob("*/*.png"))
     return {
         str(file.relative_to(folder)): np.asarray(Image.open(file)).astype(int) for file in files
@@ -289,43 +295,45 @@ def read_pictures(folder: Path) -> dict[str, np.ndarray[Any, Any]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("stage", ["inference", "inference_zero3_offload"])
-def test_deepspeed(place: Path, pictures: dict[str, np.ndarray[Any, Any]], stage: str) -> None:
+def test_deepspeed(workdir: Path, pictures: dict[str, np.ndarray[Any, Any]], stage: str) -> None:
     more = [f"deepspeed_config={ROOT}/configs/deepspeed/{stage}.json", *IN_WINDOWS]
-    # The script says `generate` itself.
-    (done,) = launch([*by_deepspeed("inference"), *asked(stage, *more)[1:]], folders=[place])
+    # The script adds the `generate` command itself.
+    (done,) = launch(
+        [*deepspeed_launcher("inference"), *generate_args(stage, *more)[1:]], folders=[workdir]
+    )
     assert done.returncode == 0, done.stderr
-    made = read_pictures(place / stage)
+    made = read_pictures(workdir / stage)
     assert list(made) == list(pictures)
     assert max(np.abs(made[name] - pictures[name]).max() for name in made) <= 1
 
 
 @pytest.mark.slow
-def test_ray_says_which_machine_does_not_see_the_folder(
-    place: Path, monkeypatch: pytest.MonkeyPatch
+def test_ray_names_the_node_without_folder_access(
+    workdir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("demo_t2v.inference.backends.ray_data._sees", lambda _: False)
+    monkeypatch.setattr("demo_t2v.inference.backends.ray_data._path_exists", lambda _: False)
     for name, value in RAY.items():
         monkeypatch.setenv(name, value)
-    done = in_process.run(place, *asked("unseen", "--engine", "ray"))
-    assert_one_line(done, 2, f"does not see the folder {place}/unseen; put it on")
+    done = in_process.run(workdir, *generate_args("unseen", "--engine", "ray"))
+    assert_one_line(done, 2, f"cannot access the output folder {workdir}/unseen. Use a")
 
 
 @pytest.mark.slow
 @needs_proc
-def test_ray_replaces_a_process_that_dies(place: Path, alone: dict[str, str]) -> None:
+def test_ray_replaces_a_process_that_dies(workdir: Path, reference: dict[str, str]) -> None:
     with started(
-        [*COMMAND, *asked("ray", "--engine", "ray", "--json", "workers=2")],
-        cwd=place,
+        [*COMMAND, *generate_args("ray", "--engine", "ray", "--json", "workers=2")],
+        cwd=workdir,
         env=ENVIRONMENT | RAY,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
     ) as process:
-        while process.poll() is None and not (place / "ray" / MANIFEST).exists():
+        while process.poll() is None and not (workdir / "ray" / MANIFEST).exists():
             time.sleep(0.05)
         actors = [
             int(name.parent.name)
             for name in Path("/proc").glob("[0-9]*/cwd")
-            if name.resolve() == place
+            if name.resolve() == workdir
             and re.match(r"ray::.*MapBatches\(Worker\)", command_line(int(name.parent.name)))
         ]
         assert actors
@@ -333,7 +341,7 @@ def test_ray_replaces_a_process_that_dies(place: Path, alone: dict[str, str]) ->
         stdout, stderr = process.communicate(timeout=TIMEOUT)
     assert process.returncode == 0, stderr
     assert len(json.loads(stdout)["videos"]) == 12
-    assert hashes(place / "ray") == alone
+    assert hashes(workdir / "ray") == reference
 
 
 without_gpu = pytest.mark.skipif(torch.cuda.is_available(), reason="the machine has a GPU")
@@ -348,7 +356,7 @@ exit_process(3)
 
 
 @pytest.mark.parametrize(("processes", "output"), [("1", "done finalized\n"), ("2", "done ")])
-def test_one_of_several_processes_ends_before_the_interpreter_is_finalized(
+def test_multi_process_exit_skips_interpreter_shutdown(
     tmp_path: Path, processes: str, output: str
 ) -> None:
     command = [sys.executable, "-c", PROGRAM]
@@ -372,14 +380,14 @@ def test_launched_training_without_a_gpu(
 ) -> None:
     words = ["task=clip", "log_dir=a", "num_steps=1", "batch_size=1", "lr=1"]
     plain = load_config(AnyTrainConfig, None, words)
-    halved = plain.model_copy(update={"mixed_precision": "fp16"})
+    fp16 = plain.model_copy(update={"mixed_precision": "fp16"})
     assert fit_device(plain) is plain
     assert not caplog.records
-    assert fit_device(halved) == plain.model_copy(update={"mixed_precision": "no"})
+    assert fit_device(fp16) == plain.model_copy(update={"mixed_precision": "no"})
     monkeypatch.setenv("RANK", "0")
     assert fit_device(plain) is plain
     monkeypatch.setenv("RANK", "1")
-    fit_device(halved)
+    fit_device(fp16)
     assert [record.getMessage() for record in caplog.records] == [
         "no GPU here: the training runs on the CPU, in float32 instead of float16",
         "no GPU here: the training runs on the CPU",

@@ -1,7 +1,7 @@
-"""The command line.
+"""The `demo-t2v` command-line interface.
 
-Exit codes are 2 for bad input, 1 for a failure, 130 for Ctrl-C, and 143 for a training that SIGTERM
-stops. Each prints one line on stderr.
+The exit code is 2 for invalid input, 1 for other failures, 130 after Ctrl-C, and 143 if SIGTERM
+stops a training run. In each case a one-line message is printed to stderr.
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ import codecs
 import gc
 import os
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from functools import cache
+from functools import cache, partial
 from importlib import import_module
 from io import TextIOWrapper
 from pathlib import Path
@@ -22,12 +22,10 @@ from typing import Annotated, Any, Final, NoReturn
 import typer
 from typer.core import TyperGroup
 
+from demo_t2v.cli.events import events_on_stderr
 from demo_t2v.cli.flag_names import flag_name
-from demo_t2v.cli.terminal import (
-    counted_warnings,
-    keep_streams,
-    one_line_errors,
-)
+from demo_t2v.cli.help import format_help
+from demo_t2v.cli.terminal import counted_warnings, keep_streams, one_line_errors
 from demo_t2v.config.inference import flag, inference_options
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import exit_process
@@ -35,7 +33,7 @@ from demo_t2v.core.messages import quoted
 
 
 class Commands(Mapping[str, Any]):
-    """Commands by name, in the order of the help. Looking one up imports its module."""
+    """A lazy mapping from command names to commands, in the order shown by `--help`."""
 
     names: Final = (
         *("generate", "grid", "explain", "info", "web", "card", "train", "learn-motion"),
@@ -56,22 +54,23 @@ class Commands(Mapping[str, Any]):
 
 @cache
 def _command(name: str) -> Any:
-    """Typer's command or group of a name.
+    """Import a command's module and build the Typer command or group.
 
-    Its module has a function or a Typer of this name, and may have `SETTINGS` for Typer.
+    The module must define a function or a `Typer` app with the command's name. It may also define
+    `SETTINGS`, a dict of keyword arguments for `Typer.command`.
     """
-    part = __getattr__(name.replace("-", "_"))
-    alone = typer.Typer()
-    if isinstance(part, typer.Typer):
-        alone.add_typer(part, name=name)
+    target = __getattr__(name.replace("-", "_"))
+    wrapper = typer.Typer()
+    if isinstance(target, typer.Typer):
+        wrapper.add_typer(target, name=name)
     else:
-        module = sys.modules[part.__module__]
-        alone.command(name, **getattr(module, "SETTINGS", {}))(part)
-    return typer.main.get_group(alone).commands[name]
+        module = sys.modules[target.__module__]
+        wrapper.command(name, **getattr(module, "SETTINGS", {}))(target)
+    return typer.main.get_group(wrapper).commands[name]
 
 
 def __getattr__(name: str) -> Any:
-    """The function or Typer of a command, as programs import it from here."""
+    """Import a command's function or `Typer` app on first access."""
     if name.replace("_", "-") not in Commands.names:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     import_module(f"{__name__}.{name}")
@@ -79,7 +78,7 @@ def __getattr__(name: str) -> Any:
 
 
 class _Package(ModuleType):
-    """This package, in which a command's name is its function, not the module of the same name."""
+    """A module type that resolves command names to functions instead of same-named submodules."""
 
     def __setattr__(self, name: str, value: Any) -> None:
         is_command = isinstance(value, ModuleType) and name.replace("_", "-") in Commands.names
@@ -90,38 +89,39 @@ sys.modules[__name__].__class__ = _Package
 
 
 class Program(TyperGroup):
-    """All commands. The errors of each end here, with one line on stderr and an exit code."""
+    """The root command group. Reports any error as one line on stderr and sets the exit code."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options | {"commands": Commands()})
 
     def main(self, *args: Any, **options: Any) -> NoReturn:
         """Run the program and exit."""
-        with one_line_errors():  # wrong usage
+        with one_line_errors():  # catches usage errors
             sys.exit(super().main(*args, **options | {"standalone_mode": False}) or 0)
 
     def invoke(self, ctx: Any) -> Any:
-        """Run the command that the arguments name."""
-        with one_line_errors(), counted_warnings():  # before Typer treats some errors in its way
+        """Run the selected subcommand."""
+        with one_line_errors(), counted_warnings():  # before Typer's own error handling
             _check_working_folder()
             return super().invoke(ctx)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Expand `~` in the words of options, and parse them."""
-        _adapt_options(self.get_params(ctx))
-        words: list[str] = super().parse_args(ctx, [_expand_home(word) for word in args])
-        return words
+        """Expand `~` in option values, then parse the arguments."""
+        _customize(self, ctx)
+        remaining: list[str] = super().parse_args(ctx, [_expand_home(arg) for arg in args])
+        return remaining
 
     def get_command(self, ctx: Any, name: str) -> Any:
-        """The command of a name; None if there is none."""
+        """Return the named command, or None if it does not exist."""
         command = super().get_command(ctx, name)
         if command is not None:
-            _adapt_options(_parameters(command, ctx))
+            for subcommand in _walk(command):
+                _customize(subcommand, ctx)
         return command
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """The command of the first word. Raises a usage error for a prompt in its place."""
-        if " " in args[0] and not ctx.resilient_parsing:  # as for completion
+        """Resolve the subcommand, with a helpful error if a prompt was passed in its place."""
+        if " " in args[0] and not ctx.resilient_parsing:  # skipped in shell completion
             ctx.fail(
                 f"{quoted(args[0])} is not a command. To generate a video, use `demo-t2v "
                 "generate PROMPT`."
@@ -129,16 +129,17 @@ class Program(TyperGroup):
         return super().resolve_command(ctx, args)
 
 
-def _parameters(command: Any, ctx: Any) -> Iterator[Any]:
-    """The parameters of a command and of those below it."""
-    yield from command.get_params(ctx)
-    for below in getattr(command, "commands", {}).values():
-        yield from _parameters(below, ctx)
+def _walk(command: Any) -> Iterator[Any]:
+    """Yield a command and all of its subcommands, recursively."""
+    yield command
+    for subcommand in getattr(command, "commands", {}).values():
+        yield from _walk(subcommand)
 
 
-def _adapt_options(parameters: Iterable[Any]) -> None:
-    """Give options `-o` for `--out`, and a help without `--json <bool>`."""
-    for parameter in parameters:
+def _customize(command: Any, ctx: Any) -> None:
+    """Install the help formatter, add `-o` for `--out`, and hide the `<bool>` after switches."""
+    command.format_help = partial(format_help, command)
+    for parameter in command.get_params(ctx):
         if getattr(parameter, "is_flag", False) and parameter.metavar is None:
             parameter.metavar = ""
         if parameter.opts == ["--out"]:
@@ -146,7 +147,7 @@ def _adapt_options(parameters: Iterable[Any]) -> None:
 
 
 def _check_working_folder() -> None:
-    """Raise UserError if the working folder was deleted: libraries end the process without it."""
+    """Raise UserError if the working directory was deleted, which would crash some libraries."""
     try:
         Path.cwd()
     except FileNotFoundError:
@@ -155,14 +156,14 @@ def _check_working_folder() -> None:
         ) from None
 
 
-def _expand_home(word: str) -> str:
-    """`--out=~/videos` with the home folder, which shells expand only behind a space."""
-    name, equals, value = word.partition("=")
+def _expand_home(arg: str) -> str:
+    """Expand `~` in arguments such as `--out=~/videos`, which shells leave unexpanded."""
+    name, equals, value = arg.partition("=")
     if not (name.startswith("--") and (value == "~" or value.startswith("~/"))):
-        return word
-    # The configuration knows which of its options are paths.
+        return arg
+    # The config expands its own path options, and prompts must stay as typed.
     if name in ("--prompt", *map(flag, inference_options())):
-        return word
+        return arg
     return f"{name}{equals}{Path(value).expanduser()}"
 
 
@@ -170,28 +171,26 @@ app = typer.Typer(
     cls=Program,
     pretty_exceptions_enable=False,
     no_args_is_help=True,
-    help="Text to video with decomposed content and motion.",
+    help="Text-to-video generation with decomposed content and motion conditioning (DEMO).",
     context_settings={"help_option_names": ["-h", "--help"], "token_normalize_func": flag_name},
 )
 
 
 def main() -> None:
-    """Run the program and end the process with its exit code."""
-    # The imports of torch and diffusers make half a million objects. At the default of 700 the
-    # collector takes an eighth of their time.
+    """Run the CLI and exit with its exit code."""
+    # Importing torch and diffusers allocates about 500,000 objects. At the default threshold of
+    # 700, garbage collection accounts for an eighth of the import time.
     gc.set_threshold(50_000)
     if "OMP_WAIT_POLICY" not in os.environ:
-        # Threads of PyTorch that wait keep their core busy for milliseconds. Beside another busy
-        # program that takes three times as long; a shorter wait costs nothing on an idle machine.
+        # Idle OpenMP threads spin for milliseconds, which makes PyTorch three times slower when
+        # another process is busy. A shorter spin costs nothing on an idle machine.
         os.environ.setdefault("GOMP_SPINCOUNT", "2000")
     keep_streams()
-    print_any_letter()  # while stderr is still the file or terminal that Python opened
-    # Starts here because usage errors and imports print lines on stderr, too.
+    print_any_letter()  # must run before stderr is redirected
+    # Start the event stream early, because usage errors and imports also write to stderr.
     events = sys.argv[1:2] in (["generate"], ["grid"]) and "--json" in sys.argv
     context: AbstractContextManager[None] = nullcontext()
     if events:
-        from demo_t2v.cli.events import events_on_stderr
-
         context = events_on_stderr()
     try:
         with context:
@@ -201,21 +200,19 @@ def main() -> None:
 
 
 def print_any_letter() -> None:
-    """Let stdout and stderr take letters that their encoding lacks."""
-    codecs.register_error(_escape_letter.__name__, _escape_letter)
+    """Configure stdout and stderr to escape characters that they cannot encode."""
+    codecs.register_error(_escape_character.__name__, _escape_character)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, TextIOWrapper):
-            stream.reconfigure(errors=_escape_letter.__name__)
+            stream.reconfigure(errors=_escape_character.__name__)
 
 
-def _escape_letter(error: UnicodeError) -> tuple[str | bytes, int]:
-    """For letters of file names that stdout cannot encode: bytes that were no UTF-8 stay as they
-    are, and others become an escape sequence.
-    """
+def _escape_character(error: UnicodeError) -> tuple[str | bytes, int]:
+    """Pass undecodable file name bytes through, and backslash-escape other characters."""
     assert isinstance(error, UnicodeEncodeError)
-    error.end = error.start + 1  # the next letter may be of the other kind
-    was_no_utf8 = "\udc80" <= error.object[error.start] <= "\udcff"
-    return codecs.lookup_error("surrogateescape" if was_no_utf8 else "backslashreplace")(error)
+    error.end = error.start + 1  # handle one character at a time
+    is_raw_byte = "\udc80" <= error.object[error.start] <= "\udcff"
+    return codecs.lookup_error("surrogateescape" if is_raw_byte else "backslashreplace")(error)
 
 
 def _print_version(requested: bool) -> None:
@@ -231,7 +228,7 @@ def _options(
     _version: Annotated[
         bool,
         typer.Option(
-            "--version", callback=_print_version, is_eager=True, help="Print the version."
+            "--version", callback=_print_version, is_eager=True, help="Show the version and exit."
         ),
     ] = False,
 ) -> None:

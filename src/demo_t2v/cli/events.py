@@ -1,4 +1,4 @@
-"""What a command prints on stderr with `--json`: events."""
+"""The JSON event stream that `--json` writes to stderr."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from demo_t2v.cli.terminal import ERROR_PREFIX
 
 @contextmanager
 def events_on_stderr() -> Iterator[None]:
-    """Rewrite each line on stderr, the libraries' too, as one JSON object.
+    """Convert every line on stderr, including library output, to a JSON object.
 
-    JSON objects stay unchanged. Errors of this program become `{"event": "error", "text": ...}`,
-    all other lines `{"event": "message", "text": ...}`.
+    Lines that are already JSON objects pass through. CLI errors become `{"event": "error", "text":
+    ...}`, and all other lines become `{"event": "message", "text": ...}`.
     """
     sys.stderr.flush()
     events = os.dup(2)
@@ -45,7 +45,7 @@ def _rewrite_lines(read: int, events: int) -> None:
                 message = text.removeprefix(ERROR_PREFIX)
                 text = json.dumps({"event": event, "text": message}) if message else ""
             if text:
-                with suppress(BrokenPipeError):  # who read them has gone; the program works on
+                with suppress(BrokenPipeError):  # keep running if the reader has exited
                     os.write(events, f"{text}\n".encode())
 
 

@@ -1,4 +1,4 @@
-"""The names of flags: those of the options, of their aliases and of other programs."""
+"""Normalization of flag names, so that config keys and aliases also work as flags."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ _OTHER_PROGRAMS: Final = {
     "output-dir": "out",
     "sampler": "scheduler",
 }
-"""Flags of other programs, and ours."""
+"""Flags that are common in other tools, mapped to the equivalent flags here."""
 
 
 def flag_name(name: str) -> str:
-    """The flag that an option has here, where `name` is its key, its alias or that of others.
+    """Return the canonical flag for a config key, an alias or another tool's flag.
 
-    So `--num_frames` and `--max-frames` are `--frames`; the names are those without dashes before.
+    For example, both `num_frames` and `max-frames` become `frames`. Names have no leading dashes.
     """
     dashed = name.replace("_", "-")
     return _flags().get(dashed, dashed)
@@ -30,7 +30,7 @@ def flag_name(name: str) -> str:
 
 @cache
 def _flags() -> Mapping[str, str]:
-    """The other names of flags."""
+    """Map alternative flag names to canonical ones."""
     options = inference_options()
     flags = {
         name.rpartition(".")[2].replace("_", "-"): flag(keys[0]).removeprefix("--")

@@ -1,4 +1,4 @@
-"""Flags of commands, derived from the options of `InferenceConfig`."""
+"""Command-line flags derived from the options of `InferenceConfig`."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ import inspect
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import NoneType, UnionType
-from typing import Annotated, Any, Literal, Union, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
 
 import typer
 from pydantic.fields import FieldInfo
 
+from demo_t2v.cli.help import COMMON_OPTIONS
 from demo_t2v.config import Option
 from demo_t2v.config.inference import inference_options
 from demo_t2v.config.yaml_text import UnquotedScalar
@@ -18,44 +19,54 @@ from demo_t2v.core.atomic_io import check_writable
 from demo_t2v.core.errors import UserError
 
 ConfigFile = Annotated[
-    Path | None, typer.Option("--config", "--cfg", metavar="FILE", help="YAML file.")
+    Path | None, typer.Option("--config", "--cfg", metavar="FILE", help="YAML config file.")
 ]
-Overwrite = Annotated[bool, typer.Option("--overwrite", help="Make all of them anew.")]
+Overwrite = Annotated[bool, typer.Option("--overwrite", help="Overwrite existing outputs.")]
 Quiet = Annotated[
-    bool, typer.Option("--quiet", "-q", help="Only files on stdout, and errors and warnings.")
+    bool, typer.Option("--quiet", "-q", help="Print only output paths, warnings and errors.")
 ]
 AsJson = Annotated[
-    bool, typer.Option("--json", help="One JSON object on stdout, events on stderr.")
+    bool, typer.Option("--json", help="Print a JSON report to stdout and JSON events to stderr.")
 ]
 Command = Callable[..., None]
 Schema = Mapping[str, tuple[FieldInfo, Option]]
 """The options of a schema by dotted key."""
+_MAX_UNGROUPED: Final = 12
+"""A command with at most this many schema options lists them without group titles."""
 
 
 def takes_options(
     *keys: str, more: Schema | None = None, **defaults: Any
 ) -> Callable[[Command], Command]:
-    """Give a command the flags of these options (default: all) in place of its `**options`.
+    """Return a decorator that replaces a command's `**options` with flags from the schema.
 
-    Typer makes a flag of each parameter that a function's signature names, and calls the function
-    with the values by name; `given_options` selects those that were given. `defaults` are further
-    options, whose default differs from the schema's. `more` are options of another schema.
+    Typer creates one flag per parameter in the function signature and passes the values by name.
+    Use `given_options` to select the flags that the user actually set.
+
+    Args:
+        *keys: Dotted keys of the options to add. If no options are named, all of them are added and
+            the help lists the common ones first.
+        more: Options from another schema, listed before those of `InferenceConfig`.
+        **defaults: Additional options whose default differs from the schema's.
     """
 
     def decorate(command: Command) -> Command:
-        first = dict(more or {})
-        known = first | inference_options() | first  # its options come first
-        named = {*first, *keys, *defaults} or known.keys()
-        sections = _sections() | dict.fromkeys(first, None)
+        extra = dict(more or {})
+        known = extra | inference_options() | extra  # `more` sets both the order and the values
+        selected = {*extra, *keys, *defaults} or known.keys()
+        sections: dict[str, str | None] = {}
+        if len(selected) > _MAX_UNGROUPED:
+            sections = _sections(common_first=not (keys or extra or defaults))
+            sections |= dict.fromkeys(extra, None)
         flags = {
-            key: _parameter(key, *option, defaults.get(key), sections[key])
+            key: _parameter(key, *option, defaults.get(key), sections.get(key))
             for key, option in known.items()
-            if key in named
+            if key in selected
         }
         signature = inspect.signature(command, eval_str=True)
         parameters = [p.replace(kind=p.KEYWORD_ONLY) for p in signature.parameters.values()]
-        place = list(signature.parameters).index("options")
-        parameters[place : place + 1] = flags.values()
+        position = list(signature.parameters).index("options")
+        parameters[position : position + 1] = flags.values()
         command.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
         command.__annotations__ = {p.name: p.annotation for p in parameters}
         return command
@@ -64,37 +75,38 @@ def takes_options(
 
 
 def given_options(options: Mapping[str, Any], more: Schema | None = None) -> dict[str, Any]:
-    """What was given of a command's `**options`, by dotted key, as `load` takes it.
+    """Return the flags that the user set, by dotted key, in the form that `load` accepts.
 
-    `more` is that of `takes_options`.
+    `more` must be the schema that was passed to `takes_options`.
     """
     known = {**inference_options(), **(more or {})}
     keys = {_name(key, option): key for key, (_, option) in known.items()}
     return {
-        keys[name]: UnquotedScalar(value) if value in ("none", "off") else value  # as in a file
+        keys[name]: UnquotedScalar(value) if value in ("none", "off") else value  # same as in YAML
         for name, value in options.items()
         if value not in (None, [], ())
     }
 
 
 def given(**options: Any) -> dict[str, Any]:
-    """The options that are not None; the called function has the defaults of the others."""
+    """Drop keyword arguments that are None, so that the callee's defaults apply."""
     return {name: value for name, value in options.items() if value is not None}
 
 
-def _sections() -> dict[str, str | None]:
-    """The heading of each option of `InferenceConfig` in a command's help."""
+def _sections(common_first: bool) -> dict[str, str | None]:
+    """Map each option of `InferenceConfig` to the title of its `--help` group."""
     sections: dict[str, str | None] = {}
     heading = None
     for key, (_, option) in inference_options().items():
-        sections[key] = heading = option.section or heading
+        heading = option.section or heading
+        sections[key] = COMMON_OPTIONS if common_first and option.common else heading
     return sections
 
 
 def _parameter(
     key: str, field: FieldInfo, option: Option, default: Any, section: str | None
 ) -> inspect.Parameter:
-    """The parameter of which Typer makes an option's flag; None where the flag is not given."""
+    """Build the signature parameter for an option. Its value is `default` if the flag is unset."""
     scalar = _without_none(field.annotation)
     metavar = option.metavar
     if get_origin(scalar) is Literal:
@@ -102,7 +114,9 @@ def _parameter(
     kind: Any = scalar if scalar in (bool, int, float) and metavar is None else str
     if get_origin(scalar) is tuple:
         kind = list[str]
-    shown = field.get_default() if default is None else default
+    shown = (option.default or field.get_default()) if default is None else default
+    if isinstance(shown, tuple):  # an interval
+        shown = "-".join(f"{bound:g}" for bound in shown)
     description = option.help
     if shown is not None and shown is not False and "(default" not in description:
         description = f"{description.removesuffix('.')} (default: {shown})."
@@ -123,19 +137,19 @@ def _parameter(
 
 
 def _name(key: str, option: Option) -> str:
-    """The name of an option's parameter: its flag as an identifier, as `frames` of `num_frames`."""
+    """Return the parameter name for an option, such as `frames` for `num_frames`."""
     return (option.flag or key).replace("-", "_")
 
 
 def _without_none(annotation: Any) -> Any:
-    """The type of an annotation, without None and constraints."""
+    """Strip `None` and `Annotated` constraints from a type annotation."""
     if get_origin(annotation) in (Union, UnionType):
         (annotation,) = (kind for kind in get_args(annotation) if kind is not NoneType)
     return get_args(annotation)[0] if get_origin(annotation) is Annotated else annotation
 
 
 def check_picture(option: str, file: Path) -> None:
-    """Raise UserError for a picture that cannot be written, and for another ending than .png."""
+    """Raise UserError unless `file` is a writable path with a .png extension."""
     if file.suffix.lower() != ".png":
         raise UserError(f"{option} must be a .png file, but got {file}.")
     check_writable(file)

@@ -1,4 +1,4 @@
-"""Progress and report of the videos that a command makes."""
+"""Progress display and final report for commands that generate videos."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from demo_t2v.inference.jobs import (
 from demo_t2v.inference.workload import Observer, Summary, Workload
 from demo_t2v.model_zoo.memory import readable_size
 
-_VIDEOS: Final = (".mp4", ".webm", ".gif", ".mov")
+_VIDEO_EXTENSIONS: Final = (".mp4", ".webm", ".gif", ".mov")
 _log = logging.getLogger(__name__)
 
 
@@ -36,13 +36,14 @@ def reported(
     finish: Callable[[], Mapping[str, str]] = dict,
     quiet: bool = False,
 ) -> Iterator[Observer]:
-    """Show the progress of the videos that the block makes, and print a report behind it.
+    """Show progress while the block generates videos, then print a report.
 
-    `finish` is called in the first process when all videos are there. It makes further files and
-    returns their paths by their key in the report. Ends the command with 1 where videos failed.
+    `finish` is called on rank 0 once all videos exist. It writes any additional files and returns
+    their paths, keyed by their name in the report. The command exits with code 1 if any video
+    failed.
     """
     began = time.monotonic()
-    if work.coordinator.is_main and Path(work.config.out).suffix.lower() in _VIDEOS:
+    if work.coordinator.is_main and Path(work.config.out).suffix.lower() in _VIDEO_EXTENSIONS:
         _log.warning(
             "--out expects a folder, so the videos will be saved inside %s.", work.config.out
         )
@@ -55,7 +56,7 @@ def reported(
             files: Mapping[str, str] = {}
             try:
                 files = {} if summary.failed else finish()
-            finally:  # the videos are there, whatever becomes of further files
+            finally:  # report the videos even if `finish` fails
                 seconds = None if quiet else time.monotonic() - began
                 _report(work.config, summary, files, as_json, seconds)
     if work.coordinator.is_main and summary.problem:
@@ -63,18 +64,18 @@ def reported(
 
 
 def run_workload(work: Workload) -> None:
-    """Make the missing videos; a bar on stderr shows the progress."""
+    """Generate the missing videos with a progress bar on stderr."""
     with displayed(work) as display:
         work.run(display)
 
 
 @contextmanager
 def displayed(work: Workload, as_json: bool = False, quiet: bool = False) -> Iterator[Observer]:
-    """Show the progress of the videos that the block makes, by a bar or by events on stderr."""
+    """Show generation progress on stderr, as a progress bar or as JSON events."""
     videos, steps = len(work.missing), work.config.num_inference_steps
     title = f"{videos} video{'s' * (videos != 1)}"
-    total = videos * (steps + 1)  # the last one is to decode and write it
-    # Libraries print to stdout, which is for the report.
+    total = videos * (steps + 1)  # one extra step for decoding and saving
+    # Reserve stdout for the report, since libraries also print to it.
     with redirect_stdout(sys.stderr), progress(title, total, quiet) as bar:
         bar.update(0, "loading the model" if videos else "")
         yield _Display(bar, as_json, videos, steps)
@@ -82,13 +83,13 @@ def displayed(work: Workload, as_json: bool = False, quiet: bool = False) -> Ite
 
 @dataclass
 class _Display:
-    """Shows the work on stderr: by a bar, or with `--json` by events."""
+    """An observer that updates the progress bar, or emits events if `--json` is set."""
 
     bar: Bar
     as_json: bool
     videos: int
     steps: int
-    """Of each video."""
+    """Number of denoising steps per video."""
     began: float = field(default_factory=time.monotonic)
     last_event: float = 0.0
 
@@ -104,9 +105,9 @@ class _Display:
         if self.as_json and now - self.last_event > 1:
             self.last_event = now
             left = (self.videos - counts.steps / self.steps) / rate * 60 if rate else None
-            known = {"made": counts.made, "failed": counts.failed, "videos": self.videos}
+            totals = {"made": counts.made, "failed": counts.failed, "videos": self.videos}
             rounded = None if left is None else round(max(left, 0), 1)
-            _event("progress", known | {"per_minute": round(rate, 2), "seconds_left": rounded})
+            _event("progress", totals | {"per_minute": round(rate, 2), "seconds_left": rounded})
 
     def made(self, entry: Mapping[str, Any]) -> None:
         if self.as_json:
@@ -119,9 +120,9 @@ class _Display:
             self.bar.print_line(f"{describe(failure)}: {failure['reason']}")
 
 
-def _event(name: str, figures: Mapping[str, Any]) -> None:
-    # One write: two threads report, and `print` writes the end of the line by itself.
-    sys.stderr.write(json.dumps({"event": name, **figures}) + "\n")
+def _event(name: str, fields: Mapping[str, Any]) -> None:
+    # Use a single write: two threads emit events, and `print` writes the newline separately.
+    sys.stderr.write(json.dumps({"event": name, **fields}) + "\n")
     sys.stderr.flush()
 
 
@@ -132,7 +133,7 @@ def _report(
     as_json: bool,
     seconds: float | None,
 ) -> None:
-    """Print what a run did in so many seconds; None leaves the figures out."""
+    """Print the results of a run. If `seconds` is None, the summary line is omitted."""
     if as_json:
         report = asdict(summary)
         del report["problem"]
@@ -142,16 +143,16 @@ def _report(
         typer.echo(file)
     if not summary.failed and seconds is not None:
         skipped = f", {summary.skipped} already existed" if summary.skipped else ""
-        how = f"{config.model}, {seconds:.0f} s{_peak_memory(config)}"
-        figures = f" ({how})" if summary.videos else ""
-        typer.echo(f"{len(summary.videos)} generated{skipped}{figures}", err=True)
+        stats = f"{config.model}, {seconds:.0f} s{_peak_memory(config)}"
+        details = f" ({stats})" if summary.videos else ""
+        typer.echo(f"{len(summary.videos)} generated{skipped}{details}", err=True)
 
 
 def _peak_memory(config: InferenceConfig) -> str:
-    """The peak memory of a run, for its report; empty where it is not known."""
-    if config.engine == "ray":  # its actors make the videos
+    """Format the peak memory usage for the summary line, or return "" if it is unknown."""
+    if config.engine == "ray":  # the videos were generated in other processes
         return ""
-    import torch  # the run has loaded it
+    import torch  # already imported by the run
 
     peak = peak_memory(torch.device(resolve_device(config.device, config.dtype)[0]))
     return f", peak memory {readable_size(peak)}" if peak else ""

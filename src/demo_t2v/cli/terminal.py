@@ -1,4 +1,4 @@
-"""What every command prints: progress bars, tables, warnings, and errors in one line."""
+"""Terminal output shared by all commands: progress bars, tables, warnings and errors."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ from demo_t2v.core.launch import rank
 from demo_t2v.core.messages import printable
 
 ERROR_PREFIX: Final = "demo-t2v: "
-_SHOWN: Final = 3
-"""Warnings of one kind that are shown; the others are counted."""
-_INSTEAD: Final = {
+_MAX_SIMILAR_WARNINGS: Final = 3
+"""Maximum number of similar warnings to print. Further ones are only counted."""
+_SUGGESTED_FLAGS: Final = {
     "--duration": ("--frames", "--fps"),
     "--resolution": ("--height", "--width"),
     "--size": ("--height", "--width"),
 }
-"""Options of other programs, with those that say the same here."""
-_UsageError: Final[Any] = typer.BadParameter.__base__  # of Typer's own copy of click, or of click
+"""Flags from other tools, mapped to the flags to suggest instead."""
+_UsageError: Final[Any] = typer.BadParameter.__base__  # Typer may vendor Click
 
 
 @dataclass
@@ -49,7 +49,7 @@ class Bar:
         self.bar.advance(self.task, count)
 
     def update(self, count: int, note: str = "") -> None:
-        """Set the number of completed steps, and the text behind the bar."""
+        """Set the number of completed steps and the status text shown after the bar."""
         self.bar.update(self.task, completed=count, note=printable(note))
 
     def print_line(self, line: str) -> None:
@@ -63,12 +63,12 @@ class Bar:
 
 @contextmanager
 def progress(name: str, total: int | None, quiet: bool = False) -> Iterator[Bar]:
-    """A progress bar on stderr, shown only on a terminal and in the first process.
+    """Show a progress bar on stderr if stderr is a terminal and this process is rank 0.
 
-    `total` is the number of steps; None if it is not known. `quiet` hides the bar.
+    `total` is the number of steps, or None if unknown. `quiet` hides the bar.
     """
     console = Console(stderr=True)
-    is_shown = sys.stderr.isatty() and console.is_terminal  # with FORCE_COLOR every file is one
+    is_shown = sys.stderr.isatty() and console.is_terminal  # FORCE_COLOR fools `is_terminal`
     texts = (TextColumn("{task.description}"), TextColumn("{task.fields[note]}"))
     columns = (texts[0], BarColumn(), TimeRemainingColumn(), texts[1])
     hidden = quiet or not is_shown or rank() != 0
@@ -77,7 +77,7 @@ def progress(name: str, total: int | None, quiet: bool = False) -> Iterator[Bar]
 
 
 def print_tables(*tables: RenderableType) -> None:
-    """Print tables on stdout. Names in them may have square brackets, which are no markup."""
+    """Print tables to stdout without interpreting square brackets as Rich markup."""
     console = Console(highlight=False, markup=False)
     for table in tables:
         console.print(_Printable(table), crop=False)
@@ -85,7 +85,7 @@ def print_tables(*tables: RenderableType) -> None:
 
 @dataclass
 class _Printable:
-    """A table whose texts have no control characters."""
+    """A wrapper that escapes control characters when rendering a table."""
 
     table: RenderableType
 
@@ -94,11 +94,11 @@ class _Printable:
             yield Segment(text if control else printable(text), style, control)
 
 
-class _Warnings(logging.Handler):
-    """Prints the first warnings of each kind on stderr, and counts the others.
+class _WarningHandler(logging.Handler):
+    """A log handler that prints the first few similar warnings and counts the rest.
 
-    Those that one line of the code logs are of one kind. The same text is printed once. A record
-    with the attribute `each` is always printed.
+    Warnings are similar if they come from the same source line. Exact duplicates are printed once.
+    Records with an `each` attribute are always printed.
     """
 
     def __init__(self) -> None:
@@ -108,19 +108,19 @@ class _Warnings(logging.Handler):
         self.shown: set[str] = set()
 
     def emit(self, record: logging.LogRecord) -> None:
-        kind, each = (record.pathname, record.lineno), hasattr(record, "each")
+        kind, always = (record.pathname, record.lineno), hasattr(record, "each")
         line = printable(self.format(record))
-        if line in self.shown and not each:
+        if line in self.shown and not always:
             return
         self.counts[kind] += 1
-        if self.counts[kind] <= _SHOWN or each:
+        if self.counts[kind] <= _MAX_SIMILAR_WARNINGS or always:
             self.shown.add(line)
-            print(line, file=sys.stderr)  # above a progress bar, which typer.echo writes into
+            print(line, file=sys.stderr)  # typer.echo garbles a progress bar
         else:
             self.hidden[kind] = self.hidden.get(kind, (0, ""))[0] + 1, line
 
     def flush(self) -> None:
-        """Print how many warnings of each kind were not shown, and the last one."""
+        """Print the number of suppressed warnings from each source line, along with the last one."""
         for count, line in self.hidden.values():
             typer.echo(
                 f"Suppressed {count:,} similar warning{'s' * (count != 1)}. The last was: {line}",
@@ -131,11 +131,11 @@ class _Warnings(logging.Handler):
 
 @contextmanager
 def counted_warnings() -> Iterator[None]:
-    """Show three warnings of a kind, and their number at the end.
+    """Limit similar warnings to three, and report the number of suppressed warnings on exit.
 
-    This is for warnings that no other handler of `logging` takes.
+    This only affects warnings that no other logging handler processes.
     """
-    before, handler = logging.lastResort, _Warnings()
+    before, handler = logging.lastResort, _WarningHandler()
     logging.lastResort = handler
     try:
         yield
@@ -144,10 +144,10 @@ def counted_warnings() -> Iterator[None]:
         handler.flush()
 
 
-class _LastingFile(FileIO):
-    """A file that leads nowhere once its reader has gone: a program, or a closed terminal.
+class _ResilientFile(FileIO):
+    """A file that ignores write errors and switches to the null device if its reader exits.
 
-    A full disk loses the text alone.
+    If the disk is full, only the current write is lost.
     """
 
     def write(self, content: Any, /) -> int:
@@ -155,44 +155,45 @@ class _LastingFile(FileIO):
             return super().write(content)
         except OSError as error:
             if error.errno in (errno.EPIPE, errno.EIO):
-                _lead_nowhere(self.fileno())  # for libraries and other processes, too
+                _redirect_to_null(self.fileno())  # also affects libraries and subprocesses
             return len(content)
 
 
-def _lead_nowhere(number: int) -> None:
-    """Open the null device as a file descriptor."""
+def _redirect_to_null(fd: int) -> None:
+    """Redirect a file descriptor to the null device."""
     null = os.open(os.devnull, os.O_RDWR)
-    if null != number:
-        os.dup2(null, number)
+    if null != fd:
+        os.dup2(null, fd)
         os.close(null)
 
 
 def keep_streams() -> None:
-    """Let the program go on where a standard stream is closed, or the reader of stderr goes.
+    """Keep the process running if a standard stream is closed or the reader of stderr exits.
 
-    Without a stream, the next file that is opened would get its number, and its texts.
+    Closed streams are reopened on the null device. Otherwise the next opened file would reuse the
+    descriptor and receive the stream's output.
     """
-    for number, name in enumerate(("stdin", "stdout", "stderr")):
+    for fd, name in enumerate(("stdin", "stdout", "stderr")):
         if getattr(sys, name) is None:
-            _lead_nowhere(number)
-            mode = "w" if number else "r"
-            stream = os.fdopen(number, mode, encoding="utf-8", closefd=False)
+            _redirect_to_null(fd)
+            mode = "w" if fd else "r"
+            stream = os.fdopen(fd, mode, encoding="utf-8", closefd=False)
             setattr(sys, name, stream)
             setattr(sys, f"__{name}__", stream)
-    is_own = sys.stderr is sys.__stderr__  # and no test's
-    if is_own:
-        file, errors = BufferedWriter(_LastingFile(2, "w", closefd=False)), sys.stderr
+    is_original = sys.stderr is sys.__stderr__  # False if a test captures stderr
+    if is_original:
+        file, errors = BufferedWriter(_ResilientFile(2, "w", closefd=False)), sys.stderr
         sys.stderr = TextIOWrapper(file, errors.encoding, errors.errors, line_buffering=True)
 
 
 @contextmanager
 def only_reports_on_stdout() -> Iterator[TextIO]:
-    """Yield the stream of stdout; what libraries and compilers print there goes to stderr.
+    """Yield the real stdout while redirecting library and compiler output to stderr.
 
-    The program goes on when the reader of stdout has gone.
+    The process keeps running if the reader of stdout exits.
     """
     sys.stdout.flush()
-    with TextIOWrapper(BufferedWriter(_LastingFile(os.dup(1), "w"))) as report:
+    with TextIOWrapper(BufferedWriter(_ResilientFile(os.dup(1), "w"))) as report:
         os.dup2(2, 1)
         try:
             with redirect_stdout(sys.stderr):
@@ -203,11 +204,11 @@ def only_reports_on_stdout() -> Iterator[TextIO]:
 
 @contextmanager
 def one_line_errors() -> Iterator[None]:
-    """Turn an exception into one line on stderr and an exit code; `python -X dev` shows all."""
+    """Turn exceptions into a one-line message and an exit code. Use `python -X dev` to debug."""
     try:
         yield
         return
-    except (typer.Exit, BrokenPipeError):  # who reads the output has closed it: Typer says nothing
+    except (typer.Exit, BrokenPipeError):  # Typer exits silently on a closed pipe
         raise
     except KeyboardInterrupt:
         line, code = "stopped", 130
@@ -225,39 +226,42 @@ def one_line_errors() -> Iterator[None]:
 
 
 def _describe(error: Exception) -> tuple[str, int]:
-    """The error as one line, and the exit code."""
+    """Return a one-line message and the exit code for an exception."""
     message = " ".join(str(error).split())
     if isinstance(error, UserError):
         return message, 2
     if isinstance(error, OSError):
         if error.filename and error.strerror:
             message = f"{error.filename}: {reason(error, Path(str(error.filename)))}"
-        return message, 2 if error.errno == errno.ENAMETOOLONG else 1  # a name that was given
+        return message, 2 if error.errno == errno.ENAMETOOLONG else 1  # a long name is bad input
     return f"{type(error).__name__}: {message}", 1
 
 
 def _describe_usage(error: Any) -> str:
-    """Typer's message as one line, or ours; empty where Typer has printed the help."""
-    remedy = _remedy(error)
-    message = " ".join((error.message if remedy else error.format_message()).split())
-    message = message.replace(": Value error, ", ": ").removesuffix(".")  # of pydantic
-    if not message or error.ctx is None:  # an option without its value has no context
+    """Return a usage error as one line, or "" if the help was printed instead."""
+    if type(error).__name__ == "NoArgsIsHelpError":  # not exported by Typer
+        typer.echo(error.message)
+        return ""
+    hint = _usage_hint(error)
+    message = " ".join((error.message if hint else error.format_message()).split())
+    message = message.replace(": Value error, ", ": ").removesuffix(".")  # pydantic's prefix
+    if not message or error.ctx is None:  # a missing option value has no context
         return message
     command = " ".join(["demo-t2v", *error.ctx.command_path.split()[1:]])
-    return f"{message}{remedy} (see {command} --help)"
+    return f"{message}{hint} (see {command} --help)"
 
 
-def _remedy(error: Any) -> str:
-    """What would be right, where Typer does not know it."""
+def _usage_hint(error: Any) -> str:
+    """Suggest a fix for usage errors that Typer has no hint for."""
     if "unexpected extra argument" in error.message:
         return "; put quotes around arguments that contain spaces"
     if "No such option" not in error.message or error.ctx is None:
         return ""
     parameters = error.ctx.command.params
     flags = {flag for parameter in parameters for flag in parameter.opts}
-    if flags.issuperset(instead := _INSTEAD.get(error.option_name, [""])):
+    if flags.issuperset(instead := _SUGGESTED_FLAGS.get(error.option_name, [""])):
         return f"; use {' and '.join(instead)}"
     takes_keys = any("KEY=VALUE" in (parameter.metavar or "") for parameter in parameters)
-    if takes_keys and "--frames" not in flags:  # otherwise its keys are flags
+    if takes_keys and "--frames" not in flags:  # commands with --frames have a flag for every key
         return "; pass config keys as key=value"
     return ""

@@ -1,4 +1,4 @@
-"""Typed configurations: YAML files, `key=value` overrides, errors that name file and key."""
+"""Typed configs loaded from YAML files and `key=value` overrides."""
 
 from demo_t2v.config.inference import InferDataset, InferenceConfig, SchedulerName
 from demo_t2v.config.loader import load, read_json

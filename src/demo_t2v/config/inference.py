@@ -1,12 +1,11 @@
-"""The options of inference, each declared once.
+"""The inference options, each declared once.
 
-The command line's flags, the page's form, the YAML keys and the table of the documentation derive
-from `InferenceConfig`. Names are diffusers'; those of the paper's release are aliases.
+The CLI flags, the web UI form, the YAML keys and the reference table are all derived from
+`InferenceConfig`. Field names follow diffusers; the names used by the official code are aliases.
 """
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Literal
@@ -29,34 +28,38 @@ from demo_t2v.config.values import (
 )
 from demo_t2v.config.yaml_text import OptionalPath, PathOrName, none_if_off
 
-_log = logging.getLogger(__name__)
-
 MAX_PROMPT_LENGTH: Final = 10_000
-"""Characters in a prompt; CLIP's text encoder reads 77 tokens of it, some 300 characters."""
+"""Maximum prompt length in characters. CLIP only reads 77 tokens, or about 300 characters."""
 MAX_VIDEOS: Final = 1_000_000
-"""Videos of one call; the largest benchmarks have 50,000."""
-_PRECISIONS: Final = {"fp32": "float32", "fp16": "float16", "half": "float16", "bf16": "bfloat16"}
-"""Other names of precisions, as in trainings."""
+"""Maximum number of videos per run. The largest benchmarks need 50,000."""
+_DTYPE_ALIASES: Final = {
+    "fp32": "float32",
+    "fp16": "float16",
+    "half": "float16",
+    "bf16": "bfloat16",
+}
+"""Aliases for dtype names, including those used in training configs."""
+_MODEL_DEFAULT: Final = "set by the model"
 
 
 Side = Annotated[int, Field(ge=8, le=8192)]
 """Height or width of a video in pixels."""
 SchedulerName = Literal["dpm++", "ddim", "unipc", "euler", "euler_a", "heun", "lcm", "ddpm"]
-"""Names of `demo_t2v.diffusion.schedulers.make_scheduler`."""
+"""Scheduler names accepted by `demo_t2v.diffusion.schedulers.make_scheduler`."""
 CacheName = Literal["deep", "forecast"]
-"""Names of `demo_t2v.diffusion.caching.CacheConfig`."""
+"""Caching methods accepted by `demo_t2v.diffusion.caching.CacheConfig`."""
 PresetName = Literal["fast", "balanced", "best"]
 
 
 @dataclass(frozen=True)
 class Preset:
-    """A choice between speed and quality, relative to the model's own defaults.
+    """A speed/quality trade-off, defined relative to the model's defaults.
 
-    None means the value of the model.
+    Fields that are None keep the model's default.
     """
 
     steps: float = 1.0
-    """Number of steps as a multiple of the model's own."""
+    """Multiplier for the model's default number of steps."""
     scheduler: SchedulerName | None = None
     guidance_interval: Interval | None = None
 
@@ -73,29 +76,30 @@ SET_BY_PRESET: Final = (
     "content_guidance_interval",
     "motion_guidance_interval",
 )
-"""The options that a preset sets, and the two intervals that replace `guidance_interval`."""
+"""The options that a preset sets, plus the two intervals that override `guidance_interval`."""
 
 
 class InferDataset(StrictConfig):
-    """The file of prompts, with the columns `id,prompt`: CSV, JSON lines or Parquet.
+    """The prompt file and the number of videos to generate per prompt.
 
-    The keys are those of the release.
+    The key names match the official configs.
     """
 
     type: Literal["csv"] = "csv"
     csv_path: Annotated[
         OptionalPath,
         Option(
-            "File with id,prompt: CSV, JSON lines or Parquet.",
+            "Prompt file (CSV, JSON Lines or Parquet).",
             "prompts",
             "FILE|-",
-            section="Prompts, model and files",
+            section="Model, inputs and outputs",
+            common=True,
         ),
     ] = None
     repeat_times: Annotated[
         int,
         Field(ge=1, le=MAX_VIDEOS),
-        Option("Videos for each prompt.", "repeat", label="Videos"),
+        Option("Number of videos per prompt.", "repeat", label="Videos", common=True),
     ] = 1
 
 
@@ -103,249 +107,315 @@ class InferenceConfig(StrictConfig):
     """The options of `demo-t2v generate`. None selects the model's default."""
 
     prompt: str | None = None
-    """What the video shows, where there is no list of prompts."""
+    """The prompt to generate a video for. Cannot be combined with a prompt file."""
     infer_dataset: InferDataset = InferDataset()
-    """The list of prompts."""
+    """Settings for generating videos from a prompt file."""
     image: Annotated[
         PathOrName | None,
         BeforeValidator(none_if_off),
-        Option("Picture that the video starts from, for models that take one.", metavar="FILE"),
+        Option("First frame, for image-to-video models.", metavar="FILE"),
     ] = None
     model: Annotated[
         PathOrName,
         Option(
-            "Model: built in, a folder, or a hub repository (default: `sprites`; `web` takes "
-            "`toys`, and so do `generate` and `grid` for what `sprites` lacks).",
+            "Built-in model, local folder or Hub repository.",
             metavar="NAME|FOLDER|HUB_ID",
+            default="tiny, or sprites for prompts that only sprites can show",
+            common=True,
         ),
         Aliases("pretrained"),
     ] = "sprites"
     lora: Annotated[
         PathOrName | None,
         BeforeValidator(none_if_off),
-        Option("Adapter for the model.", metavar="FILE|FOLDER|HUB_ID", shapes_video=True),
+        Option("LoRA weights to load.", metavar="FILE|FOLDER|HUB_ID", shapes_video=True),
     ] = None
     lora_strength: Annotated[
         float,
         Field(allow_inf_nan=False),
-        Option("Strength of the adapter: 0 is none, 1 as trained."),
+        Option("LoRA scale; 0 disables the LoRA."),
     ] = 1.0
     motion_word: Annotated[
         Annotated[tuple[PathOrName, ...], BeforeValidator(as_list)] | None,
         Option(
-            "Motion word, read as `<name>` in motion prompts. Repeatable.",
+            "Learned motion token, used as `<name>` in motion prompts. Repeatable.",
             metavar="FILE|FOLDER|HUB_ID",
             shapes_video=True,
         ),
     ] = None
     out: Annotated[
-        PathOrName, Option("Output folder; with Ray also a URL of fsspec.", metavar="DIR|URL")
+        PathOrName,
+        Option("Output folder; a URL also works with Ray.", metavar="DIR|URL", common=True),
     ] = "outputs"
     seed: Annotated[
         int,
         Field(ge=0, lt=2**63),
         BeforeValidator(drawn_seed),
-        Option("Seed; -1 draws one. Each video's own seed comes from it.", shapes_video=True),
+        Option("Random seed; -1 picks a new one.", shapes_video=True, common=True),
         Aliases("inference_seed"),
     ] = 0
     preset: Annotated[
         PresetName | None,
         Option(
-            "Speed or quality: sets steps, scheduler and guidance interval.",
-            section="Steps and guidance",
+            "`fast` halves the steps and `best` doubles them.",
+            section="Sampling and guidance",
+            default="balanced",
+            common=True,
         ),
     ] = None
     scheduler: Annotated[
-        SchedulerName | None, Option("Sampler of the noise process.", shapes_video=True)
+        SchedulerName | None,
+        Option(
+            "Diffusion scheduler, also called a sampler.", shapes_video=True, default=_MODEL_DEFAULT
+        ),
     ] = None
     flow_shift: Annotated[
         Annotated[float, Field(gt=0, allow_inf_nan=False)] | None,
         Option(
-            "Shift of Wan's noise levels: more gives more steps to high noise.", shapes_video=True
+            "Timestep shift for Wan; higher values spend more steps at high noise.",
+            shapes_video=True,
+            default=_MODEL_DEFAULT,
         ),
     ] = None
     num_inference_steps: Annotated[
         Annotated[int, Field(ge=1, le=1000)] | None,
-        Option("Denoising steps.", "steps", shapes_video=True),
+        Option(
+            "Denoising steps.",
+            "steps",
+            shapes_video=True,
+            default=_MODEL_DEFAULT,
+            common=True,
+        ),
         Aliases("ddim_timesteps"),
     ] = None
     guidance_scale: Annotated[
         Annotated[float, Field(ge=0)] | None,
-        Option("Guidance scale; 1 or less is no guidance.", "guidance", shapes_video=True),
+        Option(
+            "Classifier-free guidance (CFG) scale; 1 or less disables CFG.",
+            "guidance",
+            shapes_video=True,
+            default=_MODEL_DEFAULT,
+        ),
         Aliases("guide_scale"),
     ] = None
     content_guidance_scale: Annotated[
         Annotated[float, Field(ge=0)] | None,
         Option(
-            "Guidance scale of the content prompt (default: that of both).",
+            "CFG scale for the content prompt.",
             "content-guidance",
             shapes_video=True,
+            default="same as --guidance",
         ),
     ] = None
     motion_guidance_scale: Annotated[
         Annotated[float, Field(ge=0)] | None,
         Option(
-            "Guidance scale of the motion prompt (default: that of both).",
+            "CFG scale for the motion prompt.",
             "motion-guidance",
             shapes_video=True,
+            default="same as --guidance",
         ),
     ] = None
     bypass_guidance_scale: Annotated[
         float,
         Field(ge=0),
         Option(
-            "Guidance away from the network without its motion branch.",
+            "Strength of guidance away from the prediction made without the motion branch.",
             "bypass-guidance",
             shapes_video=True,
         ),
     ] = 0.0
     guidance_order: Annotated[
         Literal["content", "motion"],
-        Option("The prompt that is guided first, where the scales differ.", shapes_video=True),
+        Option("Which prompt to apply CFG to first when the two scales differ.", shapes_video=True),
     ] = "content"
     guidance_interval: Annotated[
         Interval | None,
-        Option("Noise levels of content and motion guidance.", metavar="LOW-HIGH"),
+        Option(
+            "Range of noise levels, between 0 and 1, in which CFG is applied.",
+            metavar="LOW-HIGH",
+            default=_MODEL_DEFAULT,
+        ),
     ] = None
     content_guidance_interval: Annotated[
         Interval | None,
         Option(
-            "Noise levels of content guidance (default: those of both).",
+            "Noise range for content CFG.",
             metavar="LOW-HIGH",
             shapes_video=True,
+            default="same as --guidance-interval",
         ),
     ] = None
     motion_guidance_interval: Annotated[
         Interval | None,
         Option(
-            "Noise levels of motion guidance (default: those of both).",
+            "Noise range for motion CFG.",
             metavar="LOW-HIGH",
             shapes_video=True,
+            default="same as --guidance-interval",
         ),
     ] = None
     bypass_guidance_interval: Annotated[
         Interval,
-        Option("Noise levels of bypass guidance.", metavar="LOW-HIGH", shapes_video=True),
+        Option("Noise range for bypass guidance.", metavar="LOW-HIGH", shapes_video=True),
     ] = ALL_NOISE_LEVELS
     negative_prompt: Annotated[
         Annotated[str, Field(max_length=MAX_PROMPT_LENGTH)] | None,
-        Option("Prompt of both encoders on the unconditional side.", "negative", shapes_video=True),
+        Option(
+            "Negative prompt for both text encoders.",
+            "negative",
+            shapes_video=True,
+            default=_MODEL_DEFAULT,
+        ),
     ] = None
     motion_prompt: Annotated[
         Annotated[str, Field(max_length=MAX_MOTION_PROMPT_LENGTH), BeforeValidator(motion_text)]
         | None,
         Option(
-            "Prompt for the motion encoder, or a timeline (default: PROMPT).",
+            "Prompt or timeline for the motion encoder.",
             shapes_video=True,
             section="Motion",
+            default="same as the prompt",
+            common=True,
         ),
     ] = None
     motion: Annotated[
         Annotated[tuple[str, ...], BeforeValidator(motion_texts), AfterValidator(check_motion)]
         | None,
         Option(
-            "Motion prompt from a frame or time on, the first from 0: `0: rises`, `0.5s: falls`. "
-            "Repeatable.",
+            "Timeline entry such as `0: rises` or `0.5s: falls`. Repeatable; the first must start "
+            "at 0.",
             metavar="FRAME: PROMPT",
             shapes_video=True,
+            common=True,
         ),
     ] = None
     motion_crossfade: Annotated[
         float,
         Field(ge=0),
-        Option("Frames of the cross-fade between two motion prompts.", shapes_video=True),
+        Option("Length in frames of the crossfade between motion prompts.", shapes_video=True),
     ] = 0.0
     motion_strength: Annotated[
         float,
         Field(ge=0),
-        Option(
-            "Scale of the motion branch: 0 is the base network, 1 as trained.", shapes_video=True
-        ),
+        Option("Motion branch scale; 0 is off.", shapes_video=True, common=True),
     ] = 1.0
     speed: Annotated[
         str | None,
         Option(
-            "Speed of the motion: pixels a frame (2.5px), frame sides a second (0.25sides/s), "
-            "or times the usual speed (1.4x).",
+            "Motion speed: slow, fast or a factor (1.4x). Calibrated models also accept pixels "
+            "per frame (2.5px) and frame sizes per second (0.25sides/s).",
             metavar="SPEED",
             shapes_video=True,
         ),
     ] = None
     num_frames: Annotated[
         Annotated[int, Field(ge=1, le=256)] | None,
-        Option("Frames in a video.", "frames", shapes_video=True, section="Size and format"),
+        Option(
+            "Frames per video.",
+            "frames",
+            shapes_video=True,
+            section="Size and format",
+            default=_MODEL_DEFAULT,
+            common=True,
+        ),
         Aliases("max_frames"),
     ] = None
     window_frames: Annotated[
         Annotated[int, Field(ge=1, le=256)] | None,
-        Option("Frames that the network denoises at once (default: MODEL's).", shapes_video=True),
+        Option(
+            "Number of frames denoised together in one sliding window.",
+            shapes_video=True,
+            default=_MODEL_DEFAULT,
+        ),
     ] = None
     window_stride: Annotated[
         Annotated[int, Field(ge=1, le=256)] | None,
-        Option("Frames from one window to the next (default: half a window).", shapes_video=True),
+        Option(
+            "Offset in frames between consecutive windows.",
+            shapes_video=True,
+            default="half a window",
+        ),
     ] = None
-    height: Annotated[Side | None, Option("Height in pixels.", shapes_video=True)] = None
-    width: Annotated[Side | None, Option("Width in pixels.", shapes_video=True)] = None
+    height: Annotated[
+        Side | None, Option("Height in pixels.", shapes_video=True, default=_MODEL_DEFAULT)
+    ] = None
+    width: Annotated[
+        Side | None, Option("Width in pixels.", shapes_video=True, default=_MODEL_DEFAULT)
+    ] = None
     fps: Annotated[
         int,
         Field(ge=1, le=120),
-        Option("Frames per second of the file.", shapes_video=True, label="Frames per second"),
+        Option("Frame rate of the output.", shapes_video=True, label="Frames per second"),
     ] = 8
     format: Annotated[
         Literal["mp4", "webm", "gif", "png"],
-        Option("File format; png is a folder of frames.", shapes_video=True),
+        Option("Output format; png saves a folder of frames.", shapes_video=True, common=True),
     ] = "mp4"
     batch_size: Annotated[
-        int, Field(ge=1), Option("Videos at a time.", section="Time and memory")
+        int, Field(ge=1), Option("Number of videos per batch.", section="Performance and memory")
     ] = 4
     decode_chunk_size: Annotated[
-        int, Field(ge=1), Option("Frames decoded at a time.", "decode-batch"), Aliases("decoder_bs")
+        int,
+        Field(ge=1),
+        Option("Number of frames the VAE decodes at once.", "decode-batch"),
+        Aliases("decoder_bs"),
     ] = 16
     cache: Annotated[
         CacheName | None,
         BeforeValidator(none_if_off),
-        Option("Features that neighbouring steps reuse (default: none).", shapes_video=True),
+        Option(
+            "Method for reusing features across denoising steps.", shapes_video=True, default="off"
+        ),
     ] = None
     cache_interval: Annotated[
-        int, Field(ge=1), Option("Steps from one that computes all features to the next.")
+        int, Field(ge=1), Option("With caching, recompute all features every N steps.")
     ] = 2
     device: Annotated[
         str,
         AfterValidator(check_device),
-        Option("Device: auto, cpu, or an accelerator as cuda, cuda:1, mps, xpu.", metavar="NAME"),
+        Option("Device, such as cpu, cuda, cuda:1, mps or xpu.", metavar="NAME"),
     ] = "auto"
     dtype: Annotated[
         Literal["auto", "float32", "bfloat16", "float16"],
-        BeforeValidator(lambda name: _PRECISIONS.get(str(name).lower(), name)),
-        Option("Precision; auto is float16 on an accelerator.", shapes_video=True),
+        BeforeValidator(lambda name: _DTYPE_ALIASES.get(str(name).lower(), name)),
+        Option(
+            "Precision; auto uses float16 on accelerators and float32 on the CPU.",
+            shapes_video=True,
+        ),
     ] = "auto"
     offload: Annotated[
         Literal["none", "model", "sequential"],
-        Option("Networks (model) or layers (sequential) that wait in the CPU's memory."),
+        Option("Offload whole models (model) or single layers (sequential) to the CPU."),
     ] = "none"
     max_memory: Annotated[
         Annotated[int, BeforeValidator(parse_size), Field(gt=0)] | None,
-        Option("Limit of the device's memory, such as 8GB.", metavar="SIZE"),
+        Option("Memory (VRAM) budget, such as 8GB.", metavar="SIZE"),
     ] = None
     compile: Annotated[
         bool,
-        Option("Compile the blocks of the denoiser: a slow first step, then faster ones."),
+        Option(
+            "Apply torch.compile to the denoiser. The first step is slow, later steps are faster."
+        ),
     ] = False
     engine: Annotated[
         Literal["local", "ray"],
-        Option("What starts the processes: a launcher (local), or a Ray cluster."),
+        Option(
+            "Run locally (also under torchrun and similar launchers) or on a Ray cluster.",
+            section="Distributed inference",
+        ),
     ] = "local"
     workers: Annotated[
         Annotated[int, Field(ge=1)] | None,
-        Option("Actors on Ray (default: one for each GPU, or for each CPU)."),
+        Option("Number of Ray actors.", default="one per GPU, or one per CPU without GPUs"),
     ] = None
     deepspeed_config: Annotated[
         OptionalPath,
-        Option("DeepSpeed's JSON (configs/deepspeed/inference*.json).", metavar="FILE"),
+        Option("DeepSpeed JSON config; see configs/deepspeed/.", metavar="FILE"),
     ] = None
 
     pairs: ClassVar = {"resolution": ("height", "width")}
-    rivals: ClassVar = {
+    mutually_exclusive: ClassVar = {
         "prompt": ("infer_dataset.csv_path",),
         "infer_dataset.csv_path": ("prompt",),
         "motion": ("motion_prompt",),
@@ -356,16 +426,16 @@ class InferenceConfig(StrictConfig):
 
     @property
     def guidance(self) -> dict[str, Any]:
-        """The arguments of `demo_t2v.diffusion.guidance.make_guidance`, those that are not None."""
+        """The keyword arguments for `make_guidance`, omitting options that are None."""
         keys = (key for key in type(self).model_fields if "guidance_" in key)
         return {key: value for key in keys if (value := getattr(self, key)) is not None}
 
 
 class ResolvedConfig(InferenceConfig):
-    """The options of a run, of which none is left to the model's defaults.
+    """An `InferenceConfig` with the model's defaults filled in.
 
-    `model_zoo.model.ModelInfo.complete` makes it. The fields are those of `InferenceConfig`. A
-    `flow_shift` of None is that of the model's own scheduler.
+    Created by `ModelInfo.complete`. `flow_shift` may still be None, in which case the scheduler
+    keeps its configured shift.
     """
 
     if TYPE_CHECKING:
@@ -379,7 +449,7 @@ class ResolvedConfig(InferenceConfig):
 
 
 def schema_options(schema: type[BaseModel]) -> dict[str, tuple[FieldInfo, Option]]:
-    """The options of a schema by dotted key, in its order."""
+    """Return the options of a schema by dotted key, in declaration order."""
     return {
         key: (field, option)
         for key, field in fields_of(schema)
@@ -389,33 +459,33 @@ def schema_options(schema: type[BaseModel]) -> dict[str, tuple[FieldInfo, Option
 
 
 def inference_options() -> dict[str, tuple[FieldInfo, Option]]:
-    """The options of `InferenceConfig` by dotted key, in the order of the schema."""
+    """Return the options of `InferenceConfig` by dotted key, in declaration order."""
     return schema_options(InferenceConfig)
 
 
 def flag(key: str) -> str:
-    """The command line's flag of an option, such as `--steps` of `num_inference_steps`."""
+    """Return the CLI flag of an option, such as `--steps` for `num_inference_steps`."""
     _, option = inference_options()[key]
     return f"--{option.flag or key.replace('_', '-')}"
 
 
 def label(key: str) -> str:
-    """The page's name of an option, such as `Steps` of `num_inference_steps`."""
+    """Return the web UI label of an option, such as `Steps` for `num_inference_steps`."""
     _, option = inference_options()[key]
     return option.label or flag(key).removeprefix("--").replace("-", " ").capitalize()
 
 
 def video_settings(config: InferenceConfig) -> dict[str, Any]:
-    """The options that shape a video, as JSON values for the manifest.
+    """Return the options that affect a video's content, as JSON values for the manifest.
 
-    `guidance_interval` is the value of the intervals of content and motion that are None.
+    Content and motion guidance intervals that are None fall back to `guidance_interval`.
     """
-    shaping = {key for key, (_, option) in inference_options().items() if option.shapes_video}
+    keys = {key for key, (_, option) in inference_options().items() if option.shapes_video}
     if config.lora is not None:
-        shaping.add("lora_strength")
+        keys.add("lora_strength")
     if config.cache is not None:
-        shaping.add("cache_interval")
-    settings = config.model_dump(mode="json", include=shaping)
+        keys.add("cache_interval")
+    settings = config.model_dump(mode="json", include=keys)
     for key in ("content_guidance_interval", "motion_guidance_interval"):
         settings[key] = settings[key] or list(config.guidance_interval or ALL_NOISE_LEVELS)
     return settings

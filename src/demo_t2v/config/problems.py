@@ -1,4 +1,4 @@
-"""Says what is wrong with a configuration, and what would be right."""
+"""Conversion of pydantic validation errors to one-line messages."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from demo_t2v.core.messages import quoted, suggest
 
 
 def key_of(problem: ErrorDetails, tree: Any) -> str:
-    """The dotted key of an error in `tree`. Its location has the tags of unions, too.
+    """Return the dotted key in `tree` that a validation error refers to.
 
-    A tag may also be a key, as in `{type: folder, folder: clips}`.
+    Pydantic's error location also contains union tags, which must be skipped. A tag can have the
+    same name as a key, as in `{type: folder, folder: clips}`.
     """
     keys = []
     for number, step in enumerate(problem["loc"], start=1):
@@ -33,7 +34,7 @@ def key_of(problem: ErrorDetails, tree: Any) -> str:
 
 
 def describe(problem: ErrorDetails, key: str, kind: Any) -> str:
-    """The key, pydantic's message and the value."""
+    """Format a validation error as `key: message (got value)`."""
     message, value = problem["msg"].removeprefix("Value error, "), problem["input"]
     message = message.replace("a valid tuple", "a list such as [a, b]")
     if problem["type"] == "extra_forbidden":
@@ -47,7 +48,7 @@ def describe(problem: ErrorDetails, key: str, kind: Any) -> str:
 
 
 def _suggest(key: str, tag: str | int, kind: Any) -> str:
-    """A close name of a key, or all keys; of a union, those of the member with the tag."""
+    """Suggest a similar key or list the valid keys, using the union member that `tag` selects."""
     models = models_of(kind)
     tagged = [
         model

@@ -1,8 +1,8 @@
-"""Translates configuration files of the paper's release (github.com/PR-Ryan/DEMO).
+"""Translation of config files from the official code (github.com/PR-Ryan/DEMO).
 
-`t2v_inference_deepspeed.yaml` and `t2v_train_deepspeed.yaml` are read unchanged. Their settings of
-the networks and the noise process must match the published weights; other values are refused. What
-a file leaves out is as published. `pretrained` at its top names all files of the weights at once.
+`t2v_inference_deepspeed.yaml` and `t2v_train_deepspeed.yaml` load without changes. Their model and
+diffusion settings must match the official weights, and other values are rejected. Omitted keys use
+the official defaults. A top-level `pretrained` key specifies all weight files at once.
 """
 
 from __future__ import annotations
@@ -17,14 +17,18 @@ from demo_t2v.core.launch import world_size
 from demo_t2v.core.text_files import read_json
 
 Tree = Mapping[str, Any]
-_USED_OF_JSON: Final = {"optimizer.type", "optimizer.params.lr", "optimizer.params.weight_decay"}
-"""Keys of the optimizer in a DeepSpeed JSON that a training uses without DeepSpeed, too."""
+_USED_WITHOUT_DEEPSPEED: Final = {
+    "optimizer.type",
+    "optimizer.params.lr",
+    "optimizer.params.weight_decay",
+}
+"""Optimizer keys in a DeepSpeed config that also apply when training without DeepSpeed."""
 _TASKS: Final = {"inference_t2v_deepspeed": "generate", "train_t2v_deepspeed": "train"}
 _BLOCKS: Final = {
     *("TASK_TYPE", "Pretrain", "embedder", "motion_encoder", "clip_visual", "auto_encoder"),
     *("UNet", "Diffusion"),
 }
-"""Keys that identify a file of the release."""
+"""Top-level keys that identify a config as being in the official format."""
 _FIXED: Final[Mapping[str, Any]] = {
     "Diffusion.type": "DiffusionDDIM",
     "Diffusion.schedule": "linear_sd",
@@ -68,20 +72,22 @@ _FIXED: Final[Mapping[str, Any]] = {
     "mean": [0.5, 0.5, 0.5],
     "std": [0.5, 0.5, 0.5],
 }
-"""Settings of the published weights. Other values would change results."""
+"""Settings that the official weights require. Other values would change the results."""
 _IMPLIED: Final = {
     *("TASK_TYPE", "UNet.dim", "UNet.context_dim", "UNet.y_dim", "UNet.num_heads"),
     *("auto_encoder.ddconfig.ch", "Pretrain.inference", "motion_encoder.from_incomplete"),
     *("embedder.freeze", "motion_encoder.freeze", "clip_visual.freeze"),
 }
-"""Ignored keys: their values are read from the weights, or are always the same."""
+"""Keys that are skipped because their values are constant or are inferred from the weights."""
 _IGNORED: Final = {
     *("noise_strength", "lr", "weight_decay", "warmup_steps", "ema_decay", "betas", "eps"),
     "num_workers",
 }
-"""Keys of both projects that a training of the release does not read, or uses for something else
-(`num_workers`)."""
-_OTHERS: Final = {
+"""Keys that exist in both projects but have no effect in the official training code.
+
+The exception is `num_workers`, which has a different meaning there.
+"""
+_OTHER_KEYS: Final = {
     *("ENABLE", "alpha", "batch_size", "batch_sizes", "chunk_size", "ddim_timesteps"),
     *("decay_mode", "decoder_bs", "depth_clamp", "depth_std", "frame_lens", "freeze_unet"),
     *("guidances", "guide_scale", "img_dataset", "inference_list_path", "inference_seed"),
@@ -93,32 +99,41 @@ _OTHERS: Final = {
     *("video_motion_weight", "visual_inference", "visual_train", "vit_mean", "vit_out_dim"),
     *("vit_resolution", "vit_std", "viz_interval"),
 }
-"""The other keys of the release's files."""
+"""All remaining keys that appear in official configs."""
 _DATASETS: Final = ("infer_dataset", "train_dataset")
-_OWN_DATASETS: Final = "tools.datasets.video_datasets"
-"""Module of the classes that `train_dataset.type` may name."""
+_CUSTOM_DATASET_MODULE: Final = "tools.datasets.video_datasets"
+"""The module that defines the custom dataset classes named by `train_dataset.type`."""
 
 
 def is_release(tree: Tree) -> bool:
-    """Whether a configuration has the release's format."""
+    """Return whether a config is in the official format."""
     return bool(_BLOCKS & tree.keys())
 
 
 def is_release_key(dotted: str, fields: Collection[str]) -> bool:
-    """Whether a dotted key is one of the release's, and not one of `fields`."""
+    """Return whether a dotted key belongs to the official format and is not in `fields`."""
     head, _, rest = dotted.partition(".")
     if head in _DATASETS:
         return rest in ("video_folder", "sample_n_frames", "resolution", "is_image", "type")
-    return head not in fields and (head in _BLOCKS | _OTHERS or dotted in _FIXED)
+    return head not in fields and (head in _BLOCKS | _OTHER_KEYS or dotted in _FIXED)
 
 
 def translate(
     tree: Tree, fields: Collection[str], given: Collection[str]
 ) -> tuple[dict[str, Any], list[str]]:
-    """A configuration of the release with this project's keys, and notes for the log.
+    """Translate an official config to this project's keys.
 
-    `fields` are the keys of the target configuration, `given` those that the caller overrides.
-    Unknown keys stay for the caller to refuse. Raises UserError.
+    Args:
+        tree: The parsed official config.
+        fields: The top-level keys of the target config class.
+        given: The keys that the caller overrides.
+
+    Returns:
+        The translated config and a list of warnings to log. Unknown keys are kept so that
+        validation can reject them.
+
+    Raises:
+        UserError: If a setting is unsupported or a required file cannot be read.
     """
     command = "train" if "train_dataset" in fields else "generate"
     task = tree.get("TASK_TYPE")
@@ -127,7 +142,7 @@ def translate(
             f"is meant for `demo-t2v {_TASKS[task]}`" if task in _TASKS else "is not a DEMO task"
         )
         raise ConfigError(f"TASK_TYPE: {task} {problem}.")
-    flat = _flat(tree)
+    flat = _flatten(tree)
     for key, expected in _FIXED.items():
         if (value := flat.pop(key, expected)) != expected:
             raise ConfigError(
@@ -138,57 +153,65 @@ def translate(
     ignored = _IGNORED if command == "train" else {"deepspeed_config"} if not has_json else set()
     unused = [key for key in flat if key in ignored and flat[key] is not None]
     flat = {key: value for key, value in flat.items() if key not in ignored}
-    new = _inference(flat, given) if command == "generate" else _training(flat, given)
+    translated = (
+        _translate_inference(flat, given)
+        if command == "generate"
+        else _translate_training(flat, given)
+    )
     rest = {key: value for key, value in flat.items() if key not in _IMPLIED}
     shared = {key: value for key, value in rest.items() if key in fields}
-    heads = {*_BLOCKS, *_OTHERS, *_DATASETS} - shared.keys()
+    heads = {*_BLOCKS, *_OTHER_KEYS, *_DATASETS} - shared.keys()
     unused += [key for key in rest if key.partition(".")[0] in heads]
     unknown = {key: value for key, value in rest.items() if key not in unused}
     notes = [f"Ignoring keys that have no equivalent here: {', '.join(unused)}"] if unused else []
     if command == "train" and "deepspeed_config" in given:
-        notes += _only_with_deepspeed(tree.get("deepspeed_config"))
-    published = {key: value for key, value in new.items() if key not in shared.keys() - _OTHERS}
-    return shared | unknown | published, notes + _counts(tree, new)
+        notes += _deepspeed_only_warnings(tree.get("deepspeed_config"))
+    official = {
+        key: value for key, value in translated.items() if key not in shared.keys() - _OTHER_KEYS
+    }
+    return shared | unknown | official, notes + _step_count_warnings(tree, translated)
 
 
-def _inference(flat: dict[str, Any], given: Collection[str]) -> dict[str, Any]:
-    new: dict[str, Any] = {"guidance_scale": flat.pop("guidance_scale", 3.0)}
+def _translate_inference(flat: dict[str, Any], given: Collection[str]) -> dict[str, Any]:
+    translated: dict[str, Any] = {"guidance_scale": flat.pop("guidance_scale", 3.0)}
     if flat.pop("Pretrain.from_modelscope", False):
         raise ConfigError(
             "Pretrain.from_modelscope: true is only valid for training. Set it to false."
         )
-    files = _files(flat, "model")
+    files = _pop_weight_files(flat, "model")
     if "model" not in given:
-        new["model"] = _listed(files)
+        translated["model"] = _join_paths(files)
     name = flat.pop("deepspeed_config", None)
-    settings = {} if name is None else _flat(_read_json(name))
-    halved = [flat.pop("use_fp16", None), settings.get("fp16.enabled")]
-    if halved != [None, None]:
-        new["dtype"] = "float32" if False in halved else "auto"
-    if settings.get("zero_optimization.stage") == 3:  # else each GPU holds all of the weights
-        new["deepspeed_config"] = name
+    settings = {} if name is None else _flatten(_read_json(name))
+    fp16_flags = [flat.pop("use_fp16", None), settings.get("fp16.enabled")]
+    if fp16_flags != [None, None]:
+        translated["dtype"] = "float32" if False in fp16_flags else "auto"
+    if settings.get("zero_optimization.stage") == 3:  # otherwise the weights are not sharded
+        translated["deepspeed_config"] = name
     if "log_dir" in flat:
         name = flat.pop("model_name", None)
-        below = f"{name}_{_FIXED['infer_dataset.type']}" if name else ""
-        new["out"] = str(Path(flat.pop("log_dir"), below))
-    new["infer_dataset"] = {
+        subfolder = f"{name}_{_FIXED['infer_dataset.type']}" if name else ""
+        translated["out"] = str(Path(flat.pop("log_dir"), subfolder))
+    translated["infer_dataset"] = {
         "csv_path": flat.pop("infer_dataset.csv_path", None),
         "repeat_times": flat.pop("infer_dataset.repeat_times", 5),
     }
-    return new
+    return translated
 
 
-def _training(flat: dict[str, Any], given: Collection[str]) -> dict[str, Any]:
-    settings = _deepspeed(flat.get("deepspeed_config"), needed="deepspeed_config" not in given)
+def _translate_training(flat: dict[str, Any], given: Collection[str]) -> dict[str, Any]:
+    settings = _read_deepspeed_settings(
+        flat.get("deepspeed_config"), needed="deepspeed_config" not in given
+    )
     size, frames = flat.pop("resolution", [256, 256]), flat.pop("num_frames", 16)
     size = flat.pop("train_dataset.resolution", size)
     if not isinstance(size, list) or len(set(size)) != 1:
         raise ConfigError(f"resolution: Expected a square size such as [256, 256], but got {size}.")
-    new = settings | {
+    translated = settings | {
         "task": "denoiser",
         "resolution": size[0],
         "num_frames": flat.pop("train_dataset.sample_n_frames", frames),
-        "train_dataset": _dataset(flat),
+        "train_dataset": _translate_dataset(flat),
         "model": {"motion": True, "dropout": flat.pop("UNet.dropout", 0.1)},
         "gradient_checkpointing": flat.pop("UNet.use_checkpoint", False),
         "noise_strength": flat.pop("Diffusion.noise_strength", 0.0),
@@ -200,50 +223,57 @@ def _training(flat: dict[str, Any], given: Collection[str]) -> dict[str, Any]:
         "mixed_precision": "fp16" if flat.pop("use_fp16", True) else "no",
         "guidance_scale": flat.pop("guidance_scale", 9.0),
     }
-    files = _files(flat, "pretrained")
+    files = _pop_weight_files(flat, "pretrained")
     if not {"base", "clip", "autoencoder"} <= set(given):
-        new |= dict.fromkeys(("base", "clip", "autoencoder"), _listed(files))
-    for key in _COUNTED:
+        translated |= dict.fromkeys(("base", "clip", "autoencoder"), _join_paths(files))
+    for key in _STEP_COUNT_KEYS:
         if type(flat.get(key)) is int:
-            new[key] = -(-flat.pop(key) // settings.get("gradient_accumulation", 1))
-    return new
+            translated[key] = -(-flat.pop(key) // settings.get("gradient_accumulation", 1))
+    return translated
 
 
-_COUNTED: Final = ("num_steps", "save_ckp_interval", "log_interval")
-"""Keys that count micro-batches in the release, and steps here."""
+_STEP_COUNT_KEYS: Final = ("num_steps", "save_ckp_interval", "log_interval")
+"""Keys that count micro-batches in the official code but optimizer steps in this project."""
 
 
-def _counts(tree: Tree, new: Tree) -> list[str]:
-    """A note about the keys of `_COUNTED` that changed."""
-    changed = [key for key in _COUNTED if key in new and new[key] != tree[key]]
+def _step_count_warnings(tree: Tree, translated: Tree) -> list[str]:
+    """Return a warning about the step counts that were converted, if there are any."""
+    changed = [
+        key for key in _STEP_COUNT_KEYS if key in translated and translated[key] != tree[key]
+    ]
     if not changed:
         return []
-    changes = ", ".join(f"{key} {tree[key]} -> {new[key]}" for key in changed)
+    changes = ", ".join(f"{key} {tree[key]} -> {translated[key]}" for key in changed)
     return [
-        f"Converted micro-batch counts to optimizer steps ({new['gradient_accumulation']} "
+        f"Converted micro-batch counts to optimizer steps ({translated['gradient_accumulation']} "
         f"micro-batches per step): {changes}"
     ]
 
 
-def _dataset(flat: dict[str, Any]) -> dict[str, Any]:
-    """The data set: WebVid's, one of this project's types, or a class of `_OWN_DATASETS`."""
+def _translate_dataset(flat: dict[str, Any]) -> dict[str, Any]:
+    """Translate `train_dataset`, which names WebVid, a built-in dataset type or a custom class."""
     keys = [key for key in flat if key.startswith("train_dataset.")]
-    given = {key.partition(".")[2]: flat.pop(key) for key in keys}
-    kind, fps = given.pop("type", "WebVid10M"), flat.pop("sample_fps", 3)
+    args = {key.partition(".")[2]: flat.pop(key) for key in keys}
+    kind, fps = args.pop("type", "WebVid10M"), flat.pop("sample_fps", 3)
     if kind == "WebVid10M":
-        given["video_dir"] = given.pop("video_folder", None)
-        given = {"sample_fps": fps, "repeat_frames": True} | given
-        return {"type": "webvid"} | {k: v for k, v in given.items() if v is not None}
+        args["video_dir"] = args.pop("video_folder", None)
+        args = {"sample_fps": fps, "repeat_frames": True} | args
+        return {"type": "webvid"} | {k: v for k, v in args.items() if v is not None}
     if kind.islower():
-        return {"type": kind} | given
-    return {"type": "custom", "class": f"{_OWN_DATASETS}:{kind}", "sample_fps": fps, "args": given}
+        return {"type": kind} | args
+    return {
+        "type": "custom",
+        "class": f"{_CUSTOM_DATASET_MODULE}:{kind}",
+        "sample_fps": fps,
+        "args": args,
+    }
 
 
-def _files(flat: dict[str, Any], key: str) -> list[str]:
-    """The files of the denoiser, the autoencoder, OpenCLIP and, for DEMO, the motion encoder.
+def _pop_weight_files(flat: dict[str, Any], key: str) -> list[str]:
+    """Pop the paths of the UNet, VAE and OpenCLIP weights, plus the motion encoder for DEMO.
 
-    A file that is not given is "". The value of `key` may stand in place of the first, or of all.
-    Raises ConfigError.
+    Unspecified paths are returned as "". The value of `key` replaces the UNet path and may itself
+    list all files. Raises ConfigError if the paths are inconsistent.
     """
     keys = ("Pretrain.resume_checkpoint", "auto_encoder.pretrained", "embedder.pretrained")
     denoiser, autoencoder, clip = (flat.pop(key, "") for key in keys)
@@ -263,15 +293,15 @@ def _files(flat: dict[str, Any], key: str) -> list[str]:
 
 
 def checked_paths(names: str) -> str:
-    """The value of `pretrained`. Raises ConfigError for a path that was edited and is not there.
+    """Return a `pretrained` value unchanged, or raise ConfigError if a custom path is missing.
 
-    The published files may also be in a clone of their repository or in the hub's cache, and a name
-    that is no path may be that of a model.
+    The default paths are not checked, because the official files may also be in a clone of their
+    repository or in the Hub cache. Values that do not look like paths may be model names.
     """
     for path in map(Path, names.split(",")):
         is_path = path.suffix in (".pth", ".bin") or path.parts[:1] == ("models",)
-        published = path.suffix and path.parent.name in ("demo", "modelscopet2v")
-        if is_path and not published and not path.exists():
+        official = path.suffix and path.parent.name in ("demo", "modelscopet2v")
+        if is_path and not official and not path.exists():
             raise ConfigError(
                 f"pretrained: {path} does not exist. Run `bash models/download.sh` to create "
                 "models/demo and models/modelscopet2v."
@@ -279,8 +309,8 @@ def checked_paths(names: str) -> str:
     return names
 
 
-def _listed(files: list[str]) -> str:
-    """The `model` value for these files: their names with commas between them."""
+def _join_paths(files: list[str]) -> str:
+    """Join weight file paths with commas to form the value of `model`."""
     if not files[0]:
         raise ConfigError(
             "Pretrain.resume_checkpoint is missing. Set it to the path of the UNet checkpoint."
@@ -288,34 +318,37 @@ def _listed(files: list[str]) -> str:
     return ",".join(map(str, files)).rstrip(",")
 
 
-def _deepspeed(name: Any, needed: bool) -> dict[str, Any]:
-    """The keys of a training that the release reads from its DeepSpeed JSON.
+def _read_deepspeed_settings(name: Any, needed: bool) -> dict[str, Any]:
+    """Return the training settings that the official code reads from its DeepSpeed config.
 
-    Raises UserError if the file is needed and cannot be read.
+    Raises UserError if the file is required but cannot be read.
     """
     if not isinstance(name, str) or not (needed or Path(name).is_file()):
         return {}
     settings = _read_json(name)
-    flat = _flat(settings)
+    flat = _flatten(settings)
     size = flat.get("train_micro_batch_size_per_gpu")
     accumulation = flat.get("gradient_accumulation_steps", 1)
     accumulation = accumulation if type(accumulation) is int else 1
-    new = {"gradient_accumulation": accumulation, "lr": flat.get("optimizer.params.lr", 1e-3)}
-    new["weight_decay"] = flat.get("optimizer.params.weight_decay", 0.0)
+    translated = {
+        "gradient_accumulation": accumulation,
+        "lr": flat.get("optimizer.params.lr", 1e-3),
+    }
+    translated["weight_decay"] = flat.get("optimizer.params.weight_decay", 0.0)
     if type(size) is int:
-        new["batch_size"] = size * accumulation * world_size()
+        translated["batch_size"] = size * accumulation * world_size()
     if type(clipping := flat.get("gradient_clipping")) in (int, float):
-        new["grad_clip"] = clipping
+        translated["grad_clip"] = clipping
     if "scheduler" not in settings:
-        new |= {"lr_schedule": "constant", "warmup_steps": 0}
-    return new
+        translated |= {"lr_schedule": "constant", "warmup_steps": 0}
+    return translated
 
 
-def _only_with_deepspeed(name: Any) -> list[str]:
-    """A note about the keys of a DeepSpeed JSON that a training without DeepSpeed does not use."""
+def _deepspeed_only_warnings(name: Any) -> list[str]:
+    """Return a warning about DeepSpeed config keys that are ignored without DeepSpeed."""
     if not isinstance(name, str) or not Path(name).is_file():
         return []
-    keys = _flat(_read_json(name)).keys() - _USED_OF_JSON
+    keys = _flatten(_read_json(name)).keys() - _USED_WITHOUT_DEEPSPEED
     unused = sorted(key for key in keys if key.startswith(("optimizer.", "scheduler.")))
     return (
         [f"Ignoring keys in {name} that require DeepSpeed: {', '.join(unused)}"] if unused else []
@@ -323,15 +356,15 @@ def _only_with_deepspeed(name: Any) -> list[str]:
 
 
 def _read_json(name: str) -> dict[str, Any]:
-    """The object in a JSON file; empty for another value. Raises UserError."""
+    """Read a JSON object from a file, or return an empty dict for any other JSON value."""
     settings = read_json(Path(name))
     return settings if isinstance(settings, dict) else {}
 
 
-def _flat(tree: Tree, prefix: str = "") -> dict[str, Any]:
-    """The leaves of a tree by dotted key."""
+def _flatten(tree: Tree, prefix: str = "") -> dict[str, Any]:
+    """Flatten a nested dict to a dict with dotted keys."""
     flat: dict[str, Any] = {}
     for key, value in tree.items():
         dotted = f"{prefix}{key}"
-        flat |= _flat(value, f"{dotted}.") if isinstance(value, dict) else {dotted: value}
+        flat |= _flatten(value, f"{dotted}.") if isinstance(value, dict) else {dotted: value}
     return flat

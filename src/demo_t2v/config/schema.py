@@ -1,4 +1,4 @@
-"""Schemas of configurations: their options, and the names of their keys."""
+"""The base class for configs, option metadata, and helpers for resolving key names."""
 
 from __future__ import annotations
 
@@ -15,18 +15,24 @@ from pydantic.fields import FieldInfo
 from demo_t2v.config.yaml_text import ConfigError, resolve_scalars
 from demo_t2v.core.messages import quoted
 
-_POWER: Final = re.compile(r"\d+(\.\d+)?[eE]\+?\d+")
-"""A large number such as 1e5."""
+_SCIENTIFIC: Final = re.compile(r"\d+(\.\d+)?[eE]\+?\d+")
+"""A number in scientific notation with a non-negative exponent, such as 1e5."""
 
 
 @dataclass(frozen=True)
 class Option:
-    """How the command line, the page and the documents present a field.
+    """Metadata that describes how a config field appears in the CLI, the web UI and the docs.
 
-    `flag` is the name of the command line's flag without dashes (default: the field's name), and
-    `label` the page's label (default: from the flag). Fields that shape the video are stored in its
-    manifest entry. `section` is the heading in a command's help of this option and of those after
-    it, up to the next heading.
+    Attributes:
+        help: Description of the option.
+        flag: CLI flag without the leading dashes. Defaults to the field name.
+        metavar: Placeholder for the value in `--help`.
+        shapes_video: Whether the option affects the video and is therefore stored in the manifest.
+        label: Label in the web UI. Derived from the flag by default.
+        section: Title of the `--help` group that starts with this option and extends to the next
+            option that sets a section.
+        default: Description of the default, shown instead of the field's default value.
+        common: Whether `generate --help` lists the option among the common options at the top.
     """
 
     help: str
@@ -35,29 +41,42 @@ class Option:
     shapes_video: bool = False
     label: str = ""
     section: str = ""
+    default: str = ""
+    common: bool = False
 
 
 class Aliases(tuple[str, ...]):
-    """Other names of a field, from the release: `Annotated[int, Aliases("max_frames")]`."""
+    """Alternative names for a field, as in `Annotated[int, Aliases("max_frames")]`."""
 
     def __new__(cls, *names: str) -> Aliases:
         return super().__new__(cls, names)
 
 
 class StrictConfig(BaseModel):
-    """A frozen configuration without unknown keys."""
+    """Base class for immutable configs that reject unknown keys."""
 
     model_config = ConfigDict(
         extra="forbid", frozen=True, protected_namespaces=(), allow_inf_nan=False
     )
 
     pairs: ClassVar[Mapping[str, tuple[str, str]]] = {}
-    """Keys whose value is a list of two, with the fields that get one element each."""
-    rivals: ClassVar[Mapping[str, tuple[str, ...]]] = {}
-    """Dotted keys, each with those that cannot be given beside it."""
+    """Shorthand keys that accept a two-element list, mapped to the two fields they set."""
+    mutually_exclusive: ClassVar[Mapping[str, tuple[str, ...]]] = {}
+    """Maps a dotted key to the keys that it cannot be combined with."""
+    rivals: ClassVar[Mapping[str, tuple[str, ...]]] = mutually_exclusive
+    """Alias of `mutually_exclusive`. Subclasses may define or read either name."""
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        """Keep `mutually_exclusive` and `rivals` in sync. The most derived definition wins."""
+        super().__init_subclass__(**kwargs)
+        for base in cls.__mro__:
+            if defined := [name for name in ("mutually_exclusive", "rivals") if name in vars(base)]:
+                if base is cls or not issubclass(base, StrictConfig):  # bases are already in sync
+                    cls.mutually_exclusive = cls.rivals = vars(base)[defined[0]]
+                return
 
     def __getattr__(self, name: str) -> Any:
-        """Values by their other names, such as `guide_scale` or `resolution`."""
+        """Look up a field by an alias, such as `guide_scale` or `resolution`."""
         for key, field in type(self).model_fields.items():
             if name in aliases_of(field):
                 return getattr(self, key)
@@ -67,7 +86,7 @@ class StrictConfig(BaseModel):
         return super().__getattr__(name)  # type: ignore[misc]
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
-        """A copy with other values, by any of their names, unchecked."""
+        """Return a copy with `update` applied. Aliases are accepted; values are not validated."""
         changes = canonical_keys(update, type(self))[0] if update else None
         return super().model_copy(update=changes, deep=deep)
 
@@ -79,22 +98,30 @@ class StrictConfig(BaseModel):
         tree = nested(canonical_keys(data, cls)[0])
         for key in tree.keys() & cls.model_fields.keys():
             value, annotation = str(tree[key]), cls.model_fields[key].annotation
-            if value.lower() in choices(annotation):  # `DDIM` is `ddim`
+            if value.lower() in choices(annotation):  # choices are case-insensitive
                 tree[key] = value.lower()
-            elif _POWER.fullmatch(value) and not is_text(annotation):
-                tree[key] = float(value)  # pydantic reads no int in `1e5`
+            elif _SCIENTIFIC.fullmatch(value) and not is_text(annotation):
+                tree[key] = float(value)  # pydantic cannot parse "1e5" as an int
         return tree
 
 
 def canonical_keys(
     tree: Mapping[str, Any], kind: Any, source: str = ""
 ) -> tuple[dict[str, Any], dict[str, str]]:
-    """The tree with other names at its top level replaced, and the written key of each field.
+    """Replace top-level aliases and flag names in `tree` with field names.
 
-    These are aliases, and the names of flags. That of a field of an inner model becomes a dotted
-    key, which `nested` takes apart.
-    `kind` is a `StrictConfig` or a union of them. Raises ConfigError, whose message begins with
-    `source`, for a field with two keys, and for a pair that is not a list of two.
+    The flag of a nested field becomes a dotted key, which `nested` can expand.
+
+    Args:
+        tree: Config values by key.
+        kind: A `StrictConfig` subclass or a union of subclasses.
+        source: Origin of the values, used as the prefix of error messages.
+
+    Returns:
+        The renamed tree, and a mapping from each field name to the key that the user wrote.
+
+    Raises:
+        ConfigError: If a field is set under two names, or a pair is not a two-element list.
     """
     names = key_names(kind)
     canonical: dict[str, Any] = {}
@@ -120,7 +147,7 @@ def canonical_keys(
 
 
 def key_names(kind: Any) -> dict[str, tuple[str, ...]]:
-    """The fields of each name of a key, with `_` for dashes."""
+    """Map every accepted key name, with dashes replaced by underscores, to the fields it sets."""
     names: dict[str, tuple[str, ...]] = {}
     for model in models_of(kind):
         names |= getattr(model, "pairs", {})
@@ -132,17 +159,17 @@ def key_names(kind: Any) -> dict[str, tuple[str, ...]]:
 
 
 def plain_name(name: object) -> str:
-    """The name of a key as `key_names` has it, for one that is written in another way."""
+    """Normalize a key to the lowercase, underscored form that `key_names` uses."""
     return str(name).lower().replace("-", "_")
 
 
 def is_key(name: str, kind: Any) -> bool:
-    """Whether a name is that of a key of `kind`, or similar to one."""
+    """Return whether `name` equals or closely resembles a key of `kind`."""
     return bool(get_close_matches(name, key_names(kind), n=1))
 
 
 def nested(tree: dict[str, Any], source: str = "") -> dict[str, Any]:
-    """The tree with the values of dotted keys below their parents. Raises ConfigError."""
+    """Expand dotted keys into nested dicts, in place. Raises ConfigError on conflicts."""
     dotted = [key for key in tree if isinstance(key, str) and "." in key]
     values = [(key, tree.pop(key)) for key in dotted]
     for key, value in values:
@@ -157,21 +184,21 @@ def nested(tree: dict[str, Any], source: str = "") -> dict[str, Any]:
 
 
 def aliases_of(field: FieldInfo) -> tuple[str, ...]:
-    """The other names of a field."""
+    """Return the aliases of a field."""
     return tuple(
         name for aliases in field.metadata if isinstance(aliases, Aliases) for name in aliases
     )
 
 
 def choices(annotation: Any) -> list[Any]:
-    """The values of the literals in a type."""
+    """Return the values of all `Literal` types in an annotation."""
     if get_origin(annotation) is Literal:
         return [*get_args(annotation)]
     return [value for member in get_args(annotation) for value in choices(member)]
 
 
 def is_text(annotation: Any) -> bool:
-    """Whether a field of this type takes a text as it is."""
+    """Return whether a field with this annotation accepts a string verbatim."""
     if annotation in (str, Path):
         return True
     if get_origin(annotation) is Literal:
@@ -181,28 +208,28 @@ def is_text(annotation: Any) -> bool:
 
 
 def assign(tree: dict[str, Any], dotted: str, value: Any) -> None:
-    """Set tree[a][b] = value for the key a.b."""
+    """Set `tree[a][b] = value` for the dotted key `a.b`."""
     *parents, last = dotted.split(".")
     for parent in parents:
-        below = {} if tree.get(parent) is None else tree[parent]
-        if not isinstance(below, dict):
+        child = {} if tree.get(parent) is None else tree[parent]
+        if not isinstance(child, dict):
             raise ConfigError(f"Cannot set {dotted} because {parent} is not a mapping.")
-        tree[parent] = dict(below)  # a YAML alias names the same object
+        tree[parent] = dict(child)  # copy, because YAML aliases share one object
         tree = tree[parent]
     tree[last] = value
 
 
-def fields_of(kind: Any, above: str = "") -> Iterator[tuple[str, FieldInfo]]:
-    """The fields of a model or a union of models by dotted key, each before those below it."""
+def fields_of(kind: Any, prefix: str = "") -> Iterator[tuple[str, FieldInfo]]:
+    """Yield `(dotted key, field)` for a model or a union of models, parents before children."""
     for model in models_of(kind):
         for name, field in model.model_fields.items():
-            key = f"{above}{field.alias or name}"
+            key = f"{prefix}{field.alias or name}"
             yield key, field
             yield from fields_of(field.annotation, f"{key}.")
 
 
 def models_of(kind: Any) -> list[type[BaseModel]]:
-    """The models of `kind`, which is a model or a union of models."""
+    """Return the pydantic models in `kind`, which is a model or a union of models."""
     if isinstance(kind, type):
         return [kind] if issubclass(kind, BaseModel) else []
     return [*dict.fromkeys(model for member in get_args(kind) for model in models_of(member))]

@@ -1,4 +1,4 @@
-"""Values of options as people write them: sizes, intervals, motion prompts, seeds."""
+"""Parsers and validators for option values: sizes, intervals, motion prompts and seeds."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ _SIZE: Final = re.compile(r"(\d{1,18}(?:\.\d+)?)\s*([KMGT])(?:(i?)B)?", re.ASCII
 _TIME: Final = r"\s*(?:frames?\s*)?\d[\d.,\s\u2013s-]*:(?!\d)"
 _TIMELINE: Final = re.compile(_TIME, re.IGNORECASE)
 _NEXT_ENTRY: Final = re.compile(rf";(?={_TIME}|\s*$)", re.IGNORECASE)
-"""The end of an entry `FRAME: PROMPT` of a timeline, where another one or nothing follows."""
+"""A semicolon that ends a `FRAME: PROMPT` entry, followed by another entry or by nothing."""
 MAX_MOTION_PROMPT_LENGTH: Final = 100_000
-"""Characters in a motion prompt, which may be a timeline."""
+"""Maximum length in characters of a motion prompt or timeline."""
 
 
 def parse_size(text: Any) -> Any:
-    """Bytes of a size such as 8GB (8 * 10^9), 512MB or 7.5GiB (7.5 * 2^30); an int is bytes."""
+    """Convert a size such as 8GB (8 * 10^9) or 7.5GiB (7.5 * 2^30) to bytes. Integers are bytes."""
     if isinstance(text, UnquotedScalar) and re.fullmatch(r"\d{1,18}", text, re.ASCII):
         return int(text)
     if isinstance(text, int) and not isinstance(text, bool):
@@ -38,8 +38,8 @@ def parse_size(text: Any) -> Any:
 
 
 def check_device(name: str) -> str:
-    """The name of a device in small letters. Raises ValueError for one that cannot be."""
-    # torch knows its devices, but takes seconds to load; none is called gpu.
+    """Return the lowercased device name. Raises ValueError if the name is malformed."""
+    # Only check the syntax, because importing torch takes seconds. "gpu" is never a valid device.
     name = name.lower()
     if not re.fullmatch(r"(?!gpu\b)[a-z]+(:\d{1,4})?", name, re.ASCII):
         raise ValueError(
@@ -49,7 +49,7 @@ def check_device(name: str) -> str:
 
 
 def check_motion(texts: tuple[str, ...]) -> tuple[str, ...]:
-    """The texts. Raises ValueError if they are too long together."""
+    """Return `texts` unchanged. Raises ValueError if their total length exceeds the limit."""
     if (length := sum(map(len, texts))) > MAX_MOTION_PROMPT_LENGTH:
         raise ValueError(
             f"The motion prompts contain {length:,} characters, but the limit is "
@@ -59,16 +59,17 @@ def check_motion(texts: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def motion_text(value: Any) -> Any:
-    """The text of a motion prompt: JSON in place of keys and lists."""
+    """Serialize a motion prompt given as a dict or list to JSON. Other values pass through."""
     is_text = not isinstance(value, (dict, list, tuple))
     return value if is_text else json.dumps(value, ensure_ascii=False, default=str)
 
 
 def motion_texts(value: Any) -> Any:
-    """The texts of a timeline, which are item together: entries `FRAME: PROMPT`, or any others.
+    """Normalize the value of the `motion` option to a list of strings.
 
-    Keys become entries, too, unless a text in them has a sign that ends an entry. Manifests have
-    the texts, and a video is made again if they differ.
+    Timelines are split into `FRAME: PROMPT` entries. A mapping is converted to such entries too,
+    unless one of its prompts contains a separator character. The result must stay stable: it is
+    stored in manifests, and a video is regenerated if the stored value differs.
     """
     if isinstance(value, str):
         texts = _NEXT_ENTRY.split(value) if _TIMELINE.match(value) else [value]
@@ -76,7 +77,7 @@ def motion_texts(value: Any) -> Any:
     if not isinstance(value, (dict, list, tuple)):
         return value
     if isinstance(value, list):
-        value = [item for item in value if item is not None]  # a dash without a text
+        value = [item for item in value if item is not None]  # skip empty YAML list items
     if all(isinstance(item, str) for item in value) and not isinstance(value, dict):
         return [text for item in value for text in motion_texts(item)]
     mappings = [value] if isinstance(value, dict) else value
@@ -94,8 +95,8 @@ def motion_texts(value: Any) -> Any:
     return [motion_text(value)]
 
 
-def _interval(value: Any) -> Any:
-    """Two numbers of a text such as `0.3-1`, or of a list with one such text."""
+def _parse_interval(value: Any) -> Any:
+    """Split a range such as `0.3-1`, optionally wrapped in a list, into its two bounds."""
     if isinstance(value, (list, tuple)) and len(value) == 1:
         (value,) = value
     if not isinstance(value, str):
@@ -118,14 +119,14 @@ def _check_interval(interval: tuple[float, float]) -> tuple[float, float]:
 
 NoiseLevel = Annotated[float, Field(ge=0, le=1)]
 Interval = Annotated[
-    tuple[NoiseLevel, NoiseLevel], BeforeValidator(_interval), AfterValidator(_check_interval)
+    tuple[NoiseLevel, NoiseLevel], BeforeValidator(_parse_interval), AfterValidator(_check_interval)
 ]
-"""Lowest and highest noise level, as fractions of the training's timesteps."""
+"""The lowest and highest noise level, as fractions of the number of training timesteps."""
 ALL_NOISE_LEVELS: Final = (0.0, 1.0)
 
 
 def drawn_seed(value: Any) -> Any:
-    """A random seed for -1, which a line tells."""
+    """Replace a seed of -1 with a random seed, and log the seed that was chosen."""
     if str(value).strip() != "-1":
         return value
     if world_size() > 1:
@@ -138,5 +139,5 @@ def drawn_seed(value: Any) -> Any:
 
 
 def as_list(value: Any) -> Any:
-    """A single text as a list."""
+    """Wrap a single string in a list."""
     return [value] if isinstance(value, str) else value

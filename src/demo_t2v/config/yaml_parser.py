@@ -1,7 +1,7 @@
-"""YAML whose unquoted scalars stay texts.
+"""A YAML parser that leaves unquoted scalars as strings.
 
-YAML 1.1 reads `no` as a boolean and `2026-11-28` as a date. Here an unquoted scalar is a text until
-the type of its field converts it.
+YAML 1.1 reads `no` as a boolean and `2026-11-28` as a date. This parser defers the conversion so
+that the type of the config field can decide.
 """
 
 from __future__ import annotations
@@ -15,26 +15,26 @@ import yaml
 from demo_t2v.config.yaml_text import ConfigError, UnquotedScalar
 
 _MAX_VALUES: Final = 1_000_000
-"""Values that a YAML text may stand for. An alias stands for all those of its anchor."""
+"""Maximum number of values in a document after expanding aliases."""
 
 
 _TAB: Final = re.compile(r"(?<=\S)( *\t)+")
-"""Tabs behind a text, which the library takes for bad YAML."""
+"""Tabs that follow other text on a line, which PyYAML rejects."""
 _IN_CURLY_QUOTES: Final = re.compile("[\u201c\u201e]([^\u201c-\u201e]*)[\u201c\u201d]")
 _UNQUOTED: Final = re.compile(r"""\s*(- )?[\w-]+:\s+(["'@%*&!`].|.*:\s)""")
-"""A line whose value has signs that are part of YAML."""
+"""A line whose value contains YAML syntax characters and therefore needs quotes."""
 
 
 class _Loader(yaml.SafeLoader):
-    """Reads unquoted scalars as `UnquotedScalar`, and empty ones, `null` and `None` as None."""
+    """A loader that yields `UnquotedScalar`s, and None for `null`, `None` and empty values."""
 
-    yaml_implicit_resolvers = {  # noqa: RUF012 (the library's attribute)
+    yaml_implicit_resolvers = {  # noqa: RUF012 (overrides a PyYAML attribute)
         letter: [(tag, pattern) for tag, pattern in resolvers if tag.endswith((":null", ":merge"))]
         for letter, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
     }
 
     def get_single_node(self) -> yaml.Node | None:
-        """The content. Its aliases may not stand for too many values."""
+        """Return the root node, rejecting documents whose aliases expand to too many values."""
         node: yaml.Node | None = super().get_single_node()
         if node is not None and _count_values(node, {}) > _MAX_VALUES:
             problem = f"YAML aliases expand to more than {_MAX_VALUES:,} values."
@@ -43,7 +43,7 @@ class _Loader(yaml.SafeLoader):
 
     def text(self, node: yaml.ScalarNode) -> str:
         value: str = self.construct_scalar(node)
-        if inner := _IN_CURLY_QUOTES.fullmatch(value):  # of a word processor
+        if inner := _IN_CURLY_QUOTES.fullmatch(value):  # inserted by word processors
             return inner[1]
         return UnquotedScalar(value) if node.style is None else value
 
@@ -62,11 +62,11 @@ class _Loader(yaml.SafeLoader):
 
 
 def _count_values(node: yaml.Node, counted: dict[int, int]) -> int:
-    """How many values a node has, its aliases' too; infinitely many if it has itself."""
+    """Count the values under a node, expanding aliases. A recursive alias exceeds the limit."""
     if isinstance(node, yaml.ScalarNode):
         return 1
     if id(node) not in counted:
-        counted[id(node)] = _MAX_VALUES + 1  # for an alias within it
+        counted[id(node)] = _MAX_VALUES + 1  # returned if the node refers to itself
         is_mapping = isinstance(node, yaml.MappingNode)
         inner = chain(*node.value) if is_mapping else node.value
         counted[id(node)] = 1 + sum(_count_values(value, counted) for value in inner)
@@ -78,22 +78,22 @@ _Loader.add_implicit_resolver("tag:yaml.org,2002:null", re.compile("None$"), ["N
 
 
 def parse(text: str, source: str) -> Any:
-    """The content of a YAML text, with `UnquotedScalar`s. Raises ConfigError about `source`."""
+    """Parse a YAML string. Raises ConfigError with `source` as the message prefix."""
     text = text.expandtabs() if text.lstrip()[:1] in ("{", "[") else _TAB.sub(" ", text)
     try:
         return yaml.load(text, _Loader)
     except yaml.MarkedYAMLError as error:
         mark: Any = error.problem_mark
         problem = str(error.problem)
-        if type(error) is not yaml.MarkedYAMLError:  # the library's own
+        if type(error) is not yaml.MarkedYAMLError:  # raised by PyYAML rather than by `_Loader`
             problem = f"Invalid YAML.{_hint(text, mark, problem)}"
         raise ConfigError(f"{source}, line {mark.line + 1}: {problem}") from None
-    except Exception:  # of any kind, for a tag such as !!int before another value
+    except Exception:  # a mismatched tag such as `!!int abc` can raise anything
         raise ConfigError(f"{source}: Invalid YAML.") from None
 
 
 def _hint(text: str, mark: yaml.Mark, problem: str) -> str:
-    """What would be right, for the mistakes of word processors and of paths of Windows."""
+    """Suggest a fix for common mistakes, such as tab indentation or quoted Windows paths."""
     line = "".join(text.splitlines()[mark.line : mark.line + 1])
     if line[: mark.column + 1].endswith("\t"):
         return " Indent with spaces, not tabs."

@@ -1,4 +1,4 @@
-"""The types of fields, which convert the unquoted scalars of YAML (`config.yaml_parser`)."""
+"""Field types that convert the unquoted scalars produced by `config.yaml_parser`."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from demo_t2v.core.errors import UserError
 
 
 class ConfigError(UserError):
-    """A configuration that cannot be used."""
+    """Raised when a config is unreadable or invalid."""
 
 
 class UnquotedScalar(str):
-    """A YAML scalar without quotes, unconverted."""
+    """An unquoted YAML scalar that has not been converted to a type yet."""
 
 
 def resolve_scalars(value: Any) -> Any:
-    """The value with the types of YAML 1.1, for a field of any type: `no` is False, `3` an int."""
+    """Recursively apply YAML 1.1 typing, so that `no` becomes False and `3` becomes an int."""
     if isinstance(value, UnquotedScalar):
         try:
             return yaml.safe_load(value)
@@ -35,13 +35,13 @@ def resolve_scalars(value: Any) -> Any:
 
 
 def none_if_off(value: Any) -> Any:
-    """None for an unquoted `no`, `off`, `false`, `none` or empty value; else the value."""
+    """Convert False and unquoted `no`, `off`, `false`, `none` or empty values to None."""
     off = isinstance(value, UnquotedScalar) and value.lower() in ("", "no", "off", "false", "none")
     return None if off or value is False else value
 
 
 def expand_path(value: Any) -> Any:
-    """The path or name with the values of `$NAME`, `${NAME}`, and a leading `~` or `~user`."""
+    """Expand `$NAME`, `${NAME}` and a leading `~` or `~user` in a path or name."""
     if not isinstance(value, (str, Path)):
         return value
     text = str(value)
@@ -52,12 +52,12 @@ def expand_path(value: Any) -> Any:
         raise PydanticCustomError("path", f"The path contains a control character. {hint}")
     slashes = text.replace("\\", "/")
     if not os.path.exists(text) and os.path.exists(slashes):  # noqa: PTH110 (never raises)
-        text = slashes  # written on Windows
-    is_there = os.path.exists(text)  # noqa: PTH110, such as a folder `cash$money`
-    for name in [] if is_there else _VARIABLE.findall(text):
+        text = slashes  # a Windows-style path
+    exists = os.path.exists(text)  # noqa: PTH110 (a real name may contain `$`)
+    for name in [] if exists else _VARIABLE.findall(text):
         if name.strip("{}") not in os.environ:
             raise PydanticCustomError("path", f"The environment variable ${name} is not set")
-    # No `Path`: a name may be a URL, or several files with commas between them.
+    # Return a string rather than a `Path`: the value may be a URL or a comma-separated list.
     return ",".join(map(os.path.expanduser, os.path.expandvars(text).split(",")))
 
 
@@ -66,4 +66,4 @@ AnyKeys = dict[str, Annotated[Any, BeforeValidator(resolve_scalars)]]
 ExpandedPath = Annotated[Path, BeforeValidator(expand_path)]
 OptionalPath = Annotated[ExpandedPath | None, BeforeValidator(none_if_off)]
 PathOrName = Annotated[str, BeforeValidator(expand_path)]
-"""A path, a model's name, a repository or a URL."""
+"""A path, model name, Hub repository ID or URL."""

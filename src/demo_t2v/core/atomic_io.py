@@ -1,7 +1,8 @@
-"""Atomic, durable writes of files and folders, and messages about paths that cannot be used.
+"""Atomic, durable writes of files and folders, and error messages for unusable paths.
 
-A disk must store files and rename them. It need not have locks, modes or times, sync folders, or
-rename over an existing file: shares and disks of clusters often do not.
+The file system only needs to support creating and renaming files. Network and cluster file systems
+often lack locks, permissions, timestamps, directory syncs or renaming over an existing file, so
+none of these are required.
 """
 
 from __future__ import annotations
@@ -22,17 +23,17 @@ from typing import Final
 from demo_t2v.core.errors import UserError
 
 FRAMES: Final = "[0-9]*.png"
-"""Pattern of the files of a video that is written as a folder of frames."""
-_LOST: Final = (errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
-"""Errors of a disk that is full or broken."""
-_TAKEN: Final = (errno.EEXIST, errno.ENOTEMPTY, errno.ENOTDIR)
-"""Errors of a folder that cannot be renamed, as something is there."""
+"""Glob pattern for the frames of a video that is saved as a folder of images."""
+_DISK_ERRORS: Final = (errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+"""Error codes that indicate a full or failing disk."""
+_EXISTS_ERRORS: Final = (errno.EEXIST, errno.ENOTEMPTY, errno.ENOTDIR)
+"""Error codes that indicate that the target of a rename already exists."""
 _MAX_NAME_LENGTH: Final = 100
-"""Bytes of a name that a temporary name repeats; encrypted disks allow 143 in all."""
+"""Longest name, in bytes, to embed in a temporary name. Encrypted disks allow 143 in total."""
 
 
 def describe_broken_link(file: Path) -> str:
-    """Message about the broken symbolic link that `file` is or lies below; "" without one."""
+    """Describe the broken symlink at `file` or one of its parents. Return "" if there is none."""
     for path in (file, *file.parents):
         if os.path.islink(path) and not os.path.exists(path):  # noqa: PTH110, PTH114 (never raise)
             location = "" if path == file else f" at {path}"
@@ -41,12 +42,12 @@ def describe_broken_link(file: Path) -> str:
 
 
 def reason(error: OSError, file: Path) -> str:
-    """Message about why a file cannot be read or written."""
+    """Return a short explanation of why `file` could not be read or written."""
     return describe_broken_link(file) or error.strerror or str(error)
 
 
 def make_folder(folder: Path) -> None:
-    """Make a folder and its missing parents. Raises UserError."""
+    """Create a folder and any missing parents. Raises UserError on failure."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except (FileExistsError, NotADirectoryError):
@@ -60,7 +61,7 @@ def make_folder(folder: Path) -> None:
 
 
 def check_folder(folder: Path) -> None:
-    """Raise UserError for a folder in which no file can be made."""
+    """Raise UserError if files cannot be created in `folder`."""
     try:
         with temporary_path(folder / "trial", unique_suffix()) as file:
             file.touch()
@@ -69,7 +70,7 @@ def check_folder(folder: Path) -> None:
 
 
 def check_writable(file: Path) -> None:
-    """Make the parent folder of a file to write, and try to write there. Raises UserError."""
+    """Create the parent folder of `file`, and raise UserError if `file` cannot be written."""
     make_folder(file.parent)
     if file.is_dir():
         raise UserError(f"{file} is a folder. Specify a file path instead.")
@@ -77,30 +78,30 @@ def check_writable(file: Path) -> None:
 
 
 def path_exists(path: Path) -> bool:
-    """Whether the path exists; a broken link counts."""
+    """Return whether a path exists, counting broken symlinks as existing."""
     return os.path.lexists(path)
 
 
 def check_new_folder(path: Path) -> None:
-    """Raise UserError for a path that exists."""
+    """Raise UserError if `path` already exists."""
     if path_exists(path):
         raise UserError(f"{path} already exists. Choose a new folder name.")
 
 
 def unique_suffix() -> str:
-    """A suffix for `temporary_path` that no other process has.
+    """Return a random suffix for `temporary_path`.
 
-    Containers and machines that share a disk may have processes of the same number.
+    A process ID is not enough, because containers and machines that share a disk can reuse IDs.
     """
     return f".{uuid.uuid4().hex[:12]}"
 
 
 @contextmanager
 def temporary_path(path: Path, suffix: str = "") -> Iterator[Path]:
-    """A temporary path in the folder of `path`; it is deleted before and after the block.
+    """Yield a temporary path next to `path`, and delete it both before and after the block.
 
-    `suffix` becomes part of the name. Processes that may write `path` at once need different ones.
-    Where the block cannot write, its error becomes an OSError about `path`.
+    `suffix` is added to the name and must differ between processes that may write `path`
+    concurrently. Write failures inside the block are re-raised as an OSError that names `path`.
     """
     name = os.fsencode(path.name)
     short = path.name if len(name) <= _MAX_NAME_LENGTH else hashlib.sha256(name).hexdigest()[:32]
@@ -109,43 +110,51 @@ def temporary_path(path: Path, suffix: str = "") -> Iterator[Path]:
     try:
         yield partial
     except Exception as error:
-        if number := _failed_write(error, partial):
-            raise OSError(number, os.strerror(number), str(path)) from error
+        if code := _write_errno(error, partial):
+            raise OSError(code, os.strerror(code), str(path)) from error
         raise
     finally:
-        with suppress(OSError):  # a share keeps files that are still open
+        with suppress(OSError):  # network shares may refuse to delete open files
             _remove(partial)
 
 
-def _failed_write(error: Exception, partial: Path) -> int:
-    """The number of a system's error about `partial` or a full disk; 0 for any other error."""
+def _write_errno(error: Exception, partial: Path) -> int:
+    """Return the errno if `error` concerns `partial` or a full disk, and 0 otherwise."""
     if isinstance(error, OSError) and error.errno:
-        number, about = error.errno, str(error.filename or "")
-    else:  # perhaps of safetensors or tokenizers, which are written in Rust
+        code, filename = error.errno, str(error.filename or "")
+    else:  # Rust libraries such as safetensors only report the errno in the message
         match = re.search(r"\(os error (\d+)\)", str(error))
-        number, about = int(match[1]) if match else 0, ""
-    return number if partial.name in about or (not about and number in _LOST) else 0
+        code, filename = int(match[1]) if match else 0, ""
+    return code if partial.name in filename or (not filename and code in _DISK_ERRORS) else 0
 
 
 def remove_abandoned(folder: Path) -> None:
-    """Delete temporary paths that have not changed for a day: their process was killed."""
+    """Delete temporary files left behind by killed processes, once they are a day old."""
     with temporary_path(folder / "now", unique_suffix()) as new:
         new.touch()
-        now = new.stat().st_mtime  # by the disk's clock, which may stand still
+        now = new.stat().st_mtime  # the file system's clock may differ from ours
         for partial in folder.glob(".*.partial"):
-            with suppress(FileNotFoundError):  # another process may do the same
+            with suppress(FileNotFoundError):  # another process may be cleaning up too
                 if now - partial.stat().st_mtime > 24 * 3600:
                     _remove(partial)
 
 
 @contextmanager
 def atomic_write(path: Path, *, new_folder: bool = False, replaced: str = "") -> Iterator[Path]:
-    """A temporary path in the folder of `path`, which is synced and renamed to `path` at the end.
+    """Yield a temporary path that is synced and renamed to `path` when the block succeeds.
 
-    The block makes a file or a folder at the temporary path; an exception deletes it. Several
-    processes may write `path` at once; the last one wins. With `new_folder`, the temporary folder
-    is made already, only one process may write it, and no existing path is replaced. `replaced` is
-    that of `rename`. Raises OSError, and UserError if a new folder exists or has no place.
+    The block should create a file or a folder at the temporary path, which is deleted if the block
+    raises. If several processes write `path` concurrently, the last one wins.
+
+    Args:
+        path: The final location.
+        new_folder: If True, create the temporary folder in advance and refuse to replace an
+            existing path. Only one process may write in this mode.
+        replaced: Passed to `rename`.
+
+    Raises:
+        OSError: If writing or renaming fails.
+        UserError: If `new_folder` is set and `path` exists or its parent cannot be created.
     """
     if new_folder:
         check_new_folder(path)
@@ -159,10 +168,10 @@ def atomic_write(path: Path, *, new_folder: bool = False, replaced: str = "") ->
 
 
 def rename(partial: Path, path: Path, replaced: str = "") -> None:
-    """Rename a file or a folder to `path`, in place of what is there. Raises OSError.
+    """Move a file or folder to `path`, replacing what is there.
 
-    In a folder that is there, entries of the same names and files that match `replaced` are
-    replaced, and others stay.
+    If both paths are folders, they are merged: entries with the same name are replaced, old files
+    that match the glob pattern `replaced` are deleted, and everything else is kept.
     """
     if partial.is_dir() and path.is_dir():
         for old in path.glob(replaced) if replaced else ():
@@ -178,10 +187,10 @@ def rename(partial: Path, path: Path, replaced: str = "") -> None:
 
 
 def rename_to_new(partial: Path, path: Path) -> bool:
-    """Rename a file or a folder that is not empty to a path that nothing has, or return False.
+    """Move a file or non-empty folder to `path`, or return False if `path` already exists.
 
-    Of several processes one gets the path, on every disk: a file is made there first, which only
-    one can do. Raises OSError.
+    If several processes race, exactly one succeeds on any file system, because a file claims its
+    name with an exclusive create first.
     """
     is_folder = partial.is_dir()
     try:
@@ -190,7 +199,7 @@ def rename_to_new(partial: Path, path: Path) -> bool:
         else:
             path.touch(exist_ok=False)
     except OSError as error:
-        if error.errno in _TAKEN:
+        if error.errno in _EXISTS_ERRORS:
             return False
         raise
     if not is_folder:
@@ -200,7 +209,7 @@ def rename_to_new(partial: Path, path: Path) -> bool:
 
 
 def _replace(partial: Path, path: Path) -> None:
-    """Rename to a path without a folder, also on a disk that renames over no file."""
+    """Rename to `path`, even on file systems that cannot rename over an existing file."""
     try:
         partial.replace(path)
     except OSError:
@@ -216,14 +225,14 @@ def _replace(partial: Path, path: Path) -> None:
 
 
 def append_line(file: Path, line: bytes) -> None:
-    """Append a line to a file, behind one that a crash tore if need be. Raises OSError.
+    """Append a line to a file. Safe to call from several processes at once.
 
-    Several processes may append at once.
+    If a crash left the last line incomplete, the new line still starts on a line of its own.
     """
     lock = file.with_name(f".{file.name}.lock.partial")
     try:
         with (
-            locked(lambda own: _make_new(lock, own), lock.read_bytes, lock.unlink),
+            locked(lambda token: _create_exclusive(lock, token), lock.read_bytes, lock.unlink),
             file.open("a+b", buffering=0) as stream,
         ):
             if stream.seek(0, os.SEEK_END):
@@ -243,16 +252,20 @@ def locked(
     remove: Callable[[], object],
     patience: float = 10.0,
 ) -> Iterator[None]:
-    """Let one process at a time into the block, by a file that only one can make.
+    """Hold an inter-process lock that is implemented with an exclusively created file.
 
-    Disks of clusters may have no locks, or locks that hold on one machine only. `make` writes the
-    file, or raises FileExistsError. `read` and `remove` may raise FileNotFoundError. After a
-    process that was killed in the block, the next one waits for `patience` seconds.
+    Cluster file systems may have no native locks, or locks that only work within one machine.
+
+    Args:
+        make: Creates the lock file with the given content, or raises FileExistsError.
+        read: Returns the content of the lock file. May raise FileNotFoundError.
+        remove: Deletes the lock file. May raise FileNotFoundError.
+        patience: Seconds to wait before assuming that the holder was killed and breaking the lock.
     """
-    own, owner, since = uuid.uuid4().bytes, b"", time.monotonic()
+    token, owner, since = uuid.uuid4().bytes, b"", time.monotonic()
     while True:
         with suppress(FileExistsError):
-            make(own)
+            make(token)
             break
         with suppress(FileNotFoundError):
             if (now := read()) != owner:
@@ -267,17 +280,14 @@ def locked(
             remove()
 
 
-def _make_new(file: Path, content: bytes) -> None:
-    """Make a file that is not there; a full disk may leave it empty. Raises FileExistsError."""
+def _create_exclusive(file: Path, content: bytes) -> None:
+    """Create a file, or raise FileExistsError. The file may stay empty if the disk is full."""
     with file.open("xb", buffering=0) as stream, suppress(OSError):
         stream.write(content)
 
 
 def sync_all(path: Path) -> None:
-    """Sync a new file, or a new folder with everything below it, and give them their usual modes.
-
-    Raises OSError.
-    """
+    """Apply default permissions to a new file or folder tree and flush it to disk."""
     paths = (*path.rglob("*"), path)
     make_readable(paths)
     for new in paths:
@@ -285,16 +295,16 @@ def sync_all(path: Path) -> None:
 
 
 def make_readable(new: Iterable[Path]) -> None:
-    """Let others read new files as far as the umask says; folders and links stay as they are.
+    """Give owner-only files the default permissions of the umask, skipping folders and symlinks.
 
-    safetensors writes weights that only their owner can read.
+    This is needed because safetensors writes files that only their owner can read.
     """
     files = [path for path in new if _is_private(path)]
-    with suppress(OSError):  # a disk without modes
+    with suppress(OSError):  # the file system may not support permissions
         if files:
-            with temporary_path(files[0], f"{unique_suffix()}.mode") as usual:
-                usual.touch()
-                mode = stat.S_IMODE(usual.stat().st_mode)
+            with temporary_path(files[0], f"{unique_suffix()}.mode") as probe:
+                probe.touch()
+                mode = stat.S_IMODE(probe.stat().st_mode)
             for file in files:
                 file.chmod(mode)
 
@@ -305,10 +315,10 @@ def _is_private(path: Path) -> bool:
 
 
 def sync(path: Path) -> None:
-    """Sync a file, or the entries of a folder where that is possible. Raises OSError."""
+    """Flush a file to disk, or a folder's entries if the file system supports that."""
     is_folder = path.is_dir()
     mode = os.O_RDONLY if is_folder or os.name == "posix" else os.O_RDWR
-    with suppress(OSError) if is_folder else nullcontext():  # Windows and some shares cannot
+    with suppress(OSError) if is_folder else nullcontext():  # fails on Windows and some shares
         descriptor = os.open(path, mode)
         try:
             _sync(descriptor)
@@ -317,16 +327,16 @@ def sync(path: Path) -> None:
 
 
 def _sync(descriptor: int) -> None:
-    """Sync an open file, if its disk can. Raises OSError where data is lost."""
+    """Call fsync, ignoring all errors except those that indicate data loss."""
     try:
         os.fsync(descriptor)
     except OSError as error:
-        if error.errno in _LOST:
+        if error.errno in _DISK_ERRORS:
             raise
 
 
 def digest(path: Path, frames: str = "*.png") -> str:
-    """The hexadecimal SHA-256 of a file, or of a folder's files that match `frames`, by name."""
+    """Return the hex SHA-256 of a file, or of a folder's files matching `frames` in name order."""
     combined = hashlib.sha256()
     for file in sorted(path.glob(frames)) if path.is_dir() else [path]:
         with file.open("rb") as stream:

@@ -1,4 +1,4 @@
-"""What torch needs on this machine to compile networks and extensions."""
+"""Checks for the build tools that torch needs to compile models and extensions."""
 
 from __future__ import annotations
 
@@ -17,35 +17,36 @@ _log = logging.getLogger(__name__)
 
 
 def check_compiler(device: str) -> None:
-    """Raise UserError unless torch.compile has what it needs for `device` (`cpu`, `cuda:0`)."""
+    """Raise UserError if `torch.compile` cannot run on `device`, such as `cpu` or `cuda:0`."""
     kind = device.partition(":")[0]
     if kind in ("cuda", "xpu"):
         if find_spec("triton") is None:
             raise UserError(f"--compile requires Triton on {kind}. Run `pip install triton`.")
-        if sys.platform != "win32":  # where triton brings a compiler
-            _check_tools("C", "CC", ("gcc", "clang"))  # as triton.runtime.build
+        if sys.platform != "win32":  # Triton bundles a compiler on Windows
+            _check_tools("C", "CC", ("gcc", "clang"))  # same as triton.runtime.build
     elif kind == "cpu":
         default = {"win32": "cl", "darwin": "clang++"}.get(sys.platform, "g++")
-        _check_tools("C++", "CXX", (default,))  # as torch._inductor.cpp_builder
+        _check_tools("C++", "CXX", (default,))  # same as torch._inductor.cpp_builder
     else:
         raise UserError(f"--compile is not supported on {kind}. Use cpu, cuda or xpu.")
 
 
 def check_extension_compiler(what: str) -> None:
-    """Raise UserError unless torch can compile an extension in C++, which `what` needs."""
-    _check_tools("C++", "CXX", ("c++",), what)  # as torch.utils.cpp_extension
+    """Raise UserError if torch cannot build the C++ extension that the feature `what` needs."""
+    _check_tools("C++", "CXX", ("c++",), what)  # same as torch.utils.cpp_extension
 
 
 def extensions_folder() -> Path:
-    """Where torch keeps the extensions that it compiled, such as those of DeepSpeed."""
+    """Return the folder where torch caches compiled extensions, such as DeepSpeed's."""
     from torch.utils.cpp_extension import get_default_build_root
 
     return Path(os.environ.get("TORCH_EXTENSIONS_DIR") or get_default_build_root())
 
 
 def warn_of_locks() -> None:
-    """Log the locks on extensions. A compilation that was killed leaves its lock, on which the next
-    process waits for ever.
+    """Warn about lock files in the extension cache.
+
+    A killed build leaves its lock behind, which makes the next process wait forever.
     """
     for lock in extensions_folder().glob("**/lock"):
         _log.warning(
@@ -58,7 +59,7 @@ def warn_of_locks() -> None:
 def _check_tools(
     language: str, variable: str, defaults: Sequence[str], what: str = "--compile"
 ) -> None:
-    """Raise UserError without the compiler that `variable` or `defaults` name, or headers."""
+    """Raise UserError if the compiler or the Python headers are missing."""
     names = [os.environ[variable]] if variable in os.environ else defaults
     if not any(map(shutil.which, names)):
         raise UserError(

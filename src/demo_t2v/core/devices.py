@@ -1,4 +1,4 @@
-"""torch's devices: selection, precision, memory, and messages about unsupported operations."""
+"""Device and dtype selection, memory queries, and errors for unsupported operations."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     import torch
 
 SHARED_MEMORY: Final = ("cpu", "mps")
-"""Kinds of devices without memory of their own."""
+"""Device types that use system RAM rather than dedicated memory."""
 
 _UNSUPPORTED: Final = (
     r"operator '(?P<what>[\w:.]+)' is not currently \w+ \w+ the (?P<kind>\w+) device",
@@ -28,20 +28,20 @@ _DTYPES: Final = {"Half": "float16", "BFloat16": "bfloat16", "Float": "float32"}
 
 
 def resolve_device(device: str, dtype: str) -> tuple[str, str]:
-    """The device (`cpu`, `cuda:0`) and the precision (`float16`) for two configured names.
+    """Resolve the `device` and `dtype` options to concrete names, such as `cuda:0` and `float16`.
 
-    `device` auto is the accelerator that torch finds, else the CPU. An accelerator without a number
-    gets one from the local rank of this process. `dtype` auto is float16 on an accelerator, float32
-    on the CPU. Raises UserError.
+    The device `auto` selects the available accelerator and falls back to the CPU. An accelerator
+    without an index is assigned one based on the local rank. The dtype `auto` selects float16 on
+    accelerators and float32 on the CPU. Raises UserError if the device is unavailable.
     """
     accelerator = _accelerator()
     if device == "auto":
         device = accelerator or "cpu"
-    kind, _, number = device.partition(":")
-    count = _count(kind)
-    if not count or int(number or 0) >= count:
-        numbers = range(_count(accelerator)) if accelerator else ()
-        available = ["cpu", *(f"{accelerator}:{number}" for number in numbers)]
+    kind, _, index = device.partition(":")
+    count = _device_count(kind)
+    if not count or int(index or 0) >= count:
+        indices = range(_device_count(accelerator)) if accelerator else ()
+        available = ["cpu", *(f"{accelerator}:{index}" for index in indices)]
         raise UserError(
             f"Device {device} is not available. Available devices: {', '.join(available)}."
         )
@@ -49,16 +49,16 @@ def resolve_device(device: str, dtype: str) -> tuple[str, str]:
         dtype = "float32" if kind == "cpu" else "float16"
     if kind == "cpu":
         return kind, dtype
-    return f"{kind}:{number or local_rank() % count}", dtype
+    return f"{kind}:{index or local_rank() % count}", dtype
 
 
 def process_device() -> str:
-    """The default device of this process: an accelerator with its number, else `cpu`."""
+    """Return this process's default device: an indexed accelerator, or `cpu` if there is none."""
     return resolve_device("auto", "auto")[0]
 
 
 def use_process_device() -> None:
-    """Make the accelerator of this process torch's current one."""
+    """Set torch's current device to this process's accelerator."""
     import torch
 
     device = torch.device(process_device())
@@ -67,13 +67,13 @@ def use_process_device() -> None:
 
 
 def trains_on_cpu() -> bool:
-    """Whether a training runs on the CPU. torch has no distributed backend for MPS."""
+    """Return whether training runs on the CPU, as it must for multi-process runs on MPS."""
     kind = process_device().partition(":")[0]
     return kind == "cpu" or (kind == "mps" and world_size() > 1)
 
 
 def check_dtype(device: str, dtype: str) -> None:
-    """Multiply two small matrices. Raises UserError if the device does not support `dtype`."""
+    """Run a small matmul and raise UserError if `device` does not support `dtype`."""
     import torch
 
     try:
@@ -88,31 +88,32 @@ def check_dtype(device: str, dtype: str) -> None:
 
 
 def name_and_memory(device: str) -> tuple[str, int]:
-    """The name of a device, and its memory in bytes."""
+    """Return a device's name and its total memory in bytes."""
     import torch
 
     module: Any = torch.get_device_module(device)
     if hasattr(module, "get_device_properties"):
         properties = module.get_device_properties(device)
         return str(properties.name), int(properties.total_memory)
-    if hasattr(module, "recommended_max_memory"):  # MPS: a fraction of the computer's memory
+    if hasattr(module, "recommended_max_memory"):  # MPS can use part of the system RAM
         return "Apple GPU", int(module.recommended_max_memory())
-    return "CPU", _computer_memory()
+    return "CPU", _system_memory()
 
 
-def _computer_memory() -> int:
-    """Bytes of the computer's memory."""
+def _system_memory() -> int:
+    """Return the total system RAM in bytes."""
     if hasattr(os, "sysconf"):
         return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    import psutil  # Windows has no sysconf; accelerate and peft bring this package
+    import psutil  # Windows lacks sysconf; psutil is a dependency of accelerate and peft
 
     return int(psutil.virtual_memory().total)
 
 
 def peak_memory(device: torch.device) -> int:
-    """Peak memory of this process in bytes: of the accelerator if it counts, else of the CPU.
+    """Return this process's peak memory usage in bytes.
 
-    0 on the CPU under Windows, which does not tell.
+    This is the peak allocation on the accelerator if it tracks one, and the peak RSS otherwise.
+    Returns 0 on Windows, where the RSS is not available.
     """
     import torch
 
@@ -128,7 +129,7 @@ def peak_memory(device: torch.device) -> int:
 
 
 def free_memory() -> None:
-    """Free the memory of tensors that are no longer used, and empty torch's cache of it."""
+    """Collect unreferenced tensors and empty torch's accelerator cache."""
     import torch
 
     gc.collect()
@@ -137,7 +138,7 @@ def free_memory() -> None:
 
 
 def as_device_error(error: BaseException) -> UserError | None:
-    """The UserError for torch's error about an unsupported operation; None for other errors."""
+    """Convert a torch error about an unsupported operation to a UserError, or return None."""
     text = str(error)
     if match := re.search(_UNSUPPORTED_DTYPE, text):
         dtype = _DTYPES.get(match["dtype"], match["dtype"].lower())
@@ -148,29 +149,29 @@ def as_device_error(error: BaseException) -> UserError | None:
     for pattern in _UNSUPPORTED:
         if match := re.search(pattern, text):
             kind = match["kind"].lower()
-            remedy = "Use a different --device"
+            hint = "Use a different --device"
             if kind == "mps":
-                remedy += ", or set PYTORCH_ENABLE_MPS_FALLBACK=1 to fall back to the CPU"
-            return UserError(f"Device {kind} does not support {match['what']}. {remedy}.")
+                hint += ", or set PYTORCH_ENABLE_MPS_FALLBACK=1 to fall back to the CPU"
+            return UserError(f"Device {kind} does not support {match['what']}. {hint}.")
     return None
 
 
 def _accelerator() -> str | None:
-    """The kind of accelerator that torch finds."""
+    """Return the type of the available accelerator, if any."""
     import torch  # slow to import
 
     device = torch.accelerator.is_available() and torch.accelerator.current_accelerator()
     return device.type if device else None
 
 
-def _count(kind: str) -> int:
-    """Number of available devices of a kind."""
+def _device_count(kind: str) -> int:
+    """Return the number of available devices of the given type."""
     import torch
 
     if kind == "cpu":
         return 1
     try:
         module: Any = torch.get_device_module(kind)
-    except RuntimeError:  # unknown to torch, or without computation, such as meta
+    except RuntimeError:  # an unknown type, or one that cannot compute, such as meta
         return 0
     return int(module.device_count()) if module.is_available() else 0

@@ -1,24 +1,25 @@
-"""The base classes of errors that end a program with one line."""
+"""Exceptions that the CLI reports as a one-line message."""
 
 from __future__ import annotations
 
 
 class UserError(ValueError):
-    """Bad input. The message is one line: what, where (file, row, key), what would be right.
+    """Raised for invalid user input.
 
-    The command line exits with code 2 for it, and with code 1 for every other error.
+    The message should say what is wrong, where (file, row or key) and how to fix it. The CLI exits
+    with code 2 for this error and with code 1 for all others.
     """
 
     def __str__(self) -> str:
-        return " ".join(super().__str__().splitlines())  # a quoted text may have several
+        return " ".join(super().__str__().splitlines())  # quoted input may contain newlines
 
 
 class EvaluationError(UserError):
-    """A model, video, report or card that cannot be scored, read or written."""
+    """Raised when a model, video, report or model card cannot be scored, read or written."""
 
 
-class Stopped(Exception):  # noqa: N818 - often on request
-    """Work that ended early. `code` is the program's exit code; an empty message is not printed."""
+class Stopped(Exception):  # noqa: N818 - not always an error
+    """Raised to end a command early with exit code `code`. An empty message is not printed."""
 
     def __init__(self, message: str, code: int = 1) -> None:
         super().__init__(message)

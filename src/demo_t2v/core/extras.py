@@ -1,6 +1,7 @@
-"""Where packages are installed from, for messages.
+"""Installation hints for error messages.
 
-None of them names this package to pip: it is not on PyPI, where anybody may take its name.
+The hints never tell pip to install this package by name: it is not on PyPI, so anyone could
+register that name.
 """
 
 from __future__ import annotations
@@ -11,22 +12,22 @@ from importlib.metadata import PackageNotFoundError, metadata, requires
 from typing import Final
 
 _NAME: Final = "demo-t2v"
-_OF_EXTRA: Final = re.compile(r"""([^;]+); extra == ['"]([\w-]+)['"]""")
+_EXTRA_REQUIREMENT: Final = re.compile(r"""([^;]+); extra == ['"]([\w-]+)['"]""")
 
 
 def install_command(*extras: str) -> str:
-    """The command that installs the packages of these extras of `pyproject.toml`."""
+    """Return the pip command that installs the dependencies of the given extras."""
     try:
         requirements = requires(_NAME) or []
-    except PackageNotFoundError:  # the program runs from a clone
+    except PackageNotFoundError:  # running from an uninstalled clone
         return f"pip install -e '.[{','.join(extras)}]'"
-    found = map(re.Match.groups, filter(None, map(_OF_EXTRA.fullmatch, requirements)))
+    found = map(re.Match.groups, filter(None, map(_EXTRA_REQUIREMENT.fullmatch, requirements)))
     packages = dict.fromkeys(package for package, extra in found if extra in extras)
     return shlex.join(["pip", "install", *packages])
 
 
 def repository() -> str:
-    """The address of this program's repository by `[project.urls]`, or "its repository"."""
+    """Return the repository URL from the package metadata, falling back to "its repository"."""
     try:
         (url, *_) = metadata(_NAME).get_all("Project-URL") or [""]
     except PackageNotFoundError:

@@ -1,4 +1,4 @@
-"""Texts as parts of file names."""
+"""Helpers for turning text into safe file names."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ import unicodedata
 
 
 def slug(text: str, length: int) -> str:
-    """`text` as at most `length` characters of a-z, 0-9 and single inner dashes, never empty.
+    """Convert `text` to a non-empty slug of at most `length` characters (a-z, 0-9 and dashes).
 
-    If letters are dropped or cut off, eight digits of a hash follow, so that names of different
-    texts differ.
+    If any letters are dropped or truncated, an 8-digit hash is appended to keep different texts
+    from colliding.
     """
-    letters = unicodedata.normalize("NFKD", text)  # accents stand apart
+    letters = unicodedata.normalize("NFKD", text)  # separates accents from letters
     plain = letters.encode("ascii", "ignore").decode().lower()
     words = "-".join(re.findall(r"[a-z0-9]+", plain))
     foreign = "" if letters.isascii() else filter(str.isalnum, letters)
@@ -24,5 +24,5 @@ def slug(text: str, length: int) -> str:
 
 
 def short_hash(text: str) -> str:
-    """The first sixteen hexadecimal digits of the text's SHA-256."""
+    """Return the first 16 hex digits of the SHA-256 of `text`."""
     return hashlib.sha256(text.encode("utf-8", "surrogatepass")).hexdigest()[:16]

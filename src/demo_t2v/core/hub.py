@@ -1,4 +1,4 @@
-"""Repositories of the Hugging Face hub, or of a mirror, and their files in the hub's cache."""
+"""Downloads from the Hugging Face Hub or a mirror, with a fallback to the local cache."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
 
 SECONDS: Final = 3.0
-"""Seconds that the hub has to answer where the program can do without."""
+"""Timeout in seconds for Hub requests that have an offline fallback."""
 _THREADS: Final = 8
-"""Requests at a time."""
-_NAMES: Final = (
+"""Number of concurrent requests."""
+_COMPONENT_FILES: Final = (
     "config.json",
     "preprocessor_config.json",
     "processor_config.json",
@@ -40,18 +40,19 @@ _NAMES: Final = (
     "model.safetensors.index.json",
     "pytorch_model.bin",
 )
-"""Names that diffusers and transformers give to the files of a component."""
+"""Standard file names of diffusers and transformers components."""
 
 
 class RepositoryError(UserError):
-    """A repository that does not exist, or that this user may not read."""
+    """Raised when a repository does not exist or the user cannot access it."""
 
 
 @dataclass(frozen=True)
 class Repository:
-    """The names of a repository's files at one commit.
+    """The file listing of a Hub repository at a specific commit.
 
-    `options` are arguments of the hub's client: `cache_dir`, `force_download`, `revision`, `token`.
+    `options` are passed to `huggingface_hub`: `cache_dir`, `force_download`, `revision` and
+    `token`.
     """
 
     name: str
@@ -60,27 +61,27 @@ class Repository:
     options: Mapping[str, Any] = field(default_factory=dict)
 
     def download(self, files: Sequence[str]) -> Path:
-        """The repository's folder in the cache, with these files; one that is there is not sent.
+        """Download any of `files` that are not cached yet, and return the snapshot folder.
 
-        Raises what the hub's client raises.
+        Errors from `huggingface_hub` are propagated.
         """
         with ThreadPoolExecutor(_THREADS) as pool:
             paths = list(pool.map(self._client(), files))
         return Path(paths[0]).parents[files[0].count("/")]
 
     def _client(self, **options: Any) -> Callable[[str], Any]:
-        """The client's download of a file at this commit."""
+        """Return `hf_hub_download` bound to this repository and commit."""
         options = {**self.options, **options, "revision": self.commit}
         return partial(hub.hf_hub_download, self.name, **options)
 
     def missing_bytes(self, files: Iterable[str]) -> int:
-        """The size of those files that are not in the cache."""
+        """Return the total size of the given files that are not cached yet."""
         with ThreadPoolExecutor(_THREADS) as pool:
             downloads = pool.map(self._client(dry_run=True), files)
             return sum(file.file_size or 0 for file in downloads if file.will_download)
 
     def count_values(self, file: str) -> int:
-        """The number of values in a safetensors file, of which only the header is downloaded."""
+        """Count the tensor elements in a safetensors file by downloading only its header."""
         url = hub.hf_hub_url(self.name, file, revision=self.commit)
         token = self.options.get("token")
         headers = hub.utils.build_hf_headers(token=token)  # type: ignore[attr-defined]
@@ -104,22 +105,31 @@ def download(
     names: Sequence[str] = (),
     **options: Any,
 ) -> Path:
-    """The folder of a repository in the hub's cache, with the files that `choose` returns.
+    """Download selected files of a repository and return the snapshot folder in the Hub cache.
 
-    Where the hub does not give them, it is what the cache has, if `is_complete` says so. `names`
-    are unusual ones, for mirrors that list no files. `options` are those of `Repository`, and
-    `local_files_only`. Raises RepositoryError, ConnectionError, and the errors of `choose`.
+    If the download fails, a cached snapshot is used instead, provided that it is complete.
+
+    Args:
+        name: The repository ID.
+        choose: Selects the files to download. Any UserError that it raises is propagated.
+        is_complete: Checks whether a cached snapshot contains all required files.
+        names: Non-standard file names to probe on mirrors that do not list files.
+        **options: The options of `Repository`, plus `local_files_only`.
+
+    Raises:
+        RepositoryError: If the repository does not exist or is not accessible.
+        ConnectionError: If the Hub cannot be reached and no complete snapshot is cached.
     """
     cached = cached_folder(name, options)
     if cached is not None and not is_complete(cached):
         cached = None
     timeout = hub.constants.HF_HUB_ETAG_TIMEOUT if cached is None else SECONDS
     try:
-        repository = _find(name, names, timeout, options)
+        repository = _list_repository(name, names, timeout, options)
         folder = repository.download(choose(repository))
     except UserError:
         raise
-    except Exception as error:  # the client passes on whatever its network library raises
+    except Exception as error:  # huggingface_hub leaks errors from its HTTP library
         if cached is not None:
             return cached
         check_certificates()
@@ -132,14 +142,14 @@ def download(
         raise ConnectionError(
             f"{name} is not cached locally and could not be downloaded from the Hub ({reason})."
         ) from None
-    _remember(folder, options.get("revision") or hub.constants.DEFAULT_REVISION)
+    _record_revision(folder, options.get("revision") or hub.constants.DEFAULT_REVISION)
     return folder
 
 
 def check_certificates() -> None:
-    """Raise UserError for certificates that cannot be read.
+    """Raise UserError if `SSL_CERT_FILE` points to an unreadable certificate bundle.
 
-    The hub's client and Gradio read them even where they connect to nothing, and name no file.
+    `huggingface_hub` and Gradio load the bundle even when offline, and their errors omit the path.
     """
     if file := os.environ.get("SSL_CERT_FILE"):
         try:
@@ -153,71 +163,71 @@ def check_certificates() -> None:
 
 
 def cached_folder(name: str, options: Mapping[str, Any]) -> Path | None:
-    """The folder of a repository's branch in the hub's cache, with all or some of its files."""
-    known = {key: options[key] for key in ("revision", "cache_dir") if key in options}
+    """Return the cached, possibly incomplete, snapshot of a revision, or None if there is none."""
+    kwargs = {key: options[key] for key in ("revision", "cache_dir") if key in options}
     try:
-        return Path(hub.snapshot_download(name, local_files_only=True, allow_patterns=[], **known))
+        return Path(hub.snapshot_download(name, local_files_only=True, allow_patterns=[], **kwargs))
     except (hub.errors.LocalEntryNotFoundError, hub.errors.HFValidationError):
         return None
 
 
-def _remember(folder: Path, revision: str) -> None:
-    """Note in the cache which commit a branch is, so that it is found without a network.
+def _record_revision(folder: Path, revision: str) -> None:
+    """Record the commit that a branch points to, so that the snapshot can be found offline.
 
-    The client does so before a download, and an interrupted one would hide the last complete one.
+    `huggingface_hub` would do this before downloading, so an interrupted download would hide the
+    last complete snapshot.
     """
     ref = folder.parents[1] / "refs" / revision
     if revision != folder.name and not (ref.is_file() and ref.read_text() == folder.name):
-        with suppress(OSError):  # a cache that cannot be written
+        with suppress(OSError):  # the cache may be read-only
             ref.parent.mkdir(parents=True, exist_ok=True)
             with atomic_write(ref) as partial_file:
                 partial_file.write_text(folder.name)
 
 
 def _reason(error: Exception) -> str:
-    """What is wrong, in one line."""
+    """Summarize a download error in one line."""
     if isinstance(error, hub.errors.HfHubHTTPError):
         return f"{error.response.status_code} {error.response.reason_phrase}"
     return (str(error).strip().splitlines() or [type(error).__name__])[0]
 
 
 def _is_refusal(error: Exception) -> bool:
-    """Whether the hub has answered that there is nothing to read by this name."""
+    """Return whether the error means that the repository is missing or inaccessible."""
     if isinstance(error, hub.errors.HfHubHTTPError):
         return error.response.status_code in (401, 403, 404, 410, 451)
     return isinstance(error, hub.errors.HFValidationError)
 
 
-def _find(
+def _list_repository(
     name: str, names: Sequence[str], timeout: float, options: Mapping[str, Any]
 ) -> Repository:
-    """Ask the hub for a repository. Raises what the hub's client raises."""
+    """Fetch a repository's file listing. Errors from `huggingface_hub` are propagated."""
     if options.get("local_files_only"):
         raise ConnectionError("local_files_only is set")
-    known = {key: options[key] for key in ("revision", "token") if key in options}
+    kwargs = {key: options[key] for key in ("revision", "token") if key in options}
     try:
-        repository = hub.HfApi().model_info(name, timeout=timeout, **known)
+        repository = hub.HfApi().model_info(name, timeout=timeout, **kwargs)
     except json.JSONDecodeError:
         raise ConnectionError(
             "the server's response is not valid JSON; check HF_ENDPOINT and your proxy settings"
         ) from None
     except hub.errors.HfHubHTTPError as error:
-        by_names = _find_by_names(name, names, timeout, options) if _is_refusal(error) else None
-        if by_names is None:
+        probed = _probe_repository(name, names, timeout, options) if _is_refusal(error) else None
+        if probed is None:
             raise
-        return by_names
+        return probed
     files = [sibling.rfilename for sibling in repository.siblings or ()]
-    by_names = None if files else _find_by_names(name, names, timeout, options)
-    return by_names or Repository(name, str(repository.sha), files, options)
+    probed = None if files else _probe_repository(name, names, timeout, options)
+    return probed or Repository(name, str(repository.sha), files, options)
 
 
-def _find_by_names(
+def _probe_repository(
     name: str, names: Sequence[str], timeout: float, options: Mapping[str, Any]
 ) -> Repository | None:
-    """A repository on a mirror that has files but no lists of them: it is asked for each name.
+    """Build a file listing by probing known file names, for mirrors that cannot list files.
 
-    These are `names`, and what diffusers and transformers call the files of a component. None if
-    there is no such file.
+    Probes `names` and the standard component file names. Returns None if none of them exist.
     """
 
     def find_commit(file: str) -> str | None:
@@ -242,12 +252,12 @@ def _find_by_names(
     files = [index] if commit else []
     if commit:
         folders = [f"{key}/" for key, value in read(index).items() if isinstance(value, list)]
-    asked = [*names, *(folder + file for folder in folders for file in _NAMES)]
+    candidates = [*names, *(folder + file for folder in folders for file in _COMPONENT_FILES)]
     with ThreadPoolExecutor(_THREADS) as pool:
-        for file, known in zip(asked, pool.map(find_commit, asked), strict=True):
-            if known:
+        for file, file_commit in zip(candidates, pool.map(find_commit, candidates), strict=True):
+            if file_commit:
                 files.append(file)
-                commit = known
+                commit = file_commit
     for shards in [file for file in files if file.endswith(".index.json")]:
         folder = shards[: shards.rfind("/") + 1]
         files += {folder + file for file in read(shards)["weight_map"].values()}

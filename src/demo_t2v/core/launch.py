@@ -1,4 +1,4 @@
-"""Processes of a launcher (torchrun, accelerate, DeepSpeed): their variables and their end."""
+"""Environment and shutdown helpers for processes started by torchrun, accelerate or DeepSpeed."""
 
 from __future__ import annotations
 
@@ -21,37 +21,39 @@ _SINGLE_PROCESS: Final = {
 ENDING_SIGNALS: Final = tuple(
     getattr(signal, name)
     for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1")
-    if hasattr(signal, name)  # Windows has the first two
+    if hasattr(signal, name)  # Windows only has SIGINT and SIGTERM
 )
-"""Signals that end a training. A closed terminal sends SIGHUP, and Slurm can send SIGUSR1 before
-the time of a job is over."""
+"""Signals that stop a training run.
+
+SIGHUP is sent when the terminal closes, and Slurm can send SIGUSR1 ahead of a job's time limit.
+"""
 
 
 def rank() -> int:
-    """Index of this process among all; 0 without a launcher."""
+    """Return the global rank of this process, or 0 without a launcher."""
     return int(os.environ.get("RANK", "0"))
 
 
 def local_rank() -> int:
-    """Index of this process on its machine; 0 without a launcher."""
+    """Return the rank of this process on its node, or 0 without a launcher."""
     return int(os.environ.get("LOCAL_RANK", "0"))
 
 
 def is_launched() -> bool:
-    """Whether a launcher started this process."""
+    """Return whether this process was started by a distributed launcher."""
     return "RANK" in os.environ
 
 
 def world_size() -> int:
-    """Number of processes of the launcher; 1 without one.
+    """Return the number of processes, or 1 without a launcher.
 
-    Some clusters set WORLD_SIZE for processes that no launcher has started.
+    `WORLD_SIZE` alone is not trusted, because some clusters set it even when no launcher is used.
     """
     return int(os.environ.get("WORLD_SIZE", "1")) if is_launched() else 1
 
 
 def set_default_environment() -> None:
-    """Set missing variables to those of a single process; DeepSpeed requires them."""
+    """Fill in single-process defaults for the distributed variables that DeepSpeed requires."""
     if not is_launched():
         os.environ.pop("WORLD_SIZE", None)
     for name, value in _SINGLE_PROCESS.items():
@@ -59,14 +61,13 @@ def set_default_environment() -> None:
 
 
 def exit_process(code: int) -> NoReturn:
-    """End this process, one of several at once.
+    """Exit with `code`, skipping interpreter shutdown in multi-process runs.
 
-    Threads of the process group may still hold tensors. When one releases a tensor while the
-    interpreter ends, the program aborts (pytorch/pytorch#179291), and its launcher reports a
-    failure.
+    Process group threads may still hold tensors. Releasing one during interpreter shutdown aborts
+    the process (pytorch/pytorch#179291), which the launcher would report as a failure.
     """
     if world_size() == 1:
-        gc.freeze()  # the interpreter's last collection would traverse all objects
+        gc.freeze()  # skip the slow final garbage collection
         sys.exit(code)
     logging.shutdown()
     sys.stdout.flush()

@@ -1,4 +1,4 @@
-"""Texts that people see: messages of this program and of libraries."""
+"""Helpers for formatting user-facing messages and silencing library logs."""
 
 from __future__ import annotations
 
@@ -15,60 +15,62 @@ from demo_t2v.core.launch import rank
 _log = logging.getLogger(__name__)
 _INVISIBLE: Final = re.compile(
     "[\0-\x08\x0b-\x1f\x7f-\x9f"  # control characters except tabs and line breaks
-    "\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069"  # separators of lines, direction of the text
-    "\ud800-\udfff]"  # halves of characters, and bytes of file names that are no text
+    "\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069"  # line separators and bidi controls
+    "\ud800-\udfff]"  # surrogates, including undecodable file name bytes
 )
 
 
 def printable(text: str) -> str:
-    r"""The text with control characters as escape sequences: `\x1b`, `\u202e`.
+    r"""Replace control characters with escape sequences such as `\x1b` and `\u202e`.
 
-    These are the characters that move the cursor, colour a terminal or turn the direction of the
-    text round them. Tabs, line breaks, letters of any script and emoji stay.
+    This covers characters that move the cursor, change terminal colors or reverse the text
+    direction. Tabs, newlines, emoji and letters of all scripts are preserved.
     """
     return _INVISIBLE.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
 
 
 def quoted(value: object) -> str:
-    """The `repr` of a value for a message; a text keeps its letters, emoji and backslashes."""
+    """Format a value like `repr`, but leave letters, emoji and backslashes in strings unescaped."""
     if not isinstance(value, str):
         return repr(value)
-    mark = '"' if "'" in value and '"' not in value else "'"
-    return mark + printable(value).replace("\n", r"\n").replace("\t", r"\t") + mark
+    quote = '"' if "'" in value and '"' not in value else "'"
+    return quote + printable(value).replace("\n", r"\n").replace("\t", r"\t") + quote
 
 
 def suggest(name: str, known: Sequence[str], aliases: Iterable[str] = ()) -> str:
-    """What may be meant by an unknown name: a similar one, or any of the known ones."""
+    """Return a hint for an unknown name: the closest match, or else the list of valid names."""
     similar = get_close_matches(name, [*known, *aliases], n=1)
     return f"did you mean {similar[0]}?" if similar else f"expected one of: {', '.join(known)}"
 
 
 def printable_html(text: str) -> str:
-    """`printable` text as HTML."""
+    """Escape control characters and HTML in `text`."""
     return escape(printable(text))
 
 
 @lru_cache(maxsize=1000)
 def log_once(line: str) -> None:
-    """Log a warning once, and in the first process only."""
+    """Log a warning at most once, and only on rank 0."""
     if rank() == 0:
         _log.warning("%s", line)
 
 
 def silence_library_logs() -> None:
-    """Turn off the libraries' progress bars, and their reports about loaded weights and devices.
+    """Disable library progress bars and filter out known harmless warnings.
 
-    A text tower that is loaded from a CLIP folder leaves the image tower's weights unused, which
-    transformers reports at length. Missing weights are an error of `DemoPipeline.from_pretrained`
-    and of `load_network`. Saving imports DeepSpeed, which warns of a machine without a GPU.
-    diffusers says that half precision fails on a CPU, where `check_dtype` has seen it work. Without
-    torchvision, transformers reads pictures by Pillow, and says so.
+    The filtered warnings are:
+
+    - Unused weights, reported when a text encoder is loaded from a full CLIP checkpoint.
+    - Missing weights, which `DemoPipeline.from_pretrained` and `load_network` raise errors for.
+    - DeepSpeed's warning about a missing GPU, triggered by importing it while saving.
+    - The diffusers warning about half precision on the CPU, which `check_dtype` has already tested.
+    - The transformers notice about falling back to Pillow when torchvision is not installed.
     """
-    from diffusers.utils.logging import disable_progress_bar as quieten_diffusers
-    from transformers.utils.logging import disable_progress_bar as quieten_transformers
+    from diffusers.utils.logging import disable_progress_bar as disable_diffusers_bars
+    from transformers.utils.logging import disable_progress_bar as disable_transformers_bars
 
-    quieten_diffusers()
-    quieten_transformers()  # type: ignore[no-untyped-call]
+    disable_diffusers_bars()
+    disable_transformers_bars()  # type: ignore[no-untyped-call]
     for name in (
         "transformers.modeling_utils",
         "transformers.utils.import_utils",
@@ -76,15 +78,15 @@ def silence_library_logs() -> None:
         "diffusers.pipelines.pipeline_utils",
         "DeepSpeed",
     ):
-        logging.getLogger(name).addFilter(_is_no_report)
+        logging.getLogger(name).addFilter(_should_log)
 
 
-def _is_no_report(record: logging.LogRecord) -> bool:
-    reports = (
+def _should_log(record: logging.LogRecord) -> bool:
+    harmless = (
         "LOAD REPORT",
         "were not initialized from the model checkpoint",
         "Setting accelerator to CPU",
         "cannot run with `cpu` device",
         "requires torchvision (not installed); falling back",
     )
-    return not any(words in record.getMessage() for words in reports)
+    return not any(text in record.getMessage() for text in harmless)

@@ -1,4 +1,4 @@
-"""Small files of weights beside a model (adapters, motion words): finding and writing them."""
+"""Helpers for locating and saving small add-on weight files, such as LoRAs and motion tokens."""
 
 from __future__ import annotations
 
@@ -25,27 +25,36 @@ def find_weight_file(
     beside: Sequence[str] = (),
     **options: Any,
 ) -> Path:
-    """The local file of weights in `source`: a file, a folder or a hub repository.
+    """Return the local path of a weight file, downloading it if necessary.
 
-    A folder and a repository have the file `weight_name`, or one of `other_names`. From a
-    repository the files `beside` it are downloaded too. `what` is the kind of weights in messages,
-    such as "adapter", and `options` are those of `core.hub.download`. A path that exists is never
-    looked up on the hub. Raises `error` if there is no such file, ConnectionError if the hub does
-    not answer.
+    A path that exists locally is never looked up on the Hub.
+
+    Args:
+        source: A file, a folder or a Hub repository ID.
+        weight_name: The file name to look for in a folder or repository.
+        what: The kind of weights, such as "LoRA", for error messages.
+        error: The exception class to raise if the file does not exist.
+        other_names: Fallback file names.
+        beside: Additional files to download from a repository.
+        **options: Passed to `core.hub.download`.
+
+    Raises:
+        UserError: An instance of `error`, if the file does not exist.
+        ConnectionError: If the Hub cannot be reached.
     """
     path = Path(source)
     names = (weight_name, *other_names)
-    file = _first(path, names) if path.is_dir() else path
+    file = _first_existing(path, names) if path.is_dir() else path
     if file.is_file():
         return file
-    right = f"a file, a folder that contains {weight_name}, or a Hub repository (org/name)"
-    if written := _find_trained(path, names):
-        right = str(written)
-    missing = error(f"{file}: No such {what}. Use {right}.")
-    is_name = (
+    hint = f"a file, a folder that contains {weight_name}, or a Hub repository (org/name)"
+    if latest := _find_trained(path, names):
+        hint = str(latest)
+    missing = error(f"{file}: No such {what}. Use {hint}.")
+    is_repo_id = (
         not path.is_absolute() and len(path.parts) == 2 and path.suffix != Path(weight_name).suffix
     )
-    if path_exists(path) or not is_name:
+    if path_exists(path) or not is_repo_id:
         raise missing
     from demo_t2v.core.hub import RepositoryError, download
 
@@ -58,34 +67,34 @@ def find_weight_file(
         folder = download(
             str(source),
             choose,
-            lambda folder: _first(folder, names).is_file(),
+            lambda folder: _first_existing(folder, names).is_file(),
             (*names, *beside),
             **options,
         )
     except RepositoryError:
         raise missing from None
-    return _first(folder, names)
+    return _first_existing(folder, names)
 
 
 def _find_trained(path: Path, names: Sequence[str]) -> Path | None:
-    """The folder with the last such file of a training, whose folder or checkpoint `path` is.
+    """Return the latest folder with one of `names` in the training run that `path` belongs to.
 
-    A training deletes old checkpoints while it goes on.
+    `path` may be the run folder, or a checkpoint that the run has since deleted.
     """
     run = path.parents[1] if path.parent.name == "checkpoints" else path
     folders = (run / "final", *sorted(run.glob("checkpoints/[0-9]*"), reverse=True))
-    return next((folder for folder in folders if _first(folder, names).is_file()), None)
+    return next((folder for folder in folders if _first_existing(folder, names).is_file()), None)
 
 
-def _first(folder: Path, names: Sequence[str]) -> Path:
-    """The first of these files that exists in a folder; if none does, the path of the first."""
+def _first_existing(folder: Path, names: Sequence[str]) -> Path:
+    """Return the first of `names` that exists in `folder`, defaulting to the first name."""
     return next((folder / name for name in names if (folder / name).is_file()), folder / names[0])
 
 
 def save_tensors(file: Path, tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> None:
-    """Write a safetensors file whose bytes depend on nothing but the tensors and the metadata.
+    """Write a safetensors file deterministically.
 
-    safetensors writes the metadata in a random order.
+    safetensors writes metadata keys in random order, so the header is rewritten with sorted keys.
     """
     from safetensors.torch import save_file  # imports torch
 
@@ -100,15 +109,15 @@ def save_tensors(file: Path, tensors: Mapping[str, Tensor], metadata: Mapping[st
 
 
 def has_same_weights(one: Path, other: Path) -> bool:
-    """Whether two safetensors files differ at most in the order of their headers."""
+    """Return whether two safetensors files are identical apart from header key order."""
     try:
         return _read_header(one) == _read_header(other)
-    except (ValueError, OverflowError):  # a damaged file
+    except (ValueError, OverflowError):  # corrupt file
         return False
 
 
 def _read_header(file: Path) -> tuple[Any, bytes]:
-    """The header of a safetensors file, and what follows."""
+    """Return the parsed header of a safetensors file and the raw tensor data."""
     with file.open("rb") as stream:
         header = json.loads(stream.read(int.from_bytes(stream.read(8), "little")))
         return header, stream.read()

@@ -1,4 +1,4 @@
-"""DEMO as a block of Modular Diffusers, which loads, shares and offloads its components."""
+"""A Modular Diffusers block for DEMO, so that components can be loaded, shared and offloaded."""
 
 from __future__ import annotations
 
@@ -12,46 +12,46 @@ from demo_t2v.pipeline import CALL_DEFAULTS, DemoPipeline
 
 
 class DemoBlocks(ModularPipelineBlocks):  # type: ignore[misc]
-    """Prompts to videos, with the arguments of a call of `DemoPipeline`.
+    """A text-to-video block that accepts the same arguments as `DemoPipeline.__call__`.
 
-    `DemoBlocks().init_pipeline(FOLDER)` is the modular pipeline of a model.
+    Use `DemoBlocks().init_pipeline(FOLDER)` to create a modular pipeline from a model folder.
     """
 
     model_name = "demo"
 
     @property
     def description(self) -> str:
-        """What Modular Diffusers says about the block."""
-        return "Makes videos with a prompt for what they show and another for how it moves."
+        """The description that Modular Diffusers displays for this block."""
+        return "Generates videos from separate content and motion prompts."
 
     @property
     def expected_components(self) -> list[ComponentSpec]:
-        """The components of a `DemoPipeline`; the model's folder names their classes."""
+        """The components of `DemoPipeline`. Their classes are read from the model folder."""
         return [ComponentSpec(name) for name in DemoPipeline._get_signature_keys(DemoPipeline)[0]]
 
     @property
     def expected_configs(self) -> list[ConfigSpec]:
-        """The defaults of a call, which are the model's."""
+        """The generation defaults stored with the model."""
         return [ConfigSpec(name, value) for name, value in CALL_DEFAULTS.items()]
 
     @property
     def inputs(self) -> list[InputParam]:
-        """The arguments of a call."""
+        """The arguments of `DemoPipeline.__call__`."""
         names = inspect.signature(DemoPipeline.__call__).parameters.keys()
         return [InputParam(name) for name in names - {"self", "return_dict"}]
 
     @property
     def intermediate_outputs(self) -> list[OutputParam]:
-        """The frames, in the form that `output_type` names."""
+        """The generated frames, in the format selected by `output_type`."""
         return [OutputParam("videos")]
 
     def __call__(self, components: Any, state: Any) -> tuple[Any, Any]:
-        """Make the videos of `state` by the components of a modular pipeline."""
+        """Generate videos from the inputs in `state` and store them in `state`."""
         block = self.get_block_state(state)
         defaults = {name: components.config[name] for name in CALL_DEFAULTS}
         pipeline = DemoPipeline(**components.components, **defaults)
-        given = {each.name: block[each.name] for each in self.inputs}
-        given = {name: value for name, value in given.items() if value is not None}
-        block["videos"] = pipeline(**given).frames
+        kwargs = {param.name: block[param.name] for param in self.inputs}
+        kwargs = {name: value for name, value in kwargs.items() if value is not None}
+        block["videos"] = pipeline(**kwargs).frames
         self.set_block_state(state, block)
         return components, state

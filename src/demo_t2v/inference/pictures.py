@@ -1,4 +1,4 @@
-"""Pictures that videos start from."""
+"""Input images for image-to-video generation."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.atomic_io import digest, reason
 from demo_t2v.core.launch import rank
 from demo_t2v.core.messages import log_once, quoted
+from demo_t2v.data.errors import VideoError
 from demo_t2v.inference.jobs import Job
 from demo_t2v.model_zoo.model import ModelInfo
 
@@ -22,64 +23,61 @@ if TYPE_CHECKING:
     from PIL.Image import Image
 
 _log = logging.getLogger(__name__)
-_NOTICEABLE: Final = 0.005
-"""Share of a side from which a message says what is cut off."""
+_CROP_WARNING_THRESHOLD: Final = 0.005
+"""Warn if cropping removes at least this fraction of an image's width or height."""
 
 
 def with_pictures(
     jobs: Sequence[Job], model: ModelInfo, config: InferenceConfig, complete: ResolvedConfig
 ) -> Sequence[Job]:
-    """The jobs with the hashes of their pictures, and the sizes of their videos.
+    """Return the jobs with their image hashes and video sizes filled in.
 
-    A video has the aspect ratio of its picture and about the pixels of `complete`, except for a
-    height and a width that `config` states. What is cut off is logged. Raises ConfigError for a
-    file that is no picture, and where a model needs one.
+    Each video keeps the aspect ratio of its image and has about as many pixels as the size in
+    `complete`, unless `config` sets the height or width explicitly. Cropping is logged. Raises
+    ConfigError if an image cannot be read, or if the model requires an image and a job has none.
     """
     if not model.takes_image:
         if any(job.image for job in jobs):
-            log_once("column `image`: has no effect with this model")
+            log_once("Ignoring the `image` column because this model does not accept input images.")
         return [replace(job, image=None) if job.image else job for job in jobs]
     for job in jobs if model.needs_image else ():
         if job.image is None:
             raise ConfigError(
-                f"id {quoted(job.id)}: {model.name} starts from a picture; give --image FILE, or a "
-                "column `image`"
+                f"id {quoted(job.id)}: {model.name} requires an input image. Pass --image FILE "
+                "or add an `image` column."
             )
-    cut: dict[str, str] = {}
+    cropped: dict[str, str] = {}
 
     @cache
     def describe(image: str) -> dict[str, Any]:
-        width, height = _open(image).size
+        width, height = _load_image(image).size
         size = _video_size(width / height, model.side_step, config, complete)
-        ratio = width * size[0] / (height * size[1])  # above 1 for a picture that is too wide
-        if (lost := 1 - min(ratio, 1 / ratio)) >= _NOTICEABLE:
+        ratio = width * size[0] / (height * size[1])  # > 1 if the image is too wide
+        if (lost := 1 - min(ratio, 1 / ratio)) >= _CROP_WARNING_THRESHOLD:
             side = "width" if ratio > 1 else "height"
-            cut[image] = f"{lost:.0%} of its {side} is cut off in a video of {size[1]}x{size[0]}"
+            cropped[image] = f"Cropping {lost:.0%} of its {side} to fit a {size[1]}x{size[0]} video"
         return {"image_hash": digest(Path(image))[:16], "size": size}
 
     found = [replace(job, **describe(job.image)) if job.image else job for job in jobs]
-    if cut and rank() == 0:
-        (image, line), more = next(iter(cut.items())), len(cut) - 1
-        _log.warning("%s: %s%s", image, line, f"; {more} more pictures are cut" if more else "")
+    if cropped and rank() == 0:
+        (image, line), more = next(iter(cropped.items())), len(cropped) - 1
+        suffix = f" ({more} other images were also cropped)" if more else ""
+        _log.warning("%s: %s%s.", image, line, suffix)
     return found
 
 
 def read_pictures(jobs: Sequence[Job], height: int, width: int) -> list[Image]:
-    """The picture of each job, scaled to a video's size, with its centre kept.
-
-    Raises ConfigError.
-    """
+    """Load each job's image, resized and center-cropped. Raises ConfigError if one is unreadable."""
     from PIL import Image, ImageOps
 
     return [
-        ImageOps.fit(_open(str(job.image)), (width, height), Image.Resampling.LANCZOS)
+        ImageOps.fit(_load_image(str(job.image)), (width, height), Image.Resampling.LANCZOS)
         for job in jobs
     ]
 
 
-def _open(file: str) -> Image:
-    """A picture as it is shown. Raises ConfigError."""
-    from demo_t2v.data.errors import VideoError
+def _load_image(file: str) -> Image:
+    """Load an image with its EXIF orientation applied."""
     from demo_t2v.data.video.images import read_picture  # FFmpeg loads slowly
 
     try:
@@ -88,28 +86,30 @@ def _open(file: str) -> Image:
         problem = f"cannot be read ({reason(error, Path(file))})"
     except VideoError as error:
         problem = str(error)
-    raise ConfigError(f"image {file}: {problem}; name a picture, such as cat.png")
+    raise ConfigError(
+        f"image {file}: {problem.removesuffix('.')}. Specify an image file such as cat.png."
+    )
 
 
 def _video_size(
     aspect: float, step: int, config: InferenceConfig, complete: ResolvedConfig
 ) -> tuple[int, int]:
-    """Height and width of the video of a picture whose width / height is `aspect`."""
+    """Return the video's (height, width) for an image whose width / height is `aspect`."""
     height, width = config.height, config.width
     if height is None and width is None:
         return fitted_size(aspect, complete.height * complete.width, step)
     if height is None:
-        height = _multiple(complete.width / aspect, step)
+        height = _round_to_multiple(complete.width / aspect, step)
     elif width is None:
-        width = _multiple(complete.height * aspect, step)
+        width = _round_to_multiple(complete.height * aspect, step)
     return height, width or step
 
 
 def fitted_size(aspect: float, pixels: int, step: int) -> tuple[int, int]:
-    """Height and width, multiples of `step`, with about these `pixels` and width / height."""
+    """Return (height, width) in multiples of `step`, approximating the given area and aspect."""
     height = sqrt(pixels / aspect)
-    return _multiple(height, step), _multiple(height * aspect, step)
+    return _round_to_multiple(height, step), _round_to_multiple(height * aspect, step)
 
 
-def _multiple(value: float, step: int) -> int:
+def _round_to_multiple(value: float, step: int) -> int:
     return max(1, round(value / step)) * step

@@ -1,4 +1,4 @@
-"""Prompts for the pipeline, as texts or as embeddings."""
+"""Conversion of jobs to pipeline prompt arguments, either as text or as precomputed embeddings."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ PromptEmbeds = tuple["TextStates", "TextStates | None"]
 def encode_prompts(
     pipeline: DemoPipeline, jobs: Iterable[Job], config: ResolvedConfig
 ) -> dict[Texts, PromptEmbeds]:
-    """The embeddings of each job's texts, on the CPU, by `Job.texts`."""
+    """Encode the prompts of all jobs and return CPU embeddings keyed by `Job.texts`."""
     guided = make_guidance(**config.guidance).uses_negative
     embeds: dict[Texts, PromptEmbeds] = {}
     distinct = list({job.texts: job for job in jobs}.values())
@@ -50,7 +50,7 @@ def prompt_arguments(
     embeds: Mapping[Texts, PromptEmbeds],
     calibration: SpeedCalibration | None,
 ) -> dict[str, Any]:
-    """The pipeline's arguments for the jobs' prompts: the embeddings if there are any."""
+    """Return the pipeline's prompt arguments for `jobs`, using `embeds` if it is not empty."""
     if embeds:
         positive, negative = zip(*(embeds[job.texts] for job in jobs), strict=True)
         join = type(positive[0]).join
@@ -60,13 +60,13 @@ def prompt_arguments(
             "negative_prompt_embeds": reduce(join, negatives) if negatives else None,
         }
     motions = [_motion_prompt(job, config, calibration) for job in jobs]
-    given = [
-        _plain(job.prompt if motion is None else motion)
+    motion_prompts = [
+        _as_literal(job.prompt if motion is None else motion)
         for job, motion in zip(jobs, motions, strict=True)
     ]
     return {
         "prompt": [job.prompt for job in jobs],
-        "motion_prompt": None if all(motion is None for motion in motions) else given,
+        "motion_prompt": None if all(motion is None for motion in motions) else motion_prompts,
         "motion_crossfade": config.motion_crossfade,
         "negative_prompt": [
             config.negative_prompt if job.negative_prompt is None else job.negative_prompt
@@ -81,7 +81,7 @@ def check_motion(
     calibration: SpeedCalibration | None,
     frames_per_latent: int = 1,
 ) -> None:
-    """Raise a UserError for motion prompts, motion words and speeds that the model cannot use."""
+    """Raise UserError if the model cannot use a job's motion prompt, motion token or speed."""
     latents = (config.num_frames - 1) // frames_per_latent + 1
     words = _word_names(config.motion_word or ())
     for job in {job.texts: job for job in jobs}.values():
@@ -97,10 +97,12 @@ def check_motion(
 
 
 def _word_names(sources: Sequence[str]) -> list[str]:
-    """The names of motion words. Raises MotionWordError for other files."""
+    """Return the names of the motion tokens in `sources`, raising an error for invalid files."""
     if not sources:
         return []
-    from demo_t2v.loaders.motion_token_files import MotionWord  # few videos need one
+    from demo_t2v.loaders.motion_token_files import (
+        MotionWord,
+    )  # imports torch
 
     return [MotionWord.read(source).name for source in sources]
 
@@ -108,7 +110,7 @@ def _word_names(sources: Sequence[str]) -> list[str]:
 def _motion_prompt(
     job: Job, config: ResolvedConfig, calibration: SpeedCalibration | None
 ) -> MotionPrompt | None:
-    """The job's motion prompt or timeline at its speed. Raises MotionPromptError and SpeedError."""
+    """Parse a job's motion prompt or timeline and apply the requested speed."""
     motion: MotionPrompt | None = None
     if job.motion is not None:
         motion = read_motion(job.motion, config.fps, config.num_frames, job.prompt)
@@ -116,18 +118,18 @@ def _motion_prompt(
         return motion
     if calibration is None:
         raise SpeedError(
-            f"speed: {config.model} has no speed calibration ({FILE}); leave speed out, or measure "
-            "one by scripts/assets/calibrate_speed.py"
+            f"{config.model} has no speed calibration ({FILE}). Remove --speed, or calibrate the "
+            "model with scripts/assets/calibrate_speed.py."
         )
     knob = calibration.knob(job.speed, min(config.height, config.width), config.fps)
-    return calibration.words.steer(_plain(job.prompt if motion is None else motion), knob)
+    return calibration.words.steer(_as_literal(job.prompt if motion is None else motion), knob)
 
 
-def _plain(prompt: MotionPrompt) -> Blend | Timeline:
-    """A motion prompt whose text is not read again, as a blend or a timeline."""
+def _as_literal(prompt: MotionPrompt) -> Blend | Timeline:
+    """Wrap a string in a `Blend` so that it is not parsed again for blend or timeline syntax."""
     return Blend((prompt,), (1.0,)) if isinstance(prompt, str) else prompt
 
 
 def _row(row: int, states: Tensor) -> Tensor:
-    """One prompt's states (1, L, D) of those of a batch (B, L, D)."""
+    """Copy one prompt's embeddings (1, L, D) from a batch (B, L, D) to the CPU."""
     return states[row : row + 1].cpu().clone()

@@ -1,4 +1,4 @@
-"""Reads prompts from files."""
+"""Reading of prompt files."""
 
 from __future__ import annotations
 
@@ -32,53 +32,63 @@ COLUMNS: Final = (
     TableColumn(("negative_prompt", "negative")),
     TableColumn(("image", "image_path", "first_frame")),
 )
-"""The columns of a file of prompts, with the names that other programs give them."""
-_NOTHING: Final = ("", "-", "\u2013", "\u2014", "n/a", "na", "nan", "none", "null")
-"""Texts that people and programs write into an empty cell."""
+"""The columns of a prompt file, each with the alternative names that other tools use."""
+_EMPTY_VALUES: Final = ("", "-", "\u2013", "\u2014", "n/a", "na", "nan", "none", "null")
+"""Placeholder values that are treated as an empty cell."""
 
-_UNSEEN: Final = re.compile("[\0\x1a\xad\u200b\u2060\ufeff]")
-"""Soft hyphens, spaces without width, and marks of the beginning and the end of a file."""
+_INVISIBLE: Final = re.compile("[\0\x1a\xad\u200b\u2060\ufeff]")
+"""Invisible characters to strip: soft hyphens, zero-width spaces, BOMs and end-of-file marks."""
 _log = logging.getLogger(__name__)
 
 
 def read_prompts(file: Path) -> list[PromptRow]:
-    """The rows (id, prompt) of a file: CSV or similar text, a workbook, JSON or Parquet.
+    """Read a prompt file in CSV or a similar text format, or a spreadsheet, JSON or Parquet file.
 
-    A row with a `motion` is (id, prompt, motion). This is a motion prompt or a timeline, as one
-    text in any form of `conditioning.motion_text`. `seed`, `negative_prompt` and `image` are for
-    the videos of the row; the path of an `image` begins at the file's folder.
+    A table needs a header with a `prompt` column and may have any of the other `COLUMNS`. If
+    `prompt` is the last column, commas in prompts do not need quoting. A `.txt` file without a
+    header contains one prompt per line.
 
-    A table has a header with `prompt` and, if wanted, other `COLUMNS`. Where `prompt` is the last
-    column, commas in it need no quotes. A `.txt` file without names has a prompt in each line.
-    Without ids, or where one is empty, the row's number counts (the first row below the header is
-    1). A repeated id gets a number, with a warning. The file `-` is standard input. Raises
-    UserError.
+    `motion` holds a motion prompt or a timeline in any syntax of `conditioning.motion_text`.
+    `seed`, `negative_prompt` and `image` apply to all videos of their row, and `image` paths are
+    relative to the file's folder. A missing ID defaults to the row number, counting from 1 below
+    the header. Duplicate IDs get a numeric suffix and trigger a warning.
+
+    Args:
+        file: The path of the file, or `-` for standard input.
+
+    Returns:
+        One `(id, prompt)` row per prompt, or `(id, prompt, motion)` if the row has a motion.
+
+    Raises:
+        UserError: If the file is unreadable, empty or contains an invalid value.
     """
     table = Table(
-        _called(file),
+        _display_name(file),
         COLUMNS,
         free=True,
         listed=file.suffix.lower() in (".txt", ".md"),
         name_unused=True,
     )
-    rows = [(row, _texts(row.cells, row.where)) for row in table.rows(_open(file))]
+    rows = [(row, _cell_texts(row.cells, row.where)) for row in table.rows(_open(file))]
     if not rows:
-        raise UserError(f"{_called(file)}: has no prompts")
-    ids = _ids([(row, texts[1]) for row, texts in rows], _called(file))
+        raise UserError(f"{_display_name(file)} contains no prompts.")
+    ids = _unique_ids([(row, texts[1]) for row, texts in rows], _display_name(file))
     prompts = []
     for (row, (prompt, _, motion, seed, negative, image)), name in zip(rows, ids, strict=True):
         where = row.where
         texts = [name, check_prompt(prompt, f"{where}: column `prompt`")]
-        if motion.casefold() not in _NOTHING:
+        if motion.casefold() not in _EMPTY_VALUES:
             texts.append(motion)
-        negative_prompt = None if negative.casefold() in _NOTHING else negative
-        picture = None if image.casefold() in _NOTHING else _picture(file.parent, image)
-        prompts.append(PromptRow(texts, _seed(seed, where), negative_prompt, picture))
+        negative_prompt = None if negative.casefold() in _EMPTY_VALUES else negative
+        image_path = (
+            None if image.casefold() in _EMPTY_VALUES else _resolve_image(file.parent, image)
+        )
+        prompts.append(PromptRow(texts, _parse_seed(seed, where), negative_prompt, image_path))
     return prompts
 
 
-def _picture(folder: Path, name: str) -> str:
-    """The path of a picture that a file in `folder` names, perhaps as on Windows."""
+def _resolve_image(folder: Path, name: str) -> str:
+    """Resolve an image path relative to `folder`, also accepting Windows-style paths."""
     path = folder / Path(name).expanduser()
     found = path if path.exists() else find_video(folder, name)
     return str(found if found.exists() else path)
@@ -86,22 +96,21 @@ def _picture(folder: Path, name: str) -> str:
 
 def _open(file: Path) -> io.BytesIO:
     if file == STANDARD_INPUT and world_size() > 1:
-        raise UserError("several processes need a file of prompts, not standard input")
+        raise UserError(
+            "Prompts cannot be read from standard input with multiple processes. Use a file."
+        )
     try:
         return io.BytesIO(sys.stdin.buffer.read() if file == STANDARD_INPUT else file.read_bytes())
     except OSError as error:
-        raise UserError(f"{_called(file)}: cannot be read ({reason(error, file)})") from None
+        raise UserError(f"{_display_name(file)}: cannot be read ({reason(error, file)})") from None
 
 
-def _called(file: Path) -> str:
+def _display_name(file: Path) -> str:
     return "standard input" if file == STANDARD_INPUT else str(file)
 
 
-def _ids(rows: Sequence[tuple[Row, str]], file: str) -> list[str]:
-    """An id for each row with the one in its cell, all different.
-
-    The second `cat` is `cat-2`, or the next free number.
-    """
+def _unique_ids(rows: Sequence[tuple[Row, str]], file: str) -> list[str]:
+    """Return a unique ID for each row. A second `cat` becomes `cat-2`, or the next free number."""
     names = [name for _, name in rows]
     if all(re.fullmatch(r"(\d+\.0+)?", name) for name in names):  # a column of floats
         names = [name.partition(".")[0] for name in names]
@@ -109,43 +118,49 @@ def _ids(rows: Sequence[tuple[Row, str]], file: str) -> list[str]:
     taken = {name.casefold() for name in names}
     numbers: dict[str, Iterator[int]] = {}
     changed: list[str] = []
-    for place, name in enumerate(names):
+    for index, name in enumerate(names):
         key = name.casefold()
         if key not in numbers:
             numbers[key] = count(2)
             continue
-        tries = (f"{name}-{number}" for number in numbers[key])
-        names[place] = next(new for new in tries if new.casefold() not in taken)
-        taken.add(names[place].casefold())
-        changed.append(f"{rows[place][0].where.removeprefix(f'{file}, ')} is {names[place]}")
+        candidates = (f"{name}-{number}" for number in numbers[key])
+        names[index] = next(new for new in candidates if new.casefold() not in taken)
+        taken.add(names[index].casefold())
+        changed.append(f"{rows[index][0].where.removeprefix(f'{file}, ')} to {names[index]}")
     if changed and rank() == 0:
         more = f" and {len(changed) - 3} more" if len(changed) > 3 else ""
-        _log.warning("%s: column `id` has repeated ids; %s", file, "; ".join(changed[:3]) + more)
+        _log.warning(
+            "%s: Column `id` contains duplicates. Renamed %s.", file, "; ".join(changed[:3]) + more
+        )
     return names
 
 
-def _seed(text: str, where: str) -> int | None:
-    if text.casefold() in _NOTHING:
+def _parse_seed(text: str, where: str) -> int | None:
+    if text.casefold() in _EMPTY_VALUES:
         return None
     is_number = re.fullmatch(r"\d{1,19}(\.0+)?", text, re.ASCII)
     if not is_number or (seed := int(text.partition(".")[0])) >= 2**63:
-        right = "should be a whole number from 0 to 2^63 - 1"
-        raise UserError(f"{where}: column `seed` {right}, not {quoted(text[:40])}")
+        raise UserError(
+            f"{where}: column `seed` must be an integer from 0 to 2^63 - 1, but got "
+            f"{quoted(text[:40])}."
+        )
     return seed
 
 
-def _texts(cells: Sequence[Any], where: str) -> list[str]:
-    """The text of each cell without space round it; ids and seeds may be numbers or dates."""
+def _cell_texts(cells: Sequence[Any], where: str) -> list[str]:
+    """Convert a row's cells to stripped strings. Only IDs and seeds may be numbers or dates."""
     texts = []
     for column, cell in zip(COLUMNS, cells, strict=True):
         name = column.names[0]
         number = name in ("id", "seed") and not isinstance(cell, bool | list | dict)
-        if name == "motion" and isinstance(cell, list | dict):  # of a JSON or Parquet file
+        if name == "motion" and isinstance(cell, list | dict):  # from JSON or Parquet
             cell = json.dumps(cell, ensure_ascii=False, default=str)
         if cell is not None and not isinstance(cell, str) and not number:
-            raise UserError(f"{where}: column `{name}` should be text, not {type(cell).__name__}")
-        text = "" if cell is None else _UNSEEN.sub("", str(cell)).replace("\xa0", " ").strip()
-        longest = MAX_MOTION_PROMPT_LENGTH if name == "motion" else MAX_PROMPT_LENGTH
-        check_text(text, f"{where}: column `{name}`", longest)
+            raise UserError(
+                f"{where}: column `{name}` must be text, but got {type(cell).__name__}."
+            )
+        text = "" if cell is None else _INVISIBLE.sub("", str(cell)).replace("\xa0", " ").strip()
+        max_length = MAX_MOTION_PROMPT_LENGTH if name == "motion" else MAX_PROMPT_LENGTH
+        check_text(text, f"{where}: column `{name}`", max_length)
         texts.append(text)
     return texts

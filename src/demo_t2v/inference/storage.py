@@ -1,4 +1,4 @@
-"""An output folder on any file system of fsspec, such as a bucket."""
+"""An output folder on any fsspec file system, such as an S3 bucket."""
 
 from __future__ import annotations
 
@@ -20,42 +20,42 @@ from demo_t2v.inference.manifest import MANIFEST
 from demo_t2v.inference.outputs import OutputFolder
 
 INTERVAL: Final = 60.0
-"""Seconds from one copy of the manifest to the next."""
+"""Seconds between manifest uploads."""
 
 
 @dataclass
-class _Sent:
-    """The copy of the manifest in a bucket."""
+class _UploadState:
+    """The upload state of the manifest."""
 
     complete: bool = True
-    """Whether it has all lines of this process."""
+    """Whether the remote manifest contains all records from this process."""
     time: float = -inf
-    """When it was sent, by `time.monotonic`."""
+    """The `time.monotonic` timestamp of the last upload."""
 
 
 @dataclass(frozen=True)
 class RemoteFolder(OutputFolder):
-    """The folder `root` of the file system `files`; `path` is a temporary folder on this machine.
+    """The remote folder `root` on the file system `files`, staged in the local folder `path`.
 
-    Videos are written to `path` and then moved. The manifest stays in `path`. As buckets cannot
-    append, all of it is sent: once a minute, and by `finish`. So one process of a command alone may
-    `record`. Lines of other commands are kept.
+    Videos are written to `path` and then uploaded. Buckets do not support appending, so the
+    manifest is kept in `path` and uploaded in full once a minute and by `finish`. For that reason,
+    only one process per command may call `record`. Records written by other commands are preserved.
     """
 
     url: str = ""
     root: str = ""
     files: Any = None
     local: Any = None
-    """The temporary folder, which is deleted with this object."""
-    sent: _Sent = field(default_factory=_Sent)
+    """The `TemporaryDirectory` behind `path`, deleted together with this object."""
+    sent: _UploadState = field(default_factory=_UploadState)
 
     @classmethod
     def open(cls, location: str, model: str, settings: Mapping[str, Any], model_hash: str) -> Self:
-        """The folder at an URL. Raises UserError."""
+        """Open the folder at a URL. Raises UserError if the URL's protocol is not available."""
         try:
             files, root = fsspec.core.url_to_fs(location)
-        except (ValueError, ImportError) as error:  # an unknown kind, or its library is missing
-            raise UserError(f"{location}: cannot be written to ({error})") from None
+        except (ValueError, ImportError) as error:  # unknown protocol or missing backend
+            raise UserError(f"Cannot write to {location} ({error}).") from None
         local, url = tempfile.TemporaryDirectory(prefix="demo-t2v-"), location.rstrip("/")
         return cls(
             Path(local.name),
@@ -72,14 +72,14 @@ class RemoteFolder(OutputFolder):
         return f"{self.url}/{file.name}"
 
     def _fetch_manifest(self) -> None:
-        """Bring the lines that are in the bucket, in front of those that are not."""
+        """Merge the remote manifest into the local one, with local-only records last."""
         manifest = self.path / MANIFEST
-        self.files.invalidate_cache()  # of what other commands have changed
-        for remote in (self._remote(manifest), self._partial(manifest)):  # the second by a crash
+        self.files.invalidate_cache()  # other commands may have changed the bucket
+        for remote in (self._remote(manifest), self._partial(manifest)):  # left by a crash
             if self.files.exists(remote):
-                there = self.files.cat_file(remote).splitlines()
-                own = manifest.read_bytes().splitlines() if manifest.exists() else []
-                lines = (*there, *(Counter(own) - Counter(there)).elements())
+                remote_lines = self.files.cat_file(remote).splitlines()
+                local_lines = manifest.read_bytes().splitlines() if manifest.exists() else []
+                lines = (*remote_lines, *(Counter(local_lines) - Counter(remote_lines)).elements())
                 manifest.write_bytes(b"".join(line + b"\n" for line in lines))
                 break
 
@@ -99,7 +99,7 @@ class RemoteFolder(OutputFolder):
         manifest = self.path / MANIFEST
         lock = self._remote(manifest.with_name(f".{MANIFEST}.lock"))
         with locked(
-            lambda own: self._make(lock, own),
+            lambda token: self._create_exclusive(lock, token),
             lambda: self.files.cat_file(lock),
             lambda: self.files.rm_file(lock),
             patience=INTERVAL,
@@ -126,7 +126,7 @@ class RemoteFolder(OutputFolder):
             return digest(copy, FRAMES)
 
     def _move(self, source: Path, file: Path) -> None:
-        """Copy a file or a folder; a file under another name first."""
+        """Upload a file or folder. A file is uploaded under a temporary name and then renamed."""
         remote = self._remote(file)
         if source.is_dir():
             for frame in self.files.glob(f"{remote}/{FRAMES}"):
@@ -137,7 +137,7 @@ class RemoteFolder(OutputFolder):
         self.files.put_file(str(source), copy)
         with suppress(OSError):
             self.files.mv(copy, remote)
-        if self.files.exists(copy):  # not each file system replaces a file by `mv`
+        if self.files.exists(copy):  # `mv` does not overwrite on every file system
             self.files.rm_file(remote)
             self.files.mv(copy, remote)
 
@@ -147,18 +147,18 @@ class RemoteFolder(OutputFolder):
             self.files.makedirs(name, exist_ok=True)
             name += f"/{min(source.iterdir()).name}"
         try:
-            self._make(name, b"")
+            self._create_exclusive(name, b"")
         except FileExistsError:
             return False
         self._move(source, file)
         return True
 
-    def _make(self, name: str, content: bytes) -> None:
-        """Make a file of the bucket that is not there. Raises FileExistsError."""
+    def _create_exclusive(self, name: str, content: bytes) -> None:
+        """Create a remote file, or raise FileExistsError if it exists."""
         try:
             with self.files.open(name, "xb") as stream:
                 stream.write(content)
-        except (NotImplementedError, ValueError):  # a library that cannot make sure of it
+        except (NotImplementedError, ValueError):  # the backend has no exclusive create
             if self.files.exists(name):
                 raise FileExistsError(name) from None
             self.files.pipe_file(name, content)

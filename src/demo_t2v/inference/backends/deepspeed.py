@@ -1,4 +1,4 @@
-"""The denoiser under DeepSpeed: plain, or sharded over all processes (ZeRO stage 3)."""
+"""DeepSpeed inference, with the denoiser either replicated or sharded (ZeRO stage 3)."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from demo_t2v.pipeline import DemoPipeline
 
 
 def shard_denoiser(pipeline: DemoPipeline, config: InferenceConfig) -> bool:
-    """Hand the pipeline's denoiser to DeepSpeed; returns whether its weights are sharded now.
+    """Initialize DeepSpeed for the pipeline's denoiser and return whether it is sharded.
 
-    Then every process must call it as often as the others. Raises ConfigError.
+    A sharded denoiser must be called the same number of times in every process. Raises ConfigError
+    if DeepSpeed is not installed or its config is invalid.
     """
     assert config.deepspeed_config is not None
     settings = read_settings(config.deepspeed_config, config)
@@ -24,7 +25,7 @@ def shard_denoiser(pipeline: DemoPipeline, config: InferenceConfig) -> bool:
         import deepspeed
     except ImportError:
         raise ConfigError(
-            f"deepspeed_config needs DeepSpeed: {install_command('deepspeed')}"
+            f"deepspeed_config requires DeepSpeed. Run `{install_command('deepspeed')}`."
         ) from None
     set_default_environment()
     if local_rank() == 0:
@@ -33,34 +34,37 @@ def shard_denoiser(pipeline: DemoPipeline, config: InferenceConfig) -> bool:
     network = pipeline.unet
     sharded: bool = settings["zero_optimization"]["stage"] == 3
     network.requires_grad_(False)
-    if sharded:  # layer by layer, so that the device need not hold all of them
+    if sharded:  # shard layer by layer, so the full model never has to fit on one device
         deepspeed.zero.Init(module=network, config_dict_or_path=settings)
-    # The engine itself is not needed: it has put its hooks into the network's layers.
+    # The returned engine is not needed, because it works through hooks on the model's layers.
     deepspeed.initialize(model=network, config=settings)
     network.eval()
     return sharded
 
 
 def read_settings(file: Path, config: InferenceConfig) -> dict[str, Any]:
-    """DeepSpeed's settings, complete. Raises ConfigError for what only a training can use."""
+    """Read and complete a DeepSpeed config. Raises ConfigError for unsupported settings."""
     settings = read_json(file)
     if not isinstance(settings, dict):
-        raise ConfigError(f"{file}: should hold a JSON object")
+        raise ConfigError(f"{file} must contain a JSON object.")
     if config.lora or config.offload != "none" or config.max_memory is not None:
-        raise ConfigError("deepspeed_config: leave out lora, offload and max_memory beside it")
+        raise ConfigError("deepspeed_config cannot be combined with lora, offload or max_memory.")
     zero = settings.setdefault("zero_optimization", {"stage": 0})
     if not isinstance(zero, dict) or zero.get("stage", 0) not in (0, 3):
-        raise ConfigError(f"{file}: zero_optimization.stage should be 0 or 3 without a training")
+        raise ConfigError(f"{file}: zero_optimization.stage must be 0 or 3 for inference.")
     zero.setdefault("stage", 0)
     for key in ("optimizer", "scheduler"):
         if key in settings:
-            raise ConfigError(f"{file}: {key} is for a training; leave it out")
+            raise ConfigError(f"{file}: {key} only applies to training. Remove it.")
     for key in ("bf16", "fp16"):
         precision = settings.pop(key, {})
         if not isinstance(precision, dict):
-            raise ConfigError(f"{file}: {key}: should be an object, or be left out")
+            raise ConfigError(f"{file}: {key} must be a JSON object.")
         if precision.get("enabled") not in (None, "auto", False):
-            raise ConfigError(f"{file}: {key}: say `dtype` in the YAML, or --dtype, instead")
+            raise ConfigError(
+                f"{file}: {key} cannot be enabled here. Set `dtype` in the YAML config or pass "
+                "--dtype."
+            )
     enabled = {"bfloat16": "bf16", "float16": "fp16"}.get(
         resolve_device(config.device, config.dtype)[1]
     )

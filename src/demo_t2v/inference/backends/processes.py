@@ -1,10 +1,10 @@
-"""How the processes of one command divide its jobs, and how they count and report.
+"""Work distribution and progress reporting across the processes of one command.
 
 torchrun, accelerate and DeepSpeed start each process with RANK, WORLD_SIZE, MASTER_ADDR and
-MASTER_PORT. torch's distributed store connects the processes, and no process group: each takes the
-number of the next batch from a shared counter when it has finished the one before. So a slow device
-takes fewer batches, and no process waits for another. Rank 0 decides what is to be made, and
-reports.
+MASTER_PORT. The processes communicate through a `torch.distributed` store, without a process group.
+After finishing a batch, each process claims the next one from a shared counter, so slower devices
+handle fewer batches and no process waits for another. Rank 0 decides which videos to generate and
+reports the results.
 """
 
 from __future__ import annotations
@@ -34,24 +34,24 @@ if TYPE_CHECKING:
     from torch.distributed import Store  # type: ignore[attr-defined]
 
 TIMEOUT: Final = 900.0
-"""Seconds without any progress after which the other processes count as lost."""
+"""Seconds without progress after which the other processes are considered lost."""
 _POLL: Final = 0.2
 
 
 class OtherProcessError(UserError):
-    """Ends this process without a message, since another one says what is wrong."""
+    """Raised to exit silently when another process is reporting the error."""
 
     def __init__(self) -> None:
         super().__init__("")
 
 
 class LostProcessError(RuntimeError):
-    """Another process ended before its work did."""
+    """Raised when another process exits or hangs before finishing its work."""
 
 
 @contextmanager
 def mark_in(folder: Path) -> Iterator[Path]:
-    """A new empty file in the folder, by which other processes know that they see it."""
+    """Yield a temporary marker file that lets other processes verify that they share `folder`."""
     with temporary_path(folder / uuid.uuid4().hex) as mark:
         mark.touch()
         yield mark
@@ -59,7 +59,7 @@ def mark_in(folder: Path) -> Iterator[Path]:
 
 @dataclass(frozen=True)
 class Counts:
-    """The work of all processes: denoising steps, summed over videos, and finished videos."""
+    """Totals across all processes: denoising steps, generated videos and failed videos."""
 
     steps: int
     made: int
@@ -68,22 +68,22 @@ class Counts:
 
 @dataclass(frozen=True)
 class Coordinator:
-    """One of `world` processes, which divide the jobs of one command by a store they share."""
+    """Distributes the jobs of one command across `world` processes through a shared store."""
 
     shared: Store | None = None
-    """The store; a single process has none."""
+    """The shared store, or None for a single process."""
     rank: int = 0
     world: int = 1
     timeout: float = TIMEOUT
-    """Seconds without a sign of the others."""
+    """Seconds to wait for the other processes before giving up."""
     begun: list[tuple[OutputFolder, Sequence[Job]]] = field(default_factory=list)
-    """The folders that `find_missing` made ready, with the jobs that are missing there."""
+    """The folders prepared by `find_missing`, each with its missing jobs."""
 
     @classmethod
     def join(cls) -> Self:
-        """Meet the other processes that the launcher started.
+        """Connect to the other processes started by the launcher.
 
-        With several GPUs, the one of this process's number becomes torch's default.
+        With multiple GPUs, this also selects the GPU that matches the local rank.
         """
         if world_size() == 1:
             return cls()
@@ -91,32 +91,35 @@ class Coordinator:
 
         use_process_device()
         store, rank, world = next(rendezvous("env://"))
-        # A launcher that restarts all processes keeps its store; the counts of before are void.
+        # The store survives restarts by the launcher, so use fresh keys for each attempt.
         attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
         return cls(PrefixStore(f"demo-t2v/{attempt}", store), rank, world)
 
     @cached_property
     def store(self) -> Store:
-        """Counters and texts by key, which all processes see."""
+        """The key-value store shared by all processes."""
         if self.shared is not None:
             return self.shared
-        from torch.distributed import HashStore  # type: ignore[attr-defined]  # loads slowly
+        from torch.distributed import HashStore  # type: ignore[attr-defined]  # slow import
 
         return HashStore()
 
     @property
     def is_main(self) -> bool:
-        """Whether this is the process that decides and reports."""
+        """Whether this process is rank 0."""
         return self.rank == 0
 
     def find_missing(
         self, folder: OutputFolder, jobs: Sequence[Job], overwrite: bool
     ) -> Sequence[Job]:
-        """The jobs that are missing in the folder, which is made ready for them.
+        """Return the jobs whose videos are missing from `folder`, and prepare the folder.
 
-        Of several processes the first one looks, and tells the others. Raises what `folder.missing`
-        and `folder.prepare` raise, UserError in a process that was given other jobs or does not see
-        the folder, and OtherProcessError in the processes beside it.
+        Rank 0 inspects the folder and broadcasts the result. Errors from `folder.missing` and
+        `folder.prepare` are propagated.
+
+        Raises:
+            UserError: If this process has different jobs than rank 0 or cannot access the folder.
+            OtherProcessError: If another process failed one of these checks.
         """
         missing = self._find_missing(folder, jobs, overwrite)
         self.begun.append((folder, missing))
@@ -127,19 +130,19 @@ class Coordinator:
     ) -> Sequence[Job]:
         if self.world == 1:
             return _find_missing(folder, jobs, overwrite)
-        given = json.dumps([folder.model, folder.settings, [asdict(job) for job in jobs]])
-        digest = hashlib.sha256(given.encode()).hexdigest()
+        signature = json.dumps([folder.model, folder.settings, [asdict(job) for job in jobs]])
+        digest = hashlib.sha256(signature.encode()).hexdigest()
         with ExitStack() as stack:
             if self.is_main:
-                work: dict[str, Any] | None = None  # if this process finds something wrong
+                work: dict[str, Any] | None = None  # None tells the other ranks that rank 0 failed
                 try:
                     missing = _find_missing(folder, jobs, overwrite)
                     mark = stack.enter_context(mark_in(folder.path)).name if missing else ""
-                    numbers = {job: number for number, job in enumerate(jobs)}
-                    places = [numbers[job] for job in missing]
-                    names = [(numbers[job], name) for job, name in folder.names.items()]
-                    new = [(numbers[job], had_file) for job, had_file in folder.new.items()]
-                    work = {"given": digest, "mark": mark, "missing": places}
+                    indices = {job: index for index, job in enumerate(jobs)}
+                    missing_indices = [indices[job] for job in missing]
+                    names = [(indices[job], name) for job, name in folder.names.items()]
+                    new = [(indices[job], had_file) for job, had_file in folder.new.items()]
+                    work = {"given": digest, "mark": mark, "missing": missing_indices}
                     work |= {"names": names, "new": new}
                 finally:
                     self._set("work", work)
@@ -148,73 +151,73 @@ class Coordinator:
                 raise OtherProcessError
             problem = ""
             if work["given"] != digest:
-                problem = "was given other prompts or settings than the first process"
+                problem = "was started with different prompts or settings than rank 0."
             elif work["mark"] and not (folder.path / work["mark"]).exists():
                 problem = (
-                    f"does not see the folder {folder.path.absolute()}, into which the first "
-                    "process writes: put it on a file system that all of them share"
+                    f"cannot access the output folder {folder.path.absolute()} of rank 0. Use a "
+                    "file system that all processes share."
                 )
             self._set(f"ready/{self.rank}", problem)
             if problem:
-                raise UserError(f"process {self.rank} on {socket.gethostname()} {problem}")
+                raise UserError(f"Rank {self.rank} on {socket.gethostname()} {problem}")
             if self.is_main:
                 problems = [self._get(f"ready/{rank}") for rank in range(self.world)]
                 self._set("begin", not any(problems))
         if not self._get("begin"):
             raise OtherProcessError
-        folder.names.update({jobs[number]: name for number, name in work["names"]})
-        folder.new.update({jobs[number]: had_file for number, had_file in work["new"]})
-        return [jobs[number] for number in work["missing"]]
+        folder.names.update({jobs[index]: name for index, name in work["names"]})
+        folder.new.update({jobs[index]: had_file for index, had_file in work["new"]})
+        return [jobs[index] for index in work["missing"]]
 
     def assign(self, count: int, lockstep: bool = False) -> Iterator[int | None]:
-        """Numbers below `count` that no other process takes; each when the one before is done.
+        """Yield batch indices below `count` on demand, each to exactly one process.
 
-        `lockstep`: every process takes part in as many rounds as the others, for networks whose
-        weights are sharded; one that has no number left in the last round gets None.
+        With `lockstep`, all processes run the same number of rounds, as sharded models require. A
+        process with no batch left in the last round receives None.
         """
         if lockstep:
             for first in range(0, count, self.world):
                 yield first + self.rank if first + self.rank < count else None
             return
-        while (number := self.store.add("assigned", 1) - 1) < count:
-            yield number
+        while (index := self.store.add("assigned", 1) - 1) < count:
+            yield index
 
     def add_steps(self, steps: int) -> None:
-        """Count denoising steps of this process."""
+        """Add this process's denoising steps to the shared total."""
         self.store.add("steps", steps)
 
     def counts(self) -> Counts:
-        """The work of all processes until now."""
+        """Return the current totals across all processes."""
         return Counts(*(int(self.store.add(key, 0)) for key in ("steps", "made", "failed")))
 
     def record(self, kind: Outcome, entry: Mapping[str, Any]) -> None:
-        """Report a video of this process."""
-        store: Any = self.store  # its type lacks this method
+        """Record a generated or failed video."""
+        store: Any = self.store  # the type stubs lack `append`
         store.append(f"{kind}/entries", json.dumps(entry) + "\n")
         self.store.add(kind, 1)
 
     def records(self, kind: Outcome) -> list[Mapping[str, Any]]:
-        """The reports of all processes."""
+        """Return the records of the given kind from all processes."""
         key = f"{kind}/entries"
         lines = self.store.get(key).splitlines() if self.store.check([key]) else []
         return [json.loads(line) for line in lines]
 
     def finish(self) -> None:
-        """End this process's part."""
+        """Finalize the output folders and mark this process as finished."""
         try:
             for folder, _ in self.begun:
                 folder.finish()
         finally:
             self.store.add("finished", 1)
-            self._take_names()
+            self._collect_names()
 
-    def _take_names(self) -> None:
-        """Tell the first process the names of all videos."""
+    def _collect_names(self) -> None:
+        """On rank 0, adopt the file names that all processes chose for their videos."""
         for folder, jobs in self.begun if self.is_main else ():
             folder.take_names(jobs, self.records("made"))
 
     def wait(self, on_poll: Callable[[], None]) -> None:
-        """Wait in rank 0 until all processes have finished. Raises LostProcessError."""
+        """Block rank 0 until all processes finish. Raises LostProcessError if progress stalls."""
         counts, since = self.counts(), time.monotonic()
         while (finished := self.store.add("finished", 0)) < self.world:
             time.sleep(_POLL)
@@ -223,14 +226,14 @@ class Coordinator:
                 counts, since = now, time.monotonic()
             elif time.monotonic() - since > self.timeout:
                 lost = f"{self.world - finished} of {self.world} processes"
-                raise LostProcessError(f"{lost} made no progress for {self.timeout:.0f} s")
-        self._take_names()
+                raise LostProcessError(f"{lost} made no progress for {self.timeout:.0f} s.")
+        self._collect_names()
 
     def _set(self, key: str, value: Any) -> None:
         self.store.set(key, json.dumps(value))
 
     def _get(self, key: str) -> Any:
-        """The value of `key`; waits until it is set."""
+        """Wait until `key` is set and return its value."""
         self.store.wait([key], timedelta(seconds=self.timeout))
         return json.loads(self.store.get(key))
 

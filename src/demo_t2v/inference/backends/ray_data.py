@@ -1,7 +1,7 @@
-"""The same jobs on a Ray cluster: a pool of actors that each hold the model (Ray Data).
+"""Inference on a Ray cluster, using a Ray Data pool of actors that each load the model.
 
-Ray replaces a process or a machine that dies, and runs its batch again. The actors write the
-videos; the process that started them writes the manifest.
+If an actor or a node dies, Ray replaces it and retries its batch. The actors write the videos, and
+the driver process writes the manifest.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from demo_t2v.model_zoo.resolve import is_published, resolve
 
 
 class Worker:
-    """Runs in an actor: a batch of jobs in, outcomes with manifest lines or failures out."""
+    """A Ray actor that generates batches of videos and returns one outcome per job."""
 
     def __init__(
         self,
@@ -44,10 +44,15 @@ class Worker:
         new: Mapping[Job, bool],
         pictures: Mapping[str, Any],
     ) -> None:
-        """`folder` are the arguments of `open_folder`, `names` and `new` what it found.
+        """Load the model and open the output folder.
 
-        `jobs` are those of all actors. `pictures` has references to the content of their pictures,
-        which may be on another machine.
+        Args:
+            jobs: The jobs of all actors.
+            config: The inference config.
+            folder: The arguments for `open_folder`.
+            names: The driver's `OutputFolder.names`.
+            new: The driver's `OutputFolder.new`.
+            pictures: Ray object references to the input images, which may live on another node.
         """
         model = resolve(config.model, device=config.device, dtype=config.dtype)
         config = limit_to_device(model, model.complete(config), len(jobs))
@@ -61,14 +66,14 @@ class Worker:
         self.pictures = pictures
 
     def __call__(self, rows: Mapping[str, NDArray[Any]]) -> dict[str, list[str]]:
-        """One row `batch`, its number -> a row `result` for each of its jobs."""
+        """Run the batches indexed by the `batch` column and return one `result` row per job."""
         import ray
 
-        batches = [self.batches[number] for number in rows["batch"]]
+        batches = [self.batches[index] for index in rows["batch"]]
         images = {job.image for batch in batches for job in batch if job.image}
         with TemporaryDirectory() as folder:
-            for number, image in enumerate(images):
-                copy = Path(folder) / f"{number}{Path(image).suffix}"
+            for index, image in enumerate(images):
+                copy = Path(folder) / f"{index}{Path(image).suffix}"
                 copy.write_bytes(ray.get(self.pictures[image]))
                 self.runner.pictures[image] = str(copy)
             results = self.runner.run(batches, partial(self.runner.write, folder=self.folder))
@@ -78,21 +83,27 @@ class Worker:
 def run_on_ray(
     folder: OutputFolder, jobs: Sequence[Job], config: InferenceConfig
 ) -> Iterator[tuple[Outcome, Mapping[str, Any]]]:
-    """What becomes of each job on the cluster at RAY_ADDRESS (default: on this machine).
+    """Run the jobs on the cluster at RAY_ADDRESS, or locally if it is unset.
 
-    Yields outcomes with manifest lines, which are not in the manifest yet, or with failures.
-    Raises ConfigError without Ray or with settings for another engine, and what an actor raised.
+    Yields each job's outcome together with its manifest record or failure details. The caller must
+    write the records to the manifest. Raises ConfigError if Ray is not installed or the config is
+    incompatible with Ray, and re-raises errors from the actors.
     """
     if config.deepspeed_config is not None or world_size() > 1:
-        raise ConfigError("engine: ray starts its own processes; no launcher, no deepspeed_config")
+        raise ConfigError(
+            "--engine ray starts its own processes and cannot be combined with a launcher or "
+            "deepspeed_config."
+        )
     if ":" in config.device:
-        raise ConfigError("device: ray gives each actor a GPU of its own; leave the number out")
+        raise ConfigError("Ray assigns a GPU to each actor. Remove the index from --device.")
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
     try:
         import ray
         import ray.data
     except ImportError:
-        raise ConfigError(f"engine: ray needs Ray: {install_command('cluster')}") from None
+        raise ConfigError(
+            f"--engine ray requires Ray. Run `{install_command('cluster')}`."
+        ) from None
     ray.init(include_dashboard=False, log_to_driver=False, logging_level=logging.ERROR)
     try:
         yield from _results(ray, folder, jobs, config)
@@ -111,11 +122,11 @@ def _results(
     batches = len(batches_of_one_size(jobs, config.batch_size))
     resources = ray.cluster_resources()
     gpus = int(resources.get("GPU", 0)) if config.device != "cpu" else 0
-    if not gpus and config.device == "auto":  # the actors divide the CPUs
+    if not gpus and config.device == "auto":  # run the actors on CPUs
         config = config.model_copy(update={"device": "cpu"})
     workers = min(config.workers or gpus or int(resources.get("CPU", 1)), batches)
     rows = ray.data.from_items(
-        [{"batch": number} for number in range(batches)], override_num_blocks=batches
+        [{"batch": index} for index in range(batches)], override_num_blocks=batches
     )
     location = config.out
     if "://" not in location:
@@ -124,42 +135,41 @@ def _results(
     folder_arguments = (location, folder.model, folder.settings, folder.model_hash)
     images = {job.image for job in jobs if job.image}
     pictures = {image: ray.put(Path(image).read_bytes()) for image in images}
-    found = (folder.names, folder.new, pictures)
-    made = rows.map_batches(
+    shared_state = (folder.names, folder.new, pictures)
+    results = rows.map_batches(
         Worker,
-        fn_constructor_args=(jobs, with_absolute_paths(config), folder_arguments, *found),
+        fn_constructor_args=(jobs, with_absolute_paths(config), folder_arguments, *shared_state),
         batch_size=1,
         compute=ray.data.ActorPoolStrategy(size=workers),
         num_gpus=1 if gpus else 0,
         num_cpus=1,
     )
-    for row in made.iter_rows():
+    for row in results.iter_rows():
         yield json.loads(row["result"])
 
 
 def _check_shared(ray: Any, folder: Path) -> None:
-    """Raise UserError for a machine of the cluster that does not see the folder."""
+    """Raise UserError if any node in the cluster cannot access `folder`."""
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
     with mark_in(folder) as mark:
         for node in ray.nodes():
             if node["Alive"] and node["Resources"].get("CPU"):
-                place = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
-                look = ray.remote(_sees).options(num_cpus=0, scheduling_strategy=place)
-                if not ray.get(look.remote(str(mark))):
+                strategy = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
+                probe = ray.remote(_path_exists).options(num_cpus=0, scheduling_strategy=strategy)
+                if not ray.get(probe.remote(str(mark))):
                     raise UserError(
-                        f"the machine {node['NodeManagerHostname']} does not see the folder "
-                        f"{folder}; put it on a file system that all machines share, or write to "
-                        "a bucket"
+                        f"Node {node['NodeManagerHostname']} cannot access the output folder "
+                        f"{folder}. Use a file system that all nodes share, or write to a bucket."
                     )
 
 
-def _sees(file: str) -> bool:
+def _path_exists(file: str) -> bool:
     return Path(file).exists()
 
 
 def with_absolute_paths(config: InferenceConfig) -> InferenceConfig:
-    """The configuration for an actor, which may run in another folder."""
+    """Make the config's local paths absolute, since actors may use another working directory."""
 
     def absolute(name: str) -> str:
         return str(Path(name).resolve()) if Path(name).exists() else name
@@ -171,13 +181,13 @@ def with_absolute_paths(config: InferenceConfig) -> InferenceConfig:
         changes["motion_word"] = tuple(map(absolute, config.motion_word))
     if is_published(config.model) and (files := PublishedFiles.find(Path(config.model))):
         changes["model"] = ",".join(str(file.resolve()) for file in files)
-    elif config.model not in BUILT_IN:  # their names go before folders
+    elif config.model not in BUILT_IN:  # built-in names take precedence over folders
         changes["model"] = absolute(config.model)
     return config.model_copy(update=changes)
 
 
 def _cause(error: BaseException) -> BaseException:
-    """The actor's own error, without Ray's report of it."""
+    """Unwrap Ray's exception wrappers and return the actor's original error."""
     while (inner := getattr(error, "cause", None) or error.__cause__) is not None:
         error = inner
     return error

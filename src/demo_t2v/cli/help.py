@@ -1,0 +1,152 @@
+"""Formatting of `--help`.
+
+Typer's Rich tables truncate long option names and leave little room for descriptions in an
+80-column terminal. This two-column layout wraps text instead and never cuts a word.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+import shutil
+import textwrap
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+import typer
+
+COMMON_OPTIONS: Final = "Common options"
+"""Title of the option group that is listed first."""
+_MAX_WIDTH: Final = 100
+_MIN_WIDTH: Final = 50
+_MAX_NAME_WIDTH: Final = 26
+"""Longer option names get their own line, with the description below."""
+_TYPER_SUFFIX: Final = re.compile(r"\.?(?:^|  )\[([^\n]*)\]$")
+"""The suffix that Typer appends to a description, such as `[default: 1; required]`."""
+_TYPE_NAME: Final = re.compile(r"<(\w+)(?: range)?>")
+_METAVARS: Final = {"int": "N", "str": "TEXT"}
+
+Row = tuple[str, str]
+"""The name of an argument, option or command, and its description."""
+
+
+def format_help(command: Any, ctx: Any, formatter: Any) -> None:
+    """Write the help of `command` to a Click formatter. Replaces `Command.format_help`."""
+    width = max(_MIN_WIDTH, min(shutil.get_terminal_size().columns, _MAX_WIDTH))
+    usage = " ".join([ctx.command_path, *usage_pieces(command, ctx)])
+    blocks = [_wrap(usage, width, "Usage: ", " " * len("Usage: "))]
+    description = inspect.cleandoc(command.help or "")
+    blocks += [_wrap(paragraph, width) for paragraph in description.split("\n\n") if paragraph]
+    groups = parameter_groups(command, ctx) | {"Commands": list(_command_rows(command, ctx))}
+    blocks += [
+        [_heading(f"{title}:"), *_format_rows(rows, width)]
+        for title, rows in groups.items()
+        if rows
+    ]
+    if command.epilog:
+        blocks.append(list(_format_epilog(command.epilog, width)))
+    formatter.write("\n\n".join("\n".join(lines) for lines in blocks) + "\n")
+
+
+def usage_pieces(command: Any, ctx: Any) -> list[str]:
+    """Return the parts of the usage line that follow the command name."""
+    arguments = [_argument_name(p) for p in command.get_params(ctx) if _is_argument(p)]
+    subcommand = ["COMMAND [ARGS]..."] if hasattr(command, "commands") else []
+    return ["[OPTIONS]", *arguments, *subcommand]
+
+
+def parameter_groups(command: Any, ctx: Any) -> dict[str, list[Row]]:
+    """Return the visible arguments and options of a command by group title, in display order."""
+    parameters = command.get_params(ctx)
+    has_common = any(_group_title(parameter) == COMMON_OPTIONS for parameter in parameters)
+    ungrouped = "General options" if has_common else "Options"
+    groups: dict[str, list[Row]] = {"Arguments": [], COMMON_OPTIONS: [], ungrouped: []}
+    for parameter in parameters:
+        if (record := parameter.get_help_record(ctx)) is None:
+            continue
+        name = _TYPE_NAME.sub(lambda m: _METAVARS.get(m[1], m[1].upper()), record[0]).strip()
+        description = _restyle(record[1])
+        if not _is_argument(parameter):
+            groups.setdefault(_group_title(parameter) or ungrouped, []).append((name, description))
+        elif description:
+            groups["Arguments"].append((_argument_name(parameter), description))
+    return groups
+
+
+def _group_title(parameter: Any) -> str | None:
+    return getattr(parameter, "rich_help_panel", None)
+
+
+def _is_argument(parameter: Any) -> bool:
+    return bool(parameter.param_type_name == "argument")
+
+
+def _argument_name(argument: Any) -> str:
+    """Format an argument as `NAME`, `[NAME]` or `NAME...`, unless its metavar already does."""
+    name: str = argument.metavar or argument.name.upper()
+    if not argument.required and "[" not in name:
+        name = f"[{name}]"
+    return f"{name}..." if argument.nargs != 1 and "..." not in name else name
+
+
+def _restyle(description: str) -> str:
+    """Rewrite Typer's `Text.  [default: (x)]` as `Text (default: x).` to match schema options."""
+    description = _TYPER_SUFFIX.sub(r" (\1).", description).replace("x>=", "minimum: ")
+    return " ".join(re.sub(r"default: \((.*?)\)(?=[;)])", r"default: \1", description).split())
+
+
+def _command_rows(group: Any, ctx: Any) -> Iterator[Row]:
+    """Yield each visible subcommand with the first paragraph of its help."""
+    for name in getattr(group, "commands", ()):
+        command = group.get_command(ctx, name)
+        if not command.hidden:
+            summary = command.short_help or inspect.cleandoc(command.help or "")
+            yield name, summary.partition("\n\n")[0]
+
+
+def _format_rows(rows: Sequence[Row], width: int) -> Iterator[str]:
+    """Yield the lines of a two-column list."""
+    name_width = min(max(len(name) for name, _ in rows), _MAX_NAME_WIDTH)
+    indent = " " * (name_width + 4)
+    for name, description in rows:
+        if len(name) > name_width:
+            yield from _wrap(name, width, "  ", "    ")
+            yield from _wrap(description, width, indent, indent)
+        else:
+            yield from _wrap(description, width, f"  {name:{name_width}}  ", indent) or [
+                f"  {name}"
+            ]
+
+
+def _format_epilog(epilog: str, width: int) -> Iterator[str]:
+    """Yield headings and examples. Long commands wrap between options, so they can be pasted."""
+    for line in filter(None, map(str.strip, epilog.splitlines())):
+        if line.endswith(":"):
+            yield _heading(line)
+        elif not line.startswith("demo-t2v "):
+            yield from _wrap(line, width, "  ", "  ")
+        elif len(line) + 2 <= width:
+            yield f"  {line}"
+        else:
+            current, *options = re.split(r" (?=--\w)", f"  {line}")
+            for option in options:
+                if len(f"{current} {option} \\") > width:
+                    yield f"{current} \\"
+                    current = "     "
+                current += f" {option}"
+            yield current
+
+
+def _heading(text: str) -> str:
+    return typer.style(text, bold=True)  # `typer.echo` strips the style outside a terminal
+
+
+def _wrap(text: str, width: int, first_indent: str = "", indent: str = "") -> list[str]:
+    return textwrap.wrap(
+        " ".join(text.split()),
+        width,
+        initial_indent=first_indent,
+        subsequent_indent=indent,
+        break_long_words=False,
+        break_on_hyphens=False,
+    )

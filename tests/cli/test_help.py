@@ -1,0 +1,97 @@
+"""Tests for the layout of `--help`."""
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import typer
+
+from demo_t2v.cli import app
+from demo_t2v.config import InferenceConfig
+from demo_t2v.config.inference import flag, inference_options
+from helpers import in_process
+
+
+def walk(command: Any, *path: str) -> Iterator[tuple[str, Any]]:
+    yield " ".join(path), command
+    for name, subcommand in getattr(command, "commands", {}).items():
+        yield from walk(subcommand, *path, name)
+
+
+COMMANDS = dict(walk(typer.main.get_command(app)))
+
+
+@pytest.fixture(autouse=True)
+def _terminal_width(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+
+
+def help_text(name: str) -> str:
+    result = in_process.run(Path.cwd(), *name.split(), "--help")
+    assert (result.returncode, result.stderr) == (0, "")
+    return result.stdout
+
+
+def option_groups(name: str) -> dict[str, dict[str, str]]:
+    """Parse a command's help into `{group title: {long flag: entry}}`."""
+    groups = {}
+    for title, body in re.findall(r"^(\S.*):\n((?:  .*\n)+)", help_text(name), re.MULTILINE):
+        entries = [" ".join(entry.split()) for entry in re.split(r"\n(?=  \S)", body)]
+        matches = (re.match(r"(?:-\w, )?(--[\w-]+)", entry) for entry in entries)
+        groups[title] = {match[1]: match.string for match in matches if match}
+    return groups
+
+
+@pytest.mark.parametrize("name", COMMANDS, ids=lambda name: name or "root")
+def test_help_is_complete_at_80_columns(name: str) -> None:
+    command, text = COMMANDS[name], help_text(name)
+    assert max(map(len, text.splitlines())) <= 80
+    assert "\N{HORIZONTAL ELLIPSIS}" not in text
+    expected = [command.help or ""]
+    for parameter in command.params:
+        if not parameter.hidden:
+            expected += [(parameter.help or "").removesuffix("."), parameter.metavar or ""]
+            if parameter.param_type_name == "option":
+                assert {*parameter.opts, *parameter.secondary_opts} <= set(re.split(r"[\s,]", text))
+    for subname, subcommand in getattr(command, "commands", {}).items():
+        expected.append(f"{subname} " + subcommand.help.partition("\n\n")[0])
+    for part in expected:
+        assert " ".join(part.split()) in " ".join(text.split())
+
+
+def test_generate_lists_a_dozen_common_options_first() -> None:
+    groups = option_groups("generate")
+    title, common = next((title, options) for title, options in groups.items() if options)
+    assert (title, len(common)) == ("Common options", 12)
+    assert {"--model", "--motion-prompt", "--out", "--seed", "--steps"} <= common.keys()
+    without_default = {name for name, entry in common.items() if "(default: " not in entry}
+    assert without_default == {"--prompts", "--motion"}
+    first_screen, _, _ = help_text("generate").partition("General options:")
+    assert len(first_screen.splitlines()) <= 40
+
+
+def test_generate_lists_every_option_in_exactly_one_group() -> None:
+    groups = option_groups("generate")
+    listed = [name for options in groups.values() for name in options]
+    assert len(listed) == len(set(listed))
+    assert set(map(flag, inference_options())) <= set(listed)
+    assert max(map(len, groups.values())) <= 12
+    assert "--max-memory" in groups["Performance and memory"]
+
+
+def test_model_help_names_the_command_line_default() -> None:
+    entry = option_groups("generate")["Common options"]["--model"]
+    assert "(default: tiny, or sprites for prompts that only sprites can show)" in entry
+    assert InferenceConfig().model == "sprites"
+
+
+def test_commands_with_few_options_have_one_group() -> None:
+    assert [title for title, options in option_groups("info").items() if options] == ["Options"]
+
+
+@pytest.mark.parametrize("name", ["", "evaluate", "data"])
+def test_group_without_arguments_prints_its_help(tmp_path: Path, name: str) -> None:
+    result = in_process.run(tmp_path, *name.split())
+    assert (result.returncode, result.stdout, result.stderr) == (2, help_text(name), "")

@@ -1,0 +1,47 @@
+"""Tests for the generator of docs/reference."""
+
+import runpy
+
+from helpers.program import ROOT
+
+GENERATOR = runpy.run_path(str(ROOT / "scripts/docs/docs_reference.py"))
+
+
+def documented() -> None:
+    """Summarize.
+
+    Args:
+        size (int): A description that continues
+            on the next line: with a colon.
+        height, width: Two names.
+        **kwargs:
+            Starts below the name.
+
+    Returns:
+        A tensor (B, C).
+
+    Raises:
+        ValueError: If `size` is negative.
+
+    A closing paragraph.
+    """
+
+
+def test_google_style_sections_become_markdown() -> None:
+    assert GENERATOR["docstring"](documented).split("\n\n") == [
+        "Summarize.",
+        "**Args:**",
+        "- `size` (int): A description that continues on the next line: with a colon.\n"
+        "- `height, width`: Two names.\n"
+        "- `**kwargs`: Starts below the name.",
+        "**Returns:**",
+        "A tensor (B, C).",
+        "**Raises:**",
+        "- `ValueError`: If `size` is negative.",
+        "A closing paragraph.",
+    ]
+
+
+def test_python_reference_defines_the_public_api() -> None:
+    page = (ROOT / "docs/reference/python.md").read_text(encoding="utf-8")
+    assert "This page defines the public Python API" in page
