@@ -1,4 +1,4 @@
-"""Tests for loading official configs, whose keys are applied, ignored with a warning or rejected."""
+"""Tests that keys in official configs are applied, ignored with a warning, or rejected."""
 
 import copy
 import json

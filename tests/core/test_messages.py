@@ -98,7 +98,7 @@ def test_warnings_escape_control_characters(
     with counted_warnings():
         read_prompts(file)
     logging.getLogger("demo_t2v").propagate = True
-    line = f"{file}: not used: column `\\x1b[2J\\x1b]0;title\\x07red`\n"
+    line = f"{file}: Ignoring unused columns: `\\x1b[2J\\x1b]0;title\\x07red`\n"
     assert capsys.readouterr().err == line
 
 

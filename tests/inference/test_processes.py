@@ -93,7 +93,7 @@ def manifest(folder: Path) -> list[dict[str, Any]]:
 
 
 def hashes(folder: Path) -> dict[str, str]:
-    """Check that the folder holds exactly the 12 videos in its manifest, and return their hashes."""
+    """Check that the folder holds exactly the 12 videos in its manifest and return their hashes."""
     entries = {entry["file"]: entry["sha256"] for entry in manifest(folder)}
     assert len(entries) == len(manifest(folder)) == 12
     assert {path.name for path in folder.iterdir()} == {*entries, MANIFEST}

@@ -115,12 +115,12 @@ class _WarningHandler(logging.Handler):
         self.counts[kind] += 1
         if self.counts[kind] <= _MAX_SIMILAR_WARNINGS or always:
             self.shown.add(line)
-            print(line, file=sys.stderr)  # typer.echo garbles a progress bar
+            print(line, file=sys.stderr)  # typer.echo garbles progress bars
         else:
             self.hidden[kind] = self.hidden.get(kind, (0, ""))[0] + 1, line
 
     def flush(self) -> None:
-        """Print the number of suppressed warnings from each source line, along with the last one."""
+        """Print the number of suppressed warnings from each source line, and the last one."""
         for count, line in self.hidden.values():
             typer.echo(
                 f"Suppressed {count:,} similar warning{'s' * (count != 1)}. The last was: {line}",

@@ -67,7 +67,7 @@ def with_pictures(
 
 
 def read_pictures(jobs: Sequence[Job], height: int, width: int) -> list[Image]:
-    """Load each job's image, resized and center-cropped. Raises ConfigError if one is unreadable."""
+    """Load each job's image, resized and center-cropped. Raises ConfigError on failure."""
     from PIL import Image, ImageOps
 
     return [
