@@ -123,7 +123,7 @@ def test_old_script_path_forwards_to_a_script(name: str, monkeypatch: pytest.Mon
     assert sys.path[0] == str(target.parent)
 
 
-def test_a_csv_has_the_rows_of_the_first_versions(tmp_path: Path) -> None:
+def test_legacy_csv_reader_returns_the_same_rows(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text('a,b\n"x\ny",2\n')
     assert [*read_rows(tmp_path / "a.csv", ValueError)] == [(1, ["a", "b"]), (3, ["x\ny", "2"])]
     (tmp_path / "a.csv").write_text('a,"b"c\n')
@@ -132,8 +132,8 @@ def test_a_csv_has_the_rows_of_the_first_versions(tmp_path: Path) -> None:
             next(read_rows(tmp_path / file, ValueError))
 
 
-def test_a_command_is_a_function(tmp_path: Path) -> None:
-    """Also where something has loaded its module, which has the same name."""
+def test_command_is_importable_as_a_function(tmp_path: Path) -> None:
+    """This holds even after the module of the same name has been imported."""
     code = "import demo_t2v.cli.train; from demo_t2v.cli import learn_motion, train; "
     code += "print(train.__name__, learn_motion.__name__)"
     done = run(tmp_path, "-c", code, command=(sys.executable,))

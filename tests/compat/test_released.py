@@ -1,7 +1,7 @@
-"""What earlier versions stored opens whole, and programs written for them run.
+"""Data stored by earlier versions still loads, and programs written for them still run.
 
-`data/released` has both for each version, and the commands that made its videos. A change of this
-project keeps these tests as they are.
+`data/released` holds the data, programs and generation commands of each version. These tests must
+keep passing without being weakened.
 """
 
 from __future__ import annotations
@@ -61,14 +61,14 @@ LOSSES["82e2f43"] = {
     "table": (0.39615, 0.40572),
 }
 OF_CLIPS = {"f7b7a1d": (1.47309, 1.30832), "0ab9ff5": (1.59848, 1.30832)}
-"""Losses of steps 5 and 6 of the adapter of clips."""
+"""Losses of steps 5 and 6 of the LoRA trained with `--clips`."""
 PROGRAMS = {"67ecf2a": 11, "e7f372a": 11, "f7b7a1d": 27, "0ab9ff5": 38, "82e2f43": 24}
-"""The number of programs."""
+"""Number of old programs per version."""
 
 
 @pytest.fixture
 def stored(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
-    """A copy of what a version stored."""
+    """Unpack the data stored by one version."""
     # Newer versions have their own archive, so that adding one does not rewrite the shared file.
     archive = RELEASED / request.param / "stored.tar.xz"
     with tarfile.open(archive if archive.exists() else RELEASED / "stored.tar.xz") as packed:
@@ -93,23 +93,23 @@ def test_checkpoints_resume(stored: Path) -> None:
         log = (stored / "runs" / stage / "metrics.jsonl").read_text().splitlines()
         resumed = [json.loads(line)["loss"] for line in log[2:]]
         assert resumed == pytest.approx(losses, rel=1e-3)
-    assert cache_times(stored) == caches  # they were used
+    assert cache_times(stored) == caches  # reused, not rewritten
 
 
 def cache_times(stored: Path) -> dict[Path, int]:
-    """When each file with features was written."""
+    """Return the modification time of each feature cache file."""
     files = (*stored.glob("runs/**/*latents/**/*.safetensors"), *stored.glob("features/**/*.npy"))
     return {file: file.stat().st_mtime_ns for file in files}
 
 
 @versions(*OF_CLIPS)
-def test_an_adapter_of_clips_goes_on(stored: Path) -> None:
+def test_lora_run_from_clips_resumes(stored: Path) -> None:
     run = stored / "runs/my-motion"
     clips = ("--clips", "clips", "--name", "my-motion", "--model", "runs/model/final")
     before, caches = sorted(run.rglob("*")), cache_times(stored)
     own = in_process.run(stored, "train", *clips, "num_steps=4", "lora={target: motion, rank: 2}")
     assert own.returncode == 0, own.stderr
-    assert sorted(run.rglob("*")) == before  # it took no step
+    assert sorted(run.rglob("*")) == before  # no step was taken
     more = ("--config", "runs/my-motion.yaml", "num_steps=6", "log_interval=1")
     done = in_process.run(stored, "train", *more)
     assert done.returncode == 0, done.stderr
@@ -123,10 +123,10 @@ def test_an_adapter_of_clips_goes_on(stored: Path) -> None:
 
 
 @versions(*VERSIONS)
-def test_finished_videos_are_known(stored: Path) -> None:
+def test_existing_videos_are_not_regenerated(stored: Path) -> None:
     manifests = {file: file.read_bytes() for file in stored.glob("**/" + MANIFEST)}
     run_commands(stored)
-    assert all(file.read_bytes() == lines for file, lines in manifests.items())  # none was made
+    assert all(file.read_bytes() == lines for file, lines in manifests.items())  # nothing new
     lost = [
         manifest.parent / json.loads(lines.splitlines()[0])["file"]
         for manifest, lines in manifests.items()
@@ -138,15 +138,15 @@ def test_finished_videos_are_known(stored: Path) -> None:
         shutil.rmtree(video) if video.is_dir() else video.unlink()
     run_commands(stored)
     for video in lost:
-        difference = np.abs(read_frames(video) - frames[video])  # other CPUs round otherwise
+        difference = np.abs(read_frames(video) - frames[video])  # rounding varies by CPU
         if video.is_dir():
             assert difference.max() <= 1, video
-        elif stored.parent.name != VERSIONS[0]:  # it compressed otherwise
+        elif stored.parent.name != VERSIONS[0]:  # 0.1 used other codec settings
             assert difference.mean() < 1, video
 
 
 def run_commands(stored: Path) -> None:
-    """Run the commands that made the stored videos."""
+    """Rerun the commands that generated the stored videos."""
     for line in (RELEASED / stored.parent.name / "commands.txt").read_text().splitlines():
         done = in_process.run(stored, *shlex.split(line))
         assert done.returncode == 0, done.stderr
@@ -160,8 +160,8 @@ def read_frames(video: Path) -> np.ndarray:
 
 
 @versions(VERSIONS[3])
-def test_settings_that_are_asked_for_are_not_those_of_a_folder(stored: Path) -> None:
-    """Which had other defaults for Wan."""
+def test_explicit_settings_override_those_of_the_folder(stored: Path) -> None:
+    """The stored folder was generated with older Wan defaults."""
     done = in_process.run(stored, "generate", "--config", "pictures.yaml", "--flow-shift", 5)
     assert done.returncode == 2
     assert "already exists, made with flow_shift None, not 5.0" in done.stderr
@@ -214,7 +214,7 @@ def figures(results: Path) -> dict[str, float]:
 
 @versions(VERSIONS[3])
 def test_models_load_in_python(stored: Path) -> None:
-    """Without this package's classes, too; other libraries' ways are in the old programs."""
+    """Also load through diffusers alone. The old programs cover other libraries."""
     folder = stored / "runs/model/final"
     (line, *_) = (stored / "outputs-lora" / MANIFEST).read_text().splitlines()
     video = json.loads(line)
@@ -239,7 +239,7 @@ def test_models_load_in_python(stored: Path) -> None:
     indirect=True,
 )
 def test_old_programs_run(stored: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The programs of each version from f7b7a1d on take one to four minutes."""
+    """From version 0.3 on, each version's programs take one to four minutes."""
     file = shutil.copy(RELEASED / stored.parent.name / "old_programs.py", stored.parent)
     monkeypatch.chdir(ROOT)
     if stored.parent.name == "82e2f43":

@@ -1,4 +1,4 @@
-"""The rules of the code: errors, quick imports, and what tests may import."""
+"""Project-wide rules for error classes, import time and what tests may import."""
 
 import ast
 import importlib
@@ -21,7 +21,7 @@ OPTIONAL = {
     *("pyarrow", "ray", "scipy", "sklearn", "tensorboard", "torchvision", "wandb"),
     "torch._inductor.compile_fx",
 }
-"""Packages that no video needs, and the compiler's back end."""
+"""Modules that generating a video must not import."""
 HELP = """
 from demo_t2v.cli import app
 for words in ("--help", "generate --help", "train --help", "data --help", "generate --nonsense"):
@@ -46,7 +46,7 @@ def nodes(file: Path) -> Iterator[ast.AST]:
 
 
 def imported(file: Path) -> Iterator[tuple[str, str]]:
-    """Module and name of each import, lazy ones too; the name is empty for a module."""
+    """Yield (module, name) for each import, including lazy ones; `import x` has no name."""
     for node in nodes(file):
         if isinstance(node, ast.Import):
             yield from ((alias.name, "") for alias in node.names)
@@ -54,8 +54,8 @@ def imported(file: Path) -> Iterator[tuple[str, str]]:
             yield from ((node.module or "", alias.name) for alias in node.names)
 
 
-def test_scripts_import_what_is_there() -> None:
-    """No other test runs all of them."""
+def test_script_imports_resolve() -> None:
+    """Some scripts are not run by any other test."""
     for folder in ("benchmarks", "scripts", "spaces"):
         for file in sorted((ROOT / folder).rglob("*.py")):
             for module, name in imported(file):
@@ -65,7 +65,7 @@ def test_scripts_import_what_is_there() -> None:
 
 
 def test_errors_for_bad_input_share_one_base():
-    """The command line ends with exit code 2 for UserError, with 1 for any other error."""
+    """The CLI exits with code 2 for UserError and with code 1 for any other error."""
     derived = [
         node.name
         for file in SOURCES
@@ -85,7 +85,7 @@ def test_errors_for_bad_input_share_one_base():
     ],
     ids=["help and usage errors", "generating", "synthetic datasets", "backbone specs"],
 )
-def test_packages_that_are_not_imported(code: str, needed: str, unwanted: set[str]):
+def test_heavy_packages_are_not_imported(code: str, needed: str, unwanted: set[str]):
     done = run(sys.executable, "-c", f"import sys\n{code}\nprint(*sys.modules, file=sys.stderr)")
     assert done.returncode == 0, done.stderr
     found = set(done.stderr.split())

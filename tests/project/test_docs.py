@@ -1,8 +1,8 @@
-"""The documents. The ```sh and ```python blocks of docs/ run, in order, in a folder a file.
+"""Tests of the docs. The ```sh and ```python blocks of each page run in order in a fresh folder.
 
-A ```console block has commands that cannot run here (GPUs, several machines, downloads, hours).
-In the reference, a ```py block has a signature, and a ```text block the usage of a command.
-The program must accept the commands and options of all blocks, those of README.md included.
+A ```console block is not run, because it needs GPUs, several machines, downloads or hours.
+In the reference, ```py blocks are signatures and ```text blocks are command usage lines.
+The CLI must accept the commands and options in all blocks, including those in README.md.
 """
 
 import re
@@ -57,33 +57,33 @@ OTHERS = {
     "tensorboard",
     "vllm",
 }
-"""Other programs that the documents call."""
+"""Third-party commands that appear in the docs."""
 RUN = ("sh", "python")
 PROGRAM: Any = typer.main.get_command(app)
 
 
 @pytest.mark.parametrize("file", DOCS, ids=lambda file: file.stem)
-def test_a_page_has_each_heading_once(file: Path) -> None:
+def test_headings_are_unique(file: Path) -> None:
     text = BLOCK.sub("", file.read_text(encoding="utf-8"))
     headings = re.findall(r"^#+ .*$", text, re.MULTILINE)
     assert sorted(headings) == sorted(set(headings))
 
 
 def blocks(file: Path, *kinds: str) -> list[tuple[str, str]]:
-    """The (kind, text) blocks of a document, in order."""
+    """Return the (language, text) of each code block in a page."""
     found = BLOCK.findall(file.read_text(encoding="utf-8"))
     return [(kind, text) for kind, text in found if kind in kinds]
 
 
 def commands(text: str) -> list[list[str]]:
-    """A block's commands as words: without comments, documents and redirections."""
+    """Split a block into argument lists, dropping comments, heredocs and redirections."""
     joined = HERE_DOCUMENT.sub("", text).replace("\\\n", " ")
     lines = [shlex.split(line.partition(" 2> ")[0], comments=True) for line in joined.splitlines()]
     return [words for words in lines if words]
 
 
 def asked(words: list[str]) -> list[str]:
-    """What the program itself is told: without environment, launcher and the launcher's options."""
+    """Return the CLI's own arguments, without environment variables and launcher options."""
     start = next(number for number, word in enumerate(words) if word in LAUNCHED)
     program, rest = words[start], words[start + 1 :]
     if program.startswith("scripts/"):
@@ -95,12 +95,12 @@ def asked(words: list[str]) -> list[str]:
 
 
 def is_protocol(name: str) -> bool:
-    """Whether `evaluate` takes the name as that of a protocol: shipped, a file, or PROTOCOL."""
+    """Return whether `evaluate` treats `name` as a benchmark config."""
     return name in ("PROTOCOL", *shipped_protocols()) or name.endswith(".yaml")
 
 
 def check(words: list[str], whole: bool = True) -> None:
-    """Whether the program takes the words: commands, options, and keys of a configuration."""
+    """Raise an error unless the CLI accepts the command, its options and its config keys."""
     program, name = PROGRAM, "demo-t2v"
     if words[:1] == ["--install-completion"]:
         return
@@ -112,7 +112,7 @@ def check(words: list[str], whole: bool = True) -> None:
     try:
         parsed = program.make_context(name, list(words)).params
     except Exception as error:
-        kind = type(error).__name__  # of click, which typer brings or asks for, by its version
+        kind = type(error).__name__  # typer may use its own vendored copy of click
         if kind == "Exit" or (kind in ("MissingParameter", "NoArgsIsHelpError") and not whole):
             return  # --help, or a command that is only named
         raise
@@ -125,7 +125,7 @@ def check(words: list[str], whole: bool = True) -> None:
 
 
 @pytest.mark.parametrize("file", ALL, ids=lambda file: file.stem)
-def test_the_program_takes_every_command(file: Path) -> None:
+def test_cli_accepts_every_documented_command(file: Path) -> None:
     for _, text in blocks(file, "sh", "console"):
         for words in commands(text):
             if words[0] not in OTHERS and words[:2] != ["bash", "models/download.sh"]:
@@ -134,7 +134,7 @@ def test_the_program_takes_every_command(file: Path) -> None:
         check(asked(shlex.split(text)), whole=False)
 
 
-def test_a_wrong_command_would_be_found() -> None:
+def test_invalid_commands_are_detected() -> None:
     with pytest.raises(Exception, match="No such option: --nonsense"):
         check(["generate", "--nonsense", "3"])
     with pytest.raises(ConfigError, match="unknown key nonsense"):
@@ -145,7 +145,7 @@ def test_a_wrong_command_would_be_found() -> None:
 
 
 @pytest.mark.parametrize("file", ALL, ids=lambda file: file.stem)
-def test_blocks_are_of_a_known_kind_and_links_lead_to_files(file: Path) -> None:
+def test_block_languages_and_links_are_valid(file: Path) -> None:
     text = file.read_text(encoding="utf-8")
     assert text.count("```") == 2 * len(BLOCK.findall(text))
     assert {kind for kind, _ in BLOCK.findall(text)} <= {
@@ -166,7 +166,7 @@ def test_blocks_are_of_a_known_kind_and_links_lead_to_files(file: Path) -> None:
 
 
 def run(kind: str, text: str, folder: Path) -> None:
-    """Run a block in `folder`: in this process if it only has commands of the program."""
+    """Run a block in `folder`, in-process if it contains only `demo-t2v` commands."""
     if kind == "sh" and not re.search(r"[*>]|^(?!demo-t2v|  )", text.strip(), re.MULTILINE):
         for _, *words in commands(text):
             done = in_process.run(folder, *words)
@@ -187,7 +187,7 @@ def run(kind: str, text: str, folder: Path) -> None:
         if blocks(file, *RUN)
     ],
 )
-def test_what_can_run_runs(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_code_blocks_run(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "src").symlink_to(ROOT / "src")
     for name in ("configs", "prompts", "scripts"):
         shutil.copytree(ROOT / name, tmp_path / name)
@@ -196,7 +196,7 @@ def test_what_can_run_runs(file: Path, tmp_path: Path, monkeypatch: pytest.Monke
     if file.stem == "from_published_code":
         write_checkout(tmp_path)
     (tmp_path / "outputs").mkdir()
-    # DeepSpeed compiles for minutes, once for each folder of extensions.
+    # Share the extension cache, because DeepSpeed takes minutes to compile its operators.
     extensions = Path(get_default_build_root())
     extensions.mkdir(parents=True, exist_ok=True)
     (tmp_path / "cache").mkdir()
@@ -210,7 +210,7 @@ def test_what_can_run_runs(file: Path, tmp_path: Path, monkeypatch: pytest.Monke
 
 
 def command_names(group: Any) -> Iterator[str]:
-    """The words of each command, at any depth of groups."""
+    """Yield the full name of each command, including nested ones."""
     for name, command in group.commands.items():
         if hasattr(command, "commands"):
             yield from (f"{name} {inner}" for inner in command_names(command))
@@ -218,13 +218,13 @@ def command_names(group: Any) -> Iterator[str]:
             yield name
 
 
-def test_the_reference_is_that_of_the_code() -> None:
+def test_reference_is_up_to_date() -> None:
     pages = runpy.run_path(str(ROOT / "scripts/docs/docs_reference.py"))["renewed_pages"]()
     old = [file.name for file, text, present in pages if text != present]
     assert not old, "the code has changed: run `python scripts/docs/docs_reference.py`"
 
 
-def test_the_reference_has_each_command_and_each_key() -> None:
+def test_reference_lists_every_command_and_key() -> None:
     pages = {file.stem: file.read_text("utf-8") for file in (ROOT / "docs/reference").glob("*.md")}
     for words in command_names(PROGRAM):
         assert f"## {words}\n\n<!-- command: {words} -->\n" in pages["command_line"]
@@ -241,7 +241,7 @@ def test_the_versions_agree() -> None:
     assert citation["version"] == project["version"] == releases[0]
 
 
-def test_the_paper_s_functions_are_where_it_is_said() -> None:
+def test_paper_map_points_to_existing_functions() -> None:
     rows = re.findall(r"(`.*`) in `([\w/]+\.py)`", (ROOT / "docs/paper.md").read_text("utf-8"))
     assert len(rows) > 10
     for names, place in rows:
@@ -251,7 +251,7 @@ def test_the_paper_s_functions_are_where_it_is_said() -> None:
 
 
 def keys(tree: dict[str, Any], above: tuple[str, ...] = ()) -> Iterator[set[str]]:
-    """For each value of a tree its dotted key, and the beginnings of that."""
+    """Yield the dotted key of each leaf together with its prefixes."""
     for key, value in tree.items():
         dotted = (*above, f"{above[-1]}.{key}" if above else key)
         if isinstance(value, dict):
@@ -261,13 +261,13 @@ def keys(tree: dict[str, Any], above: tuple[str, ...] = ()) -> Iterator[set[str]
 
 
 @pytest.mark.parametrize("tree", [INFERENCE, TRAINING], ids=["inference", "training"])
-def test_every_published_key_is_in_the_page(tree: dict[str, Any]) -> None:
+def test_every_official_key_is_documented(tree: dict[str, Any]) -> None:
     page = (ROOT / "docs/from_published_code.md").read_text(encoding="utf-8")
     named = set(re.findall(r"`([\w.]+)`", page))
     assert [beginnings for beginnings in keys(tree) if not named & beginnings] == []
 
 
-def test_the_tables_of_the_shipped_models_are_those_of_their_score() -> None:
+def test_score_tables_match_the_stored_scores() -> None:
     script = runpy.run_path(str(ROOT / "scripts/docs/document_models.py"))
     page = (ROOT / "docs/sprites.md").read_text(encoding="utf-8")
     (block,) = script["block"]("score tables").findall(page)

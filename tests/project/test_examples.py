@@ -1,4 +1,4 @@
-"""The examples to copy do what the pipeline and the trainer do, to the last bit."""
+"""The standalone examples match the pipeline and the trainer bit for bit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What messages and documents tell people to install."""
+"""Installation commands in error messages and docs."""
 
 import re
 import shlex
@@ -15,7 +15,7 @@ from helpers.program import ROOT
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 BY_NAME = re.compile(r"""\b(install|add|uvx|pipx run)( [^\s`]+)* ['"]?demo-t2v\b(?! @ git\+)""")
-"""A command that gets this package by its name alone, which anybody may take on PyPI."""
+"""Matches installing this package by name, which is unsafe: anyone can register it on PyPI."""
 
 
 def test_a_command_installs_the_packages_of_an_extra() -> None:
@@ -24,11 +24,11 @@ def test_a_command_installs_the_packages_of_an_extra() -> None:
         pip, install, *packages = shlex.split(install_command(extra))
         assert (pip, install) == ("pip", "install")
         assert set(map(Requirement, packages)) == set(map(Requirement, known[extra]))
-    both = shlex.split(install_command("lora", "train"))  # both have peft
+    both = shlex.split(install_command("lora", "train"))  # both extras include peft
     assert sum(word.startswith("peft") for word in both) == 1
 
 
-def test_the_repository_is_that_of_the_project(
+def test_repository_url_comes_from_package_metadata(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "demo_t2v-9.dist-info").mkdir()
@@ -40,7 +40,7 @@ def test_the_repository_is_that_of_the_project(
     assert repository() == "https://x.org/a"
 
 
-def test_a_clone_that_is_not_installed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_install_command_in_an_uninstalled_clone(monkeypatch: pytest.MonkeyPatch) -> None:
     def find_nothing(name: str) -> None:
         raise PackageNotFoundError(name)
 

@@ -1,4 +1,4 @@
-"""`make published`: the weights from a hub of this machine, then three videos."""
+"""`make published`: downloads weights from a local mock Hub and generates three videos."""
 
 import errno
 import shlex
@@ -20,7 +20,7 @@ SMALL = "--steps 1 --frames 1 --height 64 --width 64"
 
 @pytest.fixture
 def commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[list[str]]]:
-    """The commands of the target, with small weights of the published structure on the hub."""
+    """Yield the target's commands while a mock Hub serves small official-format weights."""
     repositories = {
         "ali-vilab/modelscope-damo-text-to-video-synthesis": (
             "VQGAN_autoencoder.pth",
@@ -46,7 +46,7 @@ def fill_disk(*_: object, **__: object) -> None:
     raise OSError(errno.ENOSPC, "No space left on device")
 
 
-def test_it_shows_that_the_published_model_works(
+def test_make_published_downloads_and_generates(
     tmp_path: Path, commands: list[list[str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     download, generate = commands

@@ -1,7 +1,7 @@
-"""The README of the published code, command by command, in a clone of this project.
+"""Runs each command of the official README in a clone of this project.
 
-The weights are small ones of the published structure, from a hub on this machine. The files are
-edited as a user edits them: smaller videos, fewer steps.
+A local mock Hub serves small weights in the official format. The configs are edited as a user
+would edit them, for smaller videos and fewer steps.
 """
 
 import os
@@ -32,13 +32,13 @@ MODELS = {"modelscopet2v": BASE, "demo": DEMO}
 VIDEOS = "configs/t2v_inference_deepspeed.yaml"
 TRAINING = "configs/t2v_train_deepspeed.yaml"
 EXTENSIONS = Path(get_default_build_root())
-"""Where DeepSpeed's operators are compiled once, for minutes."""
+"""Shared cache of DeepSpeed's operators, which take minutes to compile."""
 SMALL = {"max_frames": 2, "resolution": "[64, 64]"}
 
 
 @pytest.fixture(scope="module")
 def hub(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder of a hub with small weights in the published repositories."""
+    """Create a mock Hub folder with small weights in the official repositories."""
     folder = tmp_path_factory.mktemp("hub")
     for repository, names in HUB.items():
         (folder / repository).mkdir(parents=True)
@@ -48,7 +48,7 @@ def hub(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """What git has of this project, but for the program, which is installed; no hub answers."""
+    """Copy the tracked files except the installed package, with the Hub unreachable."""
     listed = ["git", "ls-files", "-z", ":!src", ":!tests", ":!docs"]
     done = subprocess.run(listed, cwd=ROOT, capture_output=True, text=True, check=True)
     for name in done.stdout.split("\0")[:-1]:
@@ -61,13 +61,13 @@ def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 def place_weights(clone: Path, hub: Path) -> None:
-    """Put the published files into `models`, as by hand."""
+    """Copy the official files into `models`, as a manual download would."""
     for folder, repository in zip(MODELS, HUB, strict=True):
         shutil.copytree(hub / repository, clone / "models" / folder, copy_function=os.link)
 
 
 def edit(name: str, **values: object) -> None:
-    """Write other values for keys of a YAML file, or add the keys."""
+    """Set or add keys in a YAML file."""
     file = Path(name)
     text = file.read_text()
     for key, value in values.items():
@@ -77,7 +77,7 @@ def edit(name: str, **values: object) -> None:
 
 
 def run(clone: Path, *words: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    """Run a command in a clone, with a cache of its own but for DeepSpeed's operators."""
+    """Run a command in a clone with a fresh cache, sharing only DeepSpeed's operators."""
     cache = clone.parent / "cache"
     for folder in (cache, EXTENSIONS):
         folder.mkdir(parents=True, exist_ok=True)
@@ -87,9 +87,9 @@ def run(clone: Path, *words: str, **variables: str) -> subprocess.CompletedProce
     return subprocess.run(words, capture_output=True, text=True, check=False, **options)
 
 
-def test_the_download(clone: Path, hub: Path) -> None:
-    """From any working folder."""
-    folders = f"{Path(sys.executable).parent}:{os.environ['PATH']}"  # a fork knows another hub
+def test_download_script(clone: Path, hub: Path) -> None:
+    """The script works from any working directory."""
+    folders = f"{Path(sys.executable).parent}:{os.environ['PATH']}"  # bypass the fork server
     script = ("bash", str(clone / "models/download.sh"))
     with serve(type("Hub", (FolderHub,), {"folder": hub, "sent": []})) as address:
         own = hub_environment(address, clone.parent) | {"PATH": folders}
@@ -100,8 +100,8 @@ def test_the_download(clone: Path, hub: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_inference(clone: Path, hub: Path) -> None:
-    """With DEMO's weights in the folder that `git clone` makes."""
+def test_inference_script(clone: Path, hub: Path) -> None:
+    """DEMO's weights are in the folder that `git clone` creates."""
     place_weights(clone, hub)
     Path("models/demo").rename("models/DEMO")
     edit(VIDEOS, **SMALL, ddim_timesteps=2, repeat_times=1)
@@ -126,7 +126,7 @@ def test_the_inference(clone: Path, hub: Path) -> None:
         ("train", "path", f"{TRAINING}: pretrained: there is no models/dmeo/demo.pth; "),
     ],
 )
-def test_missing_weights_are_one_line(
+def test_missing_weights_give_a_one_line_error(
     clone: Path,
     hub: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -135,7 +135,7 @@ def test_missing_weights_are_one_line(
     change: str,
     line: str,
 ) -> None:
-    """Before any process starts."""
+    """The error appears before any worker starts."""
     if change != "all":
         place_weights(clone, hub)
     if change == "some":
@@ -161,7 +161,7 @@ def launch(monkeypatch: pytest.MonkeyPatch, script: str, *words: str) -> int:
 
 
 @pytest.mark.usefixtures("clone")
-def test_a_gpu_that_is_not_here_is_one_line(
+def test_missing_gpu_gives_a_one_line_error(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     words = ("--include=localhost:99", "--", "pretrained=sprites")
@@ -170,7 +170,7 @@ def test_a_gpu_that_is_not_here_is_one_line(
     assert line.startswith("demo-t2v: deepspeed --include=localhost:99: No slot '99'")
 
 
-def test_a_table_without_its_column_is_one_line(
+def test_missing_column_gives_a_one_line_error(
     clone: Path, hub: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     Path("prompts/test_prompt.csv").write_text("id,words\n1,a dog\n")
@@ -186,10 +186,8 @@ def test_a_table_without_its_column_is_one_line(
 @compiles
 @pytest.mark.slow
 @pytest.mark.parametrize("files", ["shipped", "published"])
-def test_the_training(clone: Path, hub: Path, files: str) -> None:
-    """On the sample videos, by this project's files with a class of one's own, and by those of the
-    published code.
-    """
+def test_training_script(clone: Path, hub: Path, files: str) -> None:
+    """Train on the sample videos with our config and a custom dataset, and the official config."""
     place_weights(clone, hub)
     few = {"num_steps": 8, "save_ckp_interval": 8, "log_interval": 4, "stop_grad_index": 1}
     if files == "shipped":
