@@ -1,4 +1,4 @@
-"""The command `demo-t2v web`: serves the web page."""
+"""The `demo-t2v web` command."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.extras import install_command
 from demo_t2v.core.hub import check_certificates
+from demo_t2v.inference.default_model import built_in_argument, choose_model
+from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.web.proxies import without_proxies
 
@@ -23,29 +25,38 @@ from demo_t2v.web.proxies import without_proxies
 )
 def web(
     host: Annotated[
-        str, typer.Option(help="Address to serve on; 0.0.0.0 for the whole network.")
+        str, typer.Option(help="Address to listen on. Use 0.0.0.0 to allow network access.")
     ] = "127.0.0.1",
-    port: Annotated[int, typer.Option(min=0, max=65535, help="Port; 0 for any free one.")] = 7860,
-    share: Annotated[bool, typer.Option("--share", help="Public address through Gradio.")] = False,
+    port: Annotated[
+        int, typer.Option(min=0, max=65535, help="Port to listen on. 0 picks a free port.")
+    ] = 7860,
+    share: Annotated[bool, typer.Option("--share", help="Create a public Gradio link.")] = False,
     auth: Annotated[
-        str | None, typer.Option(metavar="USER:PASSWORD", help="Login for the page.")
+        str | None, typer.Option(metavar="USER:PASSWORD", help="Require this login.")
     ] = None,
     root_path: Annotated[
-        str | None, typer.Option(metavar="/PATH", help="Path of the page on a proxy.")
+        str | None,
+        typer.Option(metavar="/PATH", help="URL prefix when running behind a reverse proxy."),
     ] = None,
-    max_queue: Annotated[int, typer.Option(min=1, help="Requests that may wait.")] = 20,
+    max_queue: Annotated[int, typer.Option(min=1, help="Maximum number of queued requests.")] = 20,
     **options: Any,
 ) -> None:
-    """Serve the web page: generate, compare and inspect videos in the browser."""
+    """Start the web UI to generate, compare and inspect videos in a browser.
+
+    Without `--model`, the UI opens with `tiny` and has a selector for the built-in models.
+    """
     config: InferenceConfig = load(InferenceConfig, None, (), given_options(options))
-    # Adapters and motion words are for `sprites`, the default of other commands.
-    if "model" not in config.model_fields_set and not (config.lora or config.motion_word):
-        config = config.model_copy(update={"model": "toys"})
     check_certificates()
-    login = None if auth is None else _login(auth)
-    # Imports torch. A missing device is refused before any download.
+    login = None if auth is None else _parse_auth(auth)
+    # Imports torch. An unavailable device is reported before anything is downloaded.
     resolve_device(config.device, config.dtype)
-    # Downloads come before the slow imports, and use the proxies of the environment.
+    model_selector = False
+    if "model" not in config.model_fields_set:
+        # A LoRA or motion token works only with the model it was trained on.
+        model_selector = not (config.lora or config.motion_word)
+        name = DEFAULT_MODEL if model_selector else choose_model("", config=config).name
+        config = config.model_copy(update={"model": built_in_argument(name)})
+    # Download now, before the slow imports and while the environment's proxies still apply.
     _ = resolve(config.model, device=config.device, dtype=config.dtype).defaults
     if config.lora:
         from demo_t2v.loaders.lora import adapter_file
@@ -56,33 +67,36 @@ def web(
 
         for source in config.motion_word:
             word_file(source)
-    # All files of visitors are deleted at the end. Gradio makes a folder when it is imported,
-    # and that in the temporary folder may belong to another user of the machine.
+    # This folder holds all visitor files and is deleted on exit. Set it before importing Gradio,
+    # which otherwise uses a shared temporary folder that another user may own.
     with tempfile.TemporaryDirectory(prefix="demo-t2v-web-") as folder:
         os.environ["GRADIO_TEMP_DIR"] = folder
         try:
-            # Gradio's import makes a client for each proxy.
+            # Importing Gradio creates an HTTP client for each configured proxy, which can fail.
             with without_proxies("*"):
                 from demo_t2v.web.server import serve
         except ModuleNotFoundError as error:
             if error.name != "gradio":
                 raise
-            raise ConfigError(f"web: needs gradio; run `{install_command('web')}`") from None
+            raise ConfigError(
+                f"The web UI requires Gradio. Run `{install_command('web')}`."
+            ) from None
         serve(
             config,
             Path(folder),
-            lambda address: typer.echo(f"{address} (Ctrl-C ends it)"),
+            lambda address: typer.echo(f"{address} (press Ctrl-C to stop)"),
             host=host,
             port=port,
             max_queue=max_queue,
             share=share,
+            model_selector=model_selector,
             auth=login,
             root_path=root_path,
         )
 
 
-def _login(auth: str) -> tuple[str, str]:
+def _parse_auth(auth: str) -> tuple[str, str]:
     user, colon, password = auth.partition(":")
     if not (user and colon and password):
-        raise ConfigError("auth: write it as USER:PASSWORD, as in --auth ada:lovelace")
+        raise ConfigError("`--auth` must be USER:PASSWORD, for example `--auth ada:lovelace`.")
     return user, password

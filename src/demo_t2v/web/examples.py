@@ -1,6 +1,6 @@
-"""The example videos that the page opens with.
+"""Example videos and prompts shown in the web UI.
 
-`scripts/assets/example_videos.py` makes their files.
+`scripts/assets/example_videos.py` regenerates the video files.
 """
 
 from __future__ import annotations
@@ -14,17 +14,18 @@ from typing import Final
 from demo_t2v.conditioning.vocabulary import Vocabulary, tokens
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.outputs import slug
-from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.loaders.model_folder import BUILT_IN, built_in_folder
 from demo_t2v.web.request import GenerationRequest, Limits, Tab
 
 EXAMPLES_FOLDER: Final = BUILT_IN["sprites"].parent / "examples"
 TOY_EXAMPLES_FOLDER: Final = BUILT_IN["toys"].parent / "examples"
-_TOYS: Final = ("toys", "toys-fast")
+TINY_EXAMPLES_FOLDER: Final = BUILT_IN["tiny"].parent / "examples"
+_CHARACTER_MODELS: Final = ("tiny", "toys")
 
 
 @dataclass(frozen=True)
 class Example:
-    """The settings of a finished video of a built-in model; others are the model's defaults."""
+    """A pre-generated video of a built-in model. Unlisted settings use the model's defaults."""
 
     name: str
     prompt: str
@@ -35,16 +36,16 @@ class Example:
 
     @property
     def file(self) -> Path:
-        """Its video."""
+        """The path of the video file."""
         return self.folder / f"{slug(self.name, 60)}.mp4"
 
     @property
     def tab(self) -> Tab:
-        """The tab that makes it."""
+        """The tab that generates this example."""
         return "decompose" if self.motion_prompt or self.handles else "generate"
 
     def request(self, limits: Limits) -> GenerationRequest:
-        """The request that makes this video again."""
+        """Build the request that reproduces this video."""
         values = limits.values(seed=self.seed, **self.handles)
         return limits.read_form(self.tab, self.prompt, self.motion_prompt, *values)
 
@@ -75,6 +76,32 @@ EXAMPLES: Final = (
     ),
 )
 
+# The first prompt is the form's initial value. Its action is distinctive, so that Compare shows a
+# clear difference when the motion branch is off.
+TINY_EXAMPLES: Final = tuple(
+    Example(name, prompt, seed, motion, folder=TINY_EXAMPLES_FOLDER)
+    for name, prompt, motion, seed in (
+        ("a dog jumps", "a dog jumps in the park", "", 0),
+        ("a woman dances", "a woman dances on the beach", "", 0),
+        ("a rocket takes off", "a rocket takes off in space", "", 0),
+        ("a dragon lands", "a dragon lands in the mountains", "", 0),
+        ("prompt: runs, motion: sits", "a dog runs in the park", "a dog sits", 0),
+        ("prompt: sits, motion: jumps", "a tiger sits in the snow", "a tiger jumps", 0),
+        (
+            "timeline: walk, then jump",
+            "a cat in the snow",
+            "0: a cat walks to the right; 8: a cat jumps",
+            0,
+        ),
+        (
+            "timeline: left, then right",
+            "a car in the city",
+            "0: a car drives to the left; 8: a car drives to the right",
+            0,
+        ),
+    )
+)
+
 TOY_EXAMPLES: Final = tuple(
     Example(name, prompt, 0, motion, folder=TOY_EXAMPLES_FOLDER)
     for name, prompt, motion in (
@@ -98,11 +125,11 @@ TOY_EXAMPLES: Final = tuple(
 )
 
 TOY_PROMPTS: Final = (
-    "a dog walks to the left in the park",
+    "a dog jumps in the park",
     "a rocket rises in space",
     "a rabbit jumps to the right in the field",
     "a car drives to the right in the city",
-    "a cat jumps in the snow",
+    "a woman dances on the beach",
 )
 SPRITE_PROMPTS: Final = (
     "a rocket moves up and to the right in the sky",
@@ -118,35 +145,41 @@ PROMPTS: Final = (
     "clouds roll over a mountain range",
 )
 
-# The built-in model misses some swings and spins; who stands still surprises nobody.
+# `sprites` does not always get swinging and spinning right, and standing still is a dull example.
 _AVOIDED: Final = {"swings", "spins", "stands"}
 
 
+def built_in_name(model: str) -> str | None:
+    """Return the name of the built-in model that a `--model` value refers to, if any."""
+    folder = built_in_folder(model) or Path(model)
+    return next((name for name, path in BUILT_IN.items() if path == folder), None)
+
+
 def surprise(vocabulary: Vocabulary, prompt: str) -> str:
-    """A random prompt that the model knows, another one than `prompt`."""
+    """Pick a random prompt from the model's vocabulary that differs from `prompt`."""
     known = [text for text in vocabulary.prompts if text != prompt]
-    good = [text for text in known if _AVOIDED.isdisjoint(tokens(text))]
-    return random.choice(good or known or [prompt])
+    preferred = [text for text in known if _AVOIDED.isdisjoint(tokens(text))]
+    return random.choice(preferred or known or [prompt])
 
 
 def example_videos(config: InferenceConfig) -> tuple[Example, ...]:
-    """The example videos of a page's model; only built-in models as they are shipped have some."""
-    changed = (config.lora, config.scheduler, config.cache) != (None, None, None)
-    examples = {"toys": TOY_EXAMPLES, "sprites": EXAMPLES}
-    return () if changed else examples.get(str(config.model), ())
+    """Return the example videos for a model. Only unmodified built-in models have any."""
+    modified = (config.lora, config.scheduler, config.cache) != (None, None, None)
+    examples = {"tiny": TINY_EXAMPLES, "toys": TOY_EXAMPLES, "sprites": EXAMPLES}
+    return () if modified else examples.get(built_in_name(config.model) or "", ())
 
 
 def example_grid(config: InferenceConfig) -> tuple[str, str]:
-    """Content prompts and motion prompts of a small grid, one a line."""
-    if config.model in _TOYS:
+    """Return the default content prompts and motion prompts of the Grid tab, one per line."""
+    if built_in_name(config.model) in _CHARACTER_MODELS:
         return "a dog in the park\na cat on the beach", "it runs to the left\nit jumps"
-    if config.model in BUILT_IN:
+    if built_in_name(config.model):
         return "a rocket at night\na duck on the grass", "a car moves up\na car moves to the left"
     return "a horse on a beach\na dog in a forest", "it runs\nit jumps"
 
 
 def example_prompts(config: InferenceConfig) -> tuple[str, ...]:
-    """The example prompts of a page's model."""
-    if config.model in _TOYS:
+    """Return the example prompts for a model."""
+    if built_in_name(config.model) in _CHARACTER_MODELS:
         return TOY_PROMPTS
-    return SPRITE_PROMPTS if config.model in BUILT_IN else PROMPTS
+    return SPRITE_PROMPTS if built_in_name(config.model) else PROMPTS

@@ -1,4 +1,4 @@
-"""Fields of the page's form: what each accepts, and its value at first."""
+"""Form fields of the web UI, with their validation and initial values."""
 
 from __future__ import annotations
 
@@ -12,30 +12,30 @@ from demo_t2v.config.values import Interval
 from demo_t2v.core.errors import UserError
 
 RANDOM_SEED: Final = -1
-"""Draws a seed, as an empty field does."""
+"""Requests a random seed, as an empty seed field does."""
 
 
 class RequestError(UserError):
-    """A value of the form outside its limits."""
+    """Raised when a form value is invalid."""
 
 
 class Field(Protocol):
-    """One field of the form."""
+    """The interface of a form field."""
 
     @property
     def start(self) -> Any:
-        """Its value at first."""
+        """The initial value."""
 
     def check(self, name: str, value: Any) -> Any:
-        """The option's value for a value of the form. Raises RequestError, which names `name`."""
+        """Convert a form value to an option value, or raise a RequestError that mentions `name`."""
 
     def shown(self, value: Any) -> Any:
-        """The form's value for a value of the option."""
+        """Convert an option value to the value displayed in the form."""
 
 
 @dataclass(frozen=True)
 class Bound:
-    """The range of a number, both ends included, its default `start` and its step."""
+    """A numeric field with an inclusive range, an initial value `start` and a step size."""
 
     low: float
     high: float
@@ -43,42 +43,42 @@ class Bound:
     step: float = 1
 
     def check(self, name: str, value: Any) -> Any:
-        """The value, an int where the step is one. Raises RequestError."""
+        """Validate the number and return it, as an int if the step is an integer."""
         number = value if isinstance(value, int | float) else self.low - 1
-        if not self.low <= number <= self.high:  # also for nan
-            raise RequestError(f"{name}: choose from {self.low:g} to {self.high:.16g}")
+        if not self.low <= number <= self.high:  # also rejects NaN
+            raise RequestError(f"{name} must be between {self.low:g} and {self.high:.16g}.")
         if self.step != int(self.step):
             return float(number)
         if (number - self.low) % self.step:
-            more = f", and {self.low % self.step:g}" if self.low % self.step else ""
-            right = "whole number" if self.step == 1 else f"multiple of {self.step:g}{more}"
-            raise RequestError(f"{name}: choose a {right}")
+            offset = f" plus {self.low % self.step:g}" if self.low % self.step else ""
+            expected = "an integer" if self.step == 1 else f"a multiple of {self.step:g}{offset}"
+            raise RequestError(f"{name} must be {expected}.")
         return int(number)
 
     def shown(self, value: Any) -> Any:
-        """The number itself."""
+        """Return the number unchanged."""
         return value
 
 
 @dataclass(frozen=True)
 class Seed(Bound):
-    """A number that browsers keep exactly, or a new random one of 32 bits for each request."""
+    """A seed that JavaScript can represent exactly. If empty, a random 32-bit seed is used."""
 
     def check(self, name: str, value: Any) -> Any:
-        """The seed of a request. Raises RequestError."""
+        """Validate the seed, or sample a new one if the field is empty."""
         if value in (None, RANDOM_SEED):
-            # Not `random`, which programs seed.
+            # Avoid `random`, because the host program may have seeded it.
             return secrets.randbelow(2**32)
         return super().check(name, value)
 
     def shown(self, value: Any) -> Any:
-        """The number; None, an empty field, for a random one."""
+        """Return the seed, or None (an empty field) for a random seed."""
         return None if value == RANDOM_SEED else value
 
 
 @dataclass(frozen=True)
 class Choice:
-    """One of several names, or None, which the form calls `none`."""
+    """A dropdown that selects one of `names` or None. `none` is the label displayed for None."""
 
     names: tuple[str, ...]
     start: str | None
@@ -86,46 +86,46 @@ class Choice:
 
     @property
     def choices(self) -> tuple[str, ...]:
-        """What the form offers."""
+        """The entries of the dropdown."""
         return (self.none, *self.names)
 
     def check(self, name: str, value: Any) -> str | None:
-        """The name that is chosen. Raises RequestError."""
+        """Validate the selected entry and return its option value."""
         if value not in self.choices:
-            raise RequestError(f"{name}: choose one of {', '.join(self.choices)}")
+            raise RequestError(f"{name} must be one of: {', '.join(self.choices)}.")
         return None if value == self.none else str(value)
 
     def shown(self, value: str | None) -> str:
-        """The name; for None that of `none`."""
+        """Return the dropdown entry for an option value."""
         return self.none if value is None else value
 
 
 @dataclass(frozen=True)
 class Picture:
-    """The path of an uploaded picture, or None, unless the model needs one."""
+    """The path of an uploaded image. It is optional unless `needed` is True."""
 
     needed: bool
     start: None = None
 
     def check(self, name: str, value: Any) -> str | None:
-        """The path. Raises RequestError."""
+        """Return the image path, or raise RequestError if a required image is missing."""
         if value is None and self.needed:
-            raise RequestError(f"{name}: upload the picture that the video starts from")
+            raise RequestError(f"{name} is required for this model. Upload the first frame.")
         return None if value is None else str(value)
 
     def shown(self, value: str | None) -> str | None:
-        """The path, unless the file is deleted."""
+        """Return the path, or None if the file has been deleted."""
         return value if value is not None and Path(value).is_file() else None
 
 
 @dataclass(frozen=True)
 class NoiseLevels:
-    """A guidance interval as a text, such as `0.3-1`."""
+    """A guidance interval entered as text, such as `0.3-1`."""
 
     start: Interval
 
     def check(self, name: str, value: Any) -> Interval:
-        """The lowest and the highest noise level. Raises RequestError."""
+        """Parse the text into the lowest and highest noise level."""
         key = "guidance_interval"
         try:
             interval: Interval = getattr(load(InferenceConfig, None, (), {key: value or ""}), key)
@@ -134,5 +134,5 @@ class NoiseLevels:
         return interval
 
     def shown(self, value: Interval) -> str:
-        """The text of an interval."""
+        """Format an interval as text."""
         return "{:g}-{:g}".format(*value)

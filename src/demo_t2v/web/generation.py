@@ -1,4 +1,4 @@
-"""One generation: the videos of a request with previews, pictures and files."""
+"""Runs one web UI request and writes its videos, previews and figures."""
 
 from __future__ import annotations
 
@@ -31,13 +31,14 @@ from demo_t2v.web.history import GenerationResult, VideoFiles
 from demo_t2v.web.request import GenerationRequest
 
 _PREVIEW_INTERVAL: Final = 6
-"""Steps between two previews; the last step has none."""
+"""Number of denoising steps between previews. The last step has no preview."""
 _PREVIEW_FRAMES: Final = 4
+COMPARE_LABELS: Final = ("Motion branch off", "Motion branch on")
 
 
 @dataclass(frozen=True)
 class StepUpdate:
-    """`step` of `total` denoising steps are done; `previews` are GIFs as data URIs, one a video."""
+    """Progress after `step` of `total` steps. `previews` holds one GIF data URI per video."""
 
     step: int
     total: int
@@ -46,10 +47,10 @@ class StepUpdate:
 
 @dataclass
 class Generation:
-    """Generates the videos of one request.
+    """Generates the videos of one request and writes them to `folder`.
 
-    `base` has the model, device and precision. `on_update` is called after each denoising step,
-    `is_cancelled` after each step and before each file. Files are written to `folder`.
+    `base` provides the model, device and dtype. `on_update` is called after each denoising step.
+    `is_cancelled` is polled after each step and before each file is written.
     """
 
     pipeline: Any
@@ -59,17 +60,18 @@ class Generation:
     on_update: Callable[[StepUpdate], None]
     is_cancelled: Callable[[], bool]
     attention: list[NDArray[np.float32]] = field(default_factory=list)
+    _attention_labels: list[str] = field(default_factory=list, init=False)
 
     def run(self) -> GenerationResult:
-        """Generate and write all files. Raises CancelledError and the runner's errors."""
+        """Generate the videos and write all files. Raises CancelledError if canceled."""
         self._check_cancelled()
         started = time.monotonic()
         set_sampler(self.pipeline, self.config)
-        batches = self._batches()
+        batches = self._plan_batches()
         videos = [
             frames
             for number, (strength, jobs) in enumerate(batches)
-            for frames in self._videos(jobs, strength, number, len(batches))
+            for frames in self._generate_batch(jobs, strength, number, len(batches))
         ]
         if grid := self.request.grid:
             files: tuple[VideoFiles, ...] = (self._write_grid(grid, videos),)
@@ -79,7 +81,7 @@ class Generation:
             request=self.request,
             folder=self.folder,
             videos=files,
-            picture=self._picture(videos),
+            picture=self._write_figure(videos),
             command=self.request.command(self.base),
             seconds=time.monotonic() - started,
         )
@@ -88,28 +90,28 @@ class Generation:
 
     @cached_property
     def config(self) -> InferenceConfig:
-        """The options of its videos, but for their motion strength."""
+        """The inference config of the request, with the motion strength fixed at 1."""
         return self.request.config(self.base, 1.0)
 
     def _check_cancelled(self) -> None:
         if self.is_cancelled():
             raise CancelledError
 
-    def _batches(self) -> list[tuple[float, Sequence[Job]]]:
-        """Motion strength and jobs of each batch."""
+    def _plan_batches(self) -> list[tuple[float, Sequence[Job]]]:
+        """Return the motion strength and jobs of each batch."""
         request = self.request
         if grid := request.grid:
             jobs = grid.jobs(request.seed, self.config)
             return [(1.0, batch) for batch in split_batches(jobs, self.base.batch_size)]
-        # The command line gives a single prompt the id 1, from which its seeds are derived.
+        # Per-video seeds depend on the prompt id, and the CLI gives a single prompt the id 1.
         repeat = request.options["repeat_times"]
         jobs = make_jobs([("1", *request.texts)], repeat, request.seed, self.config)
         return [(strength, jobs) for strength in request.strengths]
 
-    def _videos(
+    def _generate_batch(
         self, jobs: Sequence[Job], strength: float, batch: int, batches: int
     ) -> Iterator[NDArray[np.uint8]]:
-        """Frames (F, H, W, 3) of each video of a batch, of which there are `batches`."""
+        """Generate the videos (F, H, W, 3) of batch number `batch` out of `batches`."""
         config = model_of(self.pipeline).complete(self.request.config(self.base, strength))
         runner = Runner(self.pipeline, config, max_pending=0)
         videos = runner.videos(jobs, on_step=partial(self._after_step, batch, batches))
@@ -119,25 +121,29 @@ class Generation:
         self._check_cancelled()
         if self.request.tab == "attention" and step.number in recorded_steps(step.total):
             self.attention.append(self._motion_attention(step))
+            self._attention_labels.append(f"After step {step.number} of {step.total}")
         previews: tuple[str, ...] = ()
         if (
             "clean" in step_tensors(self.pipeline)
             and step.number < step.total
             and step.number % _PREVIEW_INTERVAL == 0
         ):
-            previews = self._previews(step)
+            previews = self._decode_previews(step)
         done = step.total * batch + step.number
         self.on_update(StepUpdate(done, step.total * batches, previews))
 
     @torch.no_grad()
     def _motion_attention(self, step: Step) -> NDArray[np.float32]:
-        """The motion attention (F, h, w) of the step after `step`, in a pass without guidance.
+        """Compute the motion attention (F, h, w) for the next step in an extra pass without CFG.
 
-        With `output_attention` the video would differ by rounding, and have no cache.
+        Passing `output_attention` to the pipeline instead would change the video through rounding
+        and would rule out feature caching.
         """
         pipeline, maps = self.pipeline, list[Tensor]()
-        states, _ = pipeline.encode_prompt(self.request.prompt)
-        denoise = pipeline.prepare_denoiser(states, None, ContentMotionGuidance(), attention=maps)
+        embeddings, _ = pipeline.encode_prompt(self.request.prompt)
+        denoise = pipeline.prepare_denoiser(
+            embeddings, None, ContentMotionGuidance(), attention=maps
+        )
         timesteps = pipeline.scheduler.timesteps
         timestep = timesteps[min(step.number, len(timesteps) - 1)]
         noisy = pipeline.scheduler.scale_model_input(step.latents, timestep)
@@ -151,8 +157,8 @@ class Generation:
         attention: NDArray[np.float32] = average_windows(maps, windows, dim=1)[0].numpy()
         return attention
 
-    def _previews(self, step: Step) -> tuple[str, ...]:
-        """Some frames of each video, decoded from the predicted clean latents."""
+    def _decode_previews(self, step: Step) -> tuple[str, ...]:
+        """Decode a few frames of each video from the predicted clean latents."""
         stride = -(-self.request.options["num_frames"] // _PREVIEW_FRAMES)
         videos = self.pipeline.decode_latents(
             step.clean[:, :, ::stride], self.base.decode_chunk_size
@@ -169,7 +175,7 @@ class Generation:
         return VideoFiles(mp4, gif)
 
     def _write_grid(self, grid: Grid, videos: Sequence[NDArray[np.uint8]]) -> VideoFiles:
-        """The contact sheet of files of all videos, as `demo-t2v grid` writes it."""
+        """Write the videos and tile them into a grid, exactly as `demo-t2v grid` does."""
         fps = self.config.fps
         folder = OutputFolder(self.folder, self.base.model, {"format": "mp4", "fps": fps})
         jobs = grid.jobs(self.request.seed)
@@ -181,22 +187,22 @@ class Generation:
         write_video(StoredFrames(mp4), gif, fps, "gif")
         return VideoFiles(mp4, gif)
 
-    def _picture(self, videos: list[NDArray[np.uint8]]) -> Path | None:
+    def _write_figure(self, videos: list[NDArray[np.uint8]]) -> Path | None:
         if self.request.tab == "compare":
-            picture = draw_flow(videos)
+            figure = draw_flow(videos, COMPARE_LABELS)
         elif self.request.tab == "attention":
-            picture = draw_attention(videos[0], self.attention)
+            figure = draw_attention(videos[0], self.attention, self._attention_labels)
         else:
             return None
         file = self.folder / f"{self.request.tab}.webp"
-        picture.save(file, quality=90)
+        figure.save(file, quality=90)
         return file
 
 
 def recorded_steps(steps: int) -> list[int]:
-    """Steps, counted from 1, after which attention is recorded.
+    """Return the 1-based steps after which attention is recorded.
 
-    They are about a quarter, a half and three quarters of `steps`, and the last but one.
+    These are at about 25%, 50% and 75% of `steps`, plus the second-to-last step.
     """
     quarters = {max(1, round(steps * quarter / 4)) for quarter in (1, 2, 3)}
     return sorted(quarters | {max(1, steps - 1)})

@@ -1,4 +1,4 @@
-"""The results of one visitor."""
+"""Generation results and the per-visitor history."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from demo_t2v.core.messages import printable
 from demo_t2v.web.request import GenerationRequest
 
 HISTORY_LENGTH: Final = 24
-"""Results of a visitor; older ones are deleted."""
+"""Number of results kept per visitor. Older results are deleted."""
 
 
 @dataclass(frozen=True)
 class VideoFiles:
-    """One video; examples have no GIF."""
+    """The files of one video. Examples have no GIF."""
 
     mp4: Path
     gif: Path | None = None
@@ -25,52 +25,56 @@ class VideoFiles:
 
 @dataclass(frozen=True)
 class GenerationResult:
-    """The videos of a request. `folder` contains its files and nothing else."""
+    """The output of a request. `folder` contains only the files of this result."""
 
     request: GenerationRequest
     folder: Path
     videos: tuple[VideoFiles, ...]
     picture: Path | None
-    """Optical flow (tab `compare`) or motion attention (tab `attention`) over the frames."""
+    """The optical flow figure (Compare tab) or the attention figure (Attention maps tab)."""
     command: str
-    """Command lines that make the same videos."""
+    """Shell commands that reproduce the videos."""
     seconds: float
 
     @property
     def files_exist(self) -> bool:
-        """Whether no file is deleted; the page's server deletes files after a day."""
+        """True if all files still exist. The server deletes files after one day."""
         files = [file for video in self.videos for file in (video.mp4, video.gif)]
         return all(file.exists() for file in [*files, self.picture] if file is not None)
 
     @property
     def caption(self) -> str:
-        """The prompt and the main settings, one line of plain text."""
+        """A one-line summary of the prompt and the main settings."""
         request, steps = self.request, self.request.options["num_inference_steps"]
-        words = [request.prompt, f"seed {request.seed}", f"{steps} steps"]
+        if request.model:
+            parts.insert(1, request.model)
+        parts = [request.prompt, f"seed {request.seed}", f"{steps} steps"]
+        if request.model:
+            parts.insert(1, request.model)
         if request.tab == "compare":
-            words.append("motion off and on")
+            parts.append("motion branch off and on")
         elif request.tab == "attention":
-            words.append("attention")
+            parts.append("attention maps")
         elif request.tab in ("decompose", "grid"):
-            words += [f"“{request.motion_prompt}”"] if request.motion_prompt else []
-            words += [f"{label(name).lower()} {value:g}" for name, value in request.handles.items()]
-        return printable(" · ".join(words).replace("\n", " / "))
+            parts += [f"“{request.motion_prompt}”"] if request.motion_prompt else []
+            parts += [f"{label(name).lower()} {value:g}" for name, value in request.handles.items()]
+        return printable(" · ".join(parts).replace("\n", " / "))
 
 
 @dataclass(frozen=True)
 class History:
-    """Results of one visitor, newest first. It is immutable; `add` returns a new one."""
+    """An immutable list of one visitor's results, newest first."""
 
     results: tuple[GenerationResult, ...] = ()
 
     def add(self, result: GenerationResult) -> History:
-        """The history with one more result. Files of results beyond HISTORY_LENGTH are deleted."""
+        """Return a new history with `result` added, deleting results beyond `HISTORY_LENGTH`."""
         results = (result, *self.results)
         History(results[HISTORY_LENGTH:]).delete_files()
         return History(results[:HISTORY_LENGTH])
 
     def last_seed(self) -> int | None:
-        """The seed of the newest result; None without one."""
+        """Return the seed of the newest result, or None if the history is empty."""
         return self.results[0].request.seed if self.results else None
 
     def delete_files(self) -> None:
@@ -79,5 +83,5 @@ class History:
             shutil.rmtree(result.folder, ignore_errors=True)
 
     def gallery(self) -> list[tuple[str, str]]:
-        """The last video, as a GIF, and the caption of each result."""
+        """Return a (GIF path, caption) pair for the last video of each result."""
         return [(str(result.videos[-1].gif), result.caption) for result in self.results]

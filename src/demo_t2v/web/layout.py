@@ -1,19 +1,25 @@
-"""The components of the page, in reading order."""
+"""The Gradio components of the web UI, in reading order."""
 
 from __future__ import annotations
 
 import base64
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import gradio as gr
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import inference_options, label
+from demo_t2v.config.inference import PRESETS, inference_options, label
 from demo_t2v.core.messages import printable_html
 from demo_t2v.loaders.model_folder import BUILT_IN
-from demo_t2v.web.examples import Example, example_grid, example_prompts, example_videos
+from demo_t2v.web.examples import (
+    Example,
+    built_in_name,
+    example_grid,
+    example_prompts,
+    example_videos,
+)
 from demo_t2v.web.fields import Bound, Choice, NoiseLevels, Picture
 from demo_t2v.web.history import HISTORY_LENGTH, VideoFiles
 from demo_t2v.web.request import (
@@ -29,55 +35,93 @@ from demo_t2v.web.request import (
     option_key,
 )
 from demo_t2v.web.results_panel import ResultsPanel
+from demo_t2v.web.routing import AUTO
 from demo_t2v.web.timeline_editor import TimelineEditor
 
 _HELP: Final = {
-    "speed": "Times the usual speed of the motion.",
-    "flow_shift": "More gives more steps to high noise; 0 is the model's own.",
+    "speed": "Multiple of the motion's normal speed.",
+    "flow_shift": "Higher values spend more steps at high noise. 0 uses the model's default.",
 }
-"""What the form says of an option in place of its help."""
+"""Help texts that replace an option's CLI help in the form."""
+_INTRODUCTION: Final = (
+    "DEMO is a text-to-video diffusion method that encodes and conditions on content and motion "
+    'separately (<a href="https://arxiv.org/abs/2410.24219" target="_blank" rel="noopener">paper'
+    "</a>). This is an unofficial implementation."
+)
+_MODEL_NOTES: Final = {
+    "tiny": "tiny is a 9M-parameter model that knows only 24 cartoon characters.",
+    "toys": "toys is the model that tiny was fine-tuned from, with the same 24 characters.",
+    "sprites": "sprites is a small model that knows 32 objects, 18 motions and 5 backgrounds.",
+}
+_AUTO_NOTE: Final = "Auto uses tiny unless only sprites knows your subject or motion."
 _COMPARE_TEXT: Final = (
-    "The same seed without the motion branch and with it. Arrows below the videos show the optical "
-    "flow, without the motion branch above and with it below."
+    "Generates the same seed with the motion branch off and on, and draws the optical flow of both."
+)
+_COMPARE_NOTES: Final = {
+    "tiny": "With the branch off, `tiny` keeps the character and scene but performs an arbitrary "
+    "action, so try a distinctive one such as jumping or dancing. This shows how conditioning is "
+    "split in a model trained for that split. It is not a benchmark of the paper.",
+    "toys": "`toys` also reads the action from the content prompt, so expect two similar videos. "
+    "This is not a benchmark of the paper.",
+}
+_DEFAULT_COMPARE_NOTE: Final = (
+    "This shows how much this model relies on the branch. It is not a benchmark of the paper."
 )
 _DECOMPOSE_TEXT: Final = (
-    "The content encoder reads the prompt, the motion encoder the motion prompt. On a timeline, "
-    "each motion begins at its frame."
+    "The prompt goes to the content encoder and the motion prompt goes to the motion encoder. "
+    "Add motions to build a timeline in which each motion starts at a given frame."
 )
 _GRID_TEXT: Final = (
-    "Each content prompt, in a column with one seed, with each motion prompt or timeline, in a row."
+    "Combines every content prompt (columns) with every motion prompt or timeline (rows). All "
+    "videos in a column share a seed."
 )
 _ATTENTION_TEXT: Final = (
-    "Attention of the motion transformers to the end-of-text token of the motion prompt, which "
-    "summarizes the prompt; bright is high. Rows: after a quarter, a half and three quarters of "
-    "the steps, and before the last step."
+    "Shows where the motion branch attends to the motion prompt's end-of-text token, which "
+    "summarizes that prompt. Each row is one denoising step, and brighter means more attention."
 )
 
 
 class PageLayout:
-    """Creates the components of the page for one model; build it inside a `gr.Blocks`.
+    """Creates the components of the web UI. Instantiate it inside `gr.Blocks`.
 
-    `inputs` are the form's components in the order of `Limits.form`. `starts` are the buttons that
-    start the generation of a tab.
+    `config` and `limits` belong to the initial model. `selectable` maps the names in the model
+    selector to their configs. `starts` holds the submit button of each tab.
     """
 
-    def __init__(self, config: InferenceConfig, limits: Limits) -> None:
-        self.visitor = gr.Textbox(visible=False)  # the key that the browser's tab keeps
-        self.opened_tab = gr.Textbox(visible=False)  # of a page that has reloaded
-        self.follows = gr.Timer(1, active=False)  # follows a generation after a reload
+    def __init__(
+        self,
+        config: InferenceConfig,
+        limits: Limits,
+        selectable: Mapping[str, InferenceConfig] | None = None,
+    ) -> None:
+        self.visitor = gr.Textbox(visible=False)  # the visitor key, stored in the browser tab
+        self.opened_tab = gr.Textbox(visible=False)  # the tab that was open before a reload
+        self.follows = gr.Timer(1, active=False)  # polls a running generation after a reload
         self.example_videos: list[tuple[Example, gr.HTML]] = []
         self.example_prompts: list[tuple[str, gr.Button]] = []
+        self.example_panels: dict[str, gr.Column] = {}
         examples = example_videos(config)
         first = examples[0] if examples else None
-        _header(config.model)
+        gr.HTML(
+            f"<h1>DEMO: text to video</h1><p>{_INTRODUCTION}</p>", elem_id="head", padding=False
+        )
         with gr.Row(elem_id="columns"):
             with gr.Column(elem_id="form", min_width=0):
+                self.model = gr.Radio(
+                    [("Auto", AUTO), *selectable] if selectable else [],
+                    value=AUTO if selectable else None,
+                    label="Model",
+                    visible=bool(selectable),
+                    elem_id="model",
+                )
+                note = render_model_note(config, self.model.value)
+                self.model_note = gr.HTML(note, elem_id="model-note", padding=False)
                 placeholder = example_prompts(config)[0]
                 self.prompt, self.motion_prompt = _prompts(placeholder, first)
                 self.image = _field("image", limits)
                 self.hint = gr.HTML(elem_id="hint", padding=False)
                 self.nearest = gr.Button(
-                    "Take that prompt", size="sm", visible=False, elem_id="nearest"
+                    "Use suggested prompt", size="sm", visible=False, elem_id="nearest"
                 )
                 self._tabs(limits, config)
                 self.preset = _preset(limits)
@@ -86,94 +130,114 @@ class PageLayout:
                 command = first.request(limits).command(config) if first else ""
                 self.results = ResultsPanel(VideoFiles(first.file) if first else None, command)
             with gr.Column(elem_id="examples", min_width=0):
-                if examples:
-                    self.example_videos = _example_videos(examples)
-                else:
-                    self.example_prompts = _example_prompts(example_prompts(config))
-                if config.model in BUILT_IN:
-                    _vocabulary(config.model)
+                for name, model_config in (selectable or {config.model: config}).items():
+                    with gr.Column(visible=model_config == config, min_width=0) as panel:
+                        self._add_examples(model_config)
+                    self.example_panels[name] = panel
 
     @property
     def inputs(self) -> list[gr.blocks.Block]:
-        """The form's components in the order of `Limits.form`."""
+        """The form components, in the order of `Limits.form`."""
         return [self.prompt, self.motion_prompt, *self.settings.values(), *self.handles.values()]
 
     @property
     def sampling(self) -> list[Any]:
-        """The form's components that a preset sets, in the order of `SAMPLING`."""
+        """The components that a preset controls, in the order of `SAMPLING`."""
         return [self.settings[name] for name in SAMPLING]
 
     @property
     def grid_inputs(self) -> list[gr.blocks.Block]:
-        """The form's components of the tab `grid`, in the order of `Limits.form`."""
+        """The form components of the Grid tab, in the order of `Limits.form`."""
         return [*self.grid_prompts, *self.inputs[2:]]
 
+    def _add_examples(self, config: InferenceConfig) -> None:
+        """Create the examples and the vocabulary list of one model."""
+        name = built_in_name(config.model)
+        if examples := example_videos(config):
+            gr.HTML(f"<h2>Examples generated by {name}</h2>", padding=False)
+            self.example_videos += _example_videos(examples)
+        else:
+            gr.HTML("<h2>Example prompts</h2>", padding=False)
+            self.example_prompts += _example_prompts(example_prompts(config))
+        if name:
+            _vocabulary(name)
+
     def _tabs(self, limits: Limits, config: InferenceConfig) -> None:
-        """The tabs, each with what is its own, and a button that starts it."""
+        """Create the tabs with their controls and submit buttons."""
         self.starts: dict[Tab, gr.Button] = {}
-        shown = {tab: tab in limits.tabs for tab in TABS}
+        available = {tab: tab in limits.tabs for tab in TABS}
         with gr.Tabs(selected="generate") as self.tabs:
             with gr.Tab("Generate", id="generate", elem_id="generate") as generate, gr.Row():
-                self.starts["generate"] = _start("Generate")
+                self.starts["generate"] = _submit_button("Generate")
                 self.surprise = gr.Button("Surprise me", scale=0, min_width=150, visible=False)
             with gr.Tab(
-                "Compare", id="compare", elem_id="compare", visible=shown["compare"]
+                "Compare", id="compare", elem_id="compare", visible=available["compare"]
             ) as compare:
-                gr.Markdown(_COMPARE_TEXT)
-                self.starts["compare"] = _start("Compare")
+                self.compare_text = gr.Markdown(describe_comparison(config))
+                self.starts["compare"] = _submit_button("Compare")
             with gr.Tab(
-                "Direct motion", id="decompose", elem_id="decompose", visible=shown["decompose"]
+                "Motion control",
+                id="decompose",
+                elem_id="decompose",
+                visible=available["decompose"],
             ) as decompose:
                 gr.Markdown(_DECOMPOSE_TEXT)
                 self.timeline = TimelineEditor()
-                self.starts["decompose"] = _start("Direct motion")
+                self.starts["decompose"] = _submit_button("Generate with this motion")
                 with gr.Row():
                     self.handles = {name: _field(name, limits) for name in limits.handles}
-            with gr.Tab("Grid", id="grid", elem_id="grid", visible=shown["grid"]) as grid:
+            with gr.Tab("Grid", id="grid", elem_id="grid", visible=available["grid"]) as grid:
                 gr.Markdown(_GRID_TEXT)
                 with gr.Row():
-                    placeholder, texts = f"one a line, at most {GRID_SIDE}", example_grid(config)
+                    placeholder, texts = f"One per line, up to {GRID_SIDE}", example_grid(config)
                     self.grid_prompts = [
                         _text_box(name, placeholder, text, lines=GRID_SIDE)
                         for name, text in zip(
                             ("Content prompts", "Motion prompts"), texts, strict=True
                         )
                     ]
-                self.starts["grid"] = _start("Make the grid")
+                self.starts["grid"] = _submit_button("Generate grid")
             with gr.Tab(
-                "Look inside", id="attention", elem_id="attention", visible=shown["attention"]
+                "Attention maps",
+                id="attention",
+                elem_id="attention",
+                visible=available["attention"],
             ) as attention:
                 gr.Markdown(_ATTENTION_TEXT)
-                self.starts["attention"] = _start("Look inside")
+                self.starts["attention"] = _submit_button("Show attention maps")
             with gr.Tab("History", id="history", elem_id="history") as self.history_tab:
                 self.gallery = _gallery()
         self.tab_items = [generate, compare, decompose, grid, attention, self.history_tab]
 
 
-def _header(model: str) -> None:
-    gr.HTML(
-        "<h1>DEMO: text to video</h1>"
-        "<p>Describe what the video shows and how it moves. "
-        f"Model: <strong>{printable_html(model)}</strong>.</p>",
-        elem_id="head",
-        padding=False,
-    )
+def render_model_note(config: InferenceConfig, selection: str | None) -> str:
+    """Render the HTML that describes the selected model, or names it if there is no selector."""
+    note = _MODEL_NOTES.get(built_in_name(config.model) or "", "")
+    if selection is None:
+        return f"Model: <strong>{printable_html(config.model)}</strong>. {note}".strip()
+    return f"{_AUTO_NOTE} {note}" if selection == AUTO else note
+
+
+def describe_comparison(config: InferenceConfig) -> str:
+    """Return the Markdown that explains what the Compare tab shows for a model."""
+    note = _COMPARE_NOTES.get(built_in_name(config.model) or "", _DEFAULT_COMPARE_NOTE)
+    return f"{_COMPARE_TEXT} {note}"
 
 
 def _prompts(placeholder: str, first: Example | None) -> tuple[gr.Textbox, gr.Textbox]:
-    """Prompt and motion prompt, side by side.
+    """Create the prompt and motion prompt boxes side by side.
 
-    The tab `grid` has its own instead, and only the tab `decompose` shows the motion prompt.
+    Only the Motion control tab shows the motion prompt. The Grid tab has separate boxes.
     """
     with gr.Row():
         return (
             _text_box("Prompt", placeholder, first.prompt if first else ""),
             _text_box(
                 "Motion prompt",
-                "the same as the prompt",
+                "Same as the prompt",
                 "",
                 visible=False,
-                longest=MOTION_LENGTH,
+                max_length=MOTION_LENGTH,
             ),
         )
 
@@ -184,31 +248,31 @@ def _text_box(
     text: str,
     visible: bool = True,
     lines: int = 1,
-    longest: int = PROMPT_LENGTH,
+    max_length: int = PROMPT_LENGTH,
 ) -> gr.Textbox:
     return gr.Textbox(
         text,
         label=name,
         placeholder=placeholder,
-        lines=lines,  # with one line, Enter submits
+        lines=lines,  # Enter submits only a single-line box
         max_lines=4,
-        max_length=lines * longest,
+        max_length=lines * max_length,
         min_width=160,
         elem_id=name.lower().replace(" ", "-"),
         visible=visible,
     )
 
 
-def _start(text: str) -> gr.Button:
+def _submit_button(text: str) -> gr.Button:
     return gr.Button(text, variant="primary", elem_classes="start")
 
 
 def _preset(limits: Limits) -> gr.Radio:
-    """The presets of the fields `SAMPLING`; the one that they have is selected."""
+    """Create the preset selector, with the preset that matches the initial settings selected."""
     _, option = inference_options()["preset"]
     fields = limits.fields
     return gr.Radio(
-        [(name.capitalize(), name) for name in limits.presets],
+        [(name.capitalize(), name) for name in PRESETS],
         value=limits.preset(*(fields[name].shown(fields[name].start) for name in SAMPLING)),
         label=label("preset"),
         info=option.help,
@@ -217,12 +281,12 @@ def _preset(limits: Limits) -> gr.Radio:
 
 
 def _settings(limits: Limits, image: gr.Image) -> tuple[dict[str, Any], gr.Button]:
-    """The fields that all tabs have, by name, and the button that takes the last seed."""
+    """Create the settings shared by all tabs. Returns them by name, with the Last seed button."""
     seeds = limits.fields["seed"]
     with gr.Row():
         seed = gr.Number(
             label="Seed",
-            placeholder="random",
+            placeholder="Random",
             value=seeds.shown(seeds.start),
             precision=0,
             min_width=100,
@@ -241,10 +305,10 @@ def _settings(limits: Limits, image: gr.Image) -> tuple[dict[str, Any], gr.Butto
 
 
 def _field(name: str, limits: Limits) -> Any:
-    """The component of an option, with the label and the help of its declaration."""
+    """Create the component for an option, using the label and help from the config schema."""
     field, key = limits.fields[name], option_key(name)
     _, option = inference_options()[key]
-    words: dict[str, Any] = {
+    kwargs: dict[str, Any] = {
         "value": field.shown(field.start),
         "label": label(key),
         "info": _HELP.get(key, option.help),
@@ -253,20 +317,19 @@ def _field(name: str, limits: Limits) -> Any:
     }
     match field:
         case Bound(low, high, step=step):
-            return gr.Slider(low, high, step=step, **words)
+            return gr.Slider(low, high, step=step, **kwargs)
         case Picture():
-            del words["info"]
-            sources: Any = ["upload", "clipboard"]  # without a camera
-            return gr.Image(type="filepath", image_mode=None, sources=sources, height=200, **words)
+            del kwargs["info"]
+            sources: Any = ["upload", "clipboard"]  # no webcam
+            return gr.Image(type="filepath", image_mode=None, sources=sources, height=200, **kwargs)
         case Choice():
-            return gr.Dropdown(list(field.choices), **words)
+            return gr.Dropdown(list(field.choices), **kwargs)
         case NoiseLevels():
-            return gr.Textbox(max_lines=1, placeholder="0.3-1", max_length=20, **words)
+            return gr.Textbox(max_lines=1, placeholder="0.3-1", max_length=20, **kwargs)
 
 
 def _example_videos(examples: Sequence[Example]) -> list[tuple[Example, gr.HTML]]:
-    """The example videos, which play; a click on one loads it."""
-    gr.HTML("<h2>Examples</h2>", padding=False)
+    """Create a looping, clickable thumbnail for each example video."""
     with gr.Row(elem_classes="example-videos"):
         return [(example, gr.HTML(_example_html(example), padding=False)) for example in examples]
 
@@ -280,25 +343,24 @@ def _example_html(example: Example) -> str:
 
 
 def _example_prompts(prompts: Sequence[str]) -> list[tuple[str, gr.Button]]:
-    """A button for each example prompt."""
-    gr.HTML("<h2>Examples</h2>", padding=False)
+    """Create a button for each example prompt."""
     with gr.Row(elem_classes="example-prompts"):
         return [(text, gr.Button(text, size="sm")) for text in prompts]
 
 
 def _vocabulary(model: str) -> None:
-    """The parts of the prompts that a built-in model knows."""
-    known = Vocabulary.read(BUILT_IN[model.partition("-")[0]])  # of `sprites` for its student
+    """List the subjects, motions and scenes that a built-in model knows."""
+    known = Vocabulary.read(BUILT_IN[model.partition("-")[0]])  # variants share it
     parts = known.parts if known else ()
     with gr.Accordion("Vocabulary of this model", open=False):
         gr.Markdown("\n\n".join(", ".join(filter(None, part)) for part in parts))
 
 
 def _gallery() -> gr.Gallery:
-    """The results of the history."""
+    """Create the gallery of the History tab."""
     gr.Markdown(
-        f"Your last {HISTORY_LENGTH} results, visible to you only, until you close this page "
-        "or a day has passed. Select one to load its videos and settings."
+        f"Your last {HISTORY_LENGTH} results are kept until you close this page, for at most a day. "
+        "Only you can see them. Select a result to load its videos and settings."
     )
     return gr.Gallery(
         show_label=False,

@@ -1,10 +1,10 @@
-// What the browser's tab keeps for a page that reloads, as Gradio's do after a lost connection: the
-// visitor's key, the open tab and the form. A new visit begins anew, as it may be another person's.
+// Keeps the visitor key, the open tab and the form in sessionStorage, because Gradio reloads the page
+// after a lost connection. A fresh navigation clears them, since it may be a different person.
 (() => {
   let tab = {};
   try {
     tab = sessionStorage;
-  } catch { /* the browser allows none */ }
+  } catch { /* storage is disabled */ }
   if (performance.getEntriesByType("navigation")[0]?.type === "navigate") {
     for (const name of ["visitor", "panel", "form"]) delete tab[name];
   }
@@ -13,7 +13,7 @@
     if (!form) return;
     const panels = [...document.querySelectorAll("[role=tabpanel]")];
     tab.panel = panels.find((panel) => panel.offsetParent)?.id ?? "";
-    // Without a connection, Gradio reports no changes.
+    // Gradio reports no changes while disconnected, so read the text boxes directly.
     const texts = ids.map((id) => id && document.querySelector(`#${id} textarea`)?.value);
     tab.form = JSON.stringify([model, form.map((value, i) => texts[i] ?? value)]);
   });
@@ -21,20 +21,20 @@
     form = values;
     return [];
   };
-  // The key, the open tab, and the form; at first no tab, and of the form the seed alone.
+  // Returns the visitor key, the open tab and the form values. A first visit sets only the seed.
   window.keptPage = (pageModel, pageIds, seed) => {
     [model, ids] = [pageModel, pageIds];
     document.querySelector("#result").toggleAttribute("data-earlier", true);
     tab.visitor ??= crypto.getRandomValues(new Uint32Array(4)).join("-");
-    const [of, kept] = JSON.parse(tab.form ?? "[]");
+    const [savedModel, saved] = JSON.parse(tab.form ?? "[]");
     const unchanged = { __type__: "update" };
-    form = of === model ? kept : ids.map((_, i) => (i ? unchanged : seed));
+    form = savedModel === model ? saved : ids.map((_, i) => (i ? unchanged : seed));
     return [tab.visitor, tab.panel ?? "", ...form];
   };
 })();
 
-// Brings the result into view, which a phone has below the form. What it shows is an earlier one while
-// another is made, unless the visitor has just loaded it.
+// Scrolls to the results panel, which is below the form on a phone. `isEarlier` marks its content as
+// stale, so that the style sheet hides it during a generation.
 window.showResult = (isEarlier) => {
   const result = document.querySelector("#result");
   result.toggleAttribute("data-earlier", isEarlier);
@@ -42,25 +42,24 @@ window.showResult = (isEarlier) => {
   if (top < 0 || bottom > innerHeight) result.scrollIntoView();
 };
 
-// Plays results inside the page, which a phone would otherwise show on the whole screen. A video
-// without sound may play before the visitor has clicked.
+// Plays results inline instead of full screen on phones. Browsers allow autoplay only when muted.
 document.addEventListener("loadstart", ({ target: video }) => {
   if (!video.closest?.("#result")) return;
   video.playsInline = true;
   video.muted = true;
 }, true);
 
-// Tells the style sheet the size of a result, so that it shows whole multiples of it.
+// Passes the video size to the style sheet, which scales the video by an integer factor.
 document.addEventListener("loadedmetadata", ({ target: video }) => {
   if (!video.closest?.("#result")) return;
   video.style.setProperty("--width", `${video.videoWidth}px`);
   video.style.setProperty("--ratio", video.videoWidth / video.videoHeight);
   const reduced = video.videoWidth > video.closest(".videos").clientWidth;
-  video.style.imageRendering = reduced ? "auto" : ""; // the labels of a reduced grid stay readable
+  video.style.imageRendering = reduced ? "auto" : ""; // keeps the labels of a downscaled grid readable
   video.play().catch(() => {});
 }, true);
 
-// Synchronizes two videos, as of a comparison: the second follows the first.
+// Keeps a pair of videos in sync, as in the Compare tab. The second follows the first.
 (() => {
   const pair = (video) => {
     const videos = video.closest?.(".videos")?.querySelectorAll("video") ?? [];
@@ -71,7 +70,7 @@ document.addEventListener("loadedmetadata", ({ target: video }) => {
       second.currentTime = first.currentTime;
     }
   };
-  // Media events do not bubble, so the capture phase handles them.
+  // Media events do not bubble, so listen in the capture phase.
   const onMedia = (name, act) => document.addEventListener(name, (event) => {
     const videos = event.target instanceof HTMLVideoElement && pair(event.target);
     if (videos) act(videos, event.target);

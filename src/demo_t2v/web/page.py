@@ -1,4 +1,4 @@
-"""Connects the components of the page to a session."""
+"""Connects the web UI's components to a generation session."""
 
 from __future__ import annotations
 
@@ -14,17 +14,19 @@ import gradio as gr
 from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.conditioning.motion_text import read_motion
 from demo_t2v.conditioning.motion_words import plain_text
+from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import printable_html
-from demo_t2v.web.examples import Example, surprise
+from demo_t2v.web.examples import Example, example_grid, surprise
 from demo_t2v.web.generation import StepUpdate
 from demo_t2v.web.history import GenerationResult, VideoFiles
-from demo_t2v.web.layout import PageLayout
-from demo_t2v.web.request import GUIDED, GenerationRequest, Tab
+from demo_t2v.web.layout import PageLayout, describe_comparison, render_model_note
+from demo_t2v.web.request import GUIDED, SAMPLING, GenerationRequest, Tab
+from demo_t2v.web.results_panel import render_notes
 from demo_t2v.web.session import GenerationSession, error_message
 from demo_t2v.web.timeline_editor import AT_ONCE
 from demo_t2v.web.visitor import Update, Visitors
 
-# Videos pause during a generation, since playing them slows it down.
+# Playback competes with generation for the CPU, so pause all videos while a request runs.
 _PAUSE_VIDEOS: Final = """(...inputs) => {
     showResult(true);
     for (const video of document.querySelectorAll('video')) {
@@ -44,15 +46,28 @@ _CLICK_START: Final = """() => {
     return [];
 }"""
 _SHOW_RESULT: Final = "(...inputs) => { showResult(false); return inputs; }"
-_STOPPING: Final = """() => '<p role="status">Stopping …</p>'"""
+_STOPPING: Final = """() => '<p role="status">Stopping…</p>'"""
 _FILE_LIFETIME: Final = 24 * 3600
-"""Seconds until the page's server deletes a file; it looks every hour."""
-_PLACE_LOST: Final = "The connection was lost before your turn. Start once more."
-_FILES_DELETED: Final = "Its videos are deleted. Its settings are loaded, to make them again."
+"""Seconds after which the server deletes a file. It checks once per hour."""
+_QUEUE_POSITION_LOST: Final = (
+    "The connection was lost while your request was queued. Submit it again."
+)
+_FILES_DELETED: Final = (
+    "These videos have expired. Their settings are loaded, so you can regenerate them."
+)
+_KEPT_ON_MODEL_CHANGE: Final = ("seed", "repeat_times", "image")
 
 
 def build_page(session: GenerationSession, max_queue: int = 20) -> gr.Blocks:
-    """The page of a session; `max_queue` requests wait at most, further ones are refused."""
+    """Build the Gradio app for a session.
+
+    Args:
+        session: The session that generates the videos, as returned by `open_session`.
+        max_queue: The maximum number of waiting requests. Further requests are rejected.
+
+    Returns:
+        The app, ready for `launch(**launch_options())`.
+    """
     blocks = gr.Blocks(
         title="DEMO: text to video",
         analytics_enabled=False,
@@ -65,18 +80,24 @@ def build_page(session: GenerationSession, max_queue: int = 20) -> gr.Blocks:
 
 
 class Page:
-    """The components of the page, connected to a session; build it inside a `gr.Blocks`."""
+    """Creates the components and their event listeners. Instantiate it inside `gr.Blocks`.
+
+    The event handlers return one Gradio update per output component.
+    """
 
     def __init__(self, session: GenerationSession) -> None:
         self.session = session
         self.visitors = Visitors()
-        self.layout = layout = PageLayout(session.config, session.limits)
+        selectable = {name: model.config for name, model in session.selectable.items()}
+        self.layout = layout = PageLayout(session.config, session.limits, selectable)
         for tab in layout.tab_items:
             shown = partial(_show_prompts, tab.id)
             prompts = [layout.prompt, layout.motion_prompt]
             tab.select(shown, None, prompts, **AT_ONCE)
         for box in (layout.prompt, layout.motion_prompt):
             box.submit(None, js=_CLICK_START)
+        if selectable:
+            self._connect_model_selector()
         self._connect_preset()
         self._connect_runs()
         if "decompose" in session.limits.tabs:
@@ -88,14 +109,14 @@ class Page:
                 layout.handles["motion_crossfade"],
             )
         gr.on(
-            [layout.prompt.change, layout.motion_prompt.change],
+            [layout.prompt.change, layout.motion_prompt.change, layout.model.change],
             self.hint,
-            [layout.prompt, layout.motion_prompt],
+            [layout.prompt, layout.motion_prompt, layout.model],
             [layout.hint, layout.nearest],
             trigger_mode="always_last",
             **AT_ONCE,
         )
-        # As on the command line, it is the guidance of both, until they have their own.
+        # As in the CLI, the guidance scale sets both the content and the motion guidance scale.
         layout.settings["guidance_scale"].input(
             None,
             layout.settings["guidance_scale"],
@@ -107,8 +128,8 @@ class Page:
         if session.vocabulary:
             layout.surprise.visible = True
             layout.surprise.click(
-                partial(surprise, session.vocabulary),
-                layout.prompt,
+                self._surprise,
+                [layout.prompt, layout.model],
                 layout.prompt,
                 **AT_ONCE,
             )
@@ -125,15 +146,13 @@ class Page:
             *layout.grid_prompts,
             *layout.timeline.outputs,
             layout.timeline.copied,
+            layout.model,
             *layout.results.outputs,
         ]
-        for example, video in layout.example_videos:
-            video.click(
-                partial(self.load_example, example),
-                None,
-                loaded,
-                js=_SHOW_RESULT,
-                **AT_ONCE,
+        if layout.example_videos:
+            clicks = [video.click for _, video in layout.example_videos]
+            gr.on(
+                clicks, self._load_clicked_example, layout.model, loaded, js=_SHOW_RESULT, **AT_ONCE
             )
         layout.gallery.select(self.load_result, layout.visitor, loaded, js=_SHOW_RESULT, **AT_ONCE)
         self._update_gallery(layout.history_tab.select)
@@ -145,13 +164,14 @@ class Page:
         )
 
     def connect_reloads(self, blocks: gr.Blocks) -> None:
-        """Let a page that reloads, as after a lost connection, have what it had.
+        """Restore the UI after a reload, for example after a lost connection.
 
-        The browser's tab keeps the form and the visitor's key, the server keeps the rest.
+        The browser tab stores the form and the visitor key. The server stores everything else.
         """
         layout = self.layout
         form = [
             layout.settings["seed"],
+            layout.model,
             layout.preset,
             layout.prompt,
             layout.motion_prompt,
@@ -160,14 +180,15 @@ class Page:
             *[field for name, field in layout.settings.items() if name != "seed"],
             *layout.handles.values(),
         ]
-        of_page = [self.session.config.model, [field.elem_id for field in form], form[0].value]
+        served = list(self.session.selectable) or [self.session.config.model]
+        page_info = [", ".join(served), [field.elem_id for field in form], form[0].value]
         keep = "(...form) => keepForm(...form)"
         gr.on([field.change for field in form], None, form, None, js=keep)
         opened = blocks.load(
             None,
             None,
             [layout.visitor, layout.opened_tab, *form],
-            js=f"() => keptPage(...{json.dumps(of_page)})",
+            js=f"() => keptPage(...{json.dumps(page_info)})",
         )
         timeline = [layout.motion_prompt, layout.settings["num_frames"], layout.settings["fps"]]
         opened.then(
@@ -187,28 +208,51 @@ class Page:
         )
         blocks.unload(self.leave)
 
-    def hint(self, prompt: str, motion_prompt: str) -> list[Any]:
-        """Updates with what the model does not know of a prompt, and of the button beside it.
+    def _surprise(self, prompt: str, selection: str | None) -> str:
+        vocabulary = self.session.get_model(selection).vocabulary
+        return surprise(vocabulary, prompt) if vocabulary else prompt
 
-        Where it knows the prompt, the first one is about the motion prompt.
-        """
+    def hint(self, prompt: str, motion_prompt: str, selection: str | None = None) -> list[Any]:
+        """Warn about unknown words while the user types, and offer a known prompt."""
+        if self.session.selectable:
+            return [self._preview_routing(prompt, motion_prompt, selection), gr.skip()]
         vocabulary = self.session.vocabulary
         if vocabulary is None:
             return [gr.skip(), gr.skip()]
 
-        def describe(text: str) -> str:  # without the note, which names flags
+        def describe(text: str) -> str:  # drops the note, which mentions CLI flags
             return vocabulary.describe(text).removesuffix(vocabulary.note).rstrip()
 
         text, motion = describe(prompt), ""
-        with suppress(MotionPromptError):  # it may be half written
+        with suppress(MotionPromptError):  # the user may still be typing
             words = plain_text(read_motion(motion_prompt), self.session.motion_words)
             motion = f'<span class="of-motion">{printable_html(describe(words))}</span>'
         return [printable_html(text) or motion, gr.Button(visible=bool(text))]
 
+    def _preview_routing(self, prompt: str, motion_prompt: str, selection: str | None) -> str:
+        """Render the model choice and substitutions that submitting these prompts would cause."""
+        limits = self.session.get_model(selection).limits
+
+        def render(motion: str) -> str:
+            try:
+                form = prompt, motion, *limits.values()
+                request = limits.read_form("decompose", *form, notify=lambda _: None)
+                return render_notes(self.session.route(request, selection).notes)
+            except UserError:  # the user may still be typing
+                return ""
+
+        # The motion prompt applies only while it is visible, so CSS picks one of the two versions.
+        without_motion = render("")
+        with_motion = render(motion_prompt) if motion_prompt else without_motion
+        return (
+            f'<div class="without-motion">{without_motion}</div>'
+            f'<div class="of-motion">{with_motion}</div>'
+        )
+
     def enter(
         self, key: str, tab: str, motion: str, frames: int, fps: float, request: gr.Request
     ) -> list[Any]:
-        """Updates of a page that opens; `tab` is empty unless it reloads."""
+        """Register a visitor and restore their state. `tab` is empty unless this is a reload."""
         layout, is_known = self.layout, key in self.visitors
         self.visitors.enter(key, str(request.session_hash))
         visitor = self.visitors[key]
@@ -217,13 +261,13 @@ class Page:
             return [gr.skip()] * (6 + rows)
         results = [gr.skip()] * len(layout.results.outputs)
         if visitor.work:
-            results = self._shown(visitor.work.last)
-        if visitor.waits:  # Gradio removes the requests of a closed page from the queue
+            results = self._render_update(visitor.work.last)
+        if visitor.waits:  # Gradio drops queued requests when their page unloads
             visitor.waits = False
-            results[:3] = layout.results.failed(_PLACE_LOST)[:3]
+            results[:3] = layout.results.failed(_QUEUE_POSITION_LOST)[:3]
         return [
             gr.Timer(active=visitor.work is not None and visitor.work.is_running),
-            gr.skip() if is_known else None,  # the server has begun anew, without the picture
+            gr.skip() if is_known else None,  # a restarted server has lost the uploaded image
             gr.Tabs(selected=tab),
             *_show_prompts(tab),
             visitor.history.gallery(),
@@ -232,19 +276,22 @@ class Page:
         ]
 
     def leave(self, request: gr.Request) -> None:
-        """Note that a page is closed."""
+        """Record that a browser tab was closed."""
         self.visitors.leave(str(request.session_hash))
 
-    def run(self, tab: Tab, key: str, *form: Any) -> Iterator[list[Any]]:
-        """Updates of the results while a form's request is generated."""
+    def run(
+        self, tab: Tab, key: str, *form: Any, selection: str | None = None
+    ) -> Iterator[list[Any]]:
+        """Generate the request in a submitted form and stream updates of the results panel."""
         visitor = self.visitors[key]
         try:
-            request = self.session.limits.read_form(
+            request = self.session.get_model(selection).limits.read_form(
                 tab,
                 *form,
                 motion_words=self.session.motion_words,
                 notify=lambda line: gr.Warning(printable_html(line)),
             )
+            request = self.session.route(request, selection)
         except Exception as error:
             visitor.waits = False
             yield self.layout.results.failed(error_message(error))
@@ -253,23 +300,26 @@ class Page:
         for update in visitor.start(partial(self.session.generate, request)).follow():
             shown = update
             if isinstance(update, StepUpdate):
-                if update.previews is previews:  # the page has them
+                if update.previews is previews:  # already sent to the browser
                     shown = replace(update, previews=())
                 previews = update.previews
-            yield self._shown(shown)
+            yield self._render_update(shown)
+
+    def _submit(self, tab: Tab, key: str, selection: str | None, *form: Any) -> Iterator[list[Any]]:
+        yield from self.run(tab, key, *form, selection=selection)
 
     def follow(self, key: str) -> list[Any]:
-        """Updates of a page that has reloaded during the visitor's generation."""
+        """Poll a generation that was already running when the page reloaded."""
         visitor = self.visitors[key]
         if visitor.work is None:  # stopped
             return [gr.Timer(active=False), *[gr.skip()] * (1 + len(self.layout.results.outputs))]
         is_running, update = visitor.work.is_running, visitor.work.look()
         if is_running:
-            return [gr.skip(), gr.skip(), *self._shown(update)]
-        return [gr.Timer(active=False), visitor.history.gallery(), *self._shown(update)]
+            return [gr.skip(), gr.skip(), *self._render_update(update)]
+        return [gr.Timer(active=False), visitor.history.gallery(), *self._render_update(update)]
 
-    def _shown(self, update: Update | Exception | None) -> list[Any]:
-        """Updates of the results with an update of a generation; it has none before a step."""
+    def _render_update(self, update: Update | Exception | None) -> list[Any]:
+        """Render the state of a generation. `update` is None before the first step."""
         panel = self.layout.results
         match update:
             case GenerationResult():
@@ -282,50 +332,107 @@ class Page:
         return panel.failed(error_message(update))
 
     def load_result(self, key: str, selected: gr.SelectData) -> list[Any]:
-        """Updates that load an entry of the history: its tab, its form and its videos."""
+        """Load the tab, settings and videos of a history entry."""
         result = self.visitors[key].history.results[selected.index]
-        return [*self._load_form(result.request), *self._shown(result)]
+        return [*self._load_form(result.request), *self._render_update(result)]
 
-    def load_example(self, example: Example) -> list[Any]:
-        """Updates that load an example: its tab, its form and its video."""
-        request = example.request(self.session.limits)
-        command = request.command(self.session.config)
-        shown = self.layout.results.example(VideoFiles(example.file), command)
+    def load_example(self, example: Example, selection: str | None = None) -> list[Any]:
+        """Load an example's tab, settings and video."""
+        model = self.session.get_model(selection)
+        request = replace(example.request(model.limits), model=selection)
+        shown = self.layout.results.example(VideoFiles(example.file), request.command(model.config))
         return [*self._load_form(request), *shown]
 
+    def _load_clicked_example(self, selection: str | None, event: gr.EventData) -> list[Any]:
+        examples = {video._id: example for example, video in self.layout.example_videos}
+        assert event.target is not None
+        return self.load_example(examples[event.target._id], selection)
+
     def _load_form(self, request: GenerationRequest) -> list[Any]:
-        """Updates of the tabs, the preset, the form and the timeline."""
-        prompt, motion_prompt, *values = self.session.limits.form(request)
-        settings = [gr.Tabs(selected=request.tab), self.session.limits.preset_of(request)]
+        """Fill the form with a request as the user entered it."""
+        request = request.submitted or request
+        limits = self.session.get_model(request.model).limits
+        prompt, motion_prompt, *values = limits.form(request)
+        settings = [gr.Tabs(selected=request.tab), limits.preset_of(request)]
         if request.tab == "grid":
             rows = [gr.skip()] * (len(self.layout.timeline.outputs) + 1)
-            return [*settings, *_show_prompts("grid"), *values, prompt, motion_prompt, *rows]
+            boxes = [*_show_prompts("grid"), *values, prompt, motion_prompt]
+            return [*settings, *boxes, *rows, request.model]
         shown = _show_prompts(request.tab, prompt, motion_prompt)
         num_frames, fps = request.options["num_frames"], request.options["fps"]
         rows = self.layout.timeline.show(motion_prompt, num_frames, fps)
-        return [*settings, *shown, *values, gr.skip(), gr.skip(), *rows, prompt]
+        return [*settings, *shown, *values, gr.skip(), gr.skip(), *rows, prompt, request.model]
+
+    def _connect_model_selector(self) -> None:
+        """Show the selected model's description, controls and examples, and load its defaults."""
+        layout, session = self.layout, self.session
+        fields = layout.settings | layout.handles
+        names = [name for name in fields if name not in _KEPT_ON_MODEL_CHANGE]
+        grids = {example_grid(model.config) for model in session.selectable.values()}
+
+        def show_model(selection: str) -> list[Any]:
+            model = session.get_model(selection)
+            return [
+                render_model_note(model.config, selection),
+                describe_comparison(model.config),
+                gr.update(visible=bool(model.limits.presets)),
+                *(gr.update(visible=name not in model.limits.hidden) for name in layout.handles),
+                *(gr.update(visible=other is model) for other in session.selectable.values()),
+            ]
+
+        def load_defaults(selection: str, *grid: str) -> list[Any]:
+            model = session.get_model(selection)
+            values = dict(zip(model.limits.fields, model.limits.values(), strict=True))
+            return [
+                model.limits.preset(*(values[name] for name in SAMPLING)),
+                *(values[name] for name in names),
+                *(example_grid(model.config) if grid in grids else grid),
+            ]
+
+        # `change` also fires after a reload or a click in the history, which bring their own
+        # settings. Only `input`, a click on the selector, resets the settings.
+        descriptions = [layout.model_note, layout.compare_text]
+        layout.model.change(
+            show_model,
+            layout.model,
+            [
+                *descriptions,
+                layout.preset,
+                *layout.handles.values(),
+                *layout.example_panels.values(),
+            ],
+            trigger_mode="always_last",
+            **AT_ONCE,
+        )
+        layout.model.input(
+            load_defaults,
+            [layout.model, *layout.grid_prompts],
+            [layout.preset, *(fields[name] for name in names), *layout.grid_prompts],
+            trigger_mode="always_last",
+            **AT_ONCE,
+        )
 
     def _connect_preset(self) -> None:
-        """Let the preset set its fields, and the fields select the preset that they have."""
-        layout, limits = self.layout, self.session.limits
+        """Keep the preset selector and the sampling fields in sync."""
+        layout, get_model = self.layout, self.session.get_model
         layout.preset.input(
-            limits.preset_values,
-            layout.preset,
+            lambda selection, preset: get_model(selection).limits.preset_values(preset),
+            [layout.model, layout.preset],
             layout.sampling,
             **AT_ONCE,
         )
         gr.on(
-            # Not `change`: after an update of all fields its events have old values of some.
+            # `change` would fire with stale values when several fields are updated at once.
             [component.input for component in layout.sampling],
-            limits.preset,
-            layout.sampling,
+            lambda selection, *values: get_model(selection).limits.preset(*values),
+            [layout.model, *layout.sampling],
             layout.preset,
             trigger_mode="always_last",
             **AT_ONCE,
         )
 
     def _connect_runs(self) -> None:
-        """Start each tab's generation on its events, and stop all of them."""
+        """Connect the submit buttons and the Stop button."""
         layout = self.layout
         triggers: list[tuple[Tab, Any]] = [
             (tab, start.click) for tab, start in layout.starts.items()
@@ -336,24 +443,28 @@ class Page:
         runs = []
         for tab, trigger in triggers:
             started = trigger(
-                partial(self._started, tab),
+                partial(self._on_submit, tab),
                 layout.visitor,
                 [layout.tabs, layout.prompt, layout.motion_prompt, *layout.results.status_outputs],
                 js=_PAUSE_VIDEOS,
                 **AT_ONCE,
             )
             run = started.then(
-                partial(self.run, tab),
-                [layout.visitor, *(layout.grid_inputs if tab == "grid" else layout.inputs)],
+                partial(self._submit, tab),
+                [
+                    layout.visitor,
+                    layout.model,
+                    *(layout.grid_inputs if tab == "grid" else layout.inputs),
+                ],
                 layout.results.outputs,
                 concurrency_id="pipeline",
                 concurrency_limit=1,
-                show_progress="minimal",  # the place in the queue
+                show_progress="minimal",  # shows the queue position
                 show_progress_on=layout.results.status,
                 api_visibility="private",
             )
-            run.failure(  # errors of the generation itself are updates of `run`
-                self._refused,
+            run.failure(  # only for a full queue, since `run` reports generation errors itself
+                self._on_queue_full,
                 [layout.visitor, layout.results.status],
                 layout.results.outputs,
                 **AT_ONCE,
@@ -367,46 +478,46 @@ class Page:
         )
         for run in runs:
             run.then(None, js=_RESUME_VIDEOS)
-            # The gallery may be open; a selection is an index into the current history.
+            # The gallery may be open, and its indices must match the current history.
             self._update_gallery(run.then)
-        # Before the stop, since Gradio reports a waiting request that is stopped as a failure.
+        # Change the status first, because Gradio reports a canceled queued request as a failure.
         layout.results.stop.click(None, None, layout.results.status, js=_STOPPING)
         stopped = layout.results.stop.click(None, cancels=runs, **AT_ONCE)
         stopped.then(
-            self._stopped,
+            self._on_stop,
             layout.visitor,
             [layout.follows, *layout.results.status_outputs],
             js=_RESUME_VIDEOS,
             **AT_ONCE,
         )
 
-    def _started(self, tab: Tab, key: str) -> list[Any]:
-        """Updates after the start of a tab's generation."""
+    def _on_submit(self, tab: Tab, key: str) -> list[Any]:
+        """Open the submitted tab and show the request as queued."""
         self.visitors[key].waits = True
         return [gr.Tabs(selected=tab), *_show_prompts(tab), *self.layout.results.queued()]
 
-    def _refused(self, key: str, status: str) -> list[Any]:
-        """Updates after a request that did not get into the queue."""
+    def _on_queue_full(self, key: str, status: str) -> list[Any]:
+        """Report that the queue was full."""
         self.visitors[key].waits = False
         return self.layout.results.refused(status)
 
-    def _stopped(self, key: str) -> list[Any]:
-        """End the visitor's generation; updates after that."""
+    def _on_stop(self, key: str) -> list[Any]:
+        """Cancel the visitor's generation."""
         self.visitors[key].stop()
         return [gr.Timer(active=False), *self.layout.results.stopped()]
 
     def _update_gallery(self, event: Any) -> None:
-        shown = {**AT_ONCE, "show_progress": "full"}
+        options = {**AT_ONCE, "show_progress": "full"}
         event(
             lambda key: self.visitors[key].history.gallery(),
             self.layout.visitor,
             self.layout.gallery,
-            **shown,
+            **options,
         )
 
 
 def _show_prompts(tab: str, *texts: str) -> list[Any]:
-    """Updates of prompt and motion prompt as a tab shows them, with their `texts` if given."""
+    """Show or hide the prompt and motion prompt boxes for a tab, and fill in `texts` if given."""
     shown = (tab != "grid", tab == "decompose")
     values: list[dict[str, Any]] = [{"value": text} for text in texts] or [{}, {}]
     return [gr.Textbox(visible=box, **value) for box, value in zip(shown, values, strict=True)]

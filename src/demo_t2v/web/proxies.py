@@ -1,4 +1,4 @@
-"""Requests without the proxies of the environment, for those of Gradio to its own page."""
+"""Bypasses the environment's HTTP proxies for Gradio's requests to its own server."""
 
 from __future__ import annotations
 
@@ -9,14 +9,16 @@ from contextlib import contextmanager
 
 @contextmanager
 def without_proxies(*hosts: str) -> Iterator[None]:
-    """Inside the block, requests to these hosts use no proxy; `*` is all hosts."""
+    """Temporarily add `hosts` to `NO_PROXY`. `*` matches all hosts."""
     variables = ("NO_PROXY", "no_proxy")
-    before = {name: os.environ.get(name) for name in variables}
-    os.environ.update(dict.fromkeys(variables, ",".join([*filter(None, before.values()), *hosts])))
+    previous = {name: os.environ.get(name) for name in variables}
+    os.environ.update(
+        dict.fromkeys(variables, ",".join([*filter(None, previous.values()), *hosts]))
+    )
     try:
         yield
     finally:
-        for name, value in before.items():
+        for name, value in previous.items():
             if value is None:
                 del os.environ[name]
             else:

@@ -1,4 +1,4 @@
-"""The panel that shows the progress and the results of a generation."""
+"""The panel that shows generation progress and results."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from typing import Any, Final
 import gradio as gr
 
 from demo_t2v.core.messages import printable_html
-from demo_t2v.web.generation import StepUpdate
+from demo_t2v.web.generation import COMPARE_LABELS, StepUpdate
 from demo_t2v.web.history import GenerationResult, VideoFiles
 from demo_t2v.web.request import MAX_VIDEOS
 
 _EXAMPLE: Final = "Example"
-_QUEUED: Final = "Waiting in the queue …"
-_FIRST_STATUS: Final = "An example. Start to make your own video."
-_EMPTY_STATUS: Final = "Your video appears here."
-_EXAMPLE_STATUS: Final = "An example. Its settings are loaded; start to make it again."
+_QUEUED: Final = "Waiting in the queue…"
+_FIRST_STATUS: Final = "This is an example. Enter a prompt and click Generate."
+_EMPTY_STATUS: Final = "Your video will appear here."
+_EXAMPLE_STATUS: Final = "Loaded this example and its settings."
 
 Updates = list[Any]
-"""One update for each output of a panel."""
+"""One Gradio update per output component."""
 
 
 class _VideoOutput:
-    """A video and its downloads; hidden without a video."""
+    """A video player with download buttons, hidden while empty."""
 
     def __init__(self, example: VideoFiles | None) -> None:
         file = str(example.mp4) if example else None
@@ -39,9 +39,9 @@ class _VideoOutput:
                 buttons=[],
             )
             with gr.Row():
-                self.mp4 = gr.DownloadButton("Download mp4", file, size="sm", min_width=80)
+                self.mp4 = gr.DownloadButton("Download MP4", file, size="sm", min_width=80)
                 self.gif = gr.DownloadButton(
-                    "Download gif", size="sm", min_width=80, visible=not file
+                    "Download GIF", size="sm", min_width=80, visible=not file
                 )
 
     @property
@@ -49,7 +49,7 @@ class _VideoOutput:
         return [self.column, self.video, self.mp4, self.gif]
 
     def show(self, files: VideoFiles, label: str) -> Updates:
-        """Updates with a video."""
+        """Display a video."""
         return [
             gr.Column(visible=True),
             gr.Video(value=str(files.mp4), label=label),
@@ -58,14 +58,15 @@ class _VideoOutput:
         ]
 
     def hide(self) -> Updates:
-        """Updates without a video."""
+        """Clear and hide the player."""
         return [gr.Column(visible=False), gr.Video(value=None), gr.skip(), gr.skip()]
 
 
 class ResultsPanel:
-    """The components of a generation; build it inside a `gr.Blocks`.
+    """The status line, videos, figure and command. Create it inside `gr.Blocks`.
 
-    It begins with an example and its command line, if there is one.
+    The panel initially shows `example` and its `command`, if given. Its methods return Gradio
+    updates for `outputs` or `status_outputs`.
     """
 
     def __init__(self, example: VideoFiles | None = None, command: str = "") -> None:
@@ -82,7 +83,7 @@ class ResultsPanel:
         self.picture = gr.HTML(visible=False, padding=False, elem_classes="picture")
         self.command = gr.Textbox(
             command,
-            label="Command line",
+            label="Command to reproduce",
             visible=bool(command),
             interactive=False,
             lines=2,
@@ -92,68 +93,74 @@ class ResultsPanel:
 
     @property
     def status_outputs(self) -> list[gr.blocks.Block]:
-        """Outputs of `queued` and `stopped`, in order."""
+        """The components that `queued` and `stopped` update, in order."""
         return [self.status, self.stop, self.preview]
 
     @property
     def outputs(self) -> list[gr.blocks.Block]:
-        """Outputs of `running`, `finished`, `example` and `failed`, in order."""
+        """The components that all other methods update, in order."""
         videos = [output for video in self.videos for output in video.outputs]
         return [*self.status_outputs, *videos, self.picture, self.command]
 
     def queued(self) -> Updates:
-        """Updates after the start."""
+        """Show that the request is waiting in the queue."""
         return [_waiting(), gr.Button(visible=True), _no_preview()]
 
     def started(self) -> Updates:
-        """Updates before the first denoising step."""
-        return [_status("Starting …"), gr.Button(visible=True), _no_preview(), *self.unchanged()]
+        """Show that the generation has started but not finished a step yet."""
+        return [_status("Starting…"), gr.Button(visible=True), _no_preview(), *self.unchanged()]
 
     def running(self, update: StepUpdate) -> Updates:
-        """Updates after a denoising step."""
+        """Show the progress bar and any new previews."""
         preview: Any = gr.skip()
         if update.previews:
             images = (
-                f'<div class="result"><img src="{picture}" alt="Preview of video {number}"></div>'
-                for number, picture in enumerate(update.previews, start=1)
+                f'<div class="result"><img src="{preview_uri}" alt="Preview of video {number}"></div>'
+                for number, preview_uri in enumerate(update.previews, start=1)
             )
             preview = gr.HTML(f'<div class="videos">{"".join(images)}</div>', visible=True)
         return [_progress_bar(update), gr.Button(visible=True), preview, *self.unchanged()]
 
     def finished(self, result: GenerationResult) -> Updates:
-        """Updates with the videos of a result."""
+        """Show the videos, figure and command of a result."""
         count = len(result.videos)
         text = f"{count} videos" if count > 1 else "1 video"
         labels = [f"Video {number}" for number in range(1, count + 1)] if count > 1 else ["Video"]
         if result.request.tab == "compare":
-            labels = [f"Motion {state}" for state in ("off", "on") for _ in range(count // 2)]
+            labels = list(COMPARE_LABELS)
         status = f"{text} in {result.seconds:.1f} s · seed {result.request.seed}"
-        return self._shown(status, result.videos, labels, result.command, _picture(result))
+        if result.request.model:
+            status += f" · {result.request.model}"
+        html = _status(status) + render_notes(result.request.notes)
+        return self._show_videos(
+            html, result.videos, labels, result.command, _render_figure(result)
+        )
 
     def example(self, files: VideoFiles, command: str) -> Updates:
-        """Updates with an example."""
-        return self._shown(_EXAMPLE_STATUS, [files], [_EXAMPLE], command)
+        """Show an example video and its command."""
+        return self._show_videos(_status(_EXAMPLE_STATUS), [files], [_EXAMPLE], command)
 
     def stopped(self) -> Updates:
-        """Updates after a stop by the user."""
-        time.sleep(0.5)  # an update of the last step may still be on its way
+        """Show that the user stopped the generation."""
+        time.sleep(0.5)  # let any in-flight progress update arrive first
         return [_status("Stopped."), gr.Button(visible=False), _no_preview()]
 
     def refused(self, status: str) -> Updates:
-        """Updates after a request that did not get into the queue; `status` is the status's HTML.
+        """Show that the queue was full.
 
-        Gradio reports a stopped one in the same way, and that one has another status.
+        Gradio reports a canceled request as the same kind of failure, so the current `status` HTML
+        is used to tell the two apart.
         """
         if _QUEUED not in status:
             return [gr.skip()] * len(self.outputs)
         return self.failed("Too many requests are waiting. Try again later.")
 
     def failed(self, message: str) -> Updates:
-        """Updates with an error message, one line of plain text."""
+        """Show a one-line, plain-text error message."""
         alert = f'<p role="alert">{printable_html(message)}</p>'
         return [alert, gr.Button(visible=False), _no_preview(), *self.unchanged()]
 
-    def _shown(
+    def _show_videos(
         self,
         status: str,
         videos: Sequence[VideoFiles],
@@ -161,7 +168,7 @@ class ResultsPanel:
         command: str,
         picture: str = "",
     ) -> Updates:
-        updates: Updates = [_status(status), gr.Button(visible=False), _no_preview()]
+        updates: Updates = [status, gr.Button(visible=False), _no_preview()]
         for number, output in enumerate(self.videos):
             if number < len(videos):
                 updates += output.show(videos[number], labels[number])
@@ -172,8 +179,13 @@ class ResultsPanel:
         return updates
 
     def unchanged(self) -> Updates:
-        """Updates that leave the results as they are."""
+        """Leave the videos, figure and command unchanged."""
         return [gr.skip()] * (len(self.outputs) - len(self.status_outputs))
+
+
+def render_notes(notes: Sequence[str]) -> str:
+    """Render the notes about a model choice or a substituted prompt as HTML."""
+    return "".join(f'<p role="note">{printable_html(note)}</p>' for note in notes)
 
 
 def _no_preview() -> Any:
@@ -181,7 +193,7 @@ def _no_preview() -> Any:
 
 
 def _waiting() -> str:
-    """The status that Gradio completes with the place in the queue."""
+    """Render the waiting status, to which Gradio appends the queue position."""
     return f'<p role="status" class="waiting">{_QUEUED}</p>'
 
 
@@ -195,10 +207,10 @@ def _progress_bar(update: StepUpdate) -> str:
     return f"{_status(text)}{bar}"
 
 
-def _picture(result: GenerationResult) -> str:
-    """The picture of a result as HTML; empty without one."""
+def _render_figure(result: GenerationResult) -> str:
+    """Render the result's figure as HTML, or return an empty string if there is none."""
     if result.picture is None:
         return ""
-    overlay = "optical flow" if result.request.tab == "compare" else "attention"
+    overlay = "optical flow" if result.request.tab == "compare" else "attention maps"
     source = f"data:image/webp;base64,{b64encode(result.picture.read_bytes()).decode()}"
-    return f'<img src="{source}" alt="Frames of the videos with their {overlay}">'
+    return f'<img src="{source}" alt="Video frames overlaid with {overlay}">'

@@ -1,4 +1,4 @@
-"""Serves the page until SIGINT or SIGTERM."""
+"""Runs the web UI's server until it receives SIGINT or SIGTERM."""
 
 from __future__ import annotations
 
@@ -14,13 +14,16 @@ from typing import Any
 from gradio import Blocks
 
 from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.inference.default_model import built_in_argument
 from demo_t2v.inference.pipeline_calls import set_sampler
 from demo_t2v.inference.runner import Runner
+from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 from demo_t2v.model_zoo.model import model_of
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.web.page import build_page
 from demo_t2v.web.proxies import without_proxies
-from demo_t2v.web.session import GenerateFunction, GenerationSession
+from demo_t2v.web.routing import SELECTABLE_MODELS
+from demo_t2v.web.session import GenerateFunction, GenerationSession, ServedModel
 from demo_t2v.web.theme import launch_options
 
 
@@ -28,20 +31,40 @@ def open_session(
     config: InferenceConfig,
     folder: Path,
     decorate: Callable[[GenerateFunction], GenerateFunction] | None = None,
+    *,
+    model_selector: bool = False,
 ) -> GenerationSession:
-    """A session with its model loaded, whose files are written to `folder`, which must exist.
+    """Load the model and create a session.
 
-    Raises the errors of loading a model, and ConfigError for a cache that does not fit.
+    Args:
+        config: The model, device and dtype, and the initial values of the form.
+        folder: An existing folder for the generated files.
+        decorate: Wraps the generation function, as ZeroGPU's `spaces.GPU` does.
+        model_selector: Offer the built-in models in a selector instead of serving `config.model`.
+
+    Raises:
+        ModelError: If the model cannot be loaded.
+        ConfigError: If the cache is incompatible with the scheduler or the number of steps.
     """
-    os.environ["GRADIO_TEMP_DIR"] = str(folder)  # Gradio serves files in it without a copy
-    own = config.model_copy(update={"scheduler": None, "cache": None})
-    pipeline = Runner.load(
-        resolve(config.model, device=config.device, dtype=config.dtype), own
-    ).pipeline
-    session = GenerationSession(pipeline, config, folder, decorate)
+    os.environ["GRADIO_TEMP_DIR"] = str(folder)  # Gradio serves these files without copying them
+    selectable = {}
+    if model_selector:
+        # Load all models now: they are small, and ZeroGPU's workers do not keep what they load.
+        for name in SELECTABLE_MODELS:
+            selectable[name] = _load(config.model_copy(update={"model": built_in_argument(name)}))
+    model = selectable.get(DEFAULT_MODEL) or _load(config)
+    pipeline, config = model.pipeline, model.config
+    session = GenerationSession(pipeline, config, folder, decorate, selectable)
     set_sampler(pipeline, config)
-    Runner(pipeline, model_of(pipeline).complete(config))  # refuses a cache that does not fit
+    Runner(pipeline, model_of(pipeline).complete(config))  # rejects an incompatible cache
     return session
+
+
+def _load(config: InferenceConfig) -> ServedModel:
+    """Load a model with its default scheduler and no cache, since each request sets both."""
+    model = resolve(config.model, device=config.device, dtype=config.dtype)
+    runner = Runner.load(model, config.model_copy(update={"scheduler": None, "cache": None}))
+    return ServedModel.from_pipeline(runner.pipeline, config)
 
 
 def make_studio(
@@ -49,7 +72,7 @@ def make_studio(
     folder: Path,
     on_gpu: Callable[[GenerateFunction], GenerateFunction] | None = None,
 ) -> GenerationSession:
-    """`open_session` by its earlier name."""
+    """Call `open_session`. This name is kept for backward compatibility."""
     return open_session(config, folder, on_gpu)
 
 
@@ -62,24 +85,38 @@ def serve(
     port: int,
     max_queue: int,
     share: bool,
+    model_selector: bool = False,
     **options: Any,
 ) -> None:
-    """Load the model, serve the page and call `on_ready` with its address; ends with Ctrl-C.
+    """Load the model and serve the web UI until interrupted.
 
-    Visitors' files are in `folder`. Port 0 is any free one, `max_queue` is that of `build_page`;
-    `share` and `options` are passed to Gradio's `launch`. Raises ConfigError for a port in use, and
-    the errors of loading a model.
+    Args:
+        config: The model, device and dtype, and the initial values of the form.
+        folder: An existing folder for the visitors' files.
+        on_ready: Called with the URL once the server is running.
+        host: The address to listen on.
+        port: The port to listen on, or 0 for any free port.
+        max_queue: The maximum number of waiting requests.
+        share: Create a public Gradio link.
+        model_selector: Offer the built-in models in a selector instead of serving `config.model`.
+        **options: Passed to `gr.Blocks.launch`.
+
+    Raises:
+        ConfigError: If the address is unavailable.
+        ModelError: If the model cannot be loaded.
     """
     port = _free_port(host, port)
-    session = open_session(config, folder)
+    session = open_session(config, folder, model_selector=model_selector)
     page = build_page(session, max_queue)
     address = _launch(page, server_name=host, server_port=port, share=share, **options)
     on_ready(address)
-    # These end the program like Ctrl-C, so that the folder is deleted.
+    # Treat these signals like Ctrl-C, so that the temporary folder is cleaned up.
     for name in ("SIGTERM", "SIGHUP"):
-        kind = getattr(signal, name, None)  # Windows has no SIGHUP
-        if kind is not None and signal.getsignal(kind) is not signal.SIG_IGN:  # by nohup
-            signal.signal(kind, signal.default_int_handler)
+        signum = getattr(signal, name, None)  # Windows has no SIGHUP
+        if (
+            signum is not None and signal.getsignal(signum) is not signal.SIG_IGN
+        ):  # keep nohup working
+            signal.signal(signum, signal.default_int_handler)
     try:
         threading.Event().wait()
     finally:
@@ -88,10 +125,10 @@ def serve(
 
 
 def _launch(page: Blocks, server_name: str, share: bool, **options: Any) -> str:
-    """Launch the page; returns its public address with `share`, else the local one.
+    """Launch the app and return its public URL if `share` is set, otherwise its local URL.
 
-    Gradio waits for its server without a proxy; the public address may need one. `_frontend` False
-    leaves out a second check, of the whole page, which gives up after 3 s on a busy machine.
+    Gradio polls its own server at startup, which must bypass any proxy, while the public link may
+    need one. `_frontend=False` skips a second check that times out after 3 s on a busy machine.
     """
     hosts = ("localhost", "127.0.0.1", server_name) if share else ("*",)
     try:
@@ -109,19 +146,20 @@ def _launch(page: Blocks, server_name: str, share: bool, **options: Any) -> str:
         if "socksio" not in str(error):
             raise
         raise ConfigError(
-            "share: the environment names a SOCKS proxy, which needs `pip install 'httpx[socks]'`"
+            "`--share` needs an extra package to use your SOCKS proxy. "
+            "Run `pip install 'httpx[socks]'`."
         ) from None
     return str(public or local)
 
 
 def _free_port(host: str, port: int) -> int:
-    """`port`, or a free port for 0. Raises ConfigError for a port in use."""
+    """Return `port`, or any free port for 0. Raises ConfigError if the address is unavailable."""
     try:
         with socket.create_server((host, port)) as server:
             return int(server.getsockname()[1])
     except OSError as error:
-        reason = str(error.strerror).partition(" (while")[0]  # without the address
+        reason = str(error.strerror).partition(" (while")[0]  # drop the repeated address
         option = "port" if error.errno in (errno.EADDRINUSE, errno.EACCES) else "host"
         raise ConfigError(
-            f"host {host}, port {port}: cannot be served ({reason}); give another --{option}"
+            f"Cannot listen on host {host}, port {port} ({reason}). Use a different `--{option}`."
         ) from None

@@ -1,4 +1,4 @@
-"""The session of a page: one pipeline and one generation at a time for all visitors."""
+"""Holds the loaded models and runs one generation at a time for all visitors."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ import re
 import shutil
 import tempfile
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any, Final
@@ -20,45 +20,83 @@ from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.core.devices import as_device_error, free_memory
 from demo_t2v.inference.runner import CancelledError, out_of_memory
-from demo_t2v.loaders.model_folder import first_line
+from demo_t2v.loaders.model_folder import DEFAULT_MODEL, first_line
 from demo_t2v.web.fields import RequestError
 from demo_t2v.web.generation import Generation, StepUpdate
 from demo_t2v.web.history import GenerationResult
 from demo_t2v.web.request import GenerationRequest, Limits
+from demo_t2v.web.routing import AUTO, route_request
 
-_WAIT: Final = 0.5
-"""Seconds after which the last update is repeated."""
-_FLAGS: Final = re.compile(r"[:;,] [^:;,]*--[a-z].*")
-"""A remedy for who runs the program, as in `: --dtype float32 has more range`."""
+_HEARTBEAT_INTERVAL: Final = 0.5
+"""Seconds without progress after which the last update is repeated."""
+_FLAG_ADVICE: Final = re.compile(r"(?:[:;,]|(?<=\.)) (?:(?!\. )[^:;,])*--[a-z].*")
+"""Matches a trailing sentence or clause that suggests a CLI flag, which visitors cannot set."""
 _log = logging.getLogger(__name__)
 
 GenerateFunction = Callable[[GenerationRequest], Iterator[StepUpdate | GenerationResult]]
-"""Yields an update after each step, and the result at the end."""
+"""Yields a progress update after each step, then the result."""
 
 
 def error_message(error: Exception) -> str:
-    """What a visitor reads about an error: one line, without flags of the command line."""
-    return _FLAGS.sub("", _describe(error))
+    """Format an error for a visitor, on one line and without advice about CLI flags."""
+    return _FLAG_ADVICE.sub("", _describe(error))
 
 
 def _describe(error: Exception) -> str:
-    if isinstance(error, gr.Error):  # of ZeroGPU, or of `GenerationSession._generate_apart`
+    if isinstance(error, gr.Error):  # raised by ZeroGPU or by `_generate_in_worker`
         return " ".join(str(error.message).split())
     if isinstance(error, (RequestError, ConfigError, ArithmeticError)):
         return str(error)
     if out_of_memory(error):
-        return "Not enough memory: choose fewer videos, frames or pixels."
+        return "Out of memory. Reduce the number of videos, the frames or the resolution."
     reason = first_line(as_device_error(error) or error).rstrip(".")
-    return f"The generation failed: {reason}."
+    return f"Generation failed: {reason}."
+
+
+@dataclass(frozen=True)
+class ServedModel:
+    """A loaded pipeline with its base config, form and default scheduler."""
+
+    pipeline: Any
+    config: InferenceConfig
+    limits: Limits
+    scheduler: Any
+
+    @classmethod
+    def from_pipeline(cls, pipeline: Any, config: InferenceConfig) -> ServedModel:
+        """Wrap a pipeline whose scheduler has not been replaced yet."""
+        return cls(pipeline, config, Limits.of(pipeline, config), pipeline.scheduler)
+
+    @property
+    def vocabulary(self) -> Vocabulary | None:
+        """The model's training vocabulary, if it has one."""
+        return getattr(self.pipeline, "vocabulary", None)
+
+
+def _share_fields(models: Mapping[str, ServedModel]) -> dict[str, ServedModel]:
+    """Give all models the same fields, hiding any that a model lacks, so they share one form."""
+    fields = {key: field for model in models.values() for key, field in model.limits.fields.items()}
+    shared = {}
+    for name, model in models.items():
+        limits = model.limits
+        hidden = [*limits.hidden, *(fields.keys() - limits.fields.keys())]
+        limits = replace(limits, fields={**fields, **limits.fields}, hidden=hidden)
+        shared[name] = replace(model, limits=limits)
+    return shared
 
 
 class GenerationSession:
-    """One model, and one generation at a time.
+    """Serves generation requests one at a time.
 
-    `config` has the model, device and precision, and the form's first values. `pipeline` has the
-    scheduler of the model; each request sets its own scheduler and cache. Each result gets a folder
-    of its own in `folder`, which must exist. `decorate` wraps the function that computes, as
-    ZeroGPU's `spaces.GPU` does; errors are then a `gr.Error` with their message.
+    Args:
+        pipeline: The loaded pipeline with its default scheduler. Each request sets its own
+            scheduler and cache.
+        config: The model, device and dtype, and the initial values of the form.
+        folder: An existing folder in which each result gets a subfolder.
+        decorate: Wraps the generation function, as ZeroGPU's `spaces.GPU` does. Errors are then
+            raised as `gr.Error`.
+        selectable: The models offered by the model selector, by name, including the default
+            model. If omitted, the session serves only `pipeline` and uses prompts as typed.
     """
 
     def __init__(
@@ -67,36 +105,54 @@ class GenerationSession:
         config: InferenceConfig,
         folder: Path,
         decorate: Callable[[GenerateFunction], GenerateFunction] | None = None,
+        selectable: Mapping[str, ServedModel] | None = None,
     ) -> None:
+        self.selectable = _share_fields(selectable or {})
+        self._default = self.selectable.get(DEFAULT_MODEL) or ServedModel.from_pipeline(
+            pipeline, config
+        )
         self.config = config
-        self.limits = Limits.of(pipeline, config)
+        self.limits = self._default.limits
         self.motion_words = tuple(getattr(pipeline, "motion_words", ()))
-        self.vocabulary: Vocabulary | None = getattr(pipeline, "vocabulary", None)
+        self.vocabulary = self._default.vocabulary
         self._pipeline = pipeline
-        self._scheduler = pipeline.scheduler
         self._folder = folder
         self._lock = threading.Lock()
         self._closed = threading.Event()
-        self._decorated = decorate(self._generate_apart) if decorate else self._generate
+        self._decorated = decorate(self._generate_in_worker) if decorate else self._generate
+
+    def get_model(self, selection: str | None) -> ServedModel:
+        """Return the model for a selector entry. `AUTO` and None give the default model."""
+        return self.selectable.get(selection or "", self._default)
+
+    def route(self, request: GenerationRequest, selection: str | None) -> GenerationRequest:
+        """Apply `route_request`, or return the request unchanged if there is no selector."""
+        if not self.selectable:
+            return request
+        limits = {name: model.limits for name, model in self.selectable.items()}
+        return route_request(request, selection or AUTO, limits)
 
     def generate(self, request: GenerationRequest) -> Iterator[StepUpdate | GenerationResult]:
-        """Yields an update after each step, repeats it during a long step and while videos are
-        written, and yields the result at the end.
+        """Yield a progress update after each step, then the result.
 
-        Closing the iterator cancels the generation within two steps and deletes its files. Raises
-        ConfigError for a size that the network cannot take, ArithmeticError for an overflow, and
-        any other failure; failures other than a lack of memory are logged.
+        The last update is repeated during a long step and while files are written. Closing the
+        iterator cancels the generation within two steps and deletes its files. Unexpected errors
+        are logged and re-raised.
+
+        Raises:
+            ConfigError: If the model does not support the settings, such as the video size.
+            ArithmeticError: If the computation overflows.
         """
         return self._decorated(request)
 
     def close(self) -> None:
-        """Cancel the current generation, which takes a step, and all later ones."""
+        """Cancel the current and all future generations, and wait for the running step to end."""
         self._closed.set()
         with self._lock:
             pass
 
     def _generate(self, request: GenerationRequest) -> Iterator[StepUpdate | GenerationResult]:
-        # The pipeline calls back and the page iterates, so the pipeline runs in a thread.
+        # The pipeline uses callbacks but Gradio needs a generator, so run it in a thread.
         updates: SimpleQueue[StepUpdate | GenerationResult | Exception] = SimpleQueue()
         stop = threading.Event()
         threading.Thread(target=self._run, args=(request, updates.put, stop), daemon=True).start()
@@ -104,9 +160,9 @@ class GenerationSession:
         try:
             while True:
                 try:
-                    update = updates.get(timeout=_WAIT)
-                except Empty:  # while videos are decoded and written
-                    if last is not None:  # at a yield this generator can be closed
+                    update = updates.get(timeout=_HEARTBEAT_INTERVAL)
+                except Empty:  # a long step, or videos are being decoded and written
+                    if last is not None:  # a generator can only be closed at a yield
                         yield replace(last, previews=())
                     continue
                 if isinstance(update, CancelledError):
@@ -118,12 +174,12 @@ class GenerationSession:
                     return
                 last = update
         finally:
-            stop.set()  # without waiting: a step of a large model is long
+            stop.set()  # do not wait, because one step of a large model can take long
 
-    def _generate_apart(
+    def _generate_in_worker(
         self, request: GenerationRequest
     ) -> Iterator[StepUpdate | GenerationResult]:
-        """`_generate` in a process of ZeroGPU, which only a `gr.Error` leaves with its message."""
+        """Run `_generate` in a ZeroGPU worker, which passes on only the messages of `gr.Error`."""
         try:
             yield from self._generate(request)
         except Exception as error:
@@ -135,31 +191,32 @@ class GenerationSession:
         put: Callable[[StepUpdate | GenerationResult | Exception], None],
         stop: threading.Event,
     ) -> None:
-        """Generate, and put the updates and then the result or the error."""
+        """Run the generation and report its updates, result or error through `put`."""
 
         def is_cancelled() -> bool:
             return stop.is_set() or self._closed.is_set()
 
         try:
-            # A cancelled generation uses the scheduler until its step ends.
+            # A canceled generation keeps using the scheduler until its current step ends.
             with self._lock, _result_folder(self._folder) as folder:
-                self._pipeline.scheduler = self._scheduler
+                model = self.get_model(request.model)
+                model.pipeline.scheduler = model.scheduler
                 generation = Generation(
-                    self._pipeline, self.config, request, folder, put, is_cancelled
+                    model.pipeline, model.config, request, folder, put, is_cancelled
                 )
                 put(generation.run())
         except Exception as error:
             if out_of_memory(error):
-                error.__traceback__ = None  # it holds references to tensors
+                error.__traceback__ = None  # the traceback keeps tensors alive
                 free_memory()
             elif not isinstance(error, (CancelledError, ConfigError, ArithmeticError)):
-                _log.exception("a video could not be made")
+                _log.exception("Video generation failed.")
             put(error)
 
 
 @contextmanager
 def _result_folder(parent: Path) -> Iterator[Path]:
-    """A new folder in `parent`, deleted if the block fails."""
+    """Create a subfolder of `parent` and delete it if the block raises."""
     folder = Path(tempfile.mkdtemp(dir=parent))
     try:
         yield folder

@@ -1,4 +1,4 @@
-"""Appearance of the page: theme, style sheet, script and launch options."""
+"""The web UI's theme, style sheet, script and launch options."""
 
 from __future__ import annotations
 
@@ -7,15 +7,16 @@ from typing import Any, Final
 
 import gradio as gr
 
-from demo_t2v.web.examples import EXAMPLES_FOLDER, TOY_EXAMPLES_FOLDER
+from demo_t2v.web.examples import EXAMPLES_FOLDER, TINY_EXAMPLES_FOLDER, TOY_EXAMPLES_FOLDER
 
 _SYSTEM_FONTS: Final = ("system-ui", "sans-serif")
 _SYSTEM_MONO: Final = ("ui-monospace", "monospace")
 
 
 def launch_options() -> dict[str, Any]:
-    """Keyword arguments of `gr.Blocks.launch`: the appearance, uploads of photos, and no
-    request to another host.
+    """Return the keyword arguments for `gr.Blocks.launch`.
+
+    They set the appearance and the upload limit, and prevent requests to third-party hosts.
     """
     folder = Path(__file__).parent
     script = (folder / "page.js").read_text(encoding="utf-8")
@@ -23,17 +24,19 @@ def launch_options() -> dict[str, Any]:
         "theme": _theme(),
         "css_paths": [folder / "page.css"],
         "head": f"<script>{script}</script>",
-        "allowed_paths": [str(EXAMPLES_FOLDER), str(TOY_EXAMPLES_FOLDER)],
+        "allowed_paths": [
+            str(path) for path in (TINY_EXAMPLES_FOLDER, TOY_EXAMPLES_FOLDER, EXAMPLES_FOLDER)
+        ],
         "footer_links": [],
-        "max_file_size": "50mb",  # photos
-        "run_history": False,  # it would show the prompts to the browser's next visitor
+        "max_file_size": "50mb",  # large enough for photos
+        "run_history": False,  # would expose prompts to the next user of the browser
         "enable_monitoring": False,
         "ssr_mode": False,
     }
 
 
 def _theme() -> gr.themes.Base:
-    """Gradio's Soft theme with system fonts, plain labels and sufficient contrast."""
+    """Adapt Gradio's Soft theme with system fonts, plain labels and higher contrast."""
     theme = gr.themes.Soft(
         primary_hue="violet", neutral_hue="slate", font=_SYSTEM_FONTS, font_mono=_SYSTEM_MONO
     )

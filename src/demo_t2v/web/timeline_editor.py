@@ -1,4 +1,4 @@
-"""Rows of a frame and a motion, which write the timeline of the motion prompt."""
+"""An editor that keeps (frame, motion) rows in sync with the timeline in the motion prompt."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from demo_t2v.web.request import MOTION_LENGTH, PROMPT_LENGTH
 
 MAX_ROWS: Final = 6
 
-# The browser writes the text, so that a start right after the last key has it. Without rows the
-# motion prompt is no timeline, and stays.
+# This runs in the browser, so a request submitted right after a keystroke sees the new timeline.
+# If there are no rows, the motion prompt is left unchanged.
 _WRITE_TEXT: Final = """(text, ...cells) => cells.flatMap((frame, i) => {
     const motion = cells[i + 1];
     return i % 2 || (frame === null && !motion) ? [] : [`${frame ?? ''}: ${motion ?? ''}`];
 }).join('; ') || text"""
-# The first row repeats the prompt. Such rows follow it, but not while it is empty.
+# The first row starts as a copy of the prompt. Copies track the prompt unless it is empty.
 _FOLLOW_PROMPT: Final = """(prompt, copied, ...cells) => prompt ? [prompt, ...cells.map(
     (cell, i) => i % 2 && copied && cell === copied ? prompt : cell
 )] : []"""
@@ -33,14 +33,14 @@ AT_ONCE: Final[dict[str, Any]] = {
     "show_progress": "hidden",
     "api_visibility": "private",
 }
-"""Options of events that do not wait for a generation."""
+"""Options for event listeners that bypass the generation queue."""
 
 Rows = Sequence[tuple[int | None, str]]
-"""The frame at which each motion begins, and its motion prompt."""
+"""The start frame and the motion prompt of each timeline segment."""
 
 
 class TimelineEditor:
-    """The rows and their buttons; build it inside a `gr.Blocks`, and `connect` it."""
+    """The timeline rows and their buttons. Create it inside `gr.Blocks`, then call `connect`."""
 
     def __init__(self) -> None:
         self._rows: list[gr.Row] = []
@@ -59,12 +59,12 @@ class TimelineEditor:
                 self._removals.append(gr.Button("Remove", size="sm", min_width=70, scale=0))
                 self._errors.append(gr.HTML(visible=False, elem_classes="row-error"))
             self._rows.append(row)
-        self.copied = gr.Textbox(visible=False)  # the prompt, as rows may repeat it
-        self._add = gr.Button("Add a motion", size="sm")
+        self.copied = gr.Textbox(visible=False)  # the prompt text that rows were copied from
+        self._add = gr.Button("Add motion", size="sm")
 
     @property
     def outputs(self) -> list[gr.blocks.Block]:
-        """Outputs of `show`, in order."""
+        """The components that `show` updates, in order."""
         return [*self._rows, *self._cells]
 
     def connect(
@@ -75,21 +75,21 @@ class TimelineEditor:
         fps: gr.Number | gr.Slider,
         crossfade: gr.Slider,
     ) -> None:
-        """Write the rows to the motion prompt and back, and name what is wrong in its row."""
+        """Sync the rows with the motion prompt in both directions and show errors inline."""
         cells, edited = self._cells, [*self.outputs, motion_prompt]
         self._add.click(self._add_row, [prompt, motion_prompt, frames, *cells], edited, **AT_ONCE)
         for number, button in enumerate(self._removals):
             button.click(partial(self._remove_row, number), cells, edited, **AT_ONCE)
-        for cell in cells:  # not `input`, which a pasted or deleted text does not trigger
+        for cell in cells:  # `input` does not fire when text is pasted or deleted
             cell.change(None, [motion_prompt, *cells], motion_prompt, js=_WRITE_TEXT)
         copies = [self.copied, *cells]
         prompt.change(None, [prompt, *copies], copies, js=_FOLLOW_PROMPT)
         text = [motion_prompt, frames, fps, *cells]
-        motion_prompt.blur(self._follow, text, self.outputs, **AT_ONCE)
-        # One event for all of them: an answer to an earlier change never replaces a later one.
+        motion_prompt.blur(self._sync_rows, text, self.outputs, **AT_ONCE)
+        # A single listener ensures that a stale response never overwrites a newer one.
         checked = [frames, crossfade, *cells]
         gr.on(
-            [each.change for each in checked],
+            [component.change for component in checked],
             self._show_errors,
             checked,
             self._errors,
@@ -98,41 +98,41 @@ class TimelineEditor:
         )
 
     def show(self, motion_prompt: str, num_frames: int, fps: float) -> list[Any]:
-        """Updates with the rows of a timeline, or without rows for another motion prompt."""
+        """Fill the rows from a timeline, or hide them for any other motion prompt."""
         return _updates(timeline_rows(motion_prompt, num_frames, fps))
 
-    def _follow(self, motion_prompt: str, num_frames: int, fps: float, *cells: Any) -> list[Any]:
-        """Updates with the rows of a motion prompt, unless the rows have written it."""
+    def _sync_rows(self, motion_prompt: str, num_frames: int, fps: float, *cells: Any) -> list[Any]:
+        """Refresh the rows from the motion prompt, unless they already match it."""
         if motion_prompt == rows_text(_read(cells)):
             return [gr.skip()] * len(self.outputs)
         return self.show(motion_prompt, num_frames, fps)
 
     def _add_row(self, prompt: str, motion_prompt: str, frames: int, *cells: Any) -> list[Any]:
-        """Updates of rows and text with one more row, in the middle of the last segment."""
+        """Add a row that starts in the middle of the last segment."""
         rows = _read(cells) or [(0, motion_prompt or prompt)]
         last = rows[-1][0] or 0
         rows = [*rows, ((last + frames + 1) // 2, "")][:MAX_ROWS]
         return [*_updates(rows), rows_text(rows)]
 
     def _remove_row(self, number: int, *cells: Any) -> list[Any]:
-        """Updates of rows and text without a row."""
+        """Remove a row and rewrite the motion prompt."""
         pairs = [*cells[: 2 * number], *cells[2 * number + 2 :]]
         rows = _read(pairs)
         return [*_updates(rows), rows_text(rows)]
 
     def _show_errors(self, frames: int, crossfade: float, *cells: Any) -> list[Any]:
-        """Updates of the errors, at most one of which is shown."""
-        wrong = row_error(_pairs(cells), frames, crossfade)
+        """Show the first validation error below its row and hide all other errors."""
+        error = row_error(_pairs(cells), frames, crossfade)
         return [
-            gr.HTML(f'<p role="alert">{printable_html(wrong[1])}</p>', visible=True)
-            if wrong and wrong[0] == number
+            gr.HTML(f'<p role="alert">{printable_html(error[1])}</p>', visible=True)
+            if error and error[0] == number
             else gr.HTML("", visible=False)
             for number in range(MAX_ROWS)
         ]
 
 
 def timeline_rows(motion_prompt: str, num_frames: int, fps: float) -> Rows:
-    """The rows of a timeline, if `rows_text` can write it; none for another motion prompt."""
+    """Parse a timeline into rows. Returns no rows if the editor cannot represent the prompt."""
     if len(motion_prompt) > MOTION_LENGTH:
         return ()
     with suppress(MotionPromptError):
@@ -145,9 +145,9 @@ def timeline_rows(motion_prompt: str, num_frames: int, fps: float) -> Rows:
 
 
 def row_error(rows: Rows, num_frames: int, crossfade: float) -> tuple[int, str] | None:
-    """The number of the first row that is wrong, from 0, and why.
+    """Return the index and error message of the first invalid row, or None.
 
-    Rows without a motion do not count: they are still to be written.
+    Rows without a motion are skipped, because the user has not filled them in yet.
     """
     starts: tuple[int, ...] = ()
     motions: tuple[str, ...] = ()
@@ -155,11 +155,11 @@ def row_error(rows: Rows, num_frames: int, crossfade: float) -> tuple[int, str] 
         if not motion:
             continue
         if start is None:
-            return number, "timeline: this motion has no frame"
+            return number, "Enter a start frame for this motion."
         if len(motion) > PROMPT_LENGTH:
-            return number, f"timeline: a motion has at most {PROMPT_LENGTH} characters"
-        if sign := re.search(r"[;|]", motion):
-            return number, f"timeline: `{sign[0]}` ends a motion; write this one without it"
+            return number, f"A motion can have at most {PROMPT_LENGTH} characters."
+        if separator := re.search(r"[;|]", motion):
+            return number, f"Remove `{separator[0]}`, which separates timeline segments."
         starts, motions = (*starts, start), (*motions, motion)
         try:
             Timeline(starts, motions).frame_weights(num_frames, crossfade)
@@ -169,22 +169,22 @@ def row_error(rows: Rows, num_frames: int, crossfade: float) -> tuple[int, str] 
 
 
 def _pairs(cells: Sequence[Any]) -> list[tuple[int | None, str]]:
-    """The rows of the cells' values, with empty ones."""
+    """Group the cell values into rows, including empty rows."""
     return [(cells[i], cells[i + 1] or "") for i in range(0, len(cells), 2)]
 
 
 def _read(cells: Sequence[Any]) -> list[tuple[int | None, str]]:
-    """The rows of the cells' values, without empty ones."""
+    """Group the cell values into rows, dropping empty rows."""
     return [row for row in _pairs(cells) if row != (None, "")]
 
 
 def rows_text(rows: Rows) -> str:
-    """The timeline of the rows, as the browser writes it."""
+    """Format rows as a timeline string, matching the browser-side formatting."""
     return "; ".join(f"{'' if start is None else start}: {motion}" for start, motion in rows)
 
 
 def _updates(rows: Rows) -> list[Any]:
-    """Updates of the editor's outputs with these rows."""
+    """Build the component updates that display `rows`."""
     padded = [*rows, *[(None, "")] * (MAX_ROWS - len(rows))]
-    shown = [gr.Row(visible=number < len(rows)) for number in range(MAX_ROWS)]
-    return [*shown, *(cell for row in padded for cell in row)]
+    visibility = [gr.Row(visible=number < len(rows)) for number in range(MAX_ROWS)]
+    return [*visibility, *(cell for row in padded for cell in row)]

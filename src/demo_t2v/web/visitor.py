@@ -1,4 +1,4 @@
-"""What the server keeps of a visitor, so that a page that reloads finds it."""
+"""Server-side state of each visitor, which survives a page reload."""
 
 from __future__ import annotations
 
@@ -13,52 +13,52 @@ from demo_t2v.web.generation import StepUpdate
 from demo_t2v.web.history import GenerationResult, History
 
 Update = StepUpdate | GenerationResult
-_INTERVAL: Final = 0.5
-"""Seconds between two updates of a page; each slows the generation down."""
-_ALONE: Final = 60.0
-"""Seconds that a generation goes on without its page."""
-_KEPT: Final = 3600.0
-"""Seconds after which a visitor who has closed the page is forgotten."""
+_UPDATE_INTERVAL: Final = 0.5
+"""Seconds between UI updates. Each update slows down the generation."""
+_DISCONNECT_TIMEOUT: Final = 60.0
+"""Seconds for which a generation continues after its browser tab disconnects."""
+_VISITOR_LIFETIME: Final = 3600.0
+"""Seconds after which the state of a closed browser tab is discarded."""
 
 
 class Work:
-    """A generation in a thread, which goes on for a minute without a page that follows it.
+    """Runs a generation in a background thread and passes its result to `keep`.
 
-    `keep` gets the result.
+    The generation is canceled if no browser tab polls it for a minute.
     """
 
     def __init__(
         self, generate: Callable[[], Iterator[Update]], keep: Callable[[GenerationResult], object]
     ) -> None:
         self.last: Update | Exception | None = None
-        """The newest update, with the previews until then; at the end the result or the error."""
+        """The latest update with the most recent previews, or the final result or error."""
         self._generate, self._keep = generate, keep
         self._stopped = False
         self._seen = time.monotonic()
-        # ZeroGPU reads the visitor's request in the context of the page's event.
+        # ZeroGPU reads the visitor's HTTP request from the Gradio event's context variables.
         context = copy_context()
         self._thread = threading.Thread(target=context.run, args=(self._run,), daemon=True)
         self._thread.start()
 
     @property
     def is_running(self) -> bool:
-        """Whether more updates come."""
+        """True while more updates can arrive."""
         return self._thread.is_alive()
 
     def stop(self) -> None:
-        """End it within two steps; it has no result."""
+        """Cancel the generation within two steps and discard its result."""
         self._stopped = True
 
     def look(self) -> Update | Exception | None:
-        """`last`, for a page."""
+        """Return the latest update and reset the disconnect timeout."""
         self._seen = time.monotonic()
         return self.last
 
     def follow(self) -> Iterator[Update | Exception | None]:
-        """`look` twice a second, and once at the end."""
+        """Yield the latest update twice per second, and once more when the generation ends."""
         is_running = True
         while is_running:
-            self._thread.join(_INTERVAL)
+            self._thread.join(_UPDATE_INTERVAL)
             is_running = self.is_running
             yield self.look()
 
@@ -72,7 +72,7 @@ class Work:
                         return
                     self._keep(update)
                     self.last = update
-                elif self._stopped or time.monotonic() - self._seen > _ALONE:
+                elif self._stopped or time.monotonic() - self._seen > _DISCONNECT_TIMEOUT:
                     return
                 else:
                     previews = update.previews or previews
@@ -83,22 +83,22 @@ class Work:
 
 @dataclass
 class Visitor:
-    """A tab of a browser: its results, and its last generation."""
+    """The history and the latest generation of one browser tab."""
 
     history: History = field(default_factory=History)
     work: Work | None = None
     waits: bool = False
-    """Whether a request is in the queue."""
+    """True while a request is waiting in the queue."""
     seen: float = 0.0
-    """When the page last asked for something, or was closed."""
+    """The time at which the tab last sent a request or was closed."""
 
     def start(self, generate: Callable[[], Iterator[Update]]) -> Work:
-        """Begin a generation, whose result the history gets."""
+        """Start a generation and add its result to the history when it finishes."""
         self.work, self.waits = Work(generate, self._keep), False
         return self.work
 
     def stop(self) -> None:
-        """End the generation and forget it."""
+        """Cancel and discard the current generation."""
         if self.work:
             self.work.stop()
         self.work, self.waits = None, False
@@ -108,30 +108,33 @@ class Visitor:
 
 
 class Visitors:
-    """The visitors of a page, by the keys that their tabs keep."""
+    """All visitors, indexed by the key stored in their browser tab."""
 
     def __init__(self) -> None:
         self._visitors: dict[str, Visitor] = {}
         self._open: dict[str, str] = {}
-        """The key of each open session of Gradio. A reload begins a new one."""
+        """The visitor key of each open Gradio session. Every reload starts a new session."""
 
     def __contains__(self, key: str | None) -> bool:
         return key in self._visitors
 
     def __getitem__(self, key: str | None) -> Visitor:
-        """The visitor of a key, at first a new one. Without a key, it is nobody else's."""
+        """Return the visitor for a key, creating it if needed. An empty key is never stored."""
         visitor = self._visitors.setdefault(key, Visitor()) if key else Visitor()
         visitor.seen = time.monotonic()
         return visitor
 
     def enter(self, key: str, session: str) -> None:
-        """Note whose session it is, and forget who closed the page an hour ago."""
+        """Register a Gradio session and discard visitors who left more than an hour ago."""
         self._open[session] = key
         for old, visitor in list(self._visitors.items()):
-            if old not in self._open.values() and time.monotonic() - visitor.seen > _KEPT:
+            if (
+                old not in self._open.values()
+                and time.monotonic() - visitor.seen > _VISITOR_LIFETIME
+            ):
                 del self._visitors[old]
                 visitor.history.delete_files()
 
     def leave(self, session: str) -> None:
-        """Note that a session has ended."""
+        """Record that a Gradio session has ended."""
         _ = self[self._open.pop(session, None)]

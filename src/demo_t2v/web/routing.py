@@ -1,0 +1,115 @@
+"""Adapts requests to the built-in models offered by the model selector.
+
+Model choice and prompt substitution follow the same rules as the CLI (`inference.default_model`).
+The adapted request holds the model and prompts that are actually used, so its command line
+reproduces the video.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+from demo_t2v.config import InferenceConfig
+from demo_t2v.core.messages import quoted
+from demo_t2v.inference.default_model import choose_model, substitute_prompt
+from demo_t2v.loaders.model_folder import DEFAULT_MODEL
+from demo_t2v.web.request import SAMPLING, GenerationRequest, Limits
+
+AUTO: Final = "auto"
+"""The selector entry that picks a model for each prompt."""
+SELECTABLE_MODELS: Final = (DEFAULT_MODEL, "toys", "sprites")
+
+
+def route_request(
+    request: GenerationRequest, selection: str, limits: Mapping[str, Limits]
+) -> GenerationRequest:
+    """Resolve the selected model and replace unknown subjects and actions with known ones.
+
+    Args:
+        request: The request as submitted.
+        selection: `AUTO` or one of `SELECTABLE_MODELS`.
+        limits: The form limits of each selectable model.
+
+    Returns:
+        The request to generate. Its `notes` explain every change.
+
+    Raises:
+        RequestError: If a setting is invalid for the automatically chosen model.
+    """
+    submitted = replace(request, model=selection)
+    config = request.config(InferenceConfig(), 1.0)
+    model, notes = selection, []
+    if selection == AUTO:
+        model, notes = _choose(request, config)
+        if model != DEFAULT_MODEL:
+            request = _transfer_settings(request, limits[DEFAULT_MODEL], limits[model])
+    if request.tab == "grid":
+        prompt, motion, changes = _substitute_grid(request, model, config)
+    else:
+        substitute = substitute_prompt(model, request.prompt, request.motion_prompt or None, config)
+        prompt, motion, changes = substitute.prompt, substitute.motion or "", [substitute.message]
+    return replace(
+        request,
+        prompt=prompt,
+        motion_prompt=motion,
+        model=model,
+        notes=tuple(dict.fromkeys(filter(None, [*notes, *changes]))),
+        submitted=submitted,
+    )
+
+
+def _choose(request: GenerationRequest, config: InferenceConfig) -> tuple[str, list[str]]:
+    """Return the model for a request and the reasons for the choice."""
+    if request.tab != "grid":
+        choice = choose_model(request.prompt, request.motion_prompt or None, config)
+        return choice.name, [choice.reason]
+    # A grid uses a single model, so that one command with `--model` reproduces it.
+    motions = request.motion_prompt.splitlines()
+    choices = [choose_model(prompt, motions, config) for prompt in request.prompt.splitlines()]
+    votes = Counter(choice.name for choice in choices)
+    ((model, _),) = votes.most_common(1)
+    if len(votes) > 1:
+        return model, [f"These prompts need different models. The whole grid uses {model}."]
+    return model, [choices[0].reason]
+
+
+def _transfer_settings(
+    request: GenerationRequest, source: Limits, target: Limits
+) -> GenerationRequest:
+    """Apply the target model's defaults to every setting that the user left unchanged."""
+    prompt, motion_prompt, *submitted = source.form(request)
+    rows = zip(source.fields, submitted, source.values(), target.values(), strict=True)
+    values = {name: new if value == old else value for name, value, old, new in rows}
+    if (preset := source.preset_of(request)) and preset in target.presets:
+        values.update(zip(SAMPLING, target.preset_values(preset), strict=True))
+    return target.read_form(
+        request.tab, prompt, motion_prompt, *values.values(), notify=lambda _: None
+    )
+
+
+def _substitute_grid(
+    request: GenerationRequest, model: str, config: InferenceConfig
+) -> tuple[str, str, Sequence[str]]:
+    """Return a grid's content prompts and motion prompts after substitution, and the notes."""
+    prompts, motions = request.prompt.splitlines(), request.motion_prompt.splitlines()
+    columns = [substitute_prompt(model, prompt, motions[0], config).prompt for prompt in prompts]
+    rows, notes = [], []
+    for motion in motions:
+        known = [substitute_prompt(model, column, motion, config).motion for column in columns]
+        # All columns share the row, so keep its motion if any of their subjects can perform it.
+        row = motion if motion in known else known[0] or motion
+        rows.append(row)
+        notes += [
+            f"{model} was not trained on {quoted(column)} with the motion {quoted(row)}."
+            for column, nearest in zip(columns, known, strict=True)
+            if nearest != row
+        ]
+    replacements = [
+        f"{model} does not know {quoted(typed)}, so the grid uses {quoted(used)}."
+        for typed, used in zip([*prompts, *motions], [*columns, *rows], strict=True)
+        if typed != used
+    ]
+    return "\n".join(columns), "\n".join(rows), [*replacements, *notes]
