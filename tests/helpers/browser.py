@@ -1,4 +1,4 @@
-"""The web page in a real browser. Without playwright or Chromium its tests are skipped."""
+"""Drives the web UI in Chromium. Browser tests are skipped without Playwright or Chromium."""
 
 import re
 import shutil
@@ -16,13 +16,13 @@ from demo_t2v.web.theme import launch_options
 CHROMIUM = shutil.which("chromium")
 FLAGS = ["--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"]
 FLAGS += ["--disable-background-networking", "--disable-component-update", "--disable-sync"]
-# No request leaves this machine, whatever a page or the browser asks for.
+# Block all requests to other hosts, from both the page and the browser itself.
 FLAGS += ["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
 needs_chromium = pytest.mark.skipif(
     CHROMIUM is None or find_spec("playwright") is None,
     reason="needs a browser: pip install playwright; apt-get install chromium",
 )
-WAIT = 60_000  # milliseconds; only a page that hangs takes longer
+WAIT = 60_000  # timeout in milliseconds
 
 
 @contextmanager
@@ -39,11 +39,13 @@ def chromium():
 
 
 @contextmanager
-def served(folder, **settings):
-    """The address of a page on which one request may wait."""
+def served(folder, model_selector=False, **settings):
+    """Serve the web UI with a queue size of 1 and yield its URL."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("GRADIO_TEMP_DIR", str(folder))  # `open_session` sets it for good
-        session = open_session(InferenceConfig(device="cpu", **settings), folder)
+        patch.setenv("GRADIO_TEMP_DIR", str(folder))  # restores what `open_session` overwrites
+        session = open_session(
+            InferenceConfig(device="cpu", **settings), folder, model_selector=model_selector
+        )
         page = build_page(session, max_queue=1)
         _, address, _ = page.launch(quiet=True, prevent_thread_lock=True, **launch_options())
         try:
@@ -54,7 +56,7 @@ def served(folder, **settings):
 
 
 class Visitor:
-    """Opens an address in a page, and notes its errors and its requests to other machines."""
+    """Opens a URL in a browser page and records JavaScript errors and requests to other hosts."""
 
     def __init__(self, page, address):
         self.page, self.address = page, address
@@ -74,25 +76,25 @@ class Visitor:
             self.foreign.append(request.url)
 
     def open(self):
-        """Open the page anew, without transitions."""
-        self._old = []  # videos before the last `press`
+        """Load the page from scratch, with CSS transitions disabled."""
+        self._old = []  # video URLs before the last `press`
         self.page.emulate_media(reduced_motion="reduce")
         self.page.goto(self.address)
         self.page.get_by_label("Prompt", exact=True).wait_for()
 
     def popup(self, address):
-        """A visitor in another page of the same process, which costs less than a new one."""
+        """Open a second visitor in a popup, which is cheaper than a new browser process."""
         with self.page.expect_popup() as opened:
             self.page.evaluate("() => void window.open('about:blank')")
         return Visitor(opened.value, address)
 
     @property
     def command(self):
-        """The command line below the results."""
+        """The command shown below the results."""
         return self.panel.locator(".command textarea").input_value()
 
     def tab(self, name):
-        """Open a tab, from the menu of a narrow page if needed."""
+        """Open a tab, using the overflow menu on narrow screens."""
         tab = self.page.get_by_role("tab", name=name, exact=True)
         more = self.page.get_by_role("button", name="More tabs")
         tab.or_(more).locator("visible=true").first.wait_for()
@@ -105,14 +107,14 @@ class Visitor:
         opened.wait_for(state="attached")
 
     def settings(self, **values):
-        """Open the settings and enter numbers by label."""
+        """Expand the settings and fill in numeric fields by label."""
         if not self.page.get_by_label("number input for Steps").is_visible():
             self.page.get_by_role("button", name=re.compile("^Settings")).click()
         boxes = {
             self.page.get_by_label(f"number input for {name}", exact=True): str(value)
             for name, value in values.items()
         }
-        # Gradio may set the value of a slider once more while it appears.
+        # Gradio may reset a slider while it mounts, so retry until the values stick.
         while wrong := [box for box, value in boxes.items() if box.input_value() != value]:
             for box in wrong:
                 box.fill(boxes[box])
@@ -120,30 +122,30 @@ class Visitor:
             self.page.wait_for_timeout(200)
 
     def advanced_settings(self):
-        """Open the advanced settings."""
+        """Expand the advanced settings."""
         scheduler = self.page.get_by_label("Scheduler")
         if not scheduler.is_visible():
             self.page.get_by_role("button", name="Advanced settings").click()
             scheduler.wait_for()
 
     def press(self, button):
-        """Click what brings new videos."""
+        """Click a button that will replace the result videos."""
         self._old = self._sources()
         button.click()
 
     def request(self, prompt, tab="Generate", **settings):
-        """Start the generation of a tab, with numbers by label."""
+        """Fill in the prompt and numeric settings, then submit a tab."""
         self.tab(tab)
         self.settings(**settings)
         self.page.get_by_label("Prompt", exact=True).fill(prompt)
-        self.press(self.page.get_by_role("button", name=tab, exact=True))
+        self.press(self.open_tab.locator("button.start"))
 
     def stop(self):
         self.panel.get_by_role("button", name="Stop").click()
         self.status.get_by_text("Stopped.").wait_for()
 
     def videos(self, count):
-        """Wait until `count` videos, new since `press`, play, and pause them; their bytes."""
+        """Wait until `count` new videos are playing, pause them and return their bytes."""
         self.page.wait_for_function(
             """([count, old]) => {
                 const videos = [...document.querySelectorAll('#result video')]
@@ -163,5 +165,5 @@ class Visitor:
         return self.page.eval_on_selector_all("#result video", script)
 
     def pause(self):
-        """Pause all videos, which take much of a processor."""
+        """Pause all videos, because playback uses a lot of CPU."""
         self.page.evaluate("document.querySelectorAll('video').forEach(video => video.pause())")

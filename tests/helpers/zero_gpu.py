@@ -1,10 +1,10 @@
-"""Runs the Space as on ZeroGPU, by Hugging Face's own package, but computes on the CPU.
+"""Runs the Space through Hugging Face's `spaces` package as on ZeroGPU, but on the CPU.
 
-    python -m helpers.zero_gpu
+Usage: python -m helpers.zero_gpu
 
-The package asks the server of SPACES_ZERO_DEVICE_API_URL for a GPU, and runs each generation in a
-process of its own. Prints the status of four requests, one a line: a video, a cache that does not
-fit, a lack of memory, and one more.
+The package requests a GPU from the server at SPACES_ZERO_DEVICE_API_URL and runs each generation in
+a separate process. This script prints the final status of four requests, one per line: a successful
+one, one with an incompatible cache, one that runs out of memory, and one that exceeds the quota.
 """
 
 import runpy
@@ -25,7 +25,7 @@ def fail(*_, **__):
 
 
 def main() -> None:
-    # What the package expects of a torch with CUDA.
+    # Stub the attributes that `spaces` expects from a CUDA build of torch.
     torch.version.cuda = "13.0"
     torch._C._cuda_init = None
     torch.cuda._is_in_bad_fork = is_in_bad_fork
@@ -35,7 +35,7 @@ def main() -> None:
 
     from demo_t2v.web.page import Page
 
-    memory.init = memory.move = lambda *_, **__: None  # there is no GPU to start
+    memory.init = memory.move = lambda *_, **__: None  # there is no GPU to initialize
 
     logged_in = SimpleNamespace(**{"x-ip-token": "a.b.c", "x-gradio-user": "app"})
     LocalContext.request.set(SimpleNamespace(headers=logged_in))

@@ -1,4 +1,4 @@
-"""`demo-t2v web`."""
+"""Tests for the `demo-t2v web` command."""
 
 import json
 import os
@@ -31,31 +31,34 @@ PIPES = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
 
 @pytest.fixture
 def silent_proxy():
-    """The address of a proxy that does not answer."""
+    """The address of a proxy that never responds. Fails the test if anything connects to it."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         yield f"127.0.0.1:{server.getsockname()[1]}"
         server.setblocking(False)
-        with pytest.raises(BlockingIOError):  # nobody has asked it
+        with pytest.raises(BlockingIOError):  # no pending connection
             server.accept()
 
 
-def test_a_port_that_is_taken(tmp_path):
+def test_busy_port_is_reported(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         done = in_process.run(tmp_path, "web", "--port", port)
     assert_one_line(done, 2, f"port {port}", "--port")
 
 
-@pytest.mark.parametrize(("words", "model"), [((), "toys"), (("--model", "sprites"), "sprites")])
-def test_it_opens_with_figures_that_walk(tmp_path, monkeypatch, words, model):
+@pytest.mark.parametrize(
+    ("arguments", "model"), [((), "tiny"), (("--model", "sprites"), "sprites")]
+)
+def test_selector_is_offered_only_without_a_model_option(tmp_path, monkeypatch, arguments, model):
     serve = Mock()
     monkeypatch.setattr("demo_t2v.web.server.serve", serve)
-    assert in_process.run(tmp_path, "web", *words).returncode == 0
+    assert in_process.run(tmp_path, "web", *arguments).returncode == 0
     assert serve.call_args.args[0].model == model
+    assert serve.call_args.kwargs["model_selector"] == (not arguments)
 
 
 @pytest.mark.parametrize("name", ["missing.pem", "text.pem"])
-def test_certificates_that_cannot_be_read(tmp_path, monkeypatch, name):
+def test_unreadable_certificates_are_reported(tmp_path, monkeypatch, name):
     (tmp_path / "text.pem").write_text("no certificate")
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / name))
     for command in ("web", "info"):
@@ -63,17 +66,17 @@ def test_certificates_that_cannot_be_read(tmp_path, monkeypatch, name):
         assert_one_line(done, 2, "SSL_CERT_FILE", str(tmp_path / name), "unset it")
 
 
-def test_gradio_may_be_missing(tmp_path, monkeypatch):
+def test_missing_gradio_is_reported(tmp_path, monkeypatch):
     monkeypatch.delitem(sys.modules, "demo_t2v.web.server", raising=False)
     monkeypatch.setitem(sys.modules, "gradio", None)
     assert_one_line(in_process.run(tmp_path, "web"), 2, "pip install 'gradio")
 
 
-def test_it_serves_with_a_login_until_ctrl_c(tiny_folder):
-    words = ("web", "--model", tiny_folder, "--port", 0, "--auth", "ada:lovelace")
-    with started([*COMMAND, *words], env=ENVIRONMENT, **PIPES) as process:
+def test_serves_with_a_login_until_interrupted(tiny_folder):
+    arguments = ("web", "--model", tiny_folder, "--port", 0, "--auth", "ada:lovelace")
+    with started([*COMMAND, *arguments], env=ENVIRONMENT, **PIPES) as process:
         address, *rest = process.stdout.readline().split()
-        assert " ".join(rest) == "(Ctrl-C ends it)"
+        assert " ".join(rest) == "(press Ctrl-C to stop)"
         with pytest.raises(HTTPError, match="401"):
             urlopen(f"{address}config", timeout=60)
         process.send_signal(signal.SIGINT)
@@ -81,10 +84,10 @@ def test_it_serves_with_a_login_until_ctrl_c(tiny_folder):
     assert (process.returncode, stderr) == (130, "demo-t2v: stopped\n")
 
 
-def test_it_needs_no_proxy_and_may_be_behind_one(tmp_path, tiny_folder, silent_proxy):
-    """Gradio reads the variables while it is imported, so the program imports it anew.
+def test_ignores_proxy_variables_and_supports_a_root_path(tmp_path, tiny_folder, silent_proxy):
+    """Gradio reads the proxy variables at import time, so the subprocess imports it again.
 
-    A proxy in front of the page cuts the path off, so the page asks for all it needs below it.
+    A reverse proxy strips the root path, so the UI must add that path to all of its URLs.
     """
     proxies = {
         "http_proxy": f"http://{silent_proxy}",
@@ -92,9 +95,9 @@ def test_it_needs_no_proxy_and_may_be_behind_one(tmp_path, tiny_folder, silent_p
         "ALL_PROXY": f"socks5://{silent_proxy}",
         "NO_PROXY": "example.org",
     }
-    words = ("web", "--model", tiny_folder, "--port", 0, "--root-path", "/demo")
+    arguments = ("web", "--model", tiny_folder, "--port", 0, "--root-path", "/demo")
     environment = ENVIRONMENT | {"TMPDIR": str(tmp_path)} | proxies
-    with started([PYTHON, "-c", NEW_GRADIO, *words], env=environment, **PIPES) as process:
+    with started([PYTHON, "-c", NEW_GRADIO, *arguments], env=environment, **PIPES) as process:
         line = process.stdout.readline()
         assert line.startswith("http://127.0.0.1:"), process.stderr.read()
         proxied = {"Host": "example.org", "X-Forwarded-Proto": "https"}
@@ -104,22 +107,24 @@ def test_it_needs_no_proxy_and_may_be_behind_one(tmp_path, tiny_folder, silent_p
         ):
             with urlopen(
                 Request(f"{line.split()[0]}config", headers=headers), timeout=60
-            ) as answer:
-                assert json.load(answer)["root"] == root
+            ) as response:
+                assert json.load(response)["root"] == root
         assert list(tmp_path.glob("demo-t2v-web-*"))
-    assert process.returncode == 130  # by SIGTERM
+    assert process.returncode == 130  # after SIGTERM
     assert not list(tmp_path.glob("demo-t2v-web-*"))
 
 
-@pytest.mark.skipif(find_spec("socksio") is not None, reason="httpx has what SOCKS needs")
-def test_a_public_address_by_a_socks_proxy(tmp_path, tiny_folder, silent_proxy, monkeypatch):
+@pytest.mark.skipif(find_spec("socksio") is not None, reason="socksio is installed")
+def test_share_through_a_socks_proxy_requires_socksio(
+    tmp_path, tiny_folder, silent_proxy, monkeypatch
+):
     monkeypatch.setenv("ALL_PROXY", f"socks5://{silent_proxy}")
-    monkeypatch.setenv("GRADIO_TEMP_DIR", str(tmp_path))  # the program sets it for good
-    tunnel = Mock(side_effect=KeyboardInterrupt)  # instead of a request to Gradio's server
+    monkeypatch.setenv("GRADIO_TEMP_DIR", str(tmp_path))  # restores what the CLI overwrites
+    tunnel = Mock(side_effect=KeyboardInterrupt)  # avoids contacting Gradio's server
     monkeypatch.setattr("gradio.networking.setup_tunnel", tunnel)
     done = in_process.run(tmp_path, "web", "--model", tiny_folder, "--port", 0, "--share")
     gr.close_all(verbose=False)
-    assert_one_line(done, 2, "share: ", "SOCKS", "pip install 'httpx[socks]'")
+    assert_one_line(done, 2, "--share", "SOCKS", "pip install 'httpx[socks]'")
 
 
 def test_proxies_are_restored(monkeypatch):

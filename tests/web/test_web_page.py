@@ -1,4 +1,4 @@
-"""The page in a real browser, served by the test's process with the built-in model."""
+"""Browser tests of the web UI. Unless stated otherwise, the server runs `sprites` in-process."""
 
 import re
 import threading
@@ -6,7 +6,7 @@ import threading
 import pytest
 from diffusers import DPMSolverMultistepScheduler
 
-from demo_t2v.web.examples import EXAMPLES, PROMPTS
+from demo_t2v.web.examples import EXAMPLES, PROMPTS, TINY_EXAMPLES
 from helpers.browser import Visitor, chromium, needs_chromium, served
 
 expect = pytest.importorskip("playwright.sync_api").expect
@@ -19,20 +19,20 @@ DEVICES = {"desktop": (1280, 1000, "light"), "phone": (390, 844, "dark")}
 
 @pytest.fixture(scope="module")
 def window(tmp_path_factory):
-    """One page for all tests, since opening it takes seconds. The first two get it as it opens."""
+    """A page shared by all tests, because loading takes seconds. The first two need it untouched."""
     with served(tmp_path_factory.mktemp("page")) as address, chromium() as browser:
         visitor = Visitor(browser.new_page(), address)
-        show(visitor, "desktop")
+        emulate(visitor, "desktop")
         yield visitor
 
 
 @pytest.fixture
 def visitor(window):
-    """The page as the tests before have left it, on a desktop in light colours, without motion.
+    """The shared page, reset to a light desktop viewport with all videos paused.
 
-    It has no error, and asks other machines for nothing.
+    Fails if the test causes a JavaScript error or a request to another host.
     """
-    show(window, "desktop")
+    emulate(window, "desktop")
     window.pause()
     yield window
     assert window.foreign == []
@@ -40,7 +40,7 @@ def visitor(window):
 
 
 def load_example(visitor, number=0):
-    """Load an example, which sets the whole form but the prompts of a grid."""
+    """Load an example, which resets the whole form except for the grid prompts."""
     seed = visitor.page.get_by_label("Seed", exact=True)
     seed.fill("99")
     visitor.press(visitor.page.get_by_role("button", name=EXAMPLES[number].name))
@@ -49,19 +49,19 @@ def load_example(visitor, number=0):
 
 @pytest.fixture
 def steps(monkeypatch):
-    """Each denoising step waits for a permit of this semaphore."""
+    """A semaphore that must be released once for each denoising step."""
     permits, step = threading.Semaphore(0), DPMSolverMultistepScheduler.step
 
-    def permitted_step(*words, **options):
+    def permitted_step(*args, **kwargs):
         permits.acquire()
-        return step(*words, **options)
+        return step(*args, **kwargs)
 
     monkeypatch.setattr(DPMSolverMultistepScheduler, "step", permitted_step)
     yield permits
     permits.release(1000)
 
 
-# Elements of a column that leave it to the left or right, those that are clipped aside.
+# Lists the elements that overflow their column horizontally without being clipped.
 OUTSIDE = """() => ['form', 'result', 'examples'].flatMap(id => {
     const column = document.getElementById(id), box = column.getBoundingClientRect();
     const clipped = element => {
@@ -77,7 +77,7 @@ OUTSIDE = """() => ['form', 'result', 'examples'].flatMap(id => {
 })"""
 
 
-# Serious findings of axe-core in some parts of the page.
+# Lists serious axe-core violations in the given parts of the page.
 FINDINGS = """async parts => {
     const found = await axe.run(parts, { preload: false, resultTypes: ['violations'] });
     return found.violations.filter(({ impact }) => ['serious', 'critical'].includes(impact))
@@ -85,8 +85,8 @@ FINDINGS = """async parts => {
 }"""
 
 
-def show(visitor, device):
-    """Give the page the size and the colours of a device."""
+def emulate(visitor, device):
+    """Emulate a device's viewport and color scheme."""
     width, height, scheme = DEVICES[device]
     visitor.page.set_viewport_size({"width": width, "height": height})
     visitor.page.emulate_media(color_scheme=scheme)
@@ -94,14 +94,14 @@ def show(visitor, device):
     visitor.page.wait_for_function(dark, arg=scheme == "dark")
 
 
-def look(visitor, folder, parts=("#result", "[role=tabpanel]")):
-    """Check on all devices that everything is in its column, and `parts` with axe-core.
+def check_layout(visitor, folder, parts=("#result", "[role=tabpanel]")):
+    """Check the layout on all devices and the accessibility of `parts` with axe-core.
 
-    `folder` gets pictures of the page.
+    Screenshots are saved to `folder`.
     """
     page = visitor.page
     for device, (width, _, _) in DEVICES.items():
-        show(visitor, device)
+        emulate(visitor, device)
         page.screenshot(path=folder / f"{device}.png", full_page=True)
         assert page.evaluate(OUTSIDE) == []
         assert page.evaluate("document.documentElement.scrollWidth") <= width
@@ -110,21 +110,21 @@ def look(visitor, folder, parts=("#result", "[role=tabpanel]")):
         assert page.evaluate(FINDINGS, parts) == []
 
 
-def shows(visitor, values):
-    """Wait until fields have these values, by label."""
+def expect_values(visitor, values):
+    """Wait until the fields, given by label, have these values."""
     for name, value in values.items():
         expect(visitor.page.get_by_label(name, exact=True)).to_have_value(value)
 
 
-def plays(visitor):
-    """Wait until a video of the results plays."""
+def wait_for_playback(visitor):
+    """Wait until a result video is playing."""
     visitor.page.wait_for_function(
         "() => [...document.querySelectorAll('#result video')]"
         ".some(v => v.offsetParent && !v.paused)"
     )
 
 
-def test_it_opens_with_example_videos_that_play(window):
+def test_example_videos_autoplay(window):
     page = window.page
     expect(page.locator("#examples video")).to_have_count(len(EXAMPLES))
     for videos in ("#examples video", "#result video"):
@@ -135,11 +135,11 @@ def test_it_opens_with_example_videos_that_play(window):
             })""",
             arg=videos,
         )
-    shows(window, {"Prompt": EXAMPLES[0].prompt, "Seed": ""})
+    expect_values(window, {"Prompt": EXAMPLES[0].prompt, "Seed": ""})
 
 
-def test_by_keyboard_alone(window):
-    """Tab reaches the prompt, Enter starts, and every tab can be opened."""
+def test_keyboard_navigation(window):
+    """Tab reaches the prompt, Enter submits it, and every tab can be opened."""
     keyboard, box = window.page.keyboard, window.page.get_by_label("Prompt", exact=True)
     for _ in range(3):
         keyboard.press("Tab")
@@ -149,26 +149,26 @@ def test_by_keyboard_alone(window):
     keyboard.type(" ")
     expect(box).to_have_value(" ")
     keyboard.press("Enter")
-    expect(window.status).to_contain_text("Describe what the video should show")
-    for name in ("Compare", "Direct motion", "Grid", "Look inside", "History", "Generate"):
+    expect(window.status).to_contain_text("Enter a prompt")
+    for name in ("Compare", "Motion control", "Grid", "Attention maps", "History", "Generate"):
         tab = window.page.get_by_role("tab", name=name)
         tab.focus()
         keyboard.press("Enter")
         expect(tab).to_have_attribute("aria-selected", "true")
 
 
-def test_all_settings(visitor, tmp_path):
+def test_layout_with_all_settings_expanded(visitor, tmp_path):
     visitor.settings()
     visitor.advanced_settings()
-    look(visitor, tmp_path, ["body"])
-    visitor.tab("History")  # on a phone from a menu
+    check_layout(visitor, tmp_path, ["body"])
+    visitor.tab("History")  # opened from the overflow menu on a phone
     visitor.tab("Generate")
 
 
 @pytest.mark.parametrize("device", DEVICES)
-def test_the_columns_and_the_size_of_a_video(visitor, device):
-    """The video is smooth, centred, and shown at a whole multiple of its size."""
-    show(visitor, device)
+def test_column_layout_and_video_scaling(visitor, device):
+    """The video is centered and smoothly scaled by an integer factor."""
+    emulate(visitor, device)
     form, result, examples = (
         visitor.page.locator(f"#{part}").bounding_box() for part in ("form", "result", "examples")
     )
@@ -180,11 +180,11 @@ def test_the_columns_and_the_size_of_a_video(visitor, device):
         tops = "videos => videos.map(video => video.getBoundingClientRect().top)"
         first, second, third, *_ = visitor.page.locator("#examples video").evaluate_all(tops)
         assert first == second < third  # two columns
-        show(visitor, device)
+        emulate(visitor, device)
     else:
         expect(visitor.page.get_by_role("button", name="More tabs")).to_be_hidden()
         assert form["x"] + form["width"] <= result["x"]
-    shown, own, rendering, left, right = visitor.panel.locator("video:visible").evaluate(
+    shown, native, rendering, left, right = visitor.panel.locator("video:visible").evaluate(
         """video => {
             const box = video.getBoundingClientRect();
             const column = video.closest('.result').getBoundingClientRect();
@@ -193,46 +193,50 @@ def test_the_columns_and_the_size_of_a_video(visitor, device):
                 box.left - column.left, column.right - box.right];
         }"""
     )
-    scale = shown[0] // own[0]
+    scale = shown[0] // native[0]
     assert scale >= 1
-    assert shown == [scale * side for side in own]
+    assert shown == [scale * side for side in native]
     assert rendering == "auto"
     assert abs(left - right) <= 1
     assert left >= 0
 
 
 def test_a_click_loads_an_example(visitor):
-    number = next(n for n, one in enumerate(EXAMPLES) if one.motion_prompt.startswith("0: "))
+    number = next(i for i, entry in enumerate(EXAMPLES) if entry.motion_prompt.startswith("0: "))
     example = EXAMPLES[number]
     visitor.settings(Steps=4, Frames=6)
     load_example(visitor, number)
     assert visitor.videos(1) == [example.file.read_bytes()]
-    tab = visitor.page.get_by_role("tab", name="Direct motion")
+    tab = visitor.page.get_by_role("tab", name="Motion control")
     expect(tab).to_have_attribute("aria-selected", "true")
-    shows(visitor, {"Prompt": example.prompt, "Motion prompt": example.motion_prompt})
-    shows(visitor, {"number input for Steps": "8", "number input for Frames": "16", "Frame 2": "8"})
+    expect_values(visitor, {"Prompt": example.prompt, "Motion prompt": example.motion_prompt})
+    expect_values(
+        visitor, {"number input for Steps": "8", "number input for Frames": "16", "Frame 2": "8"}
+    )
     assert f"'--motion-prompt={example.motion_prompt}'" in visitor.command
 
 
 @pytest.mark.parametrize(
-    ("button", "known"), [("Surprise me", "^an? .+ (in|on|at) "), ("Take that prompt", "^a pig ")]
+    ("button", "known"),
+    [("Surprise me", "^an? .+ (in|on|at) "), ("Use suggested prompt", "^a pig ")],
 )
-def test_a_click_gives_a_prompt_that_the_model_knows(visitor, button, known):
+def test_buttons_fill_in_a_known_prompt(visitor, button, known):
     prompt = visitor.page.get_by_label("Prompt", exact=True)
     load_example(visitor)
     prompt.fill("a dog")
     expect(visitor.page.locator("#hint")).to_contain_text("never saw: dog")
-    expect(visitor.page.locator("#hint")).not_to_contain_text("--")  # a visitor has no flags
+    expect(visitor.page.locator("#hint")).not_to_contain_text("--")  # visitors cannot set CLI flags
     visitor.page.get_by_role("button", name=button).click()
     expect(prompt).to_have_value(re.compile(known))
     expect(visitor.page.locator("#hint")).to_have_text("")
-    expect(visitor.page.get_by_role("button", name="Take that prompt")).to_have_count(0)
+    expect(visitor.page.get_by_role("button", name="Use suggested prompt")).to_have_count(0)
 
 
-def test_another_model_has_example_prompts(visitor, tiny_folder, tmp_path):
+def test_custom_model_shows_example_prompts(visitor, tiny_folder, tmp_path):
     with served(tmp_path, model=str(tiny_folder)) as url:
         other = visitor.popup(url)
         assert other.page.locator("video").count() == 0
+        expect(other.page.get_by_role("radio", name="Auto")).to_have_count(0)
         photo = {"name": "a.jpg", "mimeType": "image/jpeg", "buffer": bytes(12_000_000)}
         upload = other.page.request.post(f"{url}gradio_api/upload", multipart={"files": photo})
         assert upload.ok
@@ -245,7 +249,54 @@ def test_another_model_has_example_prompts(visitor, tiny_folder, tmp_path):
         other.page.close()
 
 
-def test_from_prompt_to_playing_videos(visitor, steps):
+def test_model_selector(visitor, tmp_path):
+    with served(tmp_path, model_selector=True) as url:
+        other = visitor.popup(url)
+        page, speed = other.page, other.page.get_by_label("number input for Speed")
+        emulate(other, "desktop")
+        other.pause()
+        paper = page.get_by_role("link", name="paper")
+        expect(paper).to_have_attribute("href", "https://arxiv.org/abs/2410.24219")
+        expect(page.get_by_role("radio", name="Auto")).to_be_checked()
+        expect(page.locator("#model-note")).to_contain_text("9M-parameter")
+        expect_values(other, {"Prompt": TINY_EXAMPLES[0].prompt})
+        assert "--model=tiny " in other.command
+        other.tab("Compare")
+        expect(other.open_tab).to_contain_text("not a benchmark of the paper")
+
+        other.request("a deer runs", Steps=1, Frames=2)
+        assert other.videos(1)
+        expect(other.status.get_by_role("note")).to_contain_text("horse")
+        assert "horse" in other.command
+        check_layout(other, tmp_path, ["body"])
+        emulate(other, "desktop")
+
+        other.tab("Motion control")
+        expect(speed).to_be_hidden()
+        page.get_by_role("radio", name="sprites").check()
+        expect(speed).to_be_visible()
+        expect_values(other, {"number input for Steps": "8", "number input for Guidance": "2.5"})
+        load_example(other, 1)
+        assert other.videos(1) == [EXAMPLES[1].file.read_bytes()]
+        assert "--model=sprites " in other.command
+
+        other.settings(Steps=3)
+        page.reload()
+        expect(page.get_by_role("radio", name="sprites")).to_be_checked()
+        expect(page.locator("#examples")).to_contain_text("generated by sprites")
+        other.settings()
+        expect_values(other, {"number input for Steps": "3"})
+
+        other.tab("History")
+        other.open_tab.get_by_role("button", name=re.compile("Thumbnail")).click()
+        expect(page.get_by_role("radio", name="Auto")).to_be_checked()
+        expect(page.locator("#examples")).to_contain_text("generated by tiny")
+        expect_values(other, {"Prompt": "a deer runs", "number input for Steps": "1"})
+        assert (other.errors, other.foreign) == ([], [])
+        page.close()
+
+
+def test_generate_shows_progress_video_and_downloads(visitor, steps):
     page, panel = visitor.page, visitor.panel
     seed = page.get_by_label("Seed", exact=True)
     seed.fill("5")
@@ -260,11 +311,11 @@ def test_from_prompt_to_playing_videos(visitor, steps):
     expect(visitor.status).to_contain_text("1 video in")
     player = panel.locator("video:visible")
     assert player.evaluate("v => [v.loop, v.autoplay, v.playsInline]") == [True, True, True]
-    start = f"demo-t2v generate '{PROMPT}' --seed 5 --repeat 1 --steps 7 --frames 2"
+    start = f"demo-t2v generate '{PROMPT}' --model=sprites --seed 5 --repeat 1 --steps 7 --frames 2"
     assert visitor.command.startswith(start)
     for kind, head in (("mp4", video[:12]), ("gif", b"GIF89a")):
         with page.expect_download() as download:
-            panel.get_by_role("button", name=f"Download {kind}").click()
+            panel.get_by_role("button", name=f"Download {kind.upper()}").click()
         assert download.value.path().read_bytes().startswith(head)
         assert download.value.suggested_filename.endswith(f"a-balloon-moves-up-in-the-sky-0.{kind}")
 
@@ -287,9 +338,9 @@ def test_a_random_seed_is_shown_and_can_be_used_again(visitor):
     expect(seed).to_have_value(used[1])
 
 
-def test_nothing_moves_while_a_video_is_made(visitor, steps):
+def test_layout_does_not_shift_during_generation(visitor, steps):
     def below():
-        """The distance of what stands below the videos from the panel's top."""
+        """Measure the distance from the top of the panel to the command box."""
         command = visitor.panel.locator(".command").bounding_box()
         return command["y"] - visitor.panel.bounding_box()["y"]
 
@@ -308,8 +359,8 @@ def test_nothing_moves_while_a_video_is_made(visitor, steps):
     assert below() == place
 
 
-def test_stop(visitor, steps):
-    """The generation ends within two steps. Meanwhile, the video before is paused and hidden."""
+def test_stop_cancels_the_generation(visitor, steps):
+    """The generation ends within two steps. Until then, the previous video is paused and hidden."""
     video = visitor.panel.locator("video:visible")
     video.evaluate("video => video.play()")
     visitor.request(PROMPT, Steps=100, Frames=2)
@@ -319,30 +370,30 @@ def test_stop(visitor, steps):
         expect(visitor.panel.locator(f"{part}:visible")).to_have_count(0)
     assert visitor.panel.locator("video").first.evaluate("video => video.paused")
     visitor.stop()
-    plays(visitor)
+    wait_for_playback(visitor)
     visitor.page.wait_for_timeout(700)
     expect(visitor.status).to_have_text("Stopped.")
-    expect(video).to_have_count(1)  # still the one before
-    show(visitor, "phone")
+    expect(video).to_have_count(1)  # the previous video remains
+    emulate(visitor, "phone")
     visitor.request(PROMPT, Steps=1, Frames=2)
-    for part in (".stage", "button.stop"):  # the form is above the screen
+    for part in (".stage", "button.stop"):  # scrolled past the form
         expect(visitor.panel.locator(part)).to_be_in_viewport(ratio=1)
-    steps.release(3)  # two of the stopped generation, one of the next
+    steps.release(3)  # two steps for the canceled generation, one for the next
     assert visitor.videos(1)
 
 
 def test_a_reload_keeps_the_form_the_running_video_and_the_history(visitor, steps):
     """Gradio reloads the page after a lost connection."""
     other = visitor.popup(visitor.address)
-    other.tab("Direct motion")
+    other.tab("Motion control")
     other.page.get_by_label("Motion prompt", exact=True).fill("0: it falls; 1: it rises")
-    other.request(PROMPT, "Direct motion", Steps=2, Frames=2)
+    other.request(PROMPT, "Motion control", Steps=2, Frames=2)
     steps.release()
     expect(other.status).to_contain_text("Step 1 of 2")
     other.page.get_by_label("Prompt", exact=True).fill("a car")
     other.page.reload()
     expect(other.status).to_contain_text("Step 1 of 2")
-    shows(other, {"Prompt": "a car", "Frame 2": "1", "Motion 2": "it rises"})
+    expect_values(other, {"Prompt": "a car", "Frame 2": "1", "Motion 2": "it rises"})
     steps.release()
     assert other.videos(1)
     assert f"'{PROMPT}'" in other.command
@@ -354,7 +405,7 @@ def test_a_reload_keeps_the_form_the_running_video_and_the_history(visitor, step
     other.page.close()
 
 
-def test_a_request_waits_for_another_visitor_s_and_a_full_queue_refuses_it(visitor, steps):
+def test_requests_are_queued_and_rejected_when_the_queue_is_full(visitor, steps):
     steps.release()
     visitor.request(PROMPT, Steps=1, Frames=2)
     assert visitor.videos(1)
@@ -365,9 +416,9 @@ def test_a_request_waits_for_another_visitor_s_and_a_full_queue_refuses_it(visit
     other.request(PROMPT)
     expect(other.status).to_contain_text("queue: 1/1")
     visitor.page.get_by_label("Prompt", exact=True).fill("a car")
-    visitor.tab("History")  # needs no place in the queue, which is full
+    visitor.tab("History")  # works even though the queue is full
     visitor.open_tab.get_by_role("button", name=re.compile("Thumbnail")).first.click()
-    shows(visitor, {"Prompt": PROMPT})
+    expect_values(visitor, {"Prompt": PROMPT})
     expect(visitor.panel.locator("video:visible")).to_have_count(1)
     other.page.evaluate(
         """() => {
@@ -389,16 +440,16 @@ def test_a_request_waits_for_another_visitor_s_and_a_full_queue_refuses_it(visit
     visitor.stop()
 
 
-def test_a_refused_prompt_has_a_message(visitor, tmp_path):
+def test_invalid_input_shows_an_error(visitor, tmp_path):
     visitor.panel.locator("video:visible").first.evaluate("video => video.play()")
     visitor.request("<img src=x onerror=alert(1)>")
     expect(visitor.panel.get_by_role("alert")).to_contain_text("contains a tag")
     assert visitor.page.locator("img[src='x']").count() == 0
-    plays(visitor)  # the video before
+    wait_for_playback(visitor)  # the previous video resumes
     visitor.page.get_by_label("Seed", exact=True).fill("-5")
     visitor.request(PROMPT)
-    expect(visitor.panel.get_by_role("alert")).to_contain_text("Seed: choose from 0 to 9")
-    look(visitor, tmp_path)
+    expect(visitor.panel.get_by_role("alert")).to_contain_text("Seed must be between 0 and 9")
+    check_layout(visitor, tmp_path)
 
 
 def test_the_timeline_editor_writes_the_motion_prompt(visitor):
@@ -407,14 +458,14 @@ def test_the_timeline_editor_writes_the_motion_prompt(visitor):
     alert = visitor.open_tab.get_by_role("alert")
     load_example(visitor)
     expect(motion_prompt).to_have_count(0)
-    visitor.tab("Direct motion")
+    visitor.tab("Motion control")
     page.get_by_label("Prompt", exact=True).fill("a frog falls")
-    page.get_by_role("button", name="Add a motion").click()
+    page.get_by_role("button", name="Add motion").click()
     expect(motion_prompt).to_have_value("0: a frog falls; 8: ")
     expect(alert).to_have_count(0)
     page.get_by_label("Motion 2").fill("a frog moves up")
     expect(motion_prompt).to_have_value("0: a frog falls; 8: a frog moves up")
-    for text in ("a car falls", "a frog falls"):  # the first row is the prompt
+    for text in ("a car falls", "a frog falls"):  # the first row tracks the prompt
         page.get_by_label("Prompt", exact=True).fill(text)
         expect(motion_prompt).to_have_value(f"0: {text}; 8: a frog moves up")
     expect(alert).to_have_count(0)
@@ -422,7 +473,7 @@ def test_the_timeline_editor_writes_the_motion_prompt(visitor):
     expect(alert).to_have_text("timeline: frame 20 is beyond the clip; its last frame is 15")
     rows = visitor.open_tab.locator(".timeline-row:visible")
     expect(rows.nth(1).get_by_role("alert")).to_have_count(1)
-    page.get_by_role("button", name="Direct motion", exact=True).click()
+    page.get_by_role("button", name="Generate with this motion").click()
     expect(visitor.panel.get_by_role("alert")).to_contain_text("frame 20 is beyond the clip")
     page.get_by_label("Frame 2").fill("9")
     page.get_by_label("number input for Motion crossfade").fill("8")
@@ -449,49 +500,49 @@ def test_the_timeline_editor_writes_the_motion_prompt(visitor):
     expect(page.locator(".of-motion")).to_be_hidden()
 
 
-def test_take_apart(visitor, tmp_path):
+def test_motion_controls_appear_in_the_command(visitor, tmp_path):
     load_example(visitor)
-    visitor.tab("Direct motion")
+    visitor.tab("Motion control")
     visitor.page.get_by_label("Motion prompt", exact=True).fill("0: it falls; 1: it rises")
     visitor.settings(Guidance=5)
-    shows(visitor, dict.fromkeys(["number input for Motion guidance"], "5"))
+    expect_values(visitor, dict.fromkeys(["number input for Motion guidance"], "5"))
     settings = {"Steps": 1, "Frames": 2, "Motion strength": 1.5, "Content guidance": 2.5}
-    visitor.request("a car on the grass", "Direct motion", **settings)
+    visitor.request("a car on the grass", "Motion control", **settings)
     assert visitor.videos(1)
     assert "'--motion-prompt=0: it falls; 1: it rises' --motion-strength 1.5" in visitor.command
     assert "--guidance 5 " in visitor.command
     assert "--content-guidance 2.5" in visitor.command
     assert "--motion-guidance" not in visitor.command
     visitor.page.get_by_label("Frame 2").wait_for()
-    look(visitor, tmp_path)
+    check_layout(visitor, tmp_path)
 
 
-def test_compare(visitor, tmp_path):
-    """The two videos play at the same time."""
+def test_compare_shows_two_videos_and_their_flow(visitor, tmp_path):
+    """The two videos play in sync."""
     visitor.request(PROMPT, "Compare", **{"Steps": 1, "Frames": 2, "Frames per second": 1})
     off, on = visitor.videos(2)
     assert off != on
     picture = visitor.panel.locator(".picture img")
     assert picture.evaluate("i => i.naturalWidth") >= 160
-    downloads = visitor.panel.get_by_role("button", name="Download gif").first.bounding_box()
+    downloads = visitor.panel.get_by_role("button", name="Download GIF").first.bounding_box()
     assert picture.bounding_box()["y"] - downloads["y"] < 60
     videos = visitor.panel.locator("video:visible")
     videos.first.evaluate("video => video.play()")
     visitor.page.wait_for_timeout(500)
     first, second = videos.evaluate_all("videos => videos.map(video => video.currentTime)")
     apart = abs(first - second)
-    assert min(apart, 2 - apart) < 0.25  # seconds; behind the end one may begin anew before
-    look(visitor, tmp_path)
+    assert min(apart, 2 - apart) < 0.25  # in seconds; one video may already have looped
+    check_layout(visitor, tmp_path)
 
 
-def test_look_inside(visitor, tmp_path):
-    visitor.request(PROMPT, "Look inside", Steps=2, Frames=2)
+def test_attention_tab_shows_attention_maps(visitor, tmp_path):
+    visitor.request(PROMPT, "Attention maps", Steps=2, Frames=2)
     assert visitor.videos(1)
     assert visitor.panel.locator(".picture img").evaluate("i => i.naturalHeight") > 300
-    look(visitor, tmp_path)
+    check_layout(visitor, tmp_path)
 
 
-def test_grid(visitor, tmp_path):
+def test_grid_tab_generates_a_grid_video(visitor, tmp_path):
     page = visitor.page
     visitor.tab("Generate")
     visitor.settings(Steps=1, Frames=2)
@@ -504,14 +555,14 @@ def test_grid(visitor, tmp_path):
     expect(page.locator("#nearest")).to_be_hidden()
     page.get_by_label("Content prompts").fill("a frog in the sky\na car in the sky")
     page.get_by_label("Motion prompts").fill("a pear falls\n0: a pear moves up; 1: a pear falls")
-    visitor.press(page.get_by_role("button", name="Make the grid"))
+    visitor.press(page.get_by_role("button", name="Generate grid"))
     assert visitor.videos(1)
     size = "v => [v.videoWidth > 320, v.videoHeight > 320, getComputedStyle(v).imageRendering]"
     assert visitor.panel.locator("video:visible").evaluate(size) == [True, True, "auto"]
     start = "demo-t2v grid '--content=a frog in the sky' '--content=a car"
     assert visitor.command.startswith(start)
-    look(visitor, tmp_path)
-    show(visitor, "desktop")
+    check_layout(visitor, tmp_path)
+    emulate(visitor, "desktop")
     visitor.tab("Generate")
     expect(prompt).to_have_value(shown)
 
@@ -543,7 +594,7 @@ def test_presets_and_advanced_settings(visitor):
     load_example(visitor, 1)
     expect(balanced).to_be_checked()
     expect(steps).to_have_value("8")
-    expect(scheduler).to_have_value("model's own")
+    expect(scheduler).to_have_value("model default")
     expect(interval).to_have_value("0.3-1")
 
 
@@ -562,15 +613,15 @@ def test_the_history_loads_results_and_is_private(visitor, steps, tmp_path):
     visitor.tab("History")
     entries = visitor.open_tab.get_by_role("button", name=re.compile("Thumbnail"))
     expect(entries.first).to_contain_text(text)
-    steps.release()  # and it ends while the history is open
+    steps.release()  # finishes while the History tab is open
     expect(entries.first).to_contain_text(PROMPT)
-    look(visitor, tmp_path)
-    show(visitor, "desktop")
+    check_layout(visitor, tmp_path)
+    emulate(visitor, "desktop")
     visitor.press(entries.nth(1))
     assert visitor.videos(1) == made
-    shows(visitor, {"Prompt": text, "Seed": "11", "number input for Steps": "1"})
+    expect_values(visitor, {"Prompt": text, "Seed": "11", "number input for Steps": "1"})
     expect(page.get_by_role("tab", name="Generate")).to_have_attribute("aria-selected", "true")
-    visitor.open()  # as the browser's next visitor
+    visitor.open()  # simulates the next user of this browser
     visitor.tab("History")
     assert visitor.open_tab.locator("img").count() == 0
     assert text not in visitor.open_tab.inner_text()
@@ -580,4 +631,4 @@ def test_the_history_loads_results_and_is_private(visitor, steps, tmp_path):
     visitor.tab("History")
     entries.first.wait_for()
     widths = [part.bounding_box()["width"] for part in (entries.first, visitor.open_tab)]
-    assert widths[0] < widths[1] / 3  # a single one is as small as several
+    assert widths[0] < widths[1] / 3  # a single thumbnail does not fill the row

@@ -1,4 +1,4 @@
-"""Limits and checks of the page's form, and the command line of a request."""
+"""Tests for the web UI's form validation and for the commands that reproduce its requests."""
 
 import shlex
 import subprocess
@@ -18,6 +18,7 @@ from demo_t2v.inference.workload import Workload
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.web.examples import (
     EXAMPLES,
+    TINY_EXAMPLES,
     TOY_EXAMPLES,
     example_prompts,
     example_videos,
@@ -49,7 +50,9 @@ def test_a_form_becomes_a_request(limits):
     form = limits.values(seed=7.0, repeat_times=2, motion_strength=0.5, motion_crossfade=0)
     request = limits.read_form("decompose", "  a car <3\nfalls > 2 ", "spins", *form)
     assert (request.prompt, request.motion_prompt) == ("a car <3 falls > 2", "spins")
-    assert request.handles == {"motion_strength": 0.5}  # a handle at its start is not set
+    assert request.handles == {
+        "motion_strength": 0.5
+    }  # controls at their initial value are omitted
     assert request.strengths == [0.5]
     assert (request.seed, request.options["repeat_times"]) == (7, 1)
     assert isinstance(request.seed, int)
@@ -59,8 +62,8 @@ def test_a_form_becomes_a_request(limits):
     assert limits.read_form("compare", "a car", "", *form).strengths == [0.0, 1.0]
 
 
-def test_each_request_without_a_seed_has_a_new_one(limits, tiny_pipeline):
-    for empty in ({}, {"seed": None}, {"seed": -1}):  # -1 as in other programs
+def test_empty_seed_is_randomized_per_request(limits, tiny_pipeline):
+    for empty in ({}, {"seed": None}, {"seed": -1}):  # -1 is a common convention
         values = limits.values(**empty)
         seeds = {limits.read_form("generate", "a car", "", *values).seed for _ in range(3)}
         assert len(seeds) == 3
@@ -69,7 +72,7 @@ def test_each_request_without_a_seed_has_a_new_one(limits, tiny_pipeline):
     assert given.read_form("generate", "a car", "", *given.values()).seed == 0
 
 
-def test_a_handle_that_is_not_set_leaves_the_option_alone(limits):
+def test_unchanged_motion_controls_keep_the_config_defaults(limits):
     assert set(limits.handles) <= set(inference_options())
     base = InferenceConfig()
     untouched = limits.read_form("decompose", "a car", "", *limits.values(guidance_scale=5.0))
@@ -80,7 +83,7 @@ def test_a_handle_that_is_not_set_leaves_the_option_alone(limits):
     moved = limits.read_form("decompose", "a car", "", *limits.values(content_guidance_scale=0.5))
     assert moved.config(base, 1.0).content_guidance_scale == 0.5
     assert "--content-guidance 0.5" in moved.command(base)
-    # The first value of a handle counts beside another guidance scale.
+    # A control at its initial value still applies if it differs from the guidance scale.
     start = limits.fields["content_guidance_scale"].start
     values = limits.values(guidance_scale=5.0, content_guidance_scale=start)
     kept = limits.read_form("decompose", "a car", "", *values)
@@ -88,7 +91,7 @@ def test_a_handle_that_is_not_set_leaves_the_option_alone(limits):
     assert limits.read_form("decompose", *limits.form(kept)) == kept
 
 
-def test_speed_is_a_factor_within_the_model_s_calibration(tiny_pipeline, monkeypatch):
+def test_speed_range_matches_the_calibration(tiny_pipeline, monkeypatch):
     assert "speed" not in Limits.of(tiny_pipeline, InferenceConfig()).handles
     words = SpeedWords("slowly", "quickly", ())
     factors = (0.68, 1.0, 1.42)
@@ -105,44 +108,44 @@ def test_speed_is_a_factor_within_the_model_s_calibration(tiny_pipeline, monkeyp
 @pytest.mark.parametrize(
     ("form", "message"),
     [
-        ({"prompt": " \n "}, "Describe what the video should show"),
-        ({"prompt": None}, "Describe what the video should show"),
+        ({"prompt": " \n "}, "Enter a prompt"),
+        ({"prompt": None}, "Enter a prompt"),
         ({"prompt": "x" * 301}, "The prompt is longer than 300 characters"),
         ({"prompt": "a car <IMG src=x>"}, "The prompt contains a tag"),
-        ({"prompt": "a \x00 car"}, "The prompt contains characters"),
-        ({"prompt": "a \ud800 car"}, "The prompt contains characters"),
-        ({"num_inference_steps": 0}, "Steps: choose from 1 to 100"),
-        ({"num_frames": 9}, "Frames: choose from 2 to 8"),
-        ({"width": 40}, "Width: choose a multiple of 16"),
-        ({"seed": -2}, "Seed: choose from 0 to 9007199254740991"),
-        ({"num_inference_steps": 2.5}, "Steps: choose a whole number"),
-        ({"seed": "1; rm"}, "Seed: choose from"),
-        ({"motion_strength": float("nan")}, "Motion strength: choose from"),
-        ({"cache_interval": 0}, "Cache interval: choose from 1 to 8"),
-        ({"scheduler": "flow"}, "Scheduler: choose one of model's own, dpm++, ddim"),
-        ({"cache": ["deep"]}, "Cache: choose one of none, deep, forecast"),
+        ({"prompt": "a \x00 car"}, "The prompt contains unprintable"),
+        ({"prompt": "a \ud800 car"}, "The prompt contains unprintable"),
+        ({"num_inference_steps": 0}, "Steps must be between 1 and 100"),
+        ({"num_frames": 9}, "Frames must be between 2 and 8"),
+        ({"width": 40}, "Width must be a multiple of 16"),
+        ({"seed": -2}, "Seed must be between 0 and 9007199254740991"),
+        ({"num_inference_steps": 2.5}, "Steps must be an integer"),
+        ({"seed": "1; rm"}, "Seed must be between"),
+        ({"motion_strength": float("nan")}, "Motion strength must be between"),
+        ({"cache_interval": 0}, "Cache interval must be between 1 and 8"),
+        ({"scheduler": "flow"}, "Scheduler must be one of: model default, dpm++, ddim"),
+        ({"cache": ["deep"]}, "Cache must be one of: none, deep, forecast"),
         ({"guidance_interval": None}, "Guidance interval: should be two noise levels, as in 0.3-1"),
         ({"guidance_interval": "1-0.3"}, "Guidance interval: should have the lower noise level"),
         ({"guidance_interval": "0-nan"}, "Guidance interval: "),
         ({"guidance_interval": "0-2\n"}, "Guidance interval: "),
-        ({"prompt": "a car <hop>"}, "The prompt contains a tag"),  # a loaded motion word
+        ({"prompt": "a car <hop>"}, "The prompt contains a tag"),  # a loaded motion token
         ({"motion": "<hop> <b>spins"}, "The motion prompt contains a tag"),
         ({"motion": "1: rises; 2: falls"}, "timeline: begins at frame 1; it must begin at frame 0"),
         ({"motion": "0: rises; 4: falls"}, "timeline: frame 4 is beyond the clip; its last"),
         ({"motion": "0: rises; 3: falls", "motion_crossfade": 2}, "timeline: the segment at frame"),
-        ({"prompt": "", "motions": "falls"}, "0 content prompts: write 1 to 3, one a line."),
-        ({"motions": None}, "0 motion prompts: write 1 to 3, one a line."),
-        ({"motions": " \n "}, "0 motion prompts: write 1 to 3, one a line."),
-        ({"prompt": "a\nb\nc\nd", "motions": "falls"}, "4 content prompts: write 1 to 3"),
+        ({"prompt": "", "motions": "falls"}, "Enter 1 to 3 content prompts, one per line (got 0)"),
+        ({"motions": None}, "Enter 1 to 3 motion prompts, one per line (got 0)"),
+        ({"motions": " \n "}, "Enter 1 to 3 motion prompts, one per line (got 0)"),
+        ({"prompt": "a\nb\nc\nd", "motions": "falls"}, "Enter 1 to 3 content prompts"),
         ({"prompt": "a\n" + "x" * 301, "motions": "falls"}, "The content prompt 2 is longer than"),
         ({"prompt": "a car <hop>", "motions": "falls"}, "The content prompt 1 contains a tag"),
         ({"motions": "falls\n<b>spins"}, "The motion prompt 2 contains a tag"),
-        ({"motions": "falls\n0: falls; 4: rises"}, "motion prompt 2: timeline: frame 4 is beyond"),
-        ({"motions": "falls:x + rises:1"}, "motion prompt 1: blend"),
+        ({"motions": "falls\n0: falls; 4: rises"}, "Motion prompt 2: timeline: frame 4 is beyond"),
+        ({"motions": "falls:x + rises:1"}, "Motion prompt 1: blend"),
     ],
 )
-def test_bad_forms_are_refused(limits, form, message):
-    """`motion` is the motion prompt of the tab `decompose`, `motions` are those of a grid."""
+def test_invalid_forms_are_rejected(limits, form, message):
+    """`motion` is the motion prompt of the Motion control tab, and `motions` is for the Grid tab."""
     tab = "grid" if "motions" in form else "decompose" if "motion" in form else "generate"
     texts = form.get("prompt", "a car"), form.get("motion", form.get("motions", ""))
     values = dict(zip(limits.fields, limits.values(), strict=True))
@@ -173,7 +176,7 @@ def test_advanced_settings_apply_to_all_tabs(limits):
             assert words in line
 
 
-def test_the_form_begins_with_the_servers_options(tiny_pipeline):
+def test_server_options_set_the_initial_values(tiny_pipeline):
     base = InferenceConfig(scheduler="ddim", cache="deep", cache_interval=12)
     limits = Limits.of(tiny_pipeline, base)
     shown = dict(zip(limits.fields, limits.values(), strict=True))
@@ -190,7 +193,7 @@ def test_the_form_begins_with_the_servers_options(tiny_pipeline):
 
 
 @pytest.mark.parametrize("preset", PRESETS)
-def test_a_preset_sets_what_it_sets_on_the_command_line(limits, tiny_folder, preset):
+def test_presets_match_the_cli(limits, tiny_folder, preset):
     values = dict(zip(limits.fields, limits.values(), strict=True))
     values |= zip(SAMPLING, limits.preset_values(preset), strict=True)
     request = limits.read_form("generate", "a car", "", *values.values())
@@ -202,7 +205,7 @@ def test_a_preset_sets_what_it_sets_on_the_command_line(limits, tiny_folder, pre
     assert limits.preset(*limits.preset_values(preset)) == preset
 
 
-def test_no_preset_is_selected_where_none_fits(limits):
+def test_custom_settings_match_no_preset(limits):
     steps, *others = limits.preset_values("fast")
     assert limits.preset(steps + 1, *others) is None
     assert limits.preset(steps, "ddim", "0.") is None
@@ -215,7 +218,7 @@ def test_a_model_without_guidance_has_no_presets(tiny_pipeline, monkeypatch):
     assert Limits.of(tiny_pipeline, InferenceConfig()).presets == {}
 
 
-def test_loaded_motion_words_are_no_tags(limits):
+def test_loaded_motion_tokens_are_not_rejected_as_tags(limits):
     words = {"motion_words": ("hop", "b")}
     request = limits.read_form("decompose", "a car", "it <hop>", *limits.values(), **words)
     assert request.motion_prompt == "it <hop>"
@@ -224,13 +227,13 @@ def test_loaded_motion_words_are_no_tags(limits):
     assert request.command(base).endswith("--motion-word=hop.safetensors")
 
 
-def test_a_time_without_an_effect_is_named(limits):
+def test_ignored_start_frame_triggers_a_warning(limits):
     lines = []
     limits.read_form("decompose", "a car", "[1: falls]", *limits.values(), notify=lines.append)
     assert lines == ["timeline: no motion is given before frame 1, so 'falls' is there, too"]
 
 
-def test_a_grid_has_a_prompt_a_line(limits):
+def test_grid_reads_one_prompt_per_line(limits):
     texts = (" a frog\n\n-a = b  car \n", "0: rises; 0.25s: falls\r\nrises:0.5 + falls:0.5")
     form = limits.values(seed=7, repeat_times=2, motion_strength=0.5)
     request = limits.read_form("grid", *texts, *form)
@@ -243,19 +246,20 @@ def test_a_grid_has_a_prompt_a_line(limits):
     assert "--content= -a = b car" in shlex.split(request.command(InferenceConfig()))
 
 
-def test_a_command_has_what_differs_from_the_defaults():
-    """The tests of sessions run the commands of all tabs."""
+def test_command_includes_the_model_and_non_default_options():
+    """The session tests also run the commands of every tab."""
     line = REQUEST.command(InferenceConfig())
     assert line == (
-        "demo-t2v generate 'a car falls' --seed 7 --repeat 2 --steps 3 "
+        "demo-t2v generate 'a car falls' --model=sprites --seed 7 --repeat 2 --steps 3 "
         "--frames 4 --width 32 --height 32 --fps 8 --guidance 2.5"
     )
     base = InferenceConfig(model="a b", lora="x.safetensors", dtype="bfloat16")
-    assert REQUEST.command(base) == f"{line} '--model=a b' --lora=x.safetensors --dtype=bfloat16"
+    line = line.replace("--model=sprites", "'--model=a b'")
+    assert REQUEST.command(base) == f"{line} --lora=x.safetensors --dtype=bfloat16"
 
 
-def test_a_command_has_the_visitor_s_picture():
-    """Its name there, and not its place on the server."""
+def test_command_includes_the_uploaded_image_name():
+    """The command uses the uploaded file's name, not its path on the server."""
     request = replace(REQUEST, options=OPTIONS | {"image": "/tmp/gradio/4f/my frog.png"})
     words = shlex.split(request.command(InferenceConfig()))
     assert any(word.endswith("my frog.png") for word in words)
@@ -276,8 +280,8 @@ TEXTS = (
 )
 
 
-def shell_words(lines, folder):
-    """The words of each command line as a shell gives them to the program."""
+def parse_with_shell(lines, folder):
+    """Run each command through bash and return the arguments that the CLI would receive."""
     lines = (f"{line}; printf '\\1'" for line in lines)
     script = "\n".join(("demo-t2v() { printf '%s\\0' \"$@\"; }", *lines))
     done = subprocess.run(["bash", "-c", script], cwd=folder, capture_output=True, check=True)
@@ -285,8 +289,8 @@ def shell_words(lines, folder):
     return [words.split("\0")[:-1] for words in done.stdout.decode().split("\1")[:-1]]
 
 
-def test_a_command_has_the_texts_of_its_request(limits, tmp_path, monkeypatch):
-    """Also those that look like options, keys, files and folders, or mean something to a shell."""
+def test_prompts_survive_shell_and_cli_parsing(limits, tmp_path, monkeypatch):
+    """Covers prompts that look like flags, keys or paths, or that contain shell metacharacters."""
     for file in ("x.yaml", "prompts.csv", "my prompts.txt"):
         (tmp_path / file).write_text("prompt\na frog\n")
     read = []
@@ -297,13 +301,13 @@ def test_a_command_has_the_texts_of_its_request(limits, tmp_path, monkeypatch):
 
     monkeypatch.setattr(Workload, "prepare", prepare)
     forms = [form for text in TEXTS for form in (("decompose", text, text), ("grid", text, text))]
-    few = {"seed": 7, "repeat_times": 1}  # the program takes a hundredth of a second for each word
+    few = {"seed": 7, "repeat_times": 1}  # fewer options make the CLI parse faster
     requests = [
         replace(limits.read_form(*form, *limits.values(seed=7)), options=few) for form in forms
     ]
     commands = [request.command(InferenceConfig()) for request in requests]
     for request, command, words in zip(
-        requests, commands, shell_words(commands, tmp_path), strict=True
+        requests, commands, parse_with_shell(commands, tmp_path), strict=True
     ):
         assert printable(command) == command
         done = in_process.run(tmp_path, *words)
@@ -320,19 +324,21 @@ def test_a_command_has_the_texts_of_its_request(limits, tmp_path, monkeypatch):
         ([(0, "rises"), (8, "falls")], 8, (None, "")),
         ([(1, "rises"), (0, "falls")], 0, (0, "begins at frame 1; it must begin at frame 0")),
         ([(0, "rises"), (None, ""), (8, " ")], 0, (2, "the motion prompt at frame 8 is empty")),
-        ([(0, "rises"), (None, "falls")], 0, (1, "this motion has no frame")),
+        ([(0, "rises"), (None, "falls")], 0, (1, "Enter a start frame")),
         ([(0, "rises"), (16, "falls")], 0, (1, "frame 16 is beyond the clip; its last frame is")),
-        ([(0, "rises"), (8, "falls; 9: grows")], 0, (1, "`;` ends a motion; write")),
+        ([(0, "rises"), (8, "falls; 9: grows")], 0, (1, "Remove `;`")),
         ([(0, "rises"), (8, "falls"), (12, "grows")], 5, (2, "the segment at frame 8 has 4")),
     ],
 )
-def test_the_first_wrong_row_of_a_timeline_is_named(rows, crossfade, error):
-    row, line = row_error(rows, 16, crossfade) or (None, "timeline: ")
+def test_first_invalid_timeline_row_is_reported(rows, crossfade, error):
+    row, line = row_error(rows, 16, crossfade) or (None, "")
     assert row == error[0]
-    assert line.startswith(f"timeline: {error[1]}")
+    assert error[1] in line
 
 
-@pytest.mark.parametrize("examples", [EXAMPLES, TOY_EXAMPLES], ids=["sprites", "toys"])
+@pytest.mark.parametrize(
+    "examples", [EXAMPLES, TOY_EXAMPLES, TINY_EXAMPLES], ids=["sprites", "toys", "tiny"]
+)
 def test_examples_are_small_and_have_their_videos(examples):
     assert 6 <= len(examples) <= 8
     assert {example.file for example in examples} == set(examples[0].folder.iterdir())
@@ -340,14 +346,14 @@ def test_examples_are_small_and_have_their_videos(examples):
     assert examples[0].tab == "generate"  # the page opens with it
 
 
-def test_a_surprise_is_another_prompt_that_is_drawn_well():
+def test_surprise_prefers_a_different_reliable_prompt():
     known = ["a car falls", "a frog spins", "a pig grows"]
     assert surprise(Vocabulary([], known), "a car falls") == "a pig grows"
     assert surprise(Vocabulary([], known[1:2]), "") == "a frog spins"
     assert surprise(Vocabulary([], []), "a car") == "a car"
 
 
-def test_only_the_shipped_models_have_example_videos():
+def test_only_unmodified_built_in_models_have_example_videos():
     assert example_videos(InferenceConfig()) == EXAMPLES
     assert example_videos(InferenceConfig(model="toys")) == TOY_EXAMPLES
     changes = {

@@ -1,4 +1,4 @@
-"""Generations of the page on a small pipeline of random weights: results, events, history."""
+"""Tests for web UI sessions on a small random pipeline: results, progress updates and history."""
 
 import shlex
 import threading
@@ -35,30 +35,30 @@ OPTIONS = dict(zip(SETTINGS, (7, 1, 2, 4, 32, 32, 8, 2.5), strict=True))
 REQUEST = GenerationRequest("generate", "a car falls", "", OPTIONS)
 
 
-def changed(request, **changes):
-    """A request with another tab, other texts or other options."""
-    own = {
+def modify(request, **changes):
+    """Copy a request with a different tab, prompts or options."""
+    attributes = {
         name: changes.pop(name) for name in ("tab", "prompt", "motion_prompt") if name in changes
     }
-    return replace(request, **own, options={**request.options, **changes})
+    return replace(request, **attributes, options={**request.options, **changes})
 
 
-DECOMPOSE = changed(REQUEST, tab="decompose")
+DECOMPOSE = modify(REQUEST, tab="decompose")
 ADVANCED = {"scheduler": "euler", "guidance_interval": (0.5, 1.0), "cache": "deep"}
 REQUESTS = {
-    "advanced settings": changed(
+    "advanced settings": modify(
         REQUEST, repeat_times=2, num_inference_steps=3, cache_interval=3, **ADVANCED
     ),
-    "motion prompt": changed(DECOMPOSE, motion_prompt='"swings" slowly', motion_strength=0.5),
-    "timeline": changed(
+    "motion prompt": modify(DECOMPOSE, motion_prompt='"swings" slowly', motion_strength=0.5),
+    "timeline": modify(
         DECOMPOSE,
         motion_prompt="0: a car grows; 0.5s: a car falls",
         fps=4,
         motion_crossfade=2,
         motion_guidance_scale=4.0,
     ),
-    "compare": changed(REQUEST, tab="compare", prompt="-a = 'b' $HOME", width=48),
-    "grid": changed(
+    "compare": modify(REQUEST, tab="compare", prompt="-a = 'b' $HOME", width=48),
+    "grid": modify(
         REQUEST,
         tab="grid",
         prompt="a car in the sky\na frog\na fish",
@@ -70,7 +70,7 @@ FIRST = gr.SelectData(None, {"index": 0, "value": None})
 
 @contextmanager
 def new_session(pipeline, folder, **options):
-    """A session of the pipeline, which gets its scheduler back."""
+    """Create a session and restore the pipeline's scheduler afterward."""
     scheduler = pipeline.scheduler
     config = InferenceConfig(model=pipeline.config._name_or_path, device="cpu")
     yield GenerationSession(pipeline, config, folder, **options)
@@ -96,13 +96,13 @@ def page(session):
 
 @pytest.fixture(scope="module")
 def results(pipeline, tmp_path_factory):
-    """Updates and result of each of REQUESTS."""
+    """The progress updates and the result of request entry in `REQUESTS`."""
     with new_session(pipeline, tmp_path_factory.mktemp("results")) as session:
         return {name: generate_all(session, request) for name, request in REQUESTS.items()}
 
 
 def generate_all(session, request):
-    """An update of each step, without repetitions, and the result."""
+    """Run a request and return one update per step, followed by the result."""
     *updates, result = session.generate(request)
     assert isinstance(result, GenerationResult)
     steps = {}
@@ -120,7 +120,7 @@ def counts(updates):
 
 
 def test_updates_count_steps_and_have_previews(session):
-    request = changed(REQUEST, repeat_times=2, num_inference_steps=12)
+    request = modify(REQUEST, repeat_times=2, num_inference_steps=12)
     updates, result = generate_all(session, request)
     assert counts(updates) == [(n, 12) for n in range(1, 13)]
     assert [len(update.previews) for update in updates] == [0] * 5 + [2] + [0] * 6
@@ -134,10 +134,10 @@ def test_updates_count_steps_and_have_previews(session):
     assert (frames(result, 0) != frames(result, 1)).any()
 
 
-def test_a_video_depends_on_its_request_alone(session):
-    """Advanced settings last for one request."""
-    requests = (REQUEST, changed(REQUEST, **ADVANCED), changed(REQUEST, seed=8), REQUEST)
-    first, advanced, other_seed, again = (generate_all(session, each)[1] for each in requests)
+def test_requests_are_independent(session):
+    """Advanced settings do not leak into later requests."""
+    requests = (REQUEST, modify(REQUEST, **ADVANCED), modify(REQUEST, seed=8), REQUEST)
+    first, advanced, other_seed, again = (generate_all(session, request)[1] for request in requests)
     assert first.folder != again.folder
     assert first.videos[0].mp4.read_bytes() == again.videos[0].mp4.read_bytes()
     assert (frames(first) != frames(advanced)).any()
@@ -145,22 +145,24 @@ def test_a_video_depends_on_its_request_alone(session):
 
 
 @pytest.mark.parametrize("name", REQUESTS)
-def test_the_command_line_makes_the_same_frames(results, tmp_path, name):
+def test_command_reproduces_the_frames(results, tmp_path, name):
     _, result = results[name]
     files = []
     for line in result.command.splitlines():
-        program, *words = shlex.split(line)
+        program, *arguments = shlex.split(line)
         assert program == "demo-t2v"
-        done = in_process.run(tmp_path, *words)
+        done = in_process.run(tmp_path, *arguments)
         assert done.returncode == 0, done.stderr
-        made = [tmp_path / file for file in done.stdout.splitlines()]
-        files += made[-1:] if name == "grid" else made  # its cells precede it
+        generated = [tmp_path / file for file in done.stdout.splitlines()]
+        files += (
+            generated[-1:] if name == "grid" else generated
+        )  # the grid is printed after its cells
     assert len(files) == len(result.videos)
     for number, file in enumerate(files):
         assert (read_video(file)[0] == frames(result, number)).all()
 
 
-def test_comparing_shows_both_and_their_flow(results):
+def test_compare_returns_two_videos_and_a_flow_figure(results):
     updates, result = results["compare"]
     assert counts(updates) == [(n, 4) for n in (1, 2, 3, 4)]
     assert len(result.videos) == 2
@@ -169,7 +171,7 @@ def test_comparing_shows_both_and_their_flow(results):
         assert picture.height > 2 * 150
 
 
-def test_a_grid_is_made_in_batches(page, results):
+def test_grid_is_generated_in_batches(page, results):
     updates, result = results["grid"]
     assert counts(updates) == [(n, 4) for n in (1, 2, 3, 4)]
     assert read_video(result.videos[0].gif)[0].shape == frames(result).shape
@@ -185,19 +187,21 @@ def test_a_grid_is_made_in_batches(page, results):
 def test_attention_leaves_the_video_unchanged(session):
     assert [recorded_steps(steps) for steps in (1, 3, 16)] == [[1], [1, 2], [4, 8, 12, 15]]
     for steps, rows in ((1, 1), (2, 2)):
-        request = changed(REQUEST, tab="attention", num_inference_steps=steps)
+        request = modify(REQUEST, tab="attention", num_inference_steps=steps)
         _, result = generate_all(session, request)
         with Image.open(result.picture) as picture:
-            assert abs(picture.height - 164 * rows) < 10
-        plain = generate_all(session, changed(request, tab="generate"))[1]
+            assert (picture.height - 92) // 300 == rows  # below the rows: frame numbers, legend
+        plain = generate_all(session, modify(request, tab="generate"))[1]
         assert (frames(plain) == frames(result)).all()
 
 
-def test_the_attention_of_a_long_video_is_that_of_its_windows(session, pipeline, monkeypatch):
-    """The pipeline computes the same maps in its own forward passes."""
-    request = changed(REQUEST, tab="attention", num_frames=6)
+def test_attention_of_a_long_video_averages_its_windows(session, pipeline, monkeypatch):
+    """The maps match the pipeline's `output_attention`."""
+    request = modify(REQUEST, tab="attention", num_frames=6)
     drawn = []
-    monkeypatch.setattr(generation, "draw_attention", lambda _, maps: drawn.extend(maps) or Mock())
+    monkeypatch.setattr(
+        generation, "draw_attention", lambda _, maps, __: drawn.extend(maps) or Mock()
+    )
     generate_all(session, request)
     (job,) = generation.make_jobs([("1", request.prompt)], 1, request.seed)
     options = {"num_frames": 6, "num_inference_steps": 2, "guidance_scale": 2.5}
@@ -206,37 +210,37 @@ def test_the_attention_of_a_long_video_is_that_of_its_windows(session, pipeline,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("model", ["toys", "sprites"])
-def test_the_model_makes_the_example_videos(tmp_path, monkeypatch, model):
-    monkeypatch.setenv("GRADIO_TEMP_DIR", str(tmp_path))  # `open_session` sets it for good
+@pytest.mark.parametrize("model", ["tiny", "toys", "sprites"])
+def test_example_videos_are_up_to_date(tmp_path, monkeypatch, model):
+    monkeypatch.setenv("GRADIO_TEMP_DIR", str(tmp_path))  # restores what `open_session` overwrites
     config = InferenceConfig(model=model, device="cpu")
     session = open_session(config, tmp_path)
     for example in example_videos(config):
         result = generate_all(session, example.request(session.limits))[1]
-        made, shipped = frames(result).astype(int), read_video(example.file)[0]
-        assert made.shape == shipped.shape
-        assert abs(made - shipped).mean() < 2, example.name  # other CPUs round otherwise
+        generated, shipped = frames(result).astype(int), read_video(example.file)[0]
+        assert generated.shape == shipped.shape
+        assert abs(generated - shipped).mean() < 2, example.name  # rounding varies by CPU
 
 
-def test_a_cache_that_does_not_fit_is_refused(session, tmp_path, monkeypatch):
+def test_incompatible_cache_is_rejected(session, tmp_path, monkeypatch):
     message = "HeunDiscreteScheduler calls the network several times"
-    unfit = {"scheduler": "heun", "cache": "deep"}
+    incompatible = {"scheduler": "heun", "cache": "deep"}
     with pytest.raises(ConfigError, match=message):
-        generate_all(session, changed(REQUEST, **unfit))
-    monkeypatch.setenv("GRADIO_TEMP_DIR", str(tmp_path))  # `open_session` sets it for good
+        generate_all(session, modify(REQUEST, **incompatible))
+    monkeypatch.setenv("GRADIO_TEMP_DIR", str(tmp_path))  # restores what `open_session` overwrites
     with pytest.raises(ConfigError, match=message):
-        open_session(session.config.model_copy(update=unfit), tmp_path)
+        open_session(session.config.model_copy(update=incompatible), tmp_path)
 
 
 def test_closing_stops_within_two_steps(session, pipeline, tmp_path, monkeypatch):
     step, decode = Mock(wraps=pipeline.scheduler.step), Mock(wraps=pipeline.decode_latents)
     monkeypatch.setattr(pipeline.scheduler, "step", step)
     monkeypatch.setattr(pipeline, "decode_latents", decode)
-    updates = session.generate(changed(REQUEST, num_inference_steps=100))
+    updates = session.generate(modify(REQUEST, num_inference_steps=100))
     for _ in range(2):
         next(updates)
     before = step.call_count
-    decode.reset_mock()  # the previews until now
+    decode.reset_mock()  # ignore earlier previews
     updates.close()
     deadline = time.monotonic() + 60
     while list(tmp_path.iterdir()):
@@ -244,15 +248,15 @@ def test_closing_stops_within_two_steps(session, pipeline, tmp_path, monkeypatch
         time.sleep(0.01)
     assert step.call_count <= before + 2
     assert not decode.called
-    assert generate_all(session, REQUEST)[1]  # and the next one is whole
+    assert generate_all(session, REQUEST)[1]  # the next request still completes
 
 
 def test_failures_leave_no_files(session, pipeline, tmp_path, monkeypatch):
     with pytest.raises(ConfigError, match="must be a multiple of"):
-        list(session.generate(changed(REQUEST, width=33)))
+        list(session.generate(modify(REQUEST, width=33)))
     monkeypatch.setattr(pipeline.unet.conv_out.bias, "data", torch.full((4,), torch.nan))
     with pytest.raises(ArithmeticError):
-        list(session.generate(changed(REQUEST, num_inference_steps=1)))
+        list(session.generate(modify(REQUEST, num_inference_steps=1)))
     assert list(tmp_path.iterdir()) == []
 
 
@@ -268,28 +272,28 @@ def test_a_stop_after_the_last_step_leaves_no_files(session, pipeline, tmp_path,
     updates = session.generate(REQUEST)
     while not last.is_set():
         next(updates)
-    # The page can stop a generator at a yield only, so it goes on while videos are decoded.
+    # A generator can only be closed at a yield, so updates must continue during decoding.
     assert isinstance(next(updates), StepUpdate)
     updates.close()
     stopped.set()
-    session.close()  # waits until the work has ended
+    session.close()  # waits for the worker thread
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_generation_ends_without_its_page(session, tmp_path, monkeypatch):
-    monkeypatch.setattr(visitor, "_ALONE", 0)
+def test_generation_is_canceled_after_a_disconnect(session, tmp_path, monkeypatch):
+    monkeypatch.setattr(visitor, "_DISCONNECT_TIMEOUT", 0)
     results = []
-    request = changed(REQUEST, num_inference_steps=100)
+    request = modify(REQUEST, num_inference_steps=100)
     work = Work(partial(session.generate, request), results.append)
     while work.is_running:
         time.sleep(0.01)
-    session.close()  # waits until the work has ended
+    session.close()  # waits for the worker thread
     assert work.last is None
     assert results == list(tmp_path.iterdir()) == []
 
 
 def test_a_closed_session_ends_quietly(session, tmp_path):
-    updates = session.generate(changed(REQUEST, num_inference_steps=100))
+    updates = session.generate(modify(REQUEST, num_inference_steps=100))
     next(updates)
     session.close()
     assert all(isinstance(update, StepUpdate) for update in updates)
@@ -297,15 +301,15 @@ def test_a_closed_session_ends_quietly(session, tmp_path):
 
 
 def final_status(page):
-    """The status line at the end of a run."""
+    """Submit a request and return the final status HTML."""
     values = page.session.limits.values(num_inference_steps=1)
     *_, last = page.run("generate", "visitor", "a car falls", "", *values)
-    assert not last[1].visible  # Stop
+    assert not last[1].visible  # the Stop button
     return str(last[0])
 
 
 def load(page, result):
-    """Updates after a click on the only result of a visitor."""
+    """Simulate a click on the only entry of a visitor's history."""
     page.visitors["visitor"].history = History((result,))
     return page.load_result("visitor", FIRST)
 
@@ -329,30 +333,31 @@ def test_the_page_shows_errors(page, pipeline, tmp_path, monkeypatch):
         raise error
 
     for error, message in (
-        (torch.OutOfMemoryError("CUDA out of memory. Tried ..."), "Not enough memory: choose"),
-        (MemoryError(), "Not enough memory: choose"),
-        (RuntimeError("MPS backend out of memory (MPS allocated: 9 GB)"), "Not enough memory"),
+        (torch.OutOfMemoryError("CUDA out of memory. Tried ..."), "Out of memory. Reduce"),
+        (MemoryError(), "Out of memory. Reduce"),
+        (RuntimeError("MPS backend out of memory (MPS allocated: 9 GB)"), "Out of memory"),
         (NotImplementedError("Conv3D is not supported on MPS\nAsk us"), "device mps: has no"),
         (ArithmeticError("it overflowed: --dtype float32 has more range"), "it overflowed</p>"),
-        (RuntimeError("no kernel.\nMore of it"), "The generation failed: no kernel.</p>"),
+        (ArithmeticError("It overflowed. Use `--dtype float32`."), "It overflowed.</p>"),
+        (RuntimeError("no kernel.\nMore of it"), "Generation failed: no kernel.</p>"),
     ):
         monkeypatch.setattr(pipeline.unet, "forward", partial(fail, error))
         status = final_status(page)
         assert message in status
-        assert "--" not in status  # a visitor has no flags
+        assert "--" not in status  # visitors cannot set CLI flags
         assert list(tmp_path.iterdir()) == []
         if "memory" in message:
             assert tensors[-1]() is None
 
 
-def test_history_has_the_newest_results(results, tmp_path, monkeypatch):
-    """Its files last until its visitor has left."""
+def test_history_keeps_the_newest_results(results, tmp_path, monkeypatch):
+    """Files are kept until their visitor has left."""
     _, result = results["motion prompt"]
     history = History()
     folders = [tmp_path / str(number) for number in range(HISTORY_LENGTH + 3)]
     for number, folder in enumerate(folders):
         folder.mkdir()
-        history = history.add(replace(result, folder=folder, request=changed(REQUEST, seed=number)))
+        history = history.add(replace(result, folder=folder, request=modify(REQUEST, seed=number)))
     seeds = [entry.request.seed for entry in history.results]
     assert seeds == list(range(HISTORY_LENGTH + 2, 2, -1))
     assert [folder.exists() for folder in folders] == [False] * 3 + [True] * HISTORY_LENGTH
@@ -364,7 +369,7 @@ def test_history_has_the_newest_results(results, tmp_path, monkeypatch):
     visitors.leave("1")
     visitors.enter("new", "2")
     assert "left" in visitors  # the page may reload
-    monkeypatch.setattr(visitor, "_KEPT", -1)
+    monkeypatch.setattr(visitor, "_VISITOR_LIFETIME", -1)
     visitors.enter("new", "2")
     assert ("left" in visitors, "open" in visitors) == (False, True)
     assert list(tmp_path.iterdir()) == []
@@ -374,16 +379,16 @@ def test_a_result_without_files_loads_its_settings(page, results):
     _, result = results["compare"]
     status = str(load(page, result))
     assert '<p role="status">' in status
-    assert "deleted" not in status
+    assert "expired" not in status
     incomplete = replace(result, picture=Path("deleted.webp"))
     tabs, preset, prompt, *updates = load(page, incomplete)
     assert (tabs.selected, preset, prompt.value) == ("compare", None, result.request.prompt)
-    assert "videos are deleted" in str(updates)
+    assert "videos have expired" in str(updates)
     assert '<p role="status">' not in str(updates)
 
 
 def test_the_decorator_wraps_the_generation(pipeline, tmp_path):
-    """ZeroGPU's decorator has the GPU from the first to the last yield."""
+    """ZeroGPU's decorator holds the GPU from the first yield to the last."""
     seen = []
 
     def decorate(function):

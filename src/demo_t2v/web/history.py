@@ -46,8 +46,6 @@ class GenerationResult:
     def caption(self) -> str:
         """A one-line summary of the prompt and the main settings."""
         request, steps = self.request, self.request.options["num_inference_steps"]
-        if request.model:
-            parts.insert(1, request.model)
         parts = [request.prompt, f"seed {request.seed}", f"{steps} steps"]
         if request.model:
             parts.insert(1, request.model)

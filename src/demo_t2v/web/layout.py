@@ -359,8 +359,8 @@ def _vocabulary(model: str) -> None:
 def _gallery() -> gr.Gallery:
     """Create the gallery of the History tab."""
     gr.Markdown(
-        f"Your last {HISTORY_LENGTH} results are kept until you close this page, for at most a day. "
-        "Only you can see them. Select a result to load its videos and settings."
+        f"Your last {HISTORY_LENGTH} results are kept for up to a day, until you close this "
+        "page. Only you can see them. Select one to load its videos and settings."
     )
     return gr.Gallery(
         show_label=False,

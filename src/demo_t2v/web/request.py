@@ -242,7 +242,7 @@ class Limits:
 
 
 def _supported_tabs(model: ModelInfo) -> Collection[Tab]:
-    """Select the tabs that a model supports, based on its motion prompt and motion branch support."""
+    """Select the tabs for a model. Some need motion prompts, and some also a motion branch."""
     if not model.has_motion:
         return TABS[:1]
     return ("generate", "decompose", "grid") if "motion_strength" in model.lacking else TABS

@@ -1,0 +1,120 @@
+"""Tests for the web UI's model selector, automatic model choice and prompt substitution."""
+
+import shlex
+
+import gradio as gr
+import pytest
+
+from demo_t2v.config import InferenceConfig
+from demo_t2v.data.video import read_video
+from demo_t2v.web.examples import TINY_EXAMPLES, built_in_name, example_videos
+from demo_t2v.web.history import History
+from demo_t2v.web.page import Page
+from demo_t2v.web.routing import AUTO, SELECTABLE_MODELS
+from demo_t2v.web.server import open_session
+from helpers import in_process
+
+CHEAP = {"seed": 3, "num_inference_steps": 1, "num_frames": 2}
+
+
+@pytest.fixture(scope="module")
+def session(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("selector")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("GRADIO_TEMP_DIR", str(folder))  # restores what `open_session` overwrites
+        yield open_session(InferenceConfig(device="cpu"), folder, model_selector=True)
+
+
+@pytest.fixture(scope="module")
+def page(session):
+    with gr.Blocks(analytics_enabled=False):
+        return Page(session)
+
+
+def route(session, prompt, motion="", selection=AUTO, tab="decompose", **settings):
+    limits = session.get_model(selection).limits
+    request = limits.read_form(tab, prompt, motion, *limits.values(**settings))
+    return session.route(request, selection)
+
+
+def test_all_models_share_one_form(session):
+    """The selector changes values and visibility, but not the slider ranges."""
+    assert session.config.model == "tiny"
+    assert tuple(session.selectable) == SELECTABLE_MODELS
+    for name, model in session.selectable.items():
+        assert list(model.limits.fields) == list(session.limits.fields)
+        assert ("speed" in model.limits.hidden) == (name != "sprites")
+        for key, field in model.limits.fields.items():
+            for attribute in ("low", "high", "step", "names"):
+                default = getattr(session.limits.fields[key], attribute, None)
+                assert getattr(field, attribute, None) == default, (name, key, attribute)
+
+
+@pytest.mark.parametrize("example", TINY_EXAMPLES, ids=lambda example: example.name)
+def test_auto_leaves_the_examples_unchanged(session, example):
+    request = route(session, example.prompt, example.motion_prompt)
+    assert (request.model, request.notes) == ("tiny", ())
+    assert (request.prompt, request.motion_prompt) == (example.prompt, example.motion_prompt)
+
+
+def test_auto_applies_the_defaults_of_the_chosen_model(session):
+    request = route(session, "a strawberry falls", num_frames=8, seed=5)
+    assert request.model == "sprites"
+    assert "sprites" in request.notes[0]
+    defaults = route(session, "a strawberry falls", "", "sprites", num_frames=8, seed=5)
+    assert request.options == defaults.options
+    assert defaults.notes == ()
+
+
+def test_a_named_model_is_never_switched(session):
+    request = route(session, "a strawberry falls", selection="toys")
+    assert request.model == "toys"
+    assert "strawberry" not in request.prompt
+    assert request.notes
+
+
+def test_a_grid_uses_one_model_and_reports_substitutions(session):
+    prompts = "a dog in the park\na deer in the snow\na car in the city"
+    request = route(session, prompts, "it jumps\nit turns around", tab="grid")
+    assert (request.model, request.motion_prompt) == ("tiny", "it jumps\nit turns around")
+    assert "horse" in request.prompt.splitlines()[1]
+    assert any("deer" in note for note in request.notes)
+    assert any("a car in the city" in note and "it jumps" in note for note in request.notes)
+    mixed = route(session, "a dog\na cat\na strawberry", "it falls", tab="grid")
+    assert mixed.model == "tiny"
+    assert "different models" in mixed.notes[0]
+
+
+@pytest.mark.parametrize(
+    ("prompt", "model", "subject"),
+    [("a deer runs", "tiny", "horse"), ("a strawberry falls", "sprites", "strawberry")],
+)
+def test_the_command_reproduces_a_routed_video(session, page, tmp_path, prompt, model, subject):
+    *_, result = session.generate(route(session, prompt, tab="generate", **CHEAP))
+    _, *arguments = shlex.split(result.command)
+    assert f"--model={model}" in arguments
+    assert subject in arguments[1]
+    done = in_process.run(tmp_path, *arguments)
+    assert done.returncode == 0, done.stderr
+    expected = read_video(result.videos[0].mp4)[0]
+    assert (read_video(tmp_path / done.stdout.strip())[0] == expected).all()
+
+    # The history restores the prompt as typed, and shows the note again.
+    page.visitors["visitor"].history = History((result,))
+    updates = page.load_result("visitor", gr.SelectData(None, {"index": 0, "value": None}))
+    assert updates[2].value == prompt
+    assert 'role="note"' in str(updates)
+
+
+def test_the_hint_previews_the_substitution(page):
+    assert "horse" in page.hint("a deer runs", "", AUTO)[0]
+    for prompt, motion in (("a dog runs", ""), ("", ""), ("<b>", ""), ("a dog", "0: runs; 8: ")):
+        assert 'role="note"' not in page.hint(prompt, motion, AUTO)[0]
+
+
+def test_a_local_model_named_tiny_gets_no_built_in_examples(tmp_path, tiny_folder, monkeypatch):
+    assert built_in_name("tiny") == "tiny"
+    (tmp_path / "tiny").symlink_to(tiny_folder)
+    monkeypatch.chdir(tmp_path)
+    assert built_in_name("tiny") is None
+    assert example_videos(InferenceConfig(model="tiny")) == ()
