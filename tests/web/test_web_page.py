@@ -19,7 +19,7 @@ DEVICES = {"desktop": (1280, 1000, "light"), "phone": (390, 844, "dark")}
 
 @pytest.fixture(scope="module")
 def window(tmp_path_factory):
-    """A page shared by all tests, because loading takes seconds. The first two need it untouched."""
+    """A page shared by all tests, since loading is slow. The first two tests need it untouched."""
     with served(tmp_path_factory.mktemp("page")) as address, chromium() as browser:
         visitor = Visitor(browser.new_page(), address)
         emulate(visitor, "desktop")

@@ -115,8 +115,8 @@ class ResultsPanel:
         preview: Any = gr.skip()
         if update.previews:
             images = (
-                f'<div class="result"><img src="{preview_uri}" alt="Preview of video {number}"></div>'
-                for number, preview_uri in enumerate(update.previews, start=1)
+                f'<div class="result"><img src="{uri}" alt="Preview of video {number}"></div>'
+                for number, uri in enumerate(update.previews, start=1)
             )
             preview = gr.HTML(f'<div class="videos">{"".join(images)}</div>', visible=True)
         return [_progress_bar(update), gr.Button(visible=True), preview, *self.unchanged()]
