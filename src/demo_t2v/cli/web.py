@@ -14,8 +14,7 @@ from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.extras import install_command
 from demo_t2v.core.hub import check_certificates
-from demo_t2v.inference.default_model import built_in_argument, choose_model
-from demo_t2v.loaders.model_folder import DEFAULT_MODEL
+from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.web.proxies import without_proxies
 
@@ -54,8 +53,7 @@ def web(
     if "model" not in config.model_fields_set:
         # A LoRA or motion token works only with the model it was trained on.
         model_selector = not (config.lora or config.motion_word)
-        name = DEFAULT_MODEL if model_selector else choose_model("", config=config).name
-        config = config.model_copy(update={"model": built_in_argument(name)})
+        config = select_default_model(config)
     # Download now, before the slow imports and while the environment's proxies still apply.
     _ = resolve(config.model, device=config.device, dtype=config.dtype).defaults
     if config.lora:

@@ -81,7 +81,7 @@ class Limits:
     fields: Mapping[str, Field]
     """Fields by option name, in form order: `SETTINGS`, `ADVANCED`, then the motion controls."""
     presets: Mapping[PresetName, tuple[Any, ...]]
-    """The `SAMPLING` values of each preset. Empty if the model has no presets."""
+    """The `SAMPLING` values of each preset. Empty for models that do not use CFG."""
     tabs: Collection[Tab] = TABS
     """The tabs that the model supports."""
     hidden: Collection[str] = ()

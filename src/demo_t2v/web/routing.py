@@ -16,7 +16,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.core.messages import quoted
 from demo_t2v.inference.default_model import choose_model, substitute_prompt
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
-from demo_t2v.web.request import SAMPLING, GenerationRequest, Limits
+from demo_t2v.web.request import GenerationRequest, Limits
 
 AUTO: Final = "auto"
 """The selector entry that picks a model for each prompt."""
@@ -81,13 +81,9 @@ def _transfer_settings(
 ) -> GenerationRequest:
     """Apply the target model's defaults to every setting that the user left unchanged."""
     prompt, motion_prompt, *submitted = source.form(request)
-    rows = zip(source.fields, submitted, source.values(), target.values(), strict=True)
-    values = {name: new if value == old else value for name, value, old, new in rows}
-    if (preset := source.preset_of(request)) and preset in target.presets:
-        values.update(zip(SAMPLING, target.preset_values(preset), strict=True))
-    return target.read_form(
-        request.tab, prompt, motion_prompt, *values.values(), notify=lambda _: None
-    )
+    rows = zip(submitted, source.values(), target.values(), strict=True)
+    values = [new if value == old else value for value, old, new in rows]
+    return target.read_form(request.tab, prompt, motion_prompt, *values, notify=lambda _: None)
 
 
 def _substitute_grid(
