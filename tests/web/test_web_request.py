@@ -145,7 +145,7 @@ def test_speed_range_matches_the_calibration(tiny_pipeline, monkeypatch):
     ],
 )
 def test_invalid_forms_are_rejected(limits, form, message):
-    """`motion` is the motion prompt of the Motion control tab, and `motions` is for the Grid tab."""
+    """`motion` is the motion prompt of the Motion control tab. `motions` is for the Grid tab."""
     tab = "grid" if "motions" in form else "decompose" if "motion" in form else "generate"
     texts = form.get("prompt", "a car"), form.get("motion", form.get("motions", ""))
     values = dict(zip(limits.fields, limits.values(), strict=True))
