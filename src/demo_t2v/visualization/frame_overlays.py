@@ -119,7 +119,7 @@ def heat_row(
 
 def format_range(maps: NDArray[np.float32]) -> str:
     """Format the minimum and maximum of a heatmap for its label."""
-    return f"{maps.min():.3f} to {maps.max():.3f}"
+    return f"{maps.min():.4f} to {maps.max():.4f}"
 
 
 def draw_color_bar(low: str, high: str, font_size: int = 16) -> Image.Image:

@@ -49,11 +49,11 @@ _INTRODUCTION: Final = (
     "</a>). This is an unofficial implementation."
 )
 _MODEL_NOTES: Final = {
-    "tiny": "tiny is a 9M-parameter model that knows only 24 cartoon characters.",
-    "toys": "toys is the model that tiny was fine-tuned from, with the same 24 characters.",
-    "sprites": "sprites is a small model that knows 32 objects, 18 motions and 5 backgrounds.",
+    "tiny": "<b>tiny</b> is a 9M-parameter model that knows only 24 cartoon characters.",
+    "toys": "<b>toys</b> is the model that <b>tiny</b> was fine-tuned from.",
+    "sprites": "<b>sprites</b> is a small model with 32 objects, 18 motions and 5 backgrounds.",
 }
-_AUTO_NOTE: Final = "Auto uses tiny unless only sprites knows your subject or motion."
+_AUTO_NOTE: Final = "Auto uses it unless only <b>sprites</b> knows your subject or motion."
 _COMPARE_TEXT: Final = (
     "Generates the same seed with the motion branch off and on, and draws the optical flow of both."
 )
@@ -214,8 +214,8 @@ def render_model_note(config: InferenceConfig, selection: str | None) -> str:
     """Render the HTML that describes the selected model, or names it if there is no selector."""
     note = _MODEL_NOTES.get(built_in_name(config.model) or "", "")
     if selection is None:
-        return f"Model: <strong>{printable_html(config.model)}</strong>. {note}".strip()
-    return f"{_AUTO_NOTE} {note}" if selection == AUTO else note
+        return note or f"Model: <b>{printable_html(config.model)}</b>"
+    return f"{note} {_AUTO_NOTE}" if selection == AUTO else note
 
 
 def describe_comparison(config: InferenceConfig) -> str:
