@@ -8,6 +8,7 @@ import pytest
 from demo_t2v.config import InferenceConfig
 from demo_t2v.data.video import read_video
 from demo_t2v.web.examples import TINY_EXAMPLES, built_in_name, example_videos
+from demo_t2v.web.fields import Bound, RequestError
 from demo_t2v.web.history import History
 from demo_t2v.web.page import Page
 from demo_t2v.web.routing import AUTO, SELECTABLE_MODELS
@@ -38,16 +39,22 @@ def route(session, prompt, motion="", selection=AUTO, tab="decompose", **setting
 
 
 def test_all_models_share_one_form(session):
-    """The selector changes values and visibility, but not the slider ranges."""
+    """The sliders keep the default model's ranges, which must cover those of the other models."""
     assert session.config.model == "tiny"
     assert tuple(session.selectable) == SELECTABLE_MODELS
     for name, model in session.selectable.items():
         assert list(model.limits.fields) == list(session.limits.fields)
         assert ("speed" in model.limits.hidden) == (name != "sprites")
         for key, field in model.limits.fields.items():
-            for attribute in ("low", "high", "step", "names"):
-                default = getattr(session.limits.fields[key], attribute, None)
-                assert getattr(field, attribute, None) == default, (name, key, attribute)
+            if isinstance(field, Bound):
+                slider = session.limits.fields[key]
+                assert slider.low <= field.low <= field.high <= slider.high, (name, key)
+                assert field.step % slider.step == 0, (name, key)
+
+
+def test_auto_reports_a_size_that_the_chosen_model_does_not_support(session):
+    with pytest.raises(RequestError, match=r"model sprites\. Width must be a multiple of 32"):
+        route(session, "a strawberry falls", width=80)
 
 
 @pytest.mark.parametrize("example", TINY_EXAMPLES, ids=lambda example: example.name)

@@ -590,7 +590,7 @@ def test_presets_and_advanced_settings(visitor):
     expect(visitor.status).to_contain_text("cache forecast: needs 16 steps with the interval 2")
     interval.fill("half")
     visitor.request(PROMPT)
-    expect(visitor.status).to_contain_text("Guidance interval: should be two noise levels")
+    expect(visitor.status).to_contain_text("Guidance interval: Input should be a range of noise")
     load_example(visitor, 1)
     expect(balanced).to_be_checked()
     expect(steps).to_have_value("8")

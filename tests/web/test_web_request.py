@@ -124,8 +124,11 @@ def test_speed_range_matches_the_calibration(tiny_pipeline, monkeypatch):
         ({"cache_interval": 0}, "Cache interval must be between 1 and 8"),
         ({"scheduler": "flow"}, "Scheduler must be one of: model default, dpm++, ddim"),
         ({"cache": ["deep"]}, "Cache must be one of: none, deep, forecast"),
-        ({"guidance_interval": None}, "Guidance interval: should be two noise levels, as in 0.3-1"),
-        ({"guidance_interval": "1-0.3"}, "Guidance interval: should have the lower noise level"),
+        ({"guidance_interval": None}, "Guidance interval: Input should be a range of noise levels"),
+        (
+            {"guidance_interval": "1-0.3"},
+            "Guidance interval: The lower noise level must come first",
+        ),
         ({"guidance_interval": "0-nan"}, "Guidance interval: "),
         ({"guidance_interval": "0-2\n"}, "Guidance interval: "),
         ({"prompt": "a car <hop>"}, "The prompt contains a tag"),  # a loaded motion token

@@ -336,7 +336,7 @@ def test_the_page_shows_errors(page, pipeline, tmp_path, monkeypatch):
         (torch.OutOfMemoryError("CUDA out of memory. Tried ..."), "Out of memory. Reduce"),
         (MemoryError(), "Out of memory. Reduce"),
         (RuntimeError("MPS backend out of memory (MPS allocated: 9 GB)"), "Out of memory"),
-        (NotImplementedError("Conv3D is not supported on MPS\nAsk us"), "device mps: has no"),
+        (NotImplementedError("Conv3D is not supported on MPS\nAsk us"), "mps does not support"),
         (ArithmeticError("it overflowed: --dtype float32 has more range"), "it overflowed</p>"),
         (ArithmeticError("It overflowed. Use `--dtype float32`."), "It overflowed.</p>"),
         (RuntimeError("no kernel.\nMore of it"), "Generation failed: no kernel.</p>"),

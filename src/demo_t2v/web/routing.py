@@ -16,6 +16,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.core.messages import quoted
 from demo_t2v.inference.default_model import choose_model, substitute_prompt
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
+from demo_t2v.web.fields import RequestError
 from demo_t2v.web.request import GenerationRequest, Limits
 
 AUTO: Final = "auto"
@@ -45,7 +46,10 @@ def route_request(
     if selection == AUTO:
         model, notes = _choose(request, config)
         if model != DEFAULT_MODEL:
-            request = _transfer_settings(request, limits[DEFAULT_MODEL], limits[model])
+            try:
+                request = _transfer_settings(request, limits[DEFAULT_MODEL], limits[model])
+            except RequestError as error:
+                raise RequestError(f"This prompt needs the model {model}. {error}") from None
     if request.tab == "grid":
         prompt, motion, changes = _substitute_grid(request, model, config)
     else:
