@@ -55,7 +55,8 @@ characters:
       animal, badger, beagle, boxer dog, bulldog, canine, chihuahua, collie, coyote, creature,
       dachshund, dalmatian, dingo, doberman, doge, doggie, doggo, doggy, fox, german shepherd,
       greyhound, hound, husky, hyena, jackal, labrador, mutt, pet, pitbull, poodle, pug, retriever,
-      rottweiler, shiba, snoopy, spaniel, terrier, werewolf, wolf, wolves, perro, chien, hund
+      rottweiler, shiba, snoopy, spaniel, terrier, werewolf, wolf, wolves, perro, chien, hund,
+      bear, grizzly, panda, teddy, teddy bear
   rabbit:
     known: rabbit, bunny, hare
     similar: >-
@@ -72,8 +73,7 @@ characters:
   elephant:
     known: elephant
     similar: >-
-      bear, dumbo, grizzly, hippo, hippopotamus, mammoth, mastodon, panda, rhino, rhinoceros, tapir,
-      teddy, teddy bear
+      dumbo, elefant, hippo, hippopotamus, mammoth, mastodon, rhino, rhinoceros, tapir
   tiger:
     known: tiger
     similar: beast, cheetah, cougar, cub, jaguar, leopard, lion, lioness, panther, puma, simba
@@ -175,7 +175,7 @@ characters:
     known: tree
     similar: >-
       bonsai, bush, daisy, flower, leaf, maple, oak, palm, pine, plant, rose, sapling, sunflower,
-      tulip, willow
+      tulip, willow, autumn leaves
   cactus: {known: "cactus, cacti", similar: "aloe, succulent"}
   umbrella: {known: umbrella, similar: "parachute, parasol"}
   key: {known: key, similar: "coin, hammer, knife, padlock, spoon, sword, wrench"}
@@ -211,7 +211,7 @@ actions:
     known: jump, hop, leap, bounce, skip, jump up and down
     similar: >-
       leapt, backflip, bound, breach, dunk, flip, hurdle, pounce, somersault, spring, vault,
-      move up and down, go up and down
+      move up and down, go up and down, do a backflip, do a flip
   dance:
     known: dance, twirl, groove, do a dance
     similar: >-
@@ -254,7 +254,8 @@ actions:
     similar: >-
       stood, admire, bake, bark, blink, breathe, chew, cook, cry, drink, eat, ate, fish, freeze,
       gaze, grin, growl, halt, hide, hold, howl, hug, idle, kiss, laugh, lick, listen, meow,
-      motionless, paint, parked, pause, purr, roar, scream, shout, think, work, yawn, not move
+      motionless, paint, parked, pause, purr, roar, scream, shout, think, work, yawn,
+      not move, not moving
   turn:
     known: turn, turn around, spin, rotate, spin around, turn round
     similar: spun, pivot, revolve, roll, swirl, swivel, twist, whirl
@@ -316,7 +317,7 @@ scenes:
     fish tank, harbor, lagoon, ocean waves, pond, puddle, reef, sea waves, stream, swimming pool,
     waterfall
   meadow: >-
-    field, grass, meadow, farm, hill, countryside, village, africa, barn, castle, grassland,
+    field, grass, meadow, farm, hill, countryside, village, africa, barn, castle, farmyard, grassland,
     hillside, nature, pasture, plains, prairie, ranch, safari, savanna, savannah, valley, vineyard
   snow: >-
     snow, ice, snowy, antarctica, alaska, arctic, blizzard, frozen, glacier, iceberg, icy,
@@ -345,10 +346,10 @@ modifiers:
   quickly: quickly, fast, very fast, rapidly, at full speed, at high speed, quick, speedily, swiftly
   night: >-
     night, in the dark, under the moon, moonlight, darkness, evening, midnight, moonlit, nighttime,
-    starry, under the stars
+    starry, under the stars, at the moon
   then: then, after that, afterwards, finally, later
   # Phrases that contain a listed word but do not describe the character or its action.
   ignored: >-
     drone view, drone shot, drone footage, camera shake, camera zoom, bird's eye, fish eye, close up,
     up and down, back and forth, up the, up a, down the, down a, up to, dressed up, right now,
-    good looking, unreal engine, living, rolling hills
+    up an, down an, good looking, unreal engine, doing, living, rolling hills

@@ -1,4 +1,4 @@
-"""`demo-t2v generate` without a prompt: asks for one after another, with one start for all."""
+"""Interactive mode of `demo-t2v generate`, which keeps the model loaded between prompts."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from demo_t2v.core.errors import UserError
 if TYPE_CHECKING:
     from demo_t2v.inference.runner import Runner
 
-_NOT_KEPT: Final = ("overwrite", "as_json", "quiet")
-_IN_NAMES: Final = ("seed", "format")
-_SHAPING: Final = (
+_NOT_CARRIED_OVER: Final = ("overwrite", "as_json", "quiet")
+_ALREADY_IN_NAMES: Final = ("seed", "format")
+_INDIRECT_OPTIONS: Final = (
     "model",
     "image",
     "preset",
@@ -34,22 +34,22 @@ _SHAPING: Final = (
     "lora_strength",
     "cache_interval",
 )
-"""Options that shape a video by way of others."""
+"""Options that affect a video but are not marked `shapes_video`."""
 _FLAG: Final = re.compile("[-\u2013\u2014]+[a-z]")
 
 
 def ask_for_prompts(context: Any, settings: InferenceConfig, overwrite: bool) -> None:
-    """Make a video of each line that the user enters, until one is empty.
+    """Generate a video for each line that the user enters, until an empty line.
 
-    Flags of `generate` may follow a prompt. They stay for the next ones, and a line of flags alone
-    makes the last prompt again. `context` is Typer's, of the command.
+    Options of `generate` may follow a prompt and carry over to later prompts. A line with only
+    options repeats the last prompt. `context` is the command's Typer context.
     """
-    with suppress(ImportError):  # keys for the cursor, and earlier lines; not on Windows
+    with suppress(ImportError):  # line editing and history; unavailable on Windows
         import_module("readline")
-    typer.echo("What does the video show? Flags may follow, as in: a frog falls --seed 3")
-    typer.echo("They stay for the next prompts. An empty line ends.")
+    typer.echo("Enter a prompt, optionally followed by options, such as: a dog runs --seed 3")
+    typer.echo("Options carry over to later prompts. Enter an empty line to quit.")
     libraries = Thread(target=import_module, args=("demo_t2v.inference.runner",), daemon=True)
-    libraries.start()  # while the user writes
+    libraries.start()  # import torch while the user types
     first, code = settings, 0
     loaded: dict[str, Runner] = {}
     try:
@@ -57,53 +57,53 @@ def ask_for_prompts(context: Any, settings: InferenceConfig, overwrite: bool) ->
             with progress("starting", None):
                 libraries.join()
             with suppress(SystemExit, typer.Exit), one_line_errors(), counted_warnings():
-                changed = _read(context, line, settings)
+                changed = _parse_line(context, line, settings)
                 if changed.prompt is not None or changed.infer_dataset.csv_path is not None:
-                    _make(changed, overwrite or "--overwrite" in line.split(), loaded, first)
-                settings = changed  # unless it failed
+                    _generate(changed, overwrite or "--overwrite" in line.split(), loaded, first)
+                settings = changed  # not reached if the line failed
     except (EOFError, KeyboardInterrupt) as end:
         typer.echo()
         code = 130 if isinstance(end, KeyboardInterrupt) else 0
-    if libraries.is_alive():  # the interpreter's end may abort an import
+    if libraries.is_alive():  # interpreter shutdown can crash an import in progress
         sys.stdout.flush()
         os._exit(code)
     raise typer.Exit(code)
 
 
-def _read(context: Any, line: str, settings: InferenceConfig) -> InferenceConfig:
-    """The settings of a line, whose flags change those of the line before."""
+def _parse_line(context: Any, line: str, settings: InferenceConfig) -> InferenceConfig:
+    """Apply the prompt and options in `line` to the previous settings."""
     text, words = _split(line)
     options = context.command.make_context(context.info_name, words, context.parent).params
-    words, prompt, config, *_ = map(options.pop, ("words", "prompt", "config", *_NOT_KEPT))
+    words, prompt, config, *_ = map(options.pop, ("words", "prompt", "config", *_NOT_CARRIED_OVER))
     words = [*filter(None, [text]), *(words or [])]
     if options["seed"] is not None:
         context.params["seed"] = options["seed"]
-    elif context.params["seed"] == -1:  # which draws one for each line
+    elif context.params["seed"] == -1:  # sample a new seed for each line
         options["seed"] = -1
     return read_settings(Path(config) if config else settings, words, prompt, options)
 
 
-def _make(
+def _generate(
     settings: InferenceConfig, overwrite: bool, loaded: dict[str, Runner], first: InferenceConfig
 ) -> None:
-    """Make the videos, and name files by what differs from the first settings."""
+    """Generate the videos, labeling their files with the options that differ from `first`."""
     label = "-".join(
         f"{flag(key).removeprefix('--')}-{getattr(settings, key)}"
         for key, (_, option) in inference_options().items()
-        if (option.shapes_video or key in _SHAPING) and key not in _IN_NAMES
+        if (option.shapes_video or key in _INDIRECT_OPTIONS) and key not in _ALREADY_IN_NAMES
         if getattr(settings, key) != getattr(first, key)
     )
     try:
         work = make_videos(settings, overwrite, loaded=loaded, label=label)
     except KeyboardInterrupt:
-        loaded.clear()  # it stopped within a step
+        loaded.clear()  # the pipeline was interrupted mid-step
         raise
     for job in () if work.missing else work.jobs:
         typer.echo(work.folder.shown(work.folder.file(job)))
 
 
 def _split(line: str) -> tuple[str, list[str]]:
-    """The prompt of a line, which needs no quotes, and the words of the flags behind it."""
+    """Split a line into the prompt, which needs no quotes, and the option arguments after it."""
     for word in re.finditer(r"\S+", line):
         is_key_and_value = is_override(word[0]) and is_key(
             word[0].partition("=")[0], InferenceConfig
@@ -118,4 +118,4 @@ def _split(line: str) -> tuple[str, list[str]]:
     try:
         return text, shlex.split(flags)
     except ValueError:
-        raise UserError(f"{flags}: a quote has no end") from None
+        raise UserError(f"Unclosed quote in: {flags}") from None

@@ -30,6 +30,7 @@ class Grammar:
     last_only: Sequence[str] = field(default_factory=list)
     max_actions: int = 1
     default_scene: str = ""
+    shore_scene: str = ""
     night_is_scene: bool = False
     accepts_any_phrase: bool = False
 
@@ -78,6 +79,10 @@ class Grammar:
         """Write a caption. The motions must come from `nearest_motion`."""
         article = "an" if character[0] in "aeiou" and character != "ufo" else "a"
         actions = ", then ".join(map(self._write_motion, motions))
+        on_land = next(iter(self.characters[character])) not in ("swim", "fly")
+        stays_dry = bool(motions) and all(motion.action != "swim" for motion in motions)
+        if scene == "sea" and on_land and stays_dry:
+            scene = self.shore_scene or scene
         place = "" if night and self.night_is_scene else self.scenes.get(scene, "")
         return " ".join(filter(None, (article, character, actions, place, _NIGHT * night)))
 

@@ -15,7 +15,7 @@ from typing import Final
 
 from demo_t2v.conditioning.grammar import Grammar
 from demo_t2v.conditioning.motion_segments import rewrite_segments, segment_texts
-from demo_t2v.conditioning.prompt_parser import Motion, ParsedPrompt, parse_prompt
+from demo_t2v.conditioning.prompt_parser import TRAVEL_ACTIONS, Motion, ParsedPrompt, parse_prompt
 from demo_t2v.conditioning.timeline import MotionPrompt
 from demo_t2v.conditioning.vocabulary import Vocabulary, tokens
 from demo_t2v.core.messages import quoted
@@ -106,6 +106,8 @@ class PromptRewriter:
             problems.append(f"{self.name} shows only one character at a time.")
         actions = grammar.characters[character]
         for motion in (*parsed.motions, *map(Motion, parsed.other_actions)):
+            if motion.action in TRAVEL_ACTIONS and "move" in actions:
+                continue  # the model has one generic way of traveling
             if motion.action not in (*actions, "move"):
                 possible = ", ".join(_ACTION_NAMES.get(name, name) for name in actions)
                 action = _ACTION_NAMES.get(motion.action, motion.action)

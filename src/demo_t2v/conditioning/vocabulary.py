@@ -1,4 +1,4 @@
-"""The words that a model saw in training, and messages about prompts with other words."""
+"""The words that a model was trained on, and warnings for prompts that use other words."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Final, Self
 
+from demo_t2v.conditioning.lexicon import look_up
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import quoted
@@ -22,40 +23,51 @@ _log = logging.getLogger(__name__)
 
 FILE: Final = "vocabulary.json"
 MAX_WORDS: Final = 2000
-"""A model that saw more words gets no list: it may also know words that it never saw."""
+"""A model trained on more words than this gets no vocabulary, because it may generalize."""
 MAX_PROMPTS: Final = 600
-_SHOWN: Final = 8
-_LINES: Final = 5
-"""Largest number of lines about the prompts of one list."""
+_MAX_WORDS_SHOWN: Final = 8
+_MAX_WARNINGS: Final = 5
+"""Maximum number of warnings about individual prompts."""
 _TOKEN: Final = re.compile(r"[^\W\d_]+(?:['\u2019][^\W\d_]+)?|\d+|[^\s\w!-/:-@\[-`{-~]")
-"""A word, a number, or a symbol that is no punctuation, such as an emoji."""
-_GRAMMAR: Final = frozenset(("a", "an", "the", "and", "at", "in", "of", "on", "to"))
-"""Words that say nothing about what a prompt shows."""
+"""Matches a word, a number, or a symbol other than punctuation, such as an emoji."""
+_STOP_WORDS: Final = frozenset(("a", "an", "the", "and", "at", "in", "of", "on", "to"))
+"""Words that carry no information about the content of a prompt."""
 
 
 class VocabularyError(UserError):
-    """A file that is no vocabulary; the message is one line."""
+    """Raised for an invalid vocabulary file."""
 
 
 @dataclass(frozen=True)
 class Vocabulary:
-    """Words in lower case, and prompts that the model knows.
+    """The words and example prompts that a model was trained on.
 
-    `similar` has a known word for some unknown ones, such as `pig` for `puppy`. `parts` are the
-    parts of a known prompt in their order, such as things, motions and places, each with all of its
-    wordings; the first one stands for none.
+    Attributes:
+        words: The known words in lowercase.
+        prompts: Example training captions.
+        similar: Known replacements for some other words, such as `pig` for `puppy`.
+        parts: The slots of a caption in order, such as object, motion and scene. Each slot lists
+            its wordings, and the first one is the default.
     """
 
     words: Sequence[str]
     prompts: Sequence[str]
     similar: Mapping[str, str] = field(default_factory=dict)
     note: str = ""
-    """A sentence with advice for other prompts."""
+    """Advice that is appended to warnings."""
     parts: Sequence[Sequence[str]] = field(default_factory=list)
 
     @classmethod
     def of(cls, captions: Iterable[str], similar: Mapping[str, str] | None = None) -> Self | None:
-        """The vocabulary of a training's captions; None for more than `MAX_WORDS` words."""
+        """Build a vocabulary from training captions.
+
+        Args:
+            captions: The captions.
+            similar: Known replacements for other words.
+
+        Returns:
+            The vocabulary, or None if the captions have more than `MAX_WORDS` distinct words.
+        """
         words: dict[str, None] = {}
         prompts: dict[str, None] = {}
         for caption in captions:
@@ -67,7 +79,7 @@ class Vocabulary:
         return cls(sorted(words), list(prompts), similar or {})
 
     def join(self, other: Vocabulary) -> Vocabulary:
-        """The words and prompts of both; those of `other` come first."""
+        """Return the union with `other`, whose prompts come first and whose note is kept."""
         prompts = dict.fromkeys([*other.prompts, *self.prompts])
         return replace(
             self,
@@ -78,7 +90,17 @@ class Vocabulary:
 
     @classmethod
     def read(cls, folder: Path) -> Self | None:
-        """The vocabulary in a model folder, if it has one. Raises VocabularyError."""
+        """Read the vocabulary of a model.
+
+        Args:
+            folder: The model folder.
+
+        Returns:
+            The vocabulary, or None if the folder has none.
+
+        Raises:
+            VocabularyError: If the file is invalid.
+        """
         file = folder / FILE
         if not file.is_file():
             return None
@@ -86,10 +108,10 @@ class Vocabulary:
             entries: dict[str, Any] = json.loads(file.read_text(encoding="utf-8"))
             return cls(**entries)
         except (OSError, ValueError, TypeError) as error:
-            raise VocabularyError(f"{file}: is no vocabulary ({error})") from None
+            raise VocabularyError(f"{file} is not a valid vocabulary file: {error}") from None
 
     def write(self, folder: Path) -> None:
-        """Write the file of a model folder. Raises OSError."""
+        """Write the vocabulary to `vocabulary.json` in the model folder `folder`."""
         text = json.dumps(asdict(self), indent=1, ensure_ascii=False) + "\n"
         with atomic_write(folder / FILE) as partial:
             partial.write_text(text, encoding="utf-8")
@@ -100,92 +122,108 @@ class Vocabulary:
 
     @cached_property
     def _known_texts(self) -> dict[str, set[str]]:
-        """The words of each known prompt and of each part."""
+        """The set of words in each known prompt and each wording of `parts`."""
         return {text: set(tokens(text)) for text in chain(self.prompts, *self.parts)}
 
     @cached_property
-    def _clips(self) -> list[list[str]]:
-        """The words of each clip in the first of `parts`: a figure, then what it does.
+    def _subject_actions(self) -> list[list[str]]:
+        """The words of each wording in the first slot: a character, followed by its action.
 
-        Figures that all do the same stand alone.
+        If all characters share the same actions, the slot holds only the character.
         """
         texts = self.parts[0] if self.parts else ()
-        clips = ([word for word in tokens(text) if word not in _GRAMMAR] for text in texts)
+        clips = ([word for word in tokens(text) if word not in _STOP_WORDS] for text in texts)
         return [clip for clip in clips if clip]
 
     def unknown(self, prompt: str) -> list[str]:
-        """The words and symbols of a prompt that the model never saw, in their order."""
+        """Return the words and symbols in `prompt` that are not in the vocabulary, in order."""
         return [word for word in dict.fromkeys(tokens(prompt)) if word not in self._words]
 
     def nearest(self, prompt: str) -> tuple[str, bool]:
-        """The known prompt that shares most with a prompt, and whether it shares any word.
+        """Find the known prompt that is most similar to `prompt`.
 
-        It is one of `prompts`, or put together from `parts`. Figures count most, then rare words;
-        articles and the like do not count.
+        Candidates are the stored `prompts` and combinations of `parts`. Characters carry the most
+        weight, followed by rare words. Stop words are ignored.
+
+        Args:
+            prompt: Any text.
+
+        Returns:
+            The known prompt, and whether it has any word in common with `prompt`.
         """
-        figures = {clip[0] for clip in self._clips}
+        characters = {clip[0] for clip in self._subject_actions}
         counts = Counter(chain(*self._known_texts.values()))
-        wanted = {word for token in tokens(prompt) for word in self._known(token)} - _GRAMMAR
+        wanted = {word for token in tokens(prompt) for word in self._known(token)} - _STOP_WORDS
 
-        def likeness(text: str) -> float:
+        def similarity(text: str) -> float:
             words = self._known_texts.get(text) or set(tokens(text))
-            return sum((1 + 9 * (word in figures)) / counts[word] for word in wanted & words)
+            return sum((1 + 9 * (word in characters)) / counts[word] for word in wanted & words)
 
-        parts = [max(wordings, key=likeness) for wordings in self.parts]
+        parts = [max(wordings, key=similarity) for wordings in self.parts]
         composed = [" ".join(filter(None, parts))] if parts else []
-        best = max([*composed, *self.prompts], key=likeness, default="")
-        return best, likeness(best) > 0
+        best = max([*composed, *self.prompts], key=similarity, default="")
+        return best, similarity(best) > 0
 
     def _known(self, token: str) -> Iterator[str]:
-        """Known words for a word, such as `frog's`, or for the name of a symbol."""
+        """Yield known equivalents of a word such as `frog's`, or of an emoji's name."""
         names = re.findall(r"\w+", token) or unicodedata.name(token, "").lower().split()
         for name in names:
             singular = name.removesuffix("s")
             if not any(singular in words for words in self._known_texts.values()):
                 singular = self.similar.get(name) or self.similar.get(singular) or singular
+            if singular not in self._words and (character := look_up((name,)).get("character")):
+                singular = character.concept
             yield from tokens(singular)
             yield name
 
     def apart(self, prompt: str) -> list[str]:
-        """Known words that no clip shows together: two figures, or one and what it cannot do."""
+        """Return known words that never occur together in training.
+
+        These are two characters, or a character and an action that it cannot perform.
+        """
         wanted = {word for token in tokens(prompt) for word in self._known(token)}
-        figures = {clip[0] for clip in self._clips} & wanted
-        done = {word for clip in self._clips if clip[0] in figures for word in clip[1:]}
-        others = {word for clip in self._clips for word in clip[1:]} & wanted - done
-        fits = not figures or (len(figures) == 1 and not others)
-        return [] if fits else [*sorted(figures), *sorted(others)]
+        characters = {clip[0] for clip in self._subject_actions} & wanted
+        possible = {
+            word for clip in self._subject_actions if clip[0] in characters for word in clip[1:]
+        }
+        others = {word for clip in self._subject_actions for word in clip[1:]} & wanted - possible
+        fits = not characters or (len(characters) == 1 and not others)
+        return [] if fits else [*sorted(characters), *sorted(others)]
 
     def describe(self, prompt: str) -> str:
-        """One line about what the model does not know of a prompt; empty where it knows all."""
+        """Return a warning about the unfamiliar parts of `prompt`, or an empty string."""
         unknown, apart = self.unknown(prompt), self.apart(prompt)
         if not prompt.strip() or (not unknown and not apart and tokens(prompt)):
             return ""
-        shown = ", ".join(unknown[:_SHOWN]) + " and others" * (len(unknown) > _SHOWN)
-        what = f"never saw: {shown}" if unknown else "finds no word in the prompt"
-        if apart and not unknown:
-            what = f"never saw together: {', '.join(apart)}"
+        shown = ", ".join(unknown[:_MAX_WORDS_SHOWN]) + ", ..." * (len(unknown) > _MAX_WORDS_SHOWN)
+        if unknown:
+            problem = f"The model was not trained on these words: {shown}."
+        elif apart:
+            problem = f"The model was not trained on this combination: {', '.join(apart)}."
+        else:
+            problem = "The prompt contains no words."
         known, is_near = self.nearest(prompt)
-        near = "the nearest prompt that it knows is" if is_near else "it knows prompts such as"
-        return f"the model {what}; {near} {quoted(known)}. {self.note}".rstrip(" ")
+        suggestion = "The closest known prompt is" if is_near else "Try a prompt such as"
+        return f"{problem} {suggestion} {quoted(known)}. {self.note}".rstrip(" ")
 
     @cached_property
     def _logged(self) -> set[str]:
-        """The unknown words in the lines of `warn` until now."""
+        """The unknown words that `warn` has already reported."""
         return set()
 
     def warn(self, prompts: Iterable[str]) -> None:
-        """Log `describe` for each prompt; of a long list, for the first ones."""
+        """Log the result of `describe` for each prompt, up to a small number of warnings."""
         for prompt in prompts:
-            if len(self._logged) > _LINES:
+            if len(self._logged) > _MAX_WARNINGS:
                 return
             line = self.describe(prompt)
             unknown = " ".join(self.unknown(prompt) or self.apart(prompt))
             if line and unknown not in self._logged:
                 self._logged.add(unknown)
-                more = "other prompts have words that the model never saw, too"
-                _log.warning("%s", line if len(self._logged) <= _LINES else more)
+                more = "More prompts contain words that the model was not trained on."
+                _log.warning("%s", line if len(self._logged) <= _MAX_WARNINGS else more)
 
 
 def tokens(text: str) -> list[str]:
-    """The words and symbols of a text in lower case."""
+    """Split a text into lowercase words and symbols."""
     return _TOKEN.findall(text.lower())

@@ -38,7 +38,7 @@ def warn_about_size(model: ModelInfo, config: ResolvedConfig) -> None:
     if (config.height, config.width) != (side, side):
         log_once(
             f"{name} was trained only at {side}x{side}. At {config.width}x{config.height}, the "
-            "character may be distorted, repeated or missing."
+            "video may be unrecognizable. Remove --height and --width for a usable result."
         )
     if config.num_frames > frames:
         log_once(
@@ -47,7 +47,7 @@ def warn_about_size(model: ModelInfo, config: ResolvedConfig) -> None:
             "works best."
         )
     elif config.num_frames < frames:
-        log_once(f"{name} was trained on {frames} frames. Shorter videos may be distorted.")
+        log_once(f"{name} was trained on {frames} frames. Shorter videos may cut the motion off.")
 
 
 def express_speed_in_words(

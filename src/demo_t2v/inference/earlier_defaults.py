@@ -1,7 +1,7 @@
-"""An output folder goes on with the default settings with which it was begun.
+"""Resume an output folder with the defaults that it was started with.
 
-Before there was the option `flow_shift`, Wan and LTX-Video had an empty negative prompt, the flow
-shift of the model's scheduler, and for some models other steps and guidance.
+Before the `flow_shift` option existed, Wan and LTX-Video used an empty negative prompt and the flow
+shift of the model's scheduler. Some models also had different default steps and guidance scales.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.model_zoo.model import ModelInfo
 
 FLOW_SHIFT = "flow_shift"
-"""The option that the settings of earlier videos lack."""
+"""The setting whose absence identifies a manifest record as old."""
 
 
 def is_earlier(folder: OutputFolder, config: InferenceConfig) -> bool:
-    """Whether a folder has videos of its model from before, and no option asks for others."""
+    """Return True if the folder has old videos from this model and `flow_shift` is not set."""
     if config.flow_shift is not None:
         return False
     return any(
@@ -31,7 +31,7 @@ def is_earlier(folder: OutputFolder, config: InferenceConfig) -> bool:
 def with_earlier_defaults(
     complete: ResolvedConfig, model: ModelInfo, config: InferenceConfig
 ) -> ResolvedConfig:
-    """A complete configuration with the former defaults, where `config` has no value."""
+    """Return `complete` with the old defaults for the options that `config` leaves unset."""
     steps = 40 if model.index.get("boundary_ratio") else 50
     earlier = {
         "num_inference_steps": round(complete.num_inference_steps * steps / model.defaults.steps),
@@ -40,7 +40,7 @@ def with_earlier_defaults(
     }
     changes = {key: value for key, value in earlier.items() if getattr(config, key) is None}
     log_once(
-        f"{config.out}: goes on with the flow shift and the negative prompt of its videos, which "
-        "were made before those were the published ones; another --out has these"
+        f"{config.out} was started with older defaults, so its flow shift and negative prompt are "
+        "kept. Use a new --out folder to get the official defaults."
     )
     return complete.model_copy(update={**changes, FLOW_SHIFT: None})

@@ -1,4 +1,4 @@
-"""The output folder of a command: on this machine, or in a bucket."""
+"""Open an output folder on the local disk or in remote storage."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from demo_t2v.inference.outputs import OutputFolder
 def open_folder(
     location: str, model: str, settings: Mapping[str, Any], model_hash: str
 ) -> OutputFolder:
-    """The folder at a path, or at an URL such as `s3://bucket/videos`. Raises UserError."""
+    """Open the folder at a path or at a URL such as `s3://bucket/videos`. Raises UserError."""
     if "://" not in location:
         return OutputFolder(Path(location), model, settings, model_hash)
-    from demo_t2v.inference.storage import RemoteFolder
+    from demo_t2v.inference.storage import RemoteFolder  # imports fsspec
 
     return RemoteFolder.open(location, model, settings, model_hash)

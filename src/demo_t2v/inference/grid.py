@@ -1,8 +1,8 @@
-"""Grids of videos: each content prompt with each motion prompt.
+"""Grids that combine every content prompt with every motion prompt.
 
-DEMO (arXiv 2410.24219) conditions on content and motion by two encoders, so the motion of one
-prompt can be combined with the content of another. In a grid, a column has one content prompt and
-one seed, and a row has one motion prompt or timeline.
+DEMO (arXiv 2410.24219) encodes content and motion separately, so the motion of one prompt can be
+combined with the content of another. Each column of a grid has one content prompt and one seed, and
+each row has one motion prompt or timeline.
 """
 
 from __future__ import annotations
@@ -36,34 +36,35 @@ from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.prompt_files import read_prompts
 
 MAX_SIDE: Final = 32
-"""The most rows, and the most columns."""
+"""Maximum number of rows, and of columns."""
 SHEET: Final = "grid"
-"""Name of the contact sheet in the folder of its videos, without the seed and the ending."""
+"""File name of the contact sheet, without the seed and the extension."""
 
 
 @dataclass(frozen=True)
 class Grid:
-    """Content prompts and motion prompts, each with its id.
+    """The content prompts and motion prompts of a grid, each with an id.
 
-    Raises UserError for more than MAX_SIDE of either.
+    Raises:
+        UserError: If there are more than `MAX_SIDE` rows or columns.
     """
 
     columns: Sequence[tuple[str, ...]]
-    """(id, content prompt)."""
+    """Pairs of id and content prompt."""
     rows: Sequence[tuple[str, str]]
-    """(id, motion prompt or timeline as one text)."""
+    """Pairs of id and motion prompt or timeline."""
 
     def __post_init__(self) -> None:
         if max(len(self.rows), len(self.columns)) > MAX_SIDE:
             raise UserError(
-                f"grid: {len(self.rows)} motion prompts by {len(self.columns)} content prompts; "
-                f"at most {MAX_SIDE} of each"
+                f"A grid can have at most {MAX_SIDE} rows and {MAX_SIDE} columns, but got "
+                f"{len(self.rows)} motion prompts and {len(self.columns)} content prompts."
             )
 
     def jobs(self, seed: int, config: InferenceConfig | None = None) -> list[Job]:
-        """The videos, row by row.
+        """Return the jobs row by row.
 
-        A column's seed is the one that `make_jobs` gives its id and content prompt.
+        Each column uses the seed that `make_jobs` derives from its id.
         """
         columns = make_jobs(self.columns, 1, seed, config)
         return [
@@ -74,10 +75,10 @@ class Grid:
 
 
 def read_grid(contents: Sequence[str], motions: Sequence[str]) -> Grid:
-    """A grid from two lists, each of which is one file of prompts, or texts.
+    """Build a grid from two lists, each holding either prompts or the path of one prompt file.
 
-    Files are those of `read_prompts`. The rows take the column `motion`, and `prompt` where it is
-    empty. Raises UserError.
+    Files are read with `read_prompts`. The rows use a file's `motion` column, falling back to
+    `prompt` for empty cells. Raises UserError.
     """
     columns = [row.without_motion for row in _read(contents, "content")]
     rows = [(name, motion[-1]) for name, *motion in _read(motions, "motion")]
@@ -85,16 +86,19 @@ def read_grid(contents: Sequence[str], motions: Sequence[str]) -> Grid:
 
 
 def _read(values: Sequence[str], option: str) -> list[PromptRow]:
-    """Rows (id, prompt) or (id, prompt, motion) of a file, or of texts with their numbers as id.
+    """Read a prompt file, or number the given prompts.
 
-    A value that begins with a space is a text.
+    A value with a leading space is always a prompt, even if it looks like a file name.
     """
     files = [text for text in values if text[:1] != " " and Path(text).suffix.lower() in FILES]
     if len(values) == 1 and (files or values[0] == str(STANDARD_INPUT)):
         return read_prompts(Path(values[0]))
     for text in files:
         if len(text.split()) == 1:
-            raise UserError(f"--{option} {text}: is a file; give it alone, or texts without files")
+            raise UserError(
+                f"--{option} {text} is a prompt file and cannot be combined with other "
+                f"--{option} values."
+            )
     return [
         PromptRow((str(number), check_prompt(text, f"--{option} {number}")))
         for number, text in enumerate(values, start=1)
@@ -102,7 +106,7 @@ def _read(values: Sequence[str], option: str) -> list[PromptRow]:
 
 
 def sheet_file(folder: OutputFolder, jobs: Sequence[Job]) -> Path:
-    """The contact sheet beside its videos; its name has a seed if their names have one."""
+    """Return the path of the contact sheet. The name includes the seed if the video names do."""
     kind, end = folder.settings["format"], f"-seed-{folder.settings.get('seed')}"
     has_seed = folder.file(jobs[0]).name.removesuffix(f".{kind}").endswith(end)
     name = SHEET + end * has_seed
@@ -115,40 +119,43 @@ def keep_sheet(
     write: Callable[[OutputFolder, Sequence[Job]], Path],
     overwrite: bool = False,
 ) -> Path:
-    """Make the contact sheet of a grid, and keep those of other grids unless `overwrite`.
+    """Write a grid's contact sheet without replacing that of another grid, unless `overwrite`.
 
-    `write` writes it to its `sheet_file`, as `video_grid.write_sheet`. If another grid has this
-    name, the new one has a hash in it. Raises OSError.
+    `write` must save the sheet to `sheet_file`, as `video_grid.write_sheet` does. If a different
+    sheet already has that name, a hash is appended to the new name. Raises OSError.
     """
     file = sheet_file(folder, jobs)
     with temporary_path(file, unique_suffix()) as scratch:
         scratch.mkdir()
         videos = {job: f"../{folder.file(job).name}" for job in jobs}
-        made = write(replace(folder, path=scratch, names=videos), jobs)
-        sha256 = digest(made, FRAMES)
+        sheet = write(replace(folder, path=scratch, names=videos), jobs)
+        sha256 = digest(sheet, FRAMES)
         if overwrite or (file.is_dir() and not any(file.glob(FRAMES))):
-            rename(made, file, FRAMES)
-        elif not rename_to_new(made, file) and digest(file, FRAMES) != sha256:
+            rename(sheet, file, FRAMES)
+        elif not rename_to_new(sheet, file) and digest(file, FRAMES) != sha256:
             file = file.with_stem(f"{file.stem}-{sha256[:8]}")
-            rename(made, file, FRAMES)
+            rename(sheet, file, FRAMES)
     return file
 
 
 def is_sheet(name: str) -> bool:
-    """Whether `keep_sheet` gives a contact sheet this name."""
+    """Return True if `name` is a file name that `keep_sheet` can produce."""
     return re.fullmatch(rf"{SHEET}(-seed-\d+)?(-[0-9a-f]{{8}})?(\.\w+)?", name) is not None
 
 
 def check_grid(config: InferenceConfig) -> None:
-    """Raise ConfigError for options that a grid cannot have, and name those without effect."""
+    """Raise ConfigError for options that a grid does not support, and warn about ignored ones."""
     if config.motion or config.motion_prompt is not None:
-        raise ConfigError("motion, motion_prompt: the rows of a grid have them; remove the key")
+        raise ConfigError(
+            "A grid takes its motion prompts from --motion. Remove the `motion` or "
+            "`motion_prompt` config key."
+        )
     if "://" in config.out:
-        raise ConfigError(f"out: {config.out}: a grid needs a folder of this machine")
+        raise ConfigError(f"A grid needs a local output folder, but got {config.out}.")
     given = {
         "prompt": config.prompt is not None,
         "prompts": config.infer_dataset.csv_path is not None,
         "repeat": config.infer_dataset.repeat_times > 1,
     }
-    if idle := ", ".join(key for key, is_given in given.items() if is_given):
-        log_once(f"{idle}: no effect on a grid: it has one video for each --content and --motion")
+    if ignored := ", ".join(key for key, is_given in given.items() if is_given):
+        log_once(f"Ignoring {ignored}: a grid has one video for each --content and --motion.")

@@ -1,4 +1,4 @@
-"""Prompts from files, and jobs: one video each, with a seed of its own."""
+"""Jobs, each describing one video with its own seed, and their results."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ if TYPE_CHECKING:
 
 STANDARD_INPUT: Final = Path("-")
 FILES: Final = (*sorted(TABLES), ".md", ".txt")
-"""Endings of files of prompts. A prompt does not end so."""
+"""Extensions of prompt files. A value that ends in one of them is not treated as a prompt."""
 
-_HALF: Final = re.compile("[\ud800-\udfff]")
-"""Half of a character, as UTF-16 has them."""
+_SURROGATE: Final = re.compile("[\ud800-\udfff]")
+"""Matches a lone UTF-16 surrogate, which cannot be encoded."""
 
 Outcome = Literal["made", "failed"]
 Texts = tuple[str, str | None, str | None, str | None]
@@ -37,12 +37,22 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Job:
-    """One video to be made. `repeat` counts from 0; `seed` is this sample's own.
+    """One video to generate.
 
-    `motion` is its motion prompt or timeline as one text (None: the prompt). `negative_prompt` is
-    the model's own if it is None. `row_seed` is the seed in a row of a file, of which `seed` is
-    made. `image` is the path of the picture that the video starts from, and `image_hash` its hash.
-    `size` is the video's height and width in pixels (None: those of the configuration).
+    Attributes:
+        id: The id of the prompt, which starts the file name.
+        prompt: The content prompt as the user typed it.
+        repeat: The index of this sample among those of the prompt, starting at 0.
+        seed: The seed of this sample.
+        motion: The motion prompt or timeline as one string, or None to use `prompt`.
+        negative_prompt: The negative prompt, or None for the model's default.
+        row_seed: The seed given in the prompt file, from which `seed` was derived.
+        speed: The requested speed, such as `1.4x`.
+        image: The path of the conditioning image for image-to-video.
+        image_hash: The hash of that image.
+        size: Height and width in pixels, or None for the configured size.
+        substitute: The content prompt that the model gets instead of `prompt`, if any.
+        substitute_motion: The motion prompt that the model gets instead of `motion`, if any.
     """
 
     id: str
@@ -77,21 +87,21 @@ class Job:
 
     @property
     def texts(self) -> Texts:
-        """What the text encoders read depends on these."""
+        """The fields that determine the input of the text encoders."""
         job = self.effective
         return job.prompt, job.motion, job.negative_prompt, job.speed
 
     @property
     def entry(self) -> dict[str, Any]:
-        """Its fields, for the manifest."""
+        """The non-empty fields, as stored in the manifest."""
         return {key: value for key, value in asdict(self).items() if value not in ("", None)}
 
 
 @dataclass(frozen=True)
 class Video:
-    """A finished video: RGB frames (F, H, W, 3).
+    """A generated video with RGB frames of shape (F, H, W, 3).
 
-    `seconds` are those of its batch, divided by the number of videos.
+    `seconds` is the time for its batch divided by the batch size.
     """
 
     job: Job
@@ -101,36 +111,36 @@ class Video:
 
 @dataclass(frozen=True)
 class Failure:
-    """A job that cannot be done, and why."""
+    """A job that failed, and the error."""
 
     job: Job
     error: Exception
 
     @property
     def entry(self) -> dict[str, Any]:
-        """The job's fields and the `reason`, as one line of text."""
+        """The job's fields plus a single-line `reason`."""
         reason = " ".join(str(self.error).split()) or type(self.error).__name__
         return {**self.job.entry, "reason": reason}
 
 
 def describe(job: Mapping[str, Any]) -> str:
-    """A job in a message: id, repeat, and the beginning of the prompt."""
+    """Format a job's id, repeat and the start of its prompt for a message."""
     return f"id {quoted(job['id'])}, repeat {job['repeat']} ({quoted(job['prompt'][:60])})"
 
 
 def split_batches(items: Sequence[Item], size: int) -> list[Sequence[Item]]:
-    """The items in batches of `size`; the last batch has the rest."""
+    """Split `items` into batches of `size`. The last batch may be smaller."""
     return [items[start : start + size] for start in range(0, len(items), size)]
 
 
 def batches_of_one_size(jobs: Sequence[Job], size: int) -> list[Sequence[Job]]:
-    """The jobs in batches of at most `size`, whose videos can be made together."""
+    """Split jobs into batches of at most `size` that agree in resolution and use of an image."""
     groups = groupby(jobs, lambda job: (job.size, job.image is None))
     return [batch for _, group in groups for batch in split_batches([*group], size)]
 
 
 class PromptRow(tuple[str, ...]):
-    """(id, prompt) or (id, prompt, motion), with the seed and what else the row has."""
+    """An (id, prompt) or (id, prompt, motion) tuple, with the other columns as attributes."""
 
     seed: int | None
     negative_prompt: str | None
@@ -149,29 +159,31 @@ class PromptRow(tuple[str, ...]):
 
     @property
     def without_motion(self) -> Self:
-        """The row without its motion prompt."""
+        """A copy of the row without its motion prompt."""
         return type(self)(self[:2], self.seed, self.negative_prompt, self.image)
 
 
-def check_prompt(prompt: str, where: str = "the prompt") -> str:
-    """The prompt without outer spaces. Raises UserError if it is empty, too long or invalid."""
+def check_prompt(prompt: str, where: str = "The prompt") -> str:
+    """Return the stripped prompt. Raises UserError if it is empty, too long or invalid."""
     prompt = prompt.strip()
     if not prompt:
-        raise UserError(f"{where} is empty; write what the video shows")
+        raise UserError(f"{where} is empty. Describe what the video should show.")
     check_text(prompt, where)
     return prompt
 
 
 def check_text(text: str, where: str, longest: int = MAX_PROMPT_LENGTH) -> None:
-    """Raise UserError for a text that is too long or has half a character."""
+    """Raise UserError if `text` is too long or is not valid Unicode."""
     if len(text) > longest:
-        raise UserError(f"{where} has {len(text):,} characters; write at most {longest:,}")
-    if broken := _HALF.search(text):
-        raise UserError(f"{where} has half a character at position {broken.start() + 1}")
+        raise UserError(f"{where} has {len(text):,} characters, but the limit is {longest:,}.")
+    if broken := _SURROGATE.search(text):
+        raise UserError(
+            f"{where} contains an unpaired Unicode surrogate at position {broken.start() + 1}."
+        )
 
 
 def video_seed(seed: int, name: str, repeat: int) -> int:
-    """The seed of one sample, in [0, 2^48). It depends on these arguments only."""
+    """Derive the seed of one sample, in [0, 2^48), from these arguments alone."""
     digest = hashlib.sha256(f"{seed}/{repeat}/{name}".encode("utf-8", "surrogatepass")).digest()
     return int.from_bytes(digest[:6], "big")
 
@@ -182,36 +194,48 @@ def make_jobs(
     seed: int,
     config: InferenceConfig | None = None,
 ) -> list[Job]:
-    """`repeat` jobs for each (id, prompt) or (id, prompt, motion).
+    """Create the jobs for a list of prompts.
 
-    Their seeds come from `seed`, or from the one that a `PromptRow` has. `config` has their speed,
-    and motion prompt, negative prompt and picture of rows without one. Raises UserError for more
-    than `MAX_VIDEOS`, and for a configuration with two motion prompts.
+    Args:
+        prompts: (id, prompt) or (id, prompt, motion) tuples, or `PromptRow`s.
+        repeat: The number of videos per prompt.
+        seed: The seed from which each job's seed is derived, unless its row has one.
+        config: Supplies the speed, and the motion prompt, negative prompt and image for rows that
+            have none.
+
+    Returns:
+        `repeat` jobs for each prompt, in order.
+
+    Raises:
+        UserError: If there are more than `MAX_VIDEOS` jobs, or `config` sets both `motion` and
+            `motion_prompt`.
     """
     config = config or InferenceConfig()
     if config.motion and config.motion_prompt is not None:
-        raise ConfigError("motion and motion_prompt are both given: give one of them")
-    usual_motion = motion_text(config.motion, config.motion_prompt)
+        raise ConfigError("--motion and --motion-prompt cannot be combined. Remove one of them.")
+    default_motion = motion_text(config.motion, config.motion_prompt)
     prompts = [*prompts]
     if len(prompts) * repeat > MAX_VIDEOS:
-        problem = f"{len(prompts):,} prompts with {repeat:,} videos each are too many"
-        raise UserError(f"{problem}; make at most {MAX_VIDEOS:,} videos at a time")
+        raise UserError(
+            f"{len(prompts):,} prompts with {repeat:,} videos each exceed the limit of "
+            f"{MAX_VIDEOS:,} videos per command. Split the prompt file or lower --repeat."
+        )
     jobs = []
     for row in prompts:
         row = row if isinstance(row, PromptRow) else PromptRow(row)
         name, prompt, motion = (*row, "")[:3]
-        first = seed if row.seed is None else row.seed
-        motion = motion or usual_motion
+        base_seed = seed if row.seed is None else row.seed
+        motion = motion or default_motion
         negative = row.negative_prompt or config.negative_prompt
         for index in range(repeat):
-            drawn = video_seed(first, name, index)
+            job_seed = video_seed(base_seed, name, index)
             texts = motion, negative, row.seed, config.speed, row.image or config.image
-            jobs.append(Job(name, prompt, index, drawn, *texts))
+            jobs.append(Job(name, prompt, index, job_seed, *texts))
     return jobs
 
 
 def motion_text(motion: Sequence[str] | None, motion_prompt: str | None) -> str | None:
-    """The motion prompt of a configuration's `motion` or `motion_prompt` as one text."""
+    """Combine the `motion` and `motion_prompt` options into one string."""
     if not motion:
         return motion_prompt
     return motion[0] if len(motion) == 1 else json.dumps(motion, ensure_ascii=False)

@@ -1,6 +1,6 @@
-"""The manifest of an output folder: one JSON object a line for each finished file.
+"""The manifest of an output folder: a JSON Lines file with one record per finished video.
 
-The last line about a file counts. A line that a crash tore counts for nothing.
+If a file has several records, the last one applies. Lines truncated by a crash are ignored.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from demo_t2v.config import InferenceConfig, canonical_keys
 from demo_t2v.config.inference import video_settings
 
 MANIFEST: Final = "manifest.jsonl"
-_FILE: Final = re.compile(rb'"file": ?"([^"\\]+)"')  # a quote within a text has a backslash
+_FILE: Final = re.compile(rb'"file": ?"([^"\\]+)"')  # quotes inside strings are escaped
 
 
 class Manifest:
-    """Reads single entries of a manifest; only the positions of its lines are in memory."""
+    """Reads manifest records on demand, keeping only their offsets in memory."""
 
     def __init__(self, stream: BinaryIO) -> None:
         self._stream = stream
@@ -34,7 +34,7 @@ class Manifest:
             position += len(line)
 
     def entry(self, file: str) -> dict[str, Any] | None:
-        """The last complete entry on a file, None without one."""
+        """Return the last complete record for `file`, or None."""
         for position in reversed(self._positions.get(file.encode(), ())):
             self._stream.seek(position)
             entry = _parse(self._stream.readline())
@@ -43,13 +43,13 @@ class Manifest:
         return None
 
     def entries(self) -> Iterator[dict[str, Any]]:
-        """The last complete entry on each file."""
+        """Yield the last complete record for each file."""
         return filter(None, (self.entry(file.decode(errors="replace")) for file in self._positions))
 
 
 @contextmanager
 def open_manifest(folder: Path) -> Iterator[Manifest]:
-    """The manifest of a folder, empty without one. Raises OSError."""
+    """Open the manifest of a folder. A missing manifest reads as empty. Raises OSError."""
     try:
         stream: BinaryIO = (folder / MANIFEST).open("rb")
     except (FileNotFoundError, NotADirectoryError):
@@ -59,7 +59,7 @@ def open_manifest(folder: Path) -> Iterator[Manifest]:
 
 
 def read_manifest(folder: Path) -> dict[str, dict[str, Any]]:
-    """The last entry on each file of `folder`, by file name. Raises OSError."""
+    """Return the last record for each file in `folder`, keyed by file name. Raises OSError."""
     try:
         stream = (folder / MANIFEST).open("rb")
     except (FileNotFoundError, NotADirectoryError):
@@ -69,7 +69,7 @@ def read_manifest(folder: Path) -> dict[str, dict[str, Any]]:
 
 
 def _parse(line: bytes) -> dict[str, Any] | None:
-    """The entry of a line; None for a line that is no complete one."""
+    """Parse one line, or return None if it is not a complete record."""
     try:
         entry = json.loads(line)
     except ValueError:
@@ -78,17 +78,17 @@ def _parse(line: bytes) -> dict[str, Any] | None:
 
 
 def settings_of(entry: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The settings of a manifest's entry by their canonical names.
+    """Return a record's settings under their canonical names.
 
-    An option that did not exist when the video was made has its default.
+    Options that were added after the video was generated get their default values.
     """
     settings = entry.get("settings")
-    if not isinstance(settings, dict):  # beside the job's own facts, among them its seed
+    if not isinstance(settings, dict):  # old records mix settings with job fields such as seed
         settings = {key: value for key, value in entry.items() if key != "seed"}
     return _by_canonical_names(json.dumps(settings))
 
 
-@lru_cache(maxsize=32)  # the videos of a run have the same ones
+@lru_cache(maxsize=32)  # all videos of a run share their settings
 def _by_canonical_names(settings: str) -> Mapping[str, Any]:
     defaults = video_settings(InferenceConfig())
     return defaults | canonical_keys(json.loads(settings), InferenceConfig)[0]

@@ -1,18 +1,19 @@
-"""Output folders: the names of the videos, and the videos that are missing.
+"""Output folders: name the videos and determine which ones are missing.
 
-An output folder has `<id>-<slug of prompt>-<repeat>.<format>` and `manifest.jsonl`, to which one
-JSON object a line is appended for each finished file.
+An output folder contains videos named `<id>-<slug of prompt>-<repeat>.<format>` and a
+`manifest.jsonl`, to which one record is appended per finished video.
 
-The last line about a file says how it was made. A video is finished if its file has the hash of
-this line, and if prompt, seed, model and settings are the same. Finished videos are not made again.
-Damaged files are, and so are files without a line, which a stopped machine may leave.
+A video is finished if its file matches the hash in its latest record, and the record has the
+requested prompt, seed, model and settings. Finished videos are skipped. Corrupt files are
+regenerated, as are files without a record, which a crash can leave behind.
 
-If the name belongs to a video with another seed, the new name has the seed in it. If it belongs to
-another prompt, as `a frog` and `A frog!` have one name, the new name has a hash in it. If it
-belongs to another model or other settings, an error says so: `overwrite` replaces the file.
+If a name is taken by a video with a different seed, the new name includes the seed. If it is taken
+by a different prompt (`a frog` and `A frog!` have the same slug), the new name includes a hash. If
+it is taken by a video from a different model or different settings, that is an error unless
+`overwrite` is set.
 
-Several commands may write into one folder at once. A name that was free when a command began
-belongs to the first video that is finished; the next one has its seed or a hash in its name.
+Several commands can write to one folder concurrently. The first video to finish gets a contested
+name, and later ones get their seed or a hash appended.
 """
 
 from __future__ import annotations
@@ -63,7 +64,10 @@ _log = logging.getLogger(__name__)
 
 
 def file_name(job: Job, format: str) -> str:  # noqa: A002
-    """The job's file name, safe on every file system. For png it is the name of a folder."""
+    """Return a file name for the job that is valid on every file system.
+
+    For the png format, this is the name of a folder of frames.
+    """
     return _stem(job) + _ending(format)
 
 
@@ -77,11 +81,14 @@ def _ending(format: str) -> str:  # noqa: A002
 
 @dataclass(frozen=True)
 class OutputFolder:
-    """One folder of videos made by one model with one set of settings.
+    """A folder of videos, as seen by one model with one set of settings.
 
-    `settings` is what shapes the videos, JSON values only: `fps`, `format`, `height` and
-    `width` in pixels and any others. A `dtype` of "auto" fits every precision.
-    `model_hash` tells a model's weights from others of the same name.
+    Attributes:
+        path: The local folder.
+        model: The name of the model.
+        settings: The options that affect the videos, as JSON values. `fps`, `format`, `height` and
+            `width` are required. A `dtype` of "auto" matches any precision.
+        model_hash: Distinguishes different weights that share a model name.
     """
 
     path: Path
@@ -89,43 +96,49 @@ class OutputFolder:
     settings: Mapping[str, Any]
     model_hash: str = ""
     names: dict[Job, str] = field(default_factory=dict)
-    """The file names of jobs, where they are not the usual ones."""
+    """File names of the jobs that do not use their default name."""
     new: dict[Job, bool] = field(default_factory=dict)
-    """Jobs for which `missing` found no video, and whether a file without a line had their name."""
+    """Jobs with no recorded video, mapped to whether an unrecorded file had their name."""
 
     def with_settings(self, **settings: Any) -> Self:
-        """The same folder, for videos whose settings differ in these."""
+        """Return a view of the same folder with these settings changed."""
         return replace(self, settings={**self.settings, **settings})
 
     def file(self, job: Job) -> Path:
-        """The path of the job's video."""
+        """Return the path of the job's video."""
         return self.path / (self.names.get(job) or file_name(job, self.settings["format"]))
 
     def entries(self) -> Iterable[Mapping[str, Any]]:
-        """The last entry of the manifest on each file."""
+        """Return the latest manifest record for each file."""
         self._fetch_manifest()
         with open_manifest(self.path) as manifest:
             return [*manifest.entries()]
 
     def missing(self, jobs: Sequence[Job], overwrite: bool = False) -> list[Job]:
-        """The jobs that are still to be made; all of them with `overwrite`.
+        """Find the jobs that still need to be generated, and fill in `names` and `new`.
 
-        Fills in `names` and `new`.
+        Args:
+            jobs: The requested jobs.
+            overwrite: Treat every job as missing.
 
-        Raises UserError when two jobs want the same file, or when a file is there that was
-        made by another model or with other settings (unless `overwrite`).
+        Returns:
+            The missing jobs, in order.
+
+        Raises:
+            UserError: If two jobs map to the same file, or if a file was generated with a different
+                model or settings and `overwrite` is False.
         """
         missing: list[Job] = []
         taken: dict[str, Job] = {}
-        files = self._files()  # before the manifest: other commands may finish videos meanwhile
+        files = self._files()  # listed first, since other commands may finish videos meanwhile
         self._fetch_manifest()
         with open_manifest(self.path) as manifest:
             for job in dict.fromkeys(jobs):
                 name, entry = self._find_name(job, manifest, taken)
-                if rival := taken.get(name):
+                if other := taken.get(name):
                     raise UserError(
-                        f"ids {quoted(rival.id)} and {quoted(job.id)} would both be written to "
-                        f"{name}: give them ids that differ"
+                        f"The ids {quoted(other.id)} and {quoted(job.id)} would both be written to "
+                        f"{name}. Use distinct ids."
                     )
                 taken[name] = job
                 self.new.pop(job, None)
@@ -134,13 +147,15 @@ class OutputFolder:
                     if entry is None or name not in files:
                         self.new[job] = name in files
             if not overwrite and len({job.id for job in jobs}) > 1:
-                self._name_moved(jobs, missing, manifest)
+                self._warn_about_moved_rows(jobs, missing, manifest)
         return missing
 
-    def _name_moved(self, jobs: Iterable[Job], missing: Iterable[Job], manifest: Manifest) -> None:
-        """Log a line where prompts of a list have other numbers than in the videos that are there.
+    def _warn_about_moved_rows(
+        self, jobs: Iterable[Job], missing: Iterable[Job], manifest: Manifest
+    ) -> None:
+        """Warn if prompts have moved to different rows since their videos were generated.
 
-        A prompt without an id has its row's number, on which its seed depends.
+        A prompt without an id uses its row number as the id, and the seed depends on the id.
         """
         numbered = {(job.prompt, job.repeat) for job in missing if job.id.isdecimal()}
         if not numbered:
@@ -153,35 +168,41 @@ class OutputFolder:
         } & numbered
         if moved:
             _log.warning(
-                "%s: has %d of these videos under other numbers, as lines of the list were added "
-                "or moved; they are made anew, with other seeds. A column `id` in the list keeps "
-                "names and seeds",
+                "%s lists %d of these videos under different row numbers, so they will be "
+                "generated again with new seeds. Add an `id` column to the prompt file to keep "
+                "names and seeds stable when rows move.",
                 self.shown(self.path / MANIFEST),
                 len(moved),
             )
 
     def _names(self, job: Job) -> tuple[str, str, str, str, str]:
-        """The names that a job's video may have.
+        """Return the candidate file names for a job.
 
-        The usual one, with a seed, with a hash of id and prompt, with both, and with a hash of all
-        that makes the video.
+        In order: the default name, then with the seed, with a hash of id and prompt, with both, and
+        with a hash of everything that affects the video.
         """
         stem, end = _stem(job), _ending(self.settings["format"])
         hashed = f"{stem}-{short_hash(f'{job.id}/{job.prompt}')[:8]}"
         seed = self.settings.get("seed", job.seed) if job.row_seed is None else job.row_seed
         with_seed = f"-seed-{seed}{end}"
-        # Without the precision, which is `auto` until the model is loaded.
-        facts = {**self.settings, "dtype": None, "job": job.entry, "model": self.model_hash}
-        own = short_hash(json.dumps(facts, sort_keys=True))
-        return stem + end, stem + with_seed, hashed + end, hashed + with_seed, f"{stem}-{own}{end}"
+        # The dtype is excluded because it is `auto` until the model is loaded.
+        fields = {**self.settings, "dtype": None, "job": job.entry, "model": self.model_hash}
+        unique = short_hash(json.dumps(fields, sort_keys=True))
+        return (
+            stem + end,
+            stem + with_seed,
+            hashed + end,
+            hashed + with_seed,
+            f"{stem}-{unique}{end}",
+        )
 
     def _find_name(
         self, job: Job, manifest: Manifest, taken: Mapping[str, Job]
     ) -> tuple[str, Mapping[str, Any] | None]:
-        """The name of the job's video, with its entry in the manifest if there is one.
+        """Choose the job's file name, and return it with its manifest record, if any.
 
-        It is the name in the manifest, or one that no other video has. `taken` has the names of
-        other jobs.
+        A name already recorded for the job is preferred over a free one. `taken` holds the names
+        assigned to other jobs.
         """
         names = self._names(job)
         entries = {name: manifest.entry(name) for name in names}
@@ -189,23 +210,23 @@ class OutputFolder:
         if (entry := entries[usual]) and not _has_seed(entry, job):
             usual = with_seed
 
-        def is_own(name: str) -> bool:
+        def belongs_to_job(name: str) -> bool:
             entry = entries[name]
             return entry is not None and entry.get("prompt") == job.prompt and _has_seed(entry, job)
 
         def is_free(name: str) -> bool:
             return entries[name] is None or not self._exists(self.path / name)
 
-        own = [name for name in names if is_own(name)]
-        if len(own) > 1:  # as commands with other settings ran at once
-            own.sort(key=lambda name: self._difference(job, entries[name] or {}) is not None)
-        choices = chain(own, filter(is_free, (usual, *hashed)))
+        recorded = [name for name in names if belongs_to_job(name)]
+        if len(recorded) > 1:  # concurrent commands used different settings
+            recorded.sort(key=lambda name: self._difference(job, entries[name] or {}) is not None)
+        choices = chain(recorded, filter(is_free, (usual, *hashed)))
         name = next((name for name in choices if name not in taken), usual)
         self._set_name(job, name)
         return name, entries[name]
 
     def take_names(self, jobs: Iterable[Job], made: Iterable[Mapping[str, Any]]) -> None:
-        """Fill in `names` from the entries of videos that other processes have written."""
+        """Update `names` from the records of videos that other processes wrote."""
         files = {(entry["id"], entry["prompt"], entry["repeat"]): entry["file"] for entry in made}
         for job in jobs:
             if name := files.get((job.id, job.prompt, job.repeat)):
@@ -222,36 +243,37 @@ class OutputFolder:
         if difference := self._difference(job, entry):
             key, made, value = difference
             raise UserError(
-                f"{self.shown(file)}: already exists, made with {key} {quoted(made):.60}, not "
-                f"{quoted(value):.60}: give --overwrite, or another --out"
+                f"{self.shown(file)} already exists and was generated with {key} "
+                f"{quoted(made):.60}, not {quoted(value):.60}. "
+                "Pass --overwrite or a different --out."
             )
         return self._digest(file) == entry.get("sha256")
 
     def _difference(self, job: Job, entry: Mapping[str, Any]) -> tuple[str, Any, Any] | None:
-        """The first fact of a video that is not as requested, with its value and the request."""
-        facts = {"prompt": job.prompt, "seed": job.seed}
-        facts |= {"model": self.model, "model_hash": self.model_hash}
+        """Return the first mismatch between a record and the request as (key, old, new)."""
+        fields = {"prompt": job.prompt, "seed": job.seed}
+        fields |= {"model": self.model, "model_hash": self.model_hash}
         settings = settings_of(entry)
         for requested, made in (
-            (facts, entry),
+            (fields, entry),
             (self.settings, settings),
             (_texts(job.entry, self.settings), _texts(entry, settings)),
         ):
             for key, value in requested.items():
-                free = (key, value) == ("dtype", "auto") or _same_files(key, requested, made)
-                if made.get(key) != value and not free:
+                exempt = (key, value) == ("dtype", "auto") or _same_files(key, requested, made)
+                if made.get(key) != value and not exempt:
                     return key, made.get(key), value
         return None
 
     def shown(self, file: Path) -> str:
-        """The location of a video, for a person or a script."""
+        """Return the location of a video as it is reported to the user."""
         return str(file)
 
     def _fetch_manifest(self) -> None:
-        """Bring the manifest to `path`, where it is already."""
+        """Copy the manifest to `path`. Nothing needs to be done for a local folder."""
 
     def _files(self) -> set[str]:
-        """The names of all files in the folder."""
+        """List the file names in the folder."""
         return {file.name for file in self.path.iterdir()} if self.path.is_dir() else set()
 
     def _exists(self, file: Path) -> bool:
@@ -261,13 +283,8 @@ class OutputFolder:
         return digest(file, FRAMES)
 
     def prepare(self) -> None:
-        """Make the folder, and see that the format can hold the videos, before any is made.
-
-        Raises UserError.
-        """
-        from demo_t2v.data.video.writing import (
-            check_format,  # FFmpeg loads slowly, and only to write
-        )
+        """Create the folder and check the video format before generating. Raises UserError."""
+        from demo_t2v.data.video.writing import check_format  # imports PyAV
 
         check_format(
             self.settings["format"],
@@ -278,17 +295,29 @@ class OutputFolder:
         make_folder(self.path)
         check_folder(self.path)
         manifest = self.path / MANIFEST
-        if manifest.exists() and not os.access(manifest, os.W_OK):  # that of another user
-            raise UserError(f"{manifest}: cannot be written to; name another --out")
+        if manifest.exists() and not os.access(manifest, os.W_OK):  # owned by another user
+            raise UserError(f"{manifest} is not writable. Choose a different --out folder.")
         remove_abandoned(self.path)
 
     def save(
         self, job: Job, frames: NDArray[np.uint8], seconds: float, device: str = "cpu"
     ) -> dict[str, Any]:
-        """Write the job's video, (F, H, W, 3), and its manifest line, which is returned.
+        """Write a video and its manifest record.
 
-        The file appears by rename once it is complete and on the disk; in a folder of frames that
-        is there already, each frame does. Raises OSError.
+        The file is renamed into place once it is complete and synced to disk. In an existing folder
+        of frames, each frame is replaced atomically.
+
+        Args:
+            job: The job that the video belongs to.
+            frames: RGB frames of shape (F, H, W, 3).
+            seconds: The generation time.
+            device: The name of the device that generated the video.
+
+        Returns:
+            The manifest record.
+
+        Raises:
+            OSError: If writing fails.
         """
         entry = self.write(job, frames, seconds, device)
         self.record(entry)
@@ -298,20 +327,20 @@ class OutputFolder:
     def write(
         self, job: Job, frames: NDArray[np.uint8], seconds: float, device: str
     ) -> dict[str, Any]:
-        """Write the job's video alone; returns its manifest line.
+        """Write only the video, and return the record to append to the manifest.
 
-        If another command has made a file of the job's name since `missing`, the video gets a
-        further name, which is then in `names`.
+        If another command has taken the job's file name since `missing` was called, the video gets
+        a different name, which is stored in `names`.
         """
         from demo_t2v.data.video.writing import write_video
 
         file = self.file(job)
-        make_folder(self.path)  # a command that failed may have removed it
+        make_folder(self.path)  # a concurrent command that failed may have removed it
         try:
             with temporary_path(file, unique_suffix()) as partial:
                 write_video(frames, partial, self.settings["fps"], self.settings["format"])
                 file, sha256 = self._keep(job, partial)
-        except OSError as error:  # as the folder's user knows the video
+        except OSError as error:  # report the final location, not the temporary file
             raise OSError(error.errno, error.strerror or str(error), self.shown(file)) from error
         settings = dict(self.settings)
         return {
@@ -327,13 +356,13 @@ class OutputFolder:
         }
 
     def _keep(self, job: Job, partial: Path) -> tuple[Path, str]:
-        """Give a complete video its name. Returns the file and its hash."""
+        """Move a complete video to its final name, and return the path and hash."""
         file, sha256 = self.file(job), digest(partial)
         had_file = self.new.pop(job, None)
-        if had_file:  # of a command that was killed, unless its line has come since
+        if had_file:  # left by a killed command, unless its record has appeared since
             had_file = self._entry(file) is None
         if had_file is False:
-            _, with_seed, _, with_both, own = self._names(job)
+            _, with_seed, _, with_both, unique = self._names(job)
             for name in (file.name, with_seed, with_both):
                 file = self.path / name
                 if self._move_to_new(partial, file):
@@ -342,7 +371,7 @@ class OutputFolder:
                     sha256 = known
                     break
             else:
-                file = self.path / own
+                file = self.path / unique
                 self._move(partial, file)
             self._set_name(job, file.name)
         else:
@@ -350,16 +379,16 @@ class OutputFolder:
         return file, sha256
 
     def _entry(self, file: Path) -> Mapping[str, Any] | None:
-        """What the manifest says of a file now."""
+        """Return the current manifest record for a file."""
         self._fetch_manifest()
         with open_manifest(self.path) as manifest:
             return manifest.entry(file.name)
 
     def _same_video(self, job: Job, file: Path, sha256: str) -> str:
-        """The hash of a file that another process made for the same job, else empty.
+        """Return the hash of `file` if another process wrote it for the same job, else "".
 
-        Its line may come a moment after the file. A process that was killed left none: then the
-        content tells.
+        The record may appear shortly after the file. A killed process leaves no record, in which
+        case the contents are compared.
         """
         entry = None
         with suppress(FileNotFoundError):
@@ -374,26 +403,26 @@ class OutputFolder:
         return ""
 
     def _move(self, partial: Path, file: Path) -> None:
-        """Rename a complete video, in place of what is there."""
+        """Rename a complete video, replacing any existing file."""
         sync_all(partial)
         rename(partial, file, FRAMES)
 
     def _move_to_new(self, partial: Path, file: Path) -> bool:
-        """Rename a complete video to a name that nothing has, or return False."""
+        """Rename a complete video, or return False if the name is taken."""
         sync_all(partial)
         return rename_to_new(partial, file)
 
     def record(self, entry: Mapping[str, Any]) -> None:
-        """Append a line to the manifest. Raises OSError."""
+        """Append a record to the manifest. Raises OSError."""
         line = json.dumps(entry, ensure_ascii=False).encode("utf-8", "backslashreplace")
         append_line(self.path / MANIFEST, line)
 
     def finish(self) -> None:
-        """See that the manifest is where the videos are. Raises OSError."""
+        """Make sure that the manifest is stored next to the videos. Raises OSError."""
 
 
 def _texts(entry: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Motion, negative prompt and picture of a video, which its entry or the settings have."""
+    """Collect a video's prompts and image from its record, falling back to its settings."""
     motion = motion_text(settings.get("motion"), settings.get("motion_prompt"))
     return {
         "motion": entry.get("motion") or motion,
@@ -410,6 +439,6 @@ def _has_seed(entry: Mapping[str, Any], job: Job) -> bool:
 
 
 def _same_files(key: str, requested: Mapping[str, Any], made: Mapping[str, Any]) -> bool:
-    """Whether a model or an adapter is the same under another name, as `mine` and `mine/`."""
+    """Return True if two names, such as `mine` and `mine/`, refer to the same model or LoRA."""
     known = requested.get(f"{key}_hash")
     return bool(known) and made.get(f"{key}_hash") == known

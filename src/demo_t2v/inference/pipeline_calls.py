@@ -1,4 +1,4 @@
-"""How the runner calls a loaded pipeline: DEMO's, or one of diffusers with motion prompts."""
+"""Adapt the runner's calls to the pipeline type: DEMO, or diffusers with motion prompts."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from demo_t2v.pipeline import DemoPipeline
 
 
 def prepare(pipeline: Any, config: ResolvedConfig) -> None:
-    """Give the pipeline what is configured for all of its videos. Raises UserError."""
+    """Apply the options that hold for all videos of a run. Raises UserError."""
     set_sampler(pipeline, config)
     if isinstance(pipeline, DemoPipeline):
         networks = [pipeline.unet]
@@ -42,8 +42,8 @@ def prepare(pipeline: Any, config: ResolvedConfig) -> None:
 
 
 def set_sampler(pipeline: Any, config: InferenceConfig) -> None:
-    """Use the scheduler and the cache that are configured; without one, the model's own."""
-    if not isinstance(pipeline, DemoPipeline):  # `ModelInfo.complete` refuses a cache
+    """Set the configured scheduler and cache. By default, the model's scheduler is kept."""
+    if not isinstance(pipeline, DemoPipeline):  # `ModelInfo.complete` has rejected any cache
         if config.scheduler is not None:
             pipeline.scheduler = make_flow_scheduler(config.scheduler, pipeline.scheduler)
         return
@@ -56,7 +56,7 @@ def set_sampler(pipeline: Any, config: InferenceConfig) -> None:
 
 
 def check_steps(pipeline: Any, config: ResolvedConfig) -> None:
-    """Raise ConfigError for a number of steps that the scheduler or the cache cannot have."""
+    """Raise ConfigError if the scheduler or cache does not support the number of steps."""
     if not isinstance(pipeline, DemoPipeline):
         return
     try:
@@ -67,28 +67,28 @@ def check_steps(pipeline: Any, config: ResolvedConfig) -> None:
 
 
 def check_prompts(pipeline: Any, jobs: Iterable[Job], config: ResolvedConfig) -> None:
-    """Raise MotionPromptError for motion prompts that are too long for a model of diffusers."""
+    """Raise MotionPromptError if a motion prompt is too long for a diffusers model."""
     if isinstance(pipeline, DemoPipeline):
         return
     parameters = inspect.signature(pipeline.__call__).parameters
-    usual = {"max_sequence_length": parameters["max_sequence_length"].default}
+    defaults = {"max_sequence_length": parameters["max_sequence_length"].default}
     for job in {job.texts: job for job in jobs}.values():
-        given = usual | prompt_arguments([job], config, {}, None)
-        given["num_frames"] = config.num_frames
+        arguments = defaults | prompt_arguments([job], config, {}, None)
+        arguments["num_frames"] = config.num_frames
         try:
-            pipeline.texts(given, given["motion_prompt"], config.motion_crossfade)
+            pipeline.texts(arguments, arguments["motion_prompt"], config.motion_crossfade)
         except MotionPromptError as error:
             source = f"id {quoted(job.id)}: " if job.motion else ""
             raise type(error)(f"{source}{error}") from None
 
 
 def step_tensors(pipeline: Any) -> list[str]:
-    """The tensors that a callback gets after each step: `latents`, and DEMO's also `clean`."""
+    """Return the tensor names for the step callback: `latents`, plus `clean` for DEMO."""
     return [name for name in ("latents", "clean") if name in pipeline._callback_tensor_inputs]
 
 
 def own_arguments(pipeline: Any, config: ResolvedConfig) -> dict[str, Any]:
-    """The arguments of the pipeline's call that only this kind of pipeline has."""
+    """Return the call arguments that are specific to this type of pipeline."""
     if isinstance(pipeline, DemoPipeline):
         return {
             "window_frames": config.window_frames,
@@ -99,18 +99,18 @@ def own_arguments(pipeline: Any, config: ResolvedConfig) -> dict[str, Any]:
     arguments: dict[str, Any] = {"fps": config.fps, "output_type": "np"}
     if config.flow_shift is not None:
         arguments["flow_shift"] = config.flow_shift
-    own = model_of(pipeline).defaults
-    if own.guidance_2 and make_guidance(**config.guidance) == make_guidance(own.guidance):
-        arguments["guidance_scale_2"] = own.guidance_2
-    if pipeline.vae.config.get("timestep_conditioning"):  # LTX-Video from 0.9.1 on
+    defaults = model_of(pipeline).defaults
+    if defaults.guidance_2 and make_guidance(**config.guidance) == make_guidance(defaults.guidance):
+        arguments["guidance_scale_2"] = defaults.guidance_2
+    if pipeline.vae.config.get("timestep_conditioning"):  # LTX-Video 0.9.1 and later
         arguments |= {"decode_timestep": 0.05, "decode_noise_scale": 0.025}
     return arguments
 
 
 def decode(pipeline: Any, output: Any, chunk: int) -> Iterator[NDArray[np.float32]]:
-    """The frames (H, W, 3) in [0, 1] of all videos, one after another, from a call's output.
+    """Yield the frames (H, W, 3) in [0, 1] of all videos in a pipeline output, in order.
 
-    DEMO's decodes `chunk` frames at once. Others have decoded them in their call.
+    DEMO latents are decoded `chunk` frames at a time. Other pipelines return decoded frames.
     """
     if not isinstance(pipeline, DemoPipeline):
         for video in output:

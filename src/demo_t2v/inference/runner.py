@@ -1,8 +1,8 @@
-"""Makes the videos of jobs, for the command line, the page and the evaluation.
+"""Generate the videos for a list of jobs. Used by the CLI, the web UI and evaluation.
 
-Batches are denoised one after another. A thread decodes and writes a batch while the next one is
-denoised. A batch that fails is made again in halves, so that a bad prompt, or memory that is
-short, costs one video at most.
+Batches are denoised one after another, while a worker thread decodes and writes the previous batch.
+A failed batch is split in half and retried, so a bad prompt or an out-of-memory error affects as
+few videos as possible.
 """
 
 from __future__ import annotations
@@ -51,74 +51,77 @@ from demo_t2v.model_zoo.model import ModelInfo, model_of
 from demo_t2v.pipeline import DemoPipeline
 
 PENDING: Final = 2
-"""Batches that may wait to be decoded and written."""
+"""Maximum number of batches waiting to be decoded and written."""
 
 R = TypeVar("R")
 
 
 class CancelledError(Exception):
-    """For a callback to raise: it ends the run at once, with nothing decoded."""
+    """Raised by a callback to stop the run immediately, without decoding."""
 
 
-# After one of these no other batch succeeds, unless `too_large` says that a smaller one may.
+# These errors end the run, unless `too_large` indicates that a smaller batch may succeed.
 _FATAL: Final = (OSError, CancelledError, getattr(torch, "AcceleratorError", OSError))
 _NO_MEMORY: Final = ("allocate memory", "out of memory")
 _NO_LAUNCH: Final = "invalid configuration argument"
-"""CUDA's error for a kernel with more blocks than it can start."""
-_OVERFLOW: Final = "the network's numbers overflowed: --dtype float32 has more range"
+"""CUDA's error message for a kernel launch with too many blocks."""
+_OVERFLOW: Final = "The model produced NaN or infinite values. Try --dtype float32."
 
 
 @dataclass(frozen=True)
 class Step:
-    """One denoising step of a batch."""
+    """The state of a batch after one denoising step."""
 
     number: int
-    """Counts from 1."""
+    """The step number, starting at 1."""
     total: int
-    """Steps that the scheduler takes, which can be more than were requested."""
+    """The number of scheduler steps, which can exceed the requested number."""
     latents: Tensor
-    """(B, C, F, h, w): the input of the next step."""
+    """The input of the next step, of shape (B, C, F, h, w)."""
     clean: Tensor
-    """(B, C, F, h, w): the latents without noise, as predicted in this step."""
+    """The clean latents predicted in this step, of shape (B, C, F, h, w)."""
 
 
 OnStep = Callable[[Step], None]
-"""Called after each step of a batch; raises CancelledError to end the run."""
+"""Called after each step of a batch. It can raise CancelledError to stop the run."""
 OnProgress = Callable[[int], None]
-"""Called with the number of requested steps that were taken, summed over the batch's videos;
-negative where a batch failed and its steps do not count."""
+"""Called with the number of requested steps completed, summed over the videos in the batch.
+
+The number is negative when a failed batch retracts its steps.
+"""
 
 
 @dataclass(frozen=True)
 class DenoisedBatch:
-    """A batch's clean latents (B, C, F, h, w), and the seconds that they took."""
+    """The clean latents (B, C, F, h, w) of a batch, and the time taken to denoise them."""
 
     jobs: Sequence[Job]
     latents: Tensor
     seconds: float
     attention: Tensor | None = None
-    """(B, T, F, h, w): the pipeline's motion attention, if requested."""
+    """The motion attention maps of shape (B, T, F, h, w), if requested."""
 
 
 @dataclass
 class Runner:
-    """A loaded pipeline with the settings of its videos.
+    """A loaded pipeline together with its generation settings.
 
-    Raises ConfigError for a size that the network cannot take, for more steps than the scheduler
-    has, for a cache that does not fit them, and for guidance of the motion without a motion branch.
+    Raises:
+        ConfigError: If the model does not support the size, the scheduler or cache does not support
+            the number of steps, or motion guidance is requested without a motion branch.
     """
 
     pipeline: DemoPipeline
     config: ResolvedConfig
-    """An `InferenceConfig` gets the model's own values for those that are None."""
+    """The settings. Unset options of an `InferenceConfig` are filled with the model's defaults."""
     prompt_embeds: Mapping[Texts, PromptEmbeds] = field(default_factory=dict)
-    """By `Job.texts`, for a pipeline without text encoders."""
+    """Precomputed embeddings keyed by `Job.texts`, for a pipeline without text encoders."""
     max_pending: int = PENDING
-    """Batches that may wait to be decoded; 0: each is decoded before the next one is denoised."""
+    """Maximum number of batches waiting to be decoded. With 0, decoding and denoising alternate."""
     lockstep: bool = False
-    """Whether all processes must call the network together. Then no batch is made again."""
+    """True if all processes must call the model together, which disables retries."""
     pictures: dict[str, str] = field(default_factory=dict)
-    """The files of jobs' pictures, where they are not at the path that the job has."""
+    """Local paths of conditioning images, keyed by `Job.image`, if the two differ."""
 
     def __post_init__(self) -> None:
         self.config = model_of(self.pipeline).complete(self.config)
@@ -132,12 +135,23 @@ class Runner:
         plan: Plan | None = None,
         jobs: Iterable[Job] = (),
     ) -> Self:
-        """Load a model as `plan` says (default: all of it stays in memory).
+        """Load a model according to a memory plan.
 
-        Where the plan drops the text encoders, they encode the texts of `jobs`, and are freed
-        before the denoiser is loaded. For DeepSpeed the model stays on the CPU. Raises UserError,
-        also for an adapter where not all parts are in memory, and for a compiled denoiser that is
-        offloaded.
+        With DeepSpeed, the model stays on the CPU so that it can be sharded.
+
+        Args:
+            model: The model to load.
+            config: The generation settings.
+            plan: The memory plan. By default, the whole model stays in memory.
+            jobs: The jobs to run. If the plan drops the text encoders, these prompts are encoded
+                first, and the encoders are freed before the denoiser is loaded.
+
+        Returns:
+            A runner that is ready to generate.
+
+        Raises:
+            UserError: If the model cannot be loaded, a LoRA is combined with a plan that unloads
+                any component, or compilation is combined with offloading.
         """
         plan = plan or Plan(config.decode_chunk_size)
         jobs = [job.effective for job in jobs]
@@ -149,11 +163,14 @@ class Runner:
             check_compiler(resolve_device(config.device, config.dtype)[0])
             if plan.offload != "none":
                 raise ConfigError(
-                    "compile: needs the denoiser in the device's memory; raise max_memory, or no "
-                    "offload"
+                    "--compile cannot be used with CPU offloading. Raise --max-memory or remove "
+                    "--offload."
                 )
         if config.lora is not None and (plan.drop_text or plan.offload != "none"):
-            raise ConfigError("lora: needs all parts in memory; raise max_memory, or no offload")
+            raise ConfigError(
+                "--lora requires the whole model to stay in memory. Raise --max-memory or remove "
+                "--offload."
+            )
 
         def load(**options: Any) -> Any:
             pipeline = model.load(config.device, config.dtype, **options)
@@ -163,7 +180,7 @@ class Runner:
 
         if plan.offload != "none":
             return cls(load(offload=plan.offload), complete, max_pending=0)
-        # A plan for a limit counts the denoiser or the decoder, not both at once.
+        # A memory plan budgets for the denoiser or the decoder, but not for both at once.
         pending = PENDING if config.max_memory is None else 0
         if plan.drop_text:
             embeds = encode_prompts(load(without=DENOISING), jobs, complete)
@@ -176,9 +193,16 @@ class Runner:
         return cls(pipeline, complete, max_pending=pending)
 
     def videos(self, jobs: Sequence[Job], on_step: OnStep | None = None) -> Iterator[Video]:
-        """Make the jobs' videos in order, a batch when its first one is asked for.
+        """Generate videos lazily, one batch at a time.
 
-        Raises the error of a job that fails.
+        The error of a failed job is raised.
+
+        Args:
+            jobs: The jobs to run.
+            on_step: Called after each denoising step.
+
+        Yields:
+            The video of each job, in order.
         """
         for batch in batches_of_one_size(jobs, self.config.batch_size):
             yield from self.run([batch], _raise_failure, on_step=on_step)
@@ -190,10 +214,17 @@ class Runner:
         on_progress: OnProgress | None = None,
         on_step: OnStep | None = None,
     ) -> list[R]:
-        """Make the videos of all batches; returns `finish(result)` of each job in order.
+        """Generate all batches, overlapping denoising with decoding.
 
-        `finish` is called in another thread. What it raises is raised here, at the latest when its
-        result's turn comes. Each batch is taken from `batches` when it begins.
+        Args:
+            batches: The batches. Each one is fetched just before it starts.
+            finish: Called in a worker thread with each video or failure. Its exceptions are
+                re-raised here, at the latest when its result is collected.
+            on_progress: Called with the number of newly completed steps.
+            on_step: Called after each denoising step.
+
+        Returns:
+            The return value of `finish` for each job, in order.
         """
         results: list[R] = []
         pending: deque[Future[list[R]]] = deque()
@@ -231,7 +262,7 @@ class Runner:
         on_step: OnStep | None = None,
         output_attention: bool = False,
     ) -> DenoisedBatch:
-        """Denoise the jobs at once."""
+        """Denoise `jobs` as a single batch and return their latents."""
         requested, counted, started = self.config.num_inference_steps, 0, time.monotonic()
         inputs = step_tensors(self.pipeline) if on_step else ["latents"]
 
@@ -250,15 +281,15 @@ class Runner:
             return tensors
 
         try:
-            call: Any = self.pipeline  # of any kind
+            call: Any = self.pipeline  # may be any supported pipeline class
             height, width = jobs[0].size or (self.config.height, self.config.width)
             if jobs[0].image is not None:
                 from demo_t2v.inference.pictures import read_pictures
 
-                here = [
+                local = [
                     replace(job, image=self.pictures.get(str(job.image), job.image)) for job in jobs
                 ]
-                call = partial(call.for_pictures(), image=read_pictures(here, height, width))
+                call = partial(call.for_pictures(), image=read_pictures(local, height, width))
             output = call(
                 **prompt_arguments(
                     [job.effective for job in jobs],
@@ -287,7 +318,7 @@ class Runner:
     def _finish(
         self, done: DenoisedBatch | Failure, finish: Callable[[Video | Failure], R]
     ) -> list[R]:
-        """Decode a batch, and call `finish` with each of its videos and failures."""
+        """Decode a batch and call `finish` with each video or failure."""
         if isinstance(done, Failure):
             return [finish(done)]
         started = time.monotonic()
@@ -308,12 +339,13 @@ class Runner:
             for job, video in zip(done.jobs, videos, strict=True)
         ]
 
-    @torch.no_grad()  # per thread, and this may be another one than that of the denoising
+    @torch.no_grad()  # grad mode is per thread, and decoding runs in a worker thread
     def decode(self, latents: Tensor) -> list[NDArray[np.uint8] | ArithmeticError]:
-        """Latents (B, C, F, h, w) to the frames (F, H, W, 3) of each video.
+        """Decode latents (B, C, F, h, w) into uint8 frames (F, H, W, 3) for each video.
 
-        A video with numbers that are not finite is an ArithmeticError. `decode_chunk_size` frames
-        are decoded at once, and fewer where memory is short; only these are in memory as floats.
+        A video with non-finite values is returned as an ArithmeticError. Frames are decoded
+        `decode_chunk_size` at a time, or fewer after an out-of-memory error, and only one chunk is
+        held in floating point.
         """
         size = self.config.decode_chunk_size
         while True:
@@ -337,42 +369,42 @@ class Runner:
     def write(
         self, result: Video | Failure, folder: OutputFolder
     ) -> tuple[Outcome, Mapping[str, Any]]:
-        """Write a video. Returns its line for the manifest, or a failure's entry."""
+        """Write a video and return its manifest record, or return the record of a failure."""
         if isinstance(result, Failure):
             return "failed", result.entry
         return "made", folder.write(result.job, result.frames, result.seconds, self.device)
 
     @property
     def dtype(self) -> str:
-        """The precision of the network, as in float32."""
+        """The name of the model's dtype, such as `float32`."""
         return str(self.pipeline.dtype).removeprefix("torch.")
 
     @property
     def device(self) -> str:
-        """The name of the device that the network runs on."""
+        """The name of the device that the model runs on."""
         device = self.pipeline._execution_device
         return "cpu" if device.type == "cpu" else name_and_memory(str(device))[0]
 
 
 def to_bytes(video: NDArray[np.float32]) -> NDArray[np.uint8]:
-    """[0, 1] to [0, 255]. Raises ArithmeticError for numbers that are not finite."""
+    """Convert values in [0, 1] to uint8. Raises ArithmeticError for non-finite values."""
     if not np.isfinite(video).all():
         raise ArithmeticError(_OVERFLOW)
     return (video * 255.0).round().clip(0, 255).astype(np.uint8)
 
 
 def out_of_memory(error: Exception) -> bool:
-    """Whether a device, or the computer, had no memory left for a tensor."""
+    """Return True if `error` is a host or device out-of-memory error."""
     return isinstance(error, (MemoryError, torch.OutOfMemoryError)) or (
         isinstance(error, RuntimeError) and any(words in str(error) for words in _NO_MEMORY)
     )
 
 
 def too_large(error: Exception) -> bool:
-    """Whether a smaller batch may succeed, on a device that still works."""
+    """Return True if a smaller batch may succeed and the device is still usable."""
     if not out_of_memory(error) and _NO_LAUNCH not in str(error):
         return False
-    try:  # after some errors, every operation on the device fails
+    try:  # some errors leave the device unusable
         if torch.accelerator.is_available():
             torch.accelerator.synchronize()
     except RuntimeError:
@@ -381,14 +413,14 @@ def too_large(error: Exception) -> bool:
 
 
 def _ends_run(error: Exception) -> bool:
-    """Whether no other batch would succeed either."""
+    """Return True if every later batch would fail as well."""
     return as_device_error(error) is not None or (
         isinstance(error, _FATAL) and not too_large(error)
     )
 
 
 def _without_tensors(error: Exception) -> Exception:
-    """The error with its traceback, which refers to the batch's tensors, as a note."""
+    """Move the traceback into a note, because its frames keep the batch's tensors alive."""
     error.add_note("".join(traceback.format_tb(error.__traceback__)).rstrip())
     return error.with_traceback(None)
 

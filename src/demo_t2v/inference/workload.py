@@ -1,7 +1,7 @@
-"""The videos of one command: find those that are missing, make them, and report the result.
+"""Find the missing videos of a command, generate them, and summarize the result.
 
-One process makes all of them, or each process of a launcher takes batches until none is left, or a
-Ray cluster makes them.
+The work runs in a single process, in the processes of a launcher, which take batches until none are
+left, or on a Ray cluster.
 """
 
 from __future__ import annotations
@@ -16,12 +16,13 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 from demo_t2v.conditioning.speed import FILE as SPEED_FILE
 from demo_t2v.config import ConfigError, InferenceConfig
-from demo_t2v.config.inference import ResolvedConfig, video_settings
+from demo_t2v.config.inference import ResolvedConfig, flag, video_settings
 from demo_t2v.core.atomic_io import digest
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.launch import is_launched, world_size
 from demo_t2v.core.messages import log_once, quoted
 from demo_t2v.diffusion.guidance import make_guidance
+from demo_t2v.inference import earlier_defaults
 from demo_t2v.inference.backends.processes import Coordinator, Counts
 from demo_t2v.inference.built_in_limits import express_speed_in_words, warn_about_size
 from demo_t2v.inference.folders import open_folder
@@ -40,23 +41,23 @@ _SET_BY_LOADING: Final = (
     *("device", "dtype", "offload", "max_memory", "compile"),
     *("lora", "lora_strength", "motion_word", "scheduler"),
 )
-"""Options that a loaded model keeps; the others are those of a call."""
+"""Options that are fixed when a model is loaded. The others can change between calls."""
 
 
 class Observer(Protocol):
-    """Is called while videos are made, from two threads."""
+    """Receives events during generation. Its methods are called from two threads."""
 
     def message(self, line: str) -> None:
-        """A line for the user; in the first process only."""
+        """Show a message to the user. Called on rank 0 only."""
 
     def progress(self, counts: Counts) -> None:
-        """The work of all processes until now; in the first process only."""
+        """Report the total progress of all processes. Called on rank 0 only."""
 
     def made(self, entry: Mapping[str, Any]) -> None:
-        """This process has written a video; `entry` is its line in the manifest."""
+        """Report a video that this process wrote. `entry` is its manifest record."""
 
     def failed(self, failure: Mapping[str, Any]) -> None:
-        """A video cannot be made: `id`, `prompt`, `repeat`, `seed`, `reason`."""
+        """Report a failed video by its `id`, `prompt`, `repeat`, `seed` and `reason`."""
 
 
 @dataclass(frozen=True)
@@ -64,30 +65,30 @@ class Summary:
     """The result of a command."""
 
     videos: Sequence[Mapping[str, Any]]
-    """Those that were made: `id`, `prompt`, `repeat`, `seed`, `file`, `seconds`."""
+    """The `id`, `prompt`, `repeat`, `seed`, `file` and `seconds` of each generated video."""
     skipped: int
-    """Videos that were there already."""
+    """Number of videos that already existed."""
     failed: int
-    """Videos that were not made, whether they failed or were not begun."""
+    """Number of videos that failed or were never started."""
     problem: str
-    """One line about the failed ones; empty where there are none."""
+    """A message about the failures; empty if there were none."""
 
 
 @dataclass(frozen=True)
 class Workload:
-    """The videos of one command, and the processes that make them."""
+    """The videos that one model generates for a command, and the processes that share them."""
 
     model: ModelInfo
     config: ResolvedConfig
     folder: OutputFolder
     jobs: Sequence[Job]
     missing: Sequence[Job]
-    """The jobs that are still to be done."""
+    """The jobs that still need to be generated."""
     coordinator: Coordinator
     new_folders: Sequence[Path] = ()
-    """The folders that were made for the videos, innermost first."""
+    """Folders created for this workload, innermost first."""
     loaded: dict[str, Runner] = field(default_factory=dict)
-    """The last loaded model, by what it was loaded with; several workloads may share it."""
+    """The most recently loaded model, keyed by its load options. Workloads can share this cache."""
 
     @classmethod
     def prepare(
@@ -98,13 +99,24 @@ class Workload:
         loaded: dict[str, Runner] | None = None,
         coordinator: Coordinator | None = None,
     ) -> Self:
-        """Find the model, the other processes, and what is missing in the output folder.
+        """Resolve the model, join the other processes, and find the missing videos.
 
-        `loaded` is that of an earlier workload, whose model this one can use.
-        Raises UserError, ConnectionError, OSError.
+        Args:
+            config: The generation settings.
+            jobs: The requested videos.
+            overwrite: Regenerate videos that already exist.
+            loaded: The `loaded` cache of an earlier workload, whose model may be reused.
+            coordinator: The connection to the other processes. By default, a new one is opened.
+
+        Returns:
+            The workload. No weights have been loaded yet.
+
+        Raises:
+            UserError: If the settings, prompts or model are invalid.
+            OSError: If the Hub or the output folder cannot be accessed.
         """
-        _check_device(config)  # before any download
-        _name_idle_options(config)
+        _check_device(config)  # fail before downloading anything
+        _warn_about_unused_options(config)
         model = resolve(
             config.model,
             device=config.device,
@@ -120,32 +132,30 @@ class Workload:
         effective = [job.effective for job in jobs]
         check_motion(effective, complete, model.speed_calibration, model.frames_per_latent)
         check_speed(jobs, model)
-        asked = any(job.motion for job in jobs)
-        if asked and not model.has_motion:
+        has_motion_prompts = any(job.motion for job in jobs)
+        if has_motion_prompts and not model.has_motion:
             raise ConfigError(
-                f"{config.model}: has no motion branch to read motion prompts; leave them out, "
-                "or use a DEMO model"
+                f"{config.model} has no motion branch and cannot use motion prompts. Remove them "
+                "or use a DEMO model."
             )
         separates = make_guidance(**complete.guidance).separates
-        if separates and not asked and not model.is_demo:
+        if separates and not has_motion_prompts and not model.is_demo:
             raise ConfigError(
-                "content_guidance_scale, motion_guidance_scale: need a motion prompt with "
-                f"{config.model}; use guidance_scale"
+                f"With {config.model}, --content-guidance and --motion-guidance require a motion "
+                "prompt. Add one or use --guidance."
             )
         folder = open_folder(
             config.out, config.model, _settings(complete, model), model.fingerprint
         )
-        if not overwrite and not model.is_demo:
-            from demo_t2v.inference import earlier_defaults as earlier
-
-            if earlier.is_earlier(folder, config):
-                complete = earlier.with_earlier_defaults(complete, model, config)
-                settings = _settings(complete, model)
-                del settings[earlier.FLOW_SHIFT]  # so that the next run goes on, too
-                folder = replace(folder, settings=settings)
-        if world_size() > 1 and "://" in config.out:  # a manifest there has one writer
+        if not overwrite and not model.is_demo and earlier_defaults.is_earlier(folder, config):
+            complete = earlier_defaults.with_earlier_defaults(complete, model, config)
+            settings = _settings(complete, model)
+            del settings[earlier_defaults.FLOW_SHIFT]  # so that the next run also resumes
+            folder = replace(folder, settings=settings)
+        if world_size() > 1 and "://" in config.out:  # a remote manifest allows one writer
             raise ConfigError(
-                f"out: {config.out}: several processes need a folder; or use engine=ray"
+                f"Multiple processes cannot write to the URL {config.out}. Use a shared folder or "
+                "--engine ray."
             )
         coordinator = coordinator or Coordinator.join()
         new_folders = [path for path in (folder.path, *folder.path.parents) if not path.exists()]
@@ -156,10 +166,15 @@ class Workload:
         return cls(model, complete, folder, jobs, missing, coordinator, new_folders, shared)
 
     def run(self, observer: Observer) -> None:
-        """Make this process's videos; in the first process, wait for the others' too.
+        """Generate this process's share of the videos. Rank 0 also waits for the other ranks.
 
-        Raises OSError where the folder takes no more, and the errors that end a run. After an error
-        the folders that were made for the videos and are empty are removed.
+        If the run fails, folders that were created for it and are still empty are removed.
+
+        Args:
+            observer: Receives progress and results.
+
+        Raises:
+            OSError: If the videos cannot be written. Other fatal errors also propagate.
         """
         if not self.missing:
             return
@@ -175,9 +190,9 @@ class Workload:
 
                 runner.run(self._batches(runner), finish, partial(self._count, observer))
         except BaseException:
-            if world_size() == 1:  # else other processes may still write
+            if world_size() == 1:  # other processes may still be writing
                 for path in self.new_folders:
-                    with suppress(OSError):  # it has files
+                    with suppress(OSError):  # not empty
                         path.rmdir()
             raise
         finally:
@@ -186,7 +201,7 @@ class Workload:
             self.coordinator.wait(partial(self._show_progress, observer))
 
     def summary(self) -> Summary:
-        """The result of all processes; for the first process, at the end."""
+        """Summarize the results of all processes. Call this on rank 0 after `run`."""
         if not self.missing:
             return Summary([], len(self.jobs), 0, "")
         order = {self.folder.file(job).name: number for number, job in enumerate(self.jobs)}
@@ -201,9 +216,11 @@ class Workload:
         lost, failures, problem = missing - len(videos), self.records("failed"), ""
         if failures:
             first = describe(failures[0])
-            problem = f"{len(failures)} of {missing} videos failed, first {first}"
+            problem = f"{len(failures)} of {missing} videos failed. The first was {first}."
         elif lost:
-            problem = f"{lost} of {missing} videos were not made: another process ended early"
+            problem = (
+                f"{lost} of {missing} videos were not generated: another process exited early."
+            )
         return Summary(videos, len(self.jobs) - missing, lost, problem)
 
     def records(self, kind: Outcome) -> list[Mapping[str, Any]]:
@@ -218,23 +235,23 @@ class Workload:
             self._report(observer, kind, entry)
 
     def _load(self, observer: Observer) -> Runner:
-        """The model, loaded by the plan for its memory, or sharded by DeepSpeed."""
+        """Load the model according to its memory plan, or shard it with DeepSpeed."""
         from demo_t2v.inference.pipeline_calls import check_prompts, set_sampler
         from demo_t2v.inference.runner import Runner
 
         config = limit_to_device(self.model, self.config, len(self.missing))
         plan, line = plan_for(self.model, config, len(self.missing))
         if self.coordinator.is_main:
-            for text in filter(None, (line, _without_gpu(self.config))):
+            for text in filter(None, (line, _cpu_fallback_warning(self.config))):
                 observer.message(text)
         fixed = config.model_dump(mode="json", include=set(_SET_BY_LOADING))
         key = json.dumps([str(self.model.folder), self.model.fingerprint, plan.offload, fixed])
-        if not plan.drop_text and (earlier := self.loaded.get(key)) is not None:
+        if not plan.drop_text and (cached := self.loaded.get(key)) is not None:
             sizes = {"decode_chunk_size": plan.decode_chunk_size}
             config = self.model.complete(config).model_copy(update=sizes)
-            set_sampler(earlier.pipeline, config.model_copy(update={"scheduler": None}))
-            check_prompts(earlier.pipeline, self.missing, config)
-            return replace(earlier, config=config)
+            set_sampler(cached.pipeline, config.model_copy(update={"scheduler": None}))
+            check_prompts(cached.pipeline, self.missing, config)
+            return replace(cached, config=config)
         self.loaded.clear()  # before another model needs the memory
         runner = Runner.load(self.model, config, plan, self.missing)
         if not plan.drop_text and self.config.deepspeed_config is None:
@@ -243,22 +260,22 @@ class Workload:
             return runner
         from demo_t2v.inference.backends.deepspeed import shard_denoiser
 
-        # Sharded on the CPU: one device may not hold the whole denoiser.
+        # Shard on the CPU, because the whole denoiser may not fit on one device.
         sharded = shard_denoiser(runner.pipeline, self.config)
         runner.pipeline.to(resolve_device(self.config.device, self.config.dtype)[0])
         return replace(runner, max_pending=0, lockstep=True) if sharded else runner
 
     def _batches(self, runner: Runner) -> Iterator[Sequence[Job]]:
-        """The batches that this process takes."""
+        """Yield the batches assigned to this process."""
         batches = batches_of_one_size(self.missing, self.config.batch_size)
         for number in self.coordinator.assign(len(batches), runner.lockstep):
-            if number is None:  # the other processes need this one's part of the network
+            if number is None:  # the other processes need this rank's shard of the model
                 runner.denoise(batches[0])
             else:
                 yield batches[number]
 
     def _report(self, observer: Observer, kind: Outcome, entry: Mapping[str, Any]) -> None:
-        """Record a video that is written, or a failure."""
+        """Record a written video or a failure."""
         if kind == "made":
             self.folder.record(entry)
         self.coordinator.record(kind, entry)
@@ -266,7 +283,7 @@ class Workload:
         self._show_progress(observer)
 
     def _count(self, observer: Observer, steps: int) -> None:
-        """Add denoising steps to those of all processes."""
+        """Add completed denoising steps to the shared counter."""
         self.coordinator.add_steps(steps)
         self._show_progress(observer)
 
@@ -276,30 +293,30 @@ class Workload:
 
 
 def _settings(config: InferenceConfig, model: ModelInfo) -> dict[str, Any]:
-    """What shapes the videos, for the manifest. Raises UserError."""
+    """Return the settings to store in the manifest. Raises UserError."""
     settings = video_settings(config)
     # The model's fingerprint does not cover the speed calibration.
     if config.speed is not None and model.speed_calibration is not None:
         settings["speed_calibration"] = digest(model.components / SPEED_FILE)[:16]
     if config.motion_word:
-        from demo_t2v.loaders.motion_token_files import word_file  # few videos need one
+        from demo_t2v.loaders.motion_token_files import word_file  # imports torch
 
         hashes = [digest(word_file(source))[:16] for source in config.motion_word]
         settings["motion_word_hash"] = " ".join(hashes)
     if config.lora is None:
         return settings
-    from demo_t2v.loaders.lora import adapter_file  # diffusers loads slowly
+    from demo_t2v.loaders.lora import adapter_file  # imports diffusers
 
     return settings | {"lora_hash": digest(adapter_file(config.lora))[:16]}
 
 
 def _check_device(config: InferenceConfig) -> None:
-    """Raise UserError for a device that is not here, or for which nothing can be compiled."""
+    """Raise UserError if the device is unavailable or cannot be used with `compile`."""
     if config.compile and config.deepspeed_config:
         raise ConfigError(
-            "compile: cannot be combined with deepspeed_config; leave one of them out"
+            "--compile cannot be combined with --deepspeed-config. Remove one of them."
         )
-    if config.engine == "ray":  # its actors have machines of their own
+    if config.engine == "ray":  # the actors may run on other machines
         return
     if config.compile or config.device not in ("auto", "cpu"):
         device, _ = resolve_device(config.device, config.dtype)
@@ -332,18 +349,18 @@ def check_speed(jobs: Sequence[Job], model: ModelInfo | None = None) -> None:
             )
 
 
-def _name_idle_options(config: InferenceConfig) -> None:
-    """Log a line for each option that has no effect without another one."""
-    for key, other, is_there in (
-        ("lora_strength", "lora", config.lora is not None),
-        ("cache_interval", "cache", config.cache is not None),
-        ("workers", "engine ray", config.engine == "ray"),
+def _warn_about_unused_options(config: InferenceConfig) -> None:
+    """Warn about each option that has no effect because another one is unset."""
+    for key, other, is_set in (
+        ("lora_strength", "--lora", config.lora is not None),
+        ("cache_interval", "--cache", config.cache is not None),
+        ("workers", "--engine ray", config.engine == "ray"),
     ):
-        if not is_there and getattr(config, key) != InferenceConfig.model_fields[key].default:
-            log_once(f"{key}: has no effect without {other}")
+        if not is_set and getattr(config, key) != InferenceConfig.model_fields[key].default:
+            log_once(f"{flag(key)} has no effect without {other}.")
 
 
-def _without_gpu(config: InferenceConfig) -> str:
-    """A line for a launcher of GPUs that finds none; else empty."""
+def _cpu_fallback_warning(config: InferenceConfig) -> str:
+    """Return a warning if a distributed launch found no GPU, otherwise an empty string."""
     on_cpu = config.device == "auto" and resolve_device(config.device, config.dtype)[0] == "cpu"
-    return "no GPU here: the videos are made on the CPU" if on_cpu and is_launched() else ""
+    return "No GPU found. Generating on the CPU." if on_cpu and is_launched() else ""

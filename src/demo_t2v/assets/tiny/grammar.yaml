@@ -68,6 +68,8 @@ scenes:
   desert: in the desert
   space: in space
   room: in the room
+# Used instead of the sea if a land character does not swim: "a man sits by the lake".
+shore_scene: beach
 
 # Replacements in order of preference. If none applies, the character's default action is used.
 action_fallbacks:
@@ -75,7 +77,7 @@ action_fallbacks:
   dance: [turn]
   drive: [ride, run]
   fall: [land]
-  float: [swim, stand]
+  float: [swim, drive, stand]
   fly: [jump]
   jump: [rise]
   land: [fall]
