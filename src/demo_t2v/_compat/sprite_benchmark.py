@@ -1,4 +1,4 @@
-"""The sprite benchmark."""
+"""The sprite benchmark's entry point from earlier releases."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 def evaluate(
     model: str, *, trained: int = 216, held: int = 108, settings: Any = None, **options: Any
 ) -> Any:
-    """`benchmark.evaluate` by the names of its earlier arguments."""
+    """Call `benchmark.evaluate`, translating the argument names of earlier releases."""
     from demo_t2v.evaluation.synthetic import benchmark  # loads torch
 
     return benchmark.evaluate(

@@ -1,4 +1,4 @@
-"""What the first versions call otherwise: `open_samples` and `clip_descriptions` replace it."""
+"""Training data API of early releases, superseded by `open_samples` and `clip_descriptions`."""
 
 from __future__ import annotations
 
@@ -17,25 +17,25 @@ from demo_t2v.training.data.samples import ClipSamples, OrderedSamples, Sample, 
 
 
 def describe_clips(config: DenoiserTrainConfig, chunks: Chunks) -> str:
-    """A text that differs where the clips differ."""
+    """Return a string that identifies the set of training clips."""
     return clip_descriptions(config, chunks)[0]
 
 
 def clip_shapes(config: DenoiserTrainConfig, source: ClipSource) -> Sequence[Shape | None]:
-    """The shape of each video's clips; None for those that are missing or bad."""
+    """Return the clip shape of each video, or None for a missing or corrupt video."""
     if isinstance(source, VideoClips | SegmentedClips):
         return source.shapes()
     return [Shape(config.num_frames, config.resolution, config.resolution)] * len(source)
 
 
 class EpochOrder:
-    """The order of `count` clips: every epoch is another permutation."""
+    """A sampling order over `count` clips that is reshuffled every epoch."""
 
     def __init__(self, seed: int, count: int) -> None:
         self._order = ClipOrder(seed, 1, [["any shape"] * count])
 
     def __call__(self, number: int) -> tuple[int, int]:
-        """The epoch and the clip of sample `number`."""
+        """Return the epoch and clip index of sample `number`."""
         _, epoch, clip = self._order(number)
         return epoch, clip
 

@@ -1,14 +1,14 @@
-"""Motion prompts as people write them: in texts, and in the values of JSON and YAML.
+"""Parsing of motion prompts from text and from JSON or YAML values.
 
-| form | motions |
-|---|---|
-| `falls` | one for all frames; it may be a blend (`conditioning.blend`) |
-| `0: falls; 8: grows`, `0-7: falls`, `0.5s: grows`, `[0:02] grows` | each from a frame or time on |
-| `{0: falls, 8: grows}`, `[[0, "falls"], [8, "grows"]]` | the same |
-| `stands [1s: waves] [3s: jumps]` (FramePack-Studio) | text outside the brackets fills the rest |
-| `"0": "waves", "16": "jumps"` (FizzNodes) | each changes into the next one |
-| `waves | jumps`, `waves [0-50] | jumps [50-150]` (ComfyUI) | equal shares, or those in brackets |
-| `{"local_prompts": ["waves", "jumps"], "segment_lengths": [1, 2]}` (Prompt Relay) | the same |
+| Format | Meaning |
+| --- | --- |
+| `falls` | One motion or blend (`conditioning.blend`) for all frames |
+| `0: falls; 8: grows`, `0-7: falls`, `0.5s: grows`, `[0:02] grows` | Start frames or times |
+| `{0: falls, 8: grows}`, `[[0, "falls"], [8, "grows"]]` | Start frames or times |
+| `stands [1s: waves] [3s: jumps]` (FramePack-Studio) | Text outside the brackets fills the gaps |
+| `"0": "waves", "16": "jumps"` (FizzNodes) | Each motion fades into the next |
+| `waves | jumps`, `waves [0-50] | jumps [50-150]` (ComfyUI) | Equal or relative lengths |
+| `{"local_prompts": ["waves", "jumps"], "segment_lengths": [1, 2]}` (Prompt Relay) | As above |
 """
 
 from __future__ import annotations
@@ -18,13 +18,15 @@ from typing import Any
 
 from demo_t2v.conditioning.blend import Blend
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline, as_blend
+from demo_t2v.conditioning.timeline_reader import TimelineReader, is_pair
 from demo_t2v.core.messages import log_once as log_once
 
 Entries = Sequence[tuple[int | str, str | Blend]] | Mapping[Any, Any]
-"""A timeline in a call: the frame or time at which each segment begins, and its motion prompt."""
+"""A timeline given as (start frame or time, motion prompt) pairs, or as a mapping."""
 MotionPrompts = MotionPrompt | Entries | Sequence[MotionPrompt | Entries]
-"""The `motion_prompt` of a call: one motion prompt, blend or timeline for all prompts, or one for
-each."""
+"""The pipeline's `motion_prompt` argument: a prompt, blend or timeline that is either shared by all
+content prompts or given once per content prompt.
+"""
 
 
 def as_motion_prompts(
@@ -33,7 +35,7 @@ def as_motion_prompts(
     num_frames: int | None = None,
     prompts: Sequence[str] = (),
 ) -> list[MotionPrompt]:
-    """The motion prompts of a call, one for each of `prompts`, by `read_motion`."""
+    """Parse the pipeline's `motion_prompt` argument into one motion prompt per content prompt."""
     motions = split_motion_prompts(motion_prompt, len(prompts) or 1)
     contents = prompts if len(prompts) == len(motions) else [None] * len(motions)
     return [
@@ -43,11 +45,9 @@ def as_motion_prompts(
 
 
 def split_motion_prompts(motion_prompt: Any, count: int) -> list[Any]:
-    """The `motion_prompt` of a call as a list with one for each of `count` prompts, unread."""
+    """Split `motion_prompt` into unparsed items, repeating a single item `count` times."""
     if isinstance(motion_prompt, str | Blend | Timeline | Mapping):
         return [motion_prompt] * count
-    from demo_t2v.conditioning.timeline_reader import is_pair
-
     motions = list(motion_prompt)
     return [motions] * count if motions and is_pair(motions[0]) else motions
 
@@ -59,14 +59,22 @@ def read_motion(
     prompt: str | None = None,
     notify: Callable[[str], object] = log_once,
 ) -> MotionPrompt:
-    """A motion prompt in its simplest form: a text, else a Blend, else a Timeline.
+    """Parse a motion prompt into its simplest representation.
 
-    `motion` is a text or a value in one of the forms above, a Blend or a Timeline. Several texts
-    are the entries of one timeline. `fps`, `num_frames` and `prompt` are those of the video; None
-    is unknown. `notify` gets a line for a timing without an effect. Raises MotionPromptError.
+    Args:
+        motion: A `Blend`, a `Timeline`, or a value in one of the formats listed in the module
+            docstring. A list of strings is treated as the entries of one timeline.
+        fps: Frame rate of the video, if known.
+        num_frames: Length of the video, if known.
+        prompt: The content prompt, if known.
+        notify: Called with a warning if a start or end time has no effect.
+
+    Returns:
+        A string if possible, otherwise a `Blend`, otherwise a `Timeline`.
+
+    Raises:
+        MotionPromptError: If the motion prompt is invalid.
     """
-    from demo_t2v.conditioning.timeline_reader import TimelineReader  # long, and seldom needed
-
     reader = TimelineReader(fps, num_frames, prompt, notify)
     if isinstance(motion, str):
         motion = reader.read_text(motion)

@@ -1,9 +1,9 @@
-"""Motion words: a motion learned from clips, written as `<name>` in motion prompts.
+"""Learned motion tokens, which motion prompts refer to as `<name>`.
 
-As in textual inversion (arXiv 2208.01618), a word is a few learned vectors at the input of a frozen
-text encoder. Only DEMO's motion encoder (arXiv 2410.24219) reads them, so the word says how a thing
-moves, and the content prompt says what it is. `training.motion_words` learns the vectors, and
-`loaders.motion_token_files` reads and writes them.
+As in textual inversion (arXiv 2208.01618), a token consists of a few input embeddings learned for a
+frozen text encoder. Only DEMO's motion encoder (arXiv 2410.24219) receives them, so the token
+controls how the subject moves while the content prompt controls what it is. `training.motion_words`
+learns the embeddings from clips, and `loaders.motion_token_files` loads and saves them.
 """
 
 from __future__ import annotations
@@ -19,53 +19,53 @@ if TYPE_CHECKING:
     from demo_t2v.conditioning.timeline import MotionPrompt
 
 WEIGHT_NAME: Final = "motion_word.safetensors"
-"""The file's name in a folder or a hub repository."""
+"""Default file name in a local folder or Hub repository."""
 MAX_NAME: Final = 64
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]+", re.ASCII)
 _IN_TEXT: Final = re.compile(rf"<({_NAME.pattern})>", re.ASCII)
 
 
 class MotionWordError(UserError):
-    """A motion word that cannot be learned, loaded or used; the message is one line."""
+    """Raised when a motion token cannot be learned, loaded or used."""
 
 
 def check_name(name: str) -> None:
-    """Raise MotionWordError unless the name has letters, digits, - and _ only."""
+    """Raise MotionWordError unless `name` is a valid motion token name."""
     if not _NAME.fullmatch(name) or len(name) > MAX_NAME:
         raise MotionWordError(
-            f"motion word {quoted(name[:MAX_NAME])}: write a name of 1 to {MAX_NAME} letters a-z, "
-            "digits, - and _"
+            f"Invalid motion token name {quoted(name[:MAX_NAME])}. Use 1 to {MAX_NAME} ASCII "
+            "letters, digits, hyphens or underscores."
         )
 
 
 def check_content_prompt(text: str, names: Collection[str]) -> None:
-    """Raise MotionWordError for a prompt of the content encoder with one of the words `names`."""
-    for name in _words(text):
+    """Raise MotionWordError if a content prompt contains one of the motion tokens in `names`."""
+    for name in _token_names(text):
         if name in names:
             raise MotionWordError(
-                f"prompt {quoted(text[:60])}: the content encoder does not read the motion word "
-                f"<{name}>; write it in a motion prompt"
+                f"The motion token <{name}> cannot be used in the content prompt "
+                f"{quoted(text[:60])}. Move it to the motion prompt."
             )
 
 
 def check_motion_prompt(text: str, names: Collection[str]) -> None:
-    """Raise MotionWordError for `<...>` that is none of the loaded words `names`.
+    """Raise MotionWordError if a motion prompt contains a `<name>` that is not in `names`.
 
-    Without a loaded word, `<...>` is ordinary text.
+    If no motion tokens are loaded, angle brackets are treated as ordinary text.
     """
-    for name in _words(text) if names else ():
+    for name in _token_names(text) if names else ():
         if name not in names:
-            loaded = ", ".join(f"<{each}>" for each in names)
+            loaded = ", ".join(f"<{token}>" for token in names)
             raise MotionWordError(
-                f"motion prompt {quoted(text[:60])}: <{name}> is no loaded motion word; there is "
-                f"{loaded}"
+                f"Unknown motion token <{name}> in motion prompt {quoted(text[:60])}. The loaded "
+                f"tokens are: {loaded}."
             )
 
 
 def check_words(
     contents: Iterable[str], motions: Iterable[MotionPrompt], names: Collection[str]
 ) -> None:
-    """`check_content_prompt` and `check_motion_prompt` of all texts. Raises MotionWordError."""
+    """Validate the use of motion tokens in all content and motion prompts."""
     for content in contents:
         check_content_prompt(content, names)
     for motion in motions:
@@ -74,9 +74,10 @@ def check_words(
 
 
 def plain_text(motion: MotionPrompt, names: Collection[str]) -> str:
-    """All texts of a motion prompt as one, without the motion words `names`.
+    """Join all text in a motion prompt, removing the motion tokens in `names`.
 
-    `it`, as in `it rises`, is the thing of the prompt, and left out, too.
+    The pronoun in phrases such as `it rises` is also removed, since it only refers to the subject
+    of the content prompt.
     """
     text = " ".join(_texts(motion))
     for name in names:
@@ -85,7 +86,7 @@ def plain_text(motion: MotionPrompt, names: Collection[str]) -> str:
 
 
 def _texts(motion: MotionPrompt) -> Iterator[str]:
-    """The texts of a motion prompt, a blend or a timeline."""
+    """Yield every text in a motion prompt, blend or timeline."""
     if isinstance(motion, str):
         yield motion
     else:
@@ -93,6 +94,6 @@ def _texts(motion: MotionPrompt) -> Iterator[str]:
             yield from _texts(part)
 
 
-def _words(text: str) -> Iterator[str]:
-    """The names in `<name>` of a text."""
+def _token_names(text: str) -> Iterator[str]:
+    """Yield the name of each `<name>` token in `text`."""
     yield from _IN_TEXT.findall(text)

@@ -1,4 +1,4 @@
-"""Checks of the inputs of a call of DemoPipeline, as pure functions."""
+"""Input validation for `DemoPipeline`."""
 
 from __future__ import annotations
 
@@ -13,74 +13,77 @@ from demo_t2v.models.text import TextStates
 
 
 def as_list(prompt: str | Sequence[str]) -> list[str]:
-    """One or several prompts as a list."""
+    """Convert a prompt or a sequence of prompts to a list."""
     return [prompt] if isinstance(prompt, str) else list(prompt)
 
 
 def default_to(value: Any, default: Any) -> Any:
-    """`value`, or `default` where it is None."""
+    """Return `value`, or `default` if `value` is None."""
     return default if value is None else value
 
 
 def with_any_argument(signature: inspect.Signature) -> inspect.Signature:
-    """The signature with `**options`.
+    """Add `**options` to a signature.
 
-    Servers silently leave out what a signature does not name, unless it takes any argument. With
-    `check_arguments` the request gets an error instead.
+    Servers silently drop request fields that are missing from the pipeline's signature, unless it
+    accepts arbitrary keywords. Accepting them lets `check_arguments` report an error instead.
     """
     options = inspect.Parameter("options", inspect.Parameter.VAR_KEYWORD)
     return signature.replace(parameters=[*signature.parameters.values(), options])
 
 
 def check_arguments(names: Iterable[str], signature: inspect.Signature) -> None:
-    """Raise TypeError for an argument that the signature does not name."""
+    """Raise TypeError if any name is not a parameter of `signature`."""
     known = [name for name in signature.parameters if name != "self"]
     for name in names:
         if name not in known:
-            raise TypeError(f"{name}: is no argument of this pipeline; {suggest(name, known)}")
+            raise TypeError(
+                f"The pipeline got an unexpected argument `{name}`; {suggest(name, known)}"
+            )
 
 
 def check_choices(name: str, values: Sequence[str], choices: list[str]) -> None:
-    """Raise ValueError for a value that is not one of the choices."""
+    """Raise ValueError if any value is not in `choices`."""
     for value in values:
         if value not in choices:
-            raise ValueError(f"{name} {value!r}: must be {' or '.join(choices)}")
+            raise ValueError(f"`{name}` must be one of {choices}, but got {value!r}.")
 
 
 def check_at_least_one(**counts: int) -> None:
-    """Raise ValueError for a number below 1."""
+    """Raise ValueError if any count is less than 1."""
     for name, value in counts.items():
         if value < 1:
-            raise ValueError(f"{name} {value}: must be at least 1")
+            raise ValueError(f"`{name}` must be at least 1, but is {value}.")
 
 
 def check_finite(**numbers: float) -> None:
-    """Raise ValueError for a number that would give frames without finite numbers."""
+    """Raise ValueError if any value is NaN or infinite."""
     for name, value in numbers.items():
         if not math.isfinite(value):
-            raise ValueError(f"{name} {value}: must be finite")
+            raise ValueError(f"`{name}` must be finite, but is {value}.")
 
 
 def check_length(count: int, name: str, values: Any, what: str = "prompts") -> None:
-    """Raise ValueError for a list that does not have one value for each of `count` `what`."""
+    """Raise ValueError if `values` is a list or tuple whose length is not `count`."""
     if isinstance(values, list | tuple) and len(values) != count:
-        raise ValueError(f"{name}: {len(values)} given for {count} {what}")
+        raise ValueError(f"`{name}` has length {len(values)}, but the number of {what} is {count}.")
 
 
 def check_generator(generator: Any, num_videos: int) -> None:
-    """Raise ValueError for a seed in place of a generator, and for a list of another length."""
+    """Raise ValueError if `generator` is an integer seed or a list of the wrong length."""
     if isinstance(generator, int):
-        right = f"a torch.Generator, as in torch.Generator().manual_seed({generator})"
-        raise ValueError(f"generator {generator}: must be {right}")
+        example = f"torch.Generator().manual_seed({generator})"
+        raise ValueError(f"`generator` must be a torch.Generator, not an integer. Use {example}.")
     check_length(num_videos, "generator", generator, "videos")
 
 
 def check_embeds(name: str, states: TextStates | None, num_frames: int) -> None:
-    """Raise ValueError for states of a timeline for another number of frames."""
-    made = states.eot_index.shape[1] if states is not None and states.per_frame else num_frames
-    if made != num_frames:
+    """Raise ValueError if per-frame embeddings were encoded for a different number of frames."""
+    encoded = states.eot_index.shape[1] if states is not None and states.per_frame else num_frames
+    if encoded != num_frames:
         raise ValueError(
-            f"{name}: made for {made} frames, not {num_frames}; give encode_prompt this num_frames"
+            f"`{name}` was encoded for {encoded} frames, not {num_frames}. Pass the same "
+            "`num_frames` to `encode_prompt`."
         )
 
 
@@ -92,16 +95,18 @@ def count_prompts(
     negative_prompt_embeds: TextStates | None,
     guided: bool,
 ) -> int:
-    """The number of prompts, which are given as texts or as the results of `encode_prompt`.
+    """Validate the prompts, given as text or as embeddings, and return how many there are.
 
-    Raises ValueError for no prompt, for lists of different lengths and for prompts in both forms.
+    Raises:
+        ValueError: If there is no prompt, if list lengths differ, or if text and embeddings are
+            mixed.
     """
     if prompt_embeds is None:
         prompts = [] if prompt is None else as_list(prompt)
         if not prompts:
-            raise ValueError("prompt: none given")
+            raise ValueError("Provide either `prompt` or `prompt_embeds`.")
         if negative_prompt_embeds is not None:
-            raise ValueError("negative_prompt_embeds: must come with prompt_embeds")
+            raise ValueError("`negative_prompt_embeds` can only be used with `prompt_embeds`.")
         if motion_prompt is not None:
             motions = split_motion_prompts(motion_prompt, len(prompts))
             check_length(len(prompts), "motion_prompt", motions)
@@ -109,13 +114,18 @@ def count_prompts(
             check_length(len(prompts), "negative_prompt", as_list(negative_prompt))
         return len(prompts)
     if prompt is not None or motion_prompt is not None or negative_prompt:
-        raise ValueError("prompt_embeds: must come without prompt, motion_prompt, negative_prompt")
+        raise ValueError(
+            "`prompt_embeds` cannot be combined with `prompt`, `motion_prompt` or "
+            "`negative_prompt`."
+        )
     count = len(prompt_embeds.content)
     if guided and negative_prompt_embeds is None:
-        raise ValueError("prompt_embeds: guidance needs negative_prompt_embeds too")
+        raise ValueError(
+            "Guidance requires `negative_prompt_embeds` when `prompt_embeds` is passed."
+        )
     if negative_prompt_embeds is not None and len(negative_prompt_embeds.content) != count:
         raise ValueError(
-            f"negative_prompt_embeds: {len(negative_prompt_embeds.content)} given for "
-            f"{count} prompts"
+            f"`negative_prompt_embeds` has length {len(negative_prompt_embeds.content)}, but the "
+            f"number of prompts is {count}."
         )
     return count

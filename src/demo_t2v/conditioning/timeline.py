@@ -1,9 +1,9 @@
-"""A motion timeline: motion prompts that follow each other within one clip.
+"""Motion timelines: a sequence of motion prompts within one clip.
 
-DEMO (arXiv 2410.24219) names actions in sequence as its limit, since one motion prompt conditions
-all frames. Here each frame has its own motion states: those of the prompt whose segment it is in,
-or a linear mixture of two during a cross-fade. The content prompt stays one text. The motion
-prompt of a segment may be a blend (`conditioning.blend`).
+The DEMO paper (arXiv 2410.24219) lists sequential actions as a limitation, because a single motion
+prompt conditions all frames. A timeline instead conditions each frame on the motion embeddings of
+its segment, interpolating linearly between segments during a cross-fade. The content prompt is
+shared by all frames. A segment's motion prompt can be a blend (see `conditioning.blend`).
 """
 
 from __future__ import annotations
@@ -24,9 +24,15 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Timeline:
-    """Motion prompts, and the frames at which their segments begin: 0 first, then rising.
+    """A sequence of motion prompts with their start frames.
 
-    Raises MotionPromptError for other frames, an empty prompt, and a text that is a wrong blend.
+    Args:
+        starts: The first frame of each segment, strictly increasing from 0.
+        prompts: The motion prompt or blend of each segment.
+
+    Raises:
+        MotionPromptError: If the start frames are invalid, or a prompt is empty or a malformed
+            blend.
     """
 
     starts: tuple[int, ...]
@@ -35,52 +41,60 @@ class Timeline:
     def __post_init__(self) -> None:
         for start, prompt in zip(self.starts, self.prompts, strict=True):
             if isinstance(prompt, str) and not prompt.strip():
-                raise MotionPromptError(f"timeline: the motion prompt at frame {start} is empty")
+                raise MotionPromptError(
+                    f"Invalid timeline: the motion prompt at frame {start} is empty."
+                )
             as_blend(prompt)
         for first, second in pairwise(self.starts):
             if second <= first:
                 raise MotionPromptError(
-                    f"timeline: frame {second} follows frame {first}; frames must rise"
+                    f"Invalid timeline: frame {second} follows frame {first}. Start frames must be "
+                    "increasing."
                 )
         if not self.starts or self.starts[0] != 0:
-            begins = f"begins at frame {self.starts[0]}" if self.starts else "is empty"
-            raise MotionPromptError(f"timeline: {begins}; it must begin at frame 0")
+            problem = f"it begins at frame {self.starts[0]}" if self.starts else "it is empty"
+            raise MotionPromptError(
+                f"Invalid timeline: {problem}. The first motion must begin at frame 0."
+            )
 
     def frame_weights(self, num_frames: int, crossfade: float = 0.0) -> Tensor:
-        """The share of each prompt in each frame: (F, P), each row sums to 1.
+        """Return the weight of each prompt in each frame, as a tensor (F, P) whose rows sum to 1.
 
-        A cross-fade is linear, `crossfade` frames wide, and centred between the last frame of one
-        segment and the first of the next; 0 and 1 switch from one frame to the next.
+        Cross-fades are linear, `crossfade` frames long, and centered on the segment boundary.
+        Values of 0 and 1 both produce a hard cut.
 
-        Raises MotionPromptError for a cross-fade that is negative or not finite, and for a segment
-        that begins after the clip or is shorter than the cross-fade.
+        Raises:
+            MotionPromptError: If `crossfade` is negative or not finite, or if a segment starts
+                after the end of the clip or is shorter than the cross-fade.
         """
-        import torch  # slow to import, and not needed to read a timeline
+        import torch  # slow to import, and not needed for parsing
 
         if not 0 <= crossfade < math.inf:
-            raise MotionPromptError(f"motion_crossfade {crossfade:g}: must be 0 or more frames")
+            raise MotionPromptError(
+                f"`motion_crossfade` must be finite and non-negative, but is {crossfade:g}."
+            )
         if self.starts[-1] >= num_frames:
             raise MotionPromptError(
-                f"timeline: frame {self.starts[-1]} is beyond the clip; its last frame is "
-                f"{num_frames - 1}"
+                f"Invalid timeline: frame {self.starts[-1]} is beyond the clip; its last frame is "
+                f"{num_frames - 1}."
             )
         for first, second in pairwise((*self.starts, num_frames)):
             if len(self.starts) > 1 and second - first < crossfade:
                 raise MotionPromptError(
-                    f"timeline: the segment at frame {first} has {second - first} frames, fewer "
-                    f"than the cross-fade of {crossfade:g}"
+                    f"Invalid timeline: the segment at frame {first} has {second - first} frames, "
+                    f"fewer than the cross-fade of {crossfade:g}."
                 )
         starts = torch.tensor(self.starts, dtype=torch.float32)
-        centres = torch.arange(num_frames)[:, None] + 0.5 - starts  # (F, P), in frames
-        begun = (centres / max(crossfade, 1.0) + 0.5).clamp(0, 1)
+        centers = torch.arange(num_frames)[:, None] + 0.5 - starts  # (F, P), in frames
+        begun = (centers / max(crossfade, 1.0) + 0.5).clamp(0, 1)
         begun[:, 0] = 1.0
         return begun - torch.cat([begun[:, 1:], torch.zeros(num_frames, 1)], dim=1)
 
     def text_weights(self, num_frames: int, crossfade: float = 0.0) -> tuple[list[str], Tensor]:
-        """The N texts of all segments, and their weights in each frame, (F, N).
+        """Return the N texts of all segments and their per-frame weights (F, N).
 
-        They are the weights of the segments' blends, times those of `frame_weights`. A weight that
-        changes does so from the first to the last frame of its segment.
+        Each weight is the text's blend weight multiplied by its segment's weight from
+        `frame_weights`. A ramped blend weight runs from the first to the last frame of its segment.
         """
         import torch
 
@@ -89,8 +103,8 @@ class Timeline:
         lengths = torch.tensor((*self.starts[1:], num_frames)) - starts
         times = (torch.arange(num_frames)[:, None] - starts) / (lengths - 1).clamp(min=1)
         weights = [
-            share[:, None] * blend.weights_at(time.clamp(0, 1))
-            for blend, time, share in zip(
+            fraction[:, None] * blend.weights_at(time.clamp(0, 1))
+            for blend, time, fraction in zip(
                 blends, times.T, self.frame_weights(num_frames, crossfade).T, strict=True
             )
         ]
@@ -99,11 +113,14 @@ class Timeline:
     def latent_weights(
         self, latents: int, frames_per_latent: int, crossfade: float = 0.0
     ) -> tuple[list[str], Tensor]:
-        """As `text_weights`, for models that make several frames as one: (latents, N).
+        """Return the texts and their weights (latents, N) for a temporally compressed model.
 
-        The first latent frame is one frame, each other one `frames_per_latent`. It has the weights
-        of its middle, so segments begin at the nearest latent frame. Raises MotionPromptError for a
-        segment without a latent frame of its own.
+        The first latent frame covers one video frame, and each later one covers
+        `frames_per_latent`. A latent frame uses the weights of its middle video frame, so segment
+        boundaries snap to the nearest latent frame.
+
+        Raises:
+            MotionPromptError: If a segment is too short to cover a latent frame.
         """
         last, size = latents - 1, frames_per_latent
         texts, weights = self.text_weights(last * size + 1, crossfade)
@@ -113,8 +130,8 @@ class Timeline:
             if first == after:
                 end = min(math.ceil(start / size), last) * size
                 raise MotionPromptError(
-                    f"timeline: the segment at frame {start} is too short; this model makes frames "
-                    f"{end - size + 1} to {end} as one"
+                    f"Invalid timeline: the segment at frame {start} is too short, because this "
+                    f"model generates frames {end - size + 1} to {end} as one latent frame."
                 )
         return texts, weights[middles]
 
@@ -123,7 +140,7 @@ MotionPrompt = str | Blend | Timeline
 
 
 def as_blend(prompt: str | Blend) -> Blend:
-    """A motion prompt as a Blend; a text may have weights. Raises MotionPromptError."""
+    """Convert a motion prompt to a `Blend`, parsing any weights in a string."""
     return parse_blend(prompt) if isinstance(prompt, str) else prompt
 
 
@@ -134,26 +151,33 @@ def encode_timelines(
     num_frames: int,
     crossfade: float = 0.0,
 ) -> TextStates:
-    """`states` with the motion states of B motion prompts; a text is one prompt, not a blend.
+    """Replace the motion embeddings in `states` with those of B blends or timelines.
 
-    They are sums by `Timeline.text_weights`: (B, L, D) where no weight changes, else (B, F, L, D)
-    for each frame. The end-of-text position, (B,) or (B, F), is that of the text with the largest
-    weight. Raises MotionPromptError.
+    Strings are encoded literally, without parsing blends. The embeddings are summed with the
+    weights from `Timeline.text_weights`, giving shape (B, L, D) if all weights are constant and (B,
+    F, L, D) otherwise. The end-of-text index, of shape (B,) or (B, F), comes from the text with the
+    largest weight.
+
+    Raises:
+        MotionPromptError: If a timeline does not fit the clip or the model has no motion encoder.
     """
     import torch
 
-    blends = [Blend((one,), (1.0,)) if isinstance(one, str) else one for one in prompts]
-    timelines = [one if isinstance(one, Timeline) else Timeline((0,), (one,)) for one in blends]
+    blends = [Blend((item,), (1.0,)) if isinstance(item, str) else item for item in prompts]
+    timelines = [item if isinstance(item, Timeline) else Timeline((0,), (item,)) for item in blends]
     weighted = [timeline.text_weights(num_frames, crossfade) for timeline in timelines]
     constant = all(torch.equal(weights, weights[:1].expand_as(weights)) for _, weights in weighted)
-    texts = list(dict.fromkeys(text for own, _ in weighted for text in own))
+    texts = list(dict.fromkeys(text for item_texts, _ in weighted for text in item_texts))
     if encode.motion_encoder is None:
-        raise MotionPromptError("timeline: the model has no motion encoder; give one prompt")
+        raise MotionPromptError(
+            "Timelines and blends are unavailable because the model has no motion encoder. Use a "
+            "plain prompt."
+        )
     ids = encode.motion_tokens(texts)
     encoded, text_ends = encode.motion_states(ids), encode.eot_index(ids)
     motions, ends = [], []
-    for own, weights in weighted:
-        rows = torch.tensor([texts.index(text) for text in own])
+    for item_texts, weights in weighted:
+        rows = torch.tensor([texts.index(text) for text in item_texts])
         weights = (weights[0] if constant else weights).to(encoded)
         motions.append(torch.tensordot(weights, encoded[rows], dims=1))
         ends.append(text_ends[rows][weights.argmax(dim=-1).cpu()])

@@ -1,12 +1,13 @@
-"""Deep features that neighbouring denoising steps share.
+"""Feature caching across denoising steps.
 
-DeepCache (arXiv 2312.00858): the deep features of a U-Net change slowly along the steps. Each n-th
-step is complete. The steps between compute only the first layer and the last one, which has the
-first skip connection, and take the input of the last layer from the cache.
+DeepCache (arXiv 2312.00858) exploits the fact that deep UNet features change slowly between steps.
+Every n-th step runs the full model. The steps in between run only the first layer and the last
+layer, which are joined by the outermost skip connection, and read the last layer's input from the
+cache.
 
-TaylorSeers (arXiv 2503.06923): the features of later steps are forecast by a Taylor expansion,
-whose derivatives are differences of complete steps, instead of being reused as they are. With the
-name `forecast` the input of the last layer is forecast to first order.
+TaylorSeers (arXiv 2503.06923) extrapolates the cached features with a Taylor expansion, using
+finite differences between full steps as derivatives. The `forecast` mode applies a first-order
+version to the input of the last layer.
 """
 
 from __future__ import annotations
@@ -21,17 +22,22 @@ if TYPE_CHECKING:
 
 CacheName = Literal["deep", "forecast"]
 FORECAST_STEPS: Final = 8
-"""A forecast needs so many steps for each step of its interval: over longer parts of the noise
-process features are not on a line."""
+"""Minimum ratio of denoising steps to cache interval for `forecast`. Features do not change
+linearly over longer stretches of the noise schedule.
+"""
 
 
 @dataclass(frozen=True)
 class CacheConfig:
-    """What `DemoPipeline.enable_cache` takes.
+    """Configuration for `DemoPipeline.enable_cache`.
 
-    `name` is `deep` (features reused as they are) or `forecast` (to first order); `interval` is the
-    number of steps from one complete step to the next, and 1 makes all steps complete. Raises
-    ValueError for other values.
+    Args:
+        name: `"deep"` reuses cached features unchanged, and `"forecast"` extrapolates them
+            linearly.
+        interval: Number of steps between full forward passes. With 1, every step is a full pass.
+
+    Raises:
+        ValueError: If `name` is unknown or `interval` is less than 1.
     """
 
     name: CacheName = "deep"
@@ -39,130 +45,143 @@ class CacheConfig:
 
     def __post_init__(self) -> None:
         if self.name not in ("deep", "forecast"):
-            raise ValueError(f"cache {self.name!r}: must be deep or forecast")
+            raise ValueError(f"`cache` must be 'deep' or 'forecast', but is {self.name!r}.")
         if self.interval < 1:
-            raise ValueError(f"cache_interval {self.interval}: must be at least 1")
+            raise ValueError(f"`cache_interval` must be at least 1, but is {self.interval}.")
 
     def check(self, scheduler: Any, num_steps: int) -> None:
-        """Raise ValueError for a scheduler or a number of steps that it does not fit."""
+        """Raise ValueError if the cache is incompatible with the scheduler or the step count."""
         if getattr(scheduler, "order", 1) > 1:
             raise ValueError(
-                f"cache: {type(scheduler).__name__} calls the network several times a step; "
-                "take a scheduler of order 1, such as dpm++"
+                f"Caching does not support {type(scheduler).__name__}, which calls the model "
+                "several times a step. Use a scheduler of order 1, such as dpm++."
             )
         if num_steps < self.interval:
             raise ValueError(
-                f"cache_interval {self.interval}: must be at most the number of steps, {num_steps}"
+                f"`cache_interval` must be at most the number of steps ({num_steps}), but is "
+                f"{self.interval}."
             )
         if self.name == "forecast" and num_steps < FORECAST_STEPS * self.interval:
             raise ValueError(
-                f"cache forecast: needs {FORECAST_STEPS * self.interval} steps with the interval "
-                f"{self.interval}, not {num_steps}; take deep, or a smaller interval"
+                f"The forecast cache needs {FORECAST_STEPS * self.interval} steps with an interval "
+                f"of {self.interval}, but got {num_steps}. Use the deep cache or a smaller "
+                "interval."
             )
 
 
 class PassCache:
-    """The features of one pass of the network, which each step repeats."""
+    """Cached features for one forward pass that recurs at every step."""
 
     def __init__(self, config: CacheConfig) -> None:
         self._interval = config.interval
         self._step = 0
-        # (step, features) of complete passes
-        self._known: deque[tuple[int, Tensor]] = deque(maxlen=2 if config.name == "forecast" else 1)
+        # (step, features) of the most recent full passes
+        self._history: deque[tuple[int, Tensor]] = deque(
+            maxlen=2 if config.name == "forecast" else 1
+        )
 
     @property
     def complete(self) -> bool:
-        """Whether the pass of this step computes all features."""
-        return not self._known or self._step - self._known[-1][0] >= self._interval
+        """True if the current step must run the full model."""
+        return not self._history or self._step - self._history[-1][0] >= self._interval
 
     def begin(self, step: int) -> None:
-        """Begin the pass of a step; steps count from 0."""
+        """Advance to the given zero-based step."""
         self._step = step
 
     def store(self, features: Tensor) -> None:
-        """Keep the features of a complete pass."""
-        self._known.append((self._step, features))
+        """Store the features of a full pass."""
+        self._history.append((self._step, features))
 
     def load(self) -> Tensor:
-        """The features of this step: on the line through two complete passes, else the last ones.
+        """Return the cached features, extrapolated linearly if two full passes are stored.
 
-        With complete passes at the steps a < b, those of step s are f(b) + (s - b) / (b - a) *
-        (f(b) - f(a)).
+        Given full passes at steps a < b, the features at step s are
+        f(b) + (s - b) / (b - a) * (f(b) - f(a)).
         """
-        (first, earlier), (last, features) = self._known[0], self._known[-1]
+        (first, earlier), (last, features) = self._history[0], self._history[-1]
         if first == last:
             return features
         return features + (self._step - last) / (last - first) * (features - earlier)
 
 
 class StepCache:
-    """The features of all passes of one call of a pipeline.
+    """Cached features for all forward passes of one pipeline call.
 
-    A step may run the network several times: for each window of a long video, and without the
-    motion branch. Each of these passes has a cache of its own. A pass that the step before did not
-    have, as when guidance begins or ends, is complete.
+    A step can run the UNet several times: once per window of a long video, and again without the
+    motion branch. Each pass has a separate cache. A pass that did not occur in the previous step,
+    for example when guidance turns on or off, runs the full model.
     """
 
     def __init__(self, config: CacheConfig) -> None:
         self._config = config
         self._step = -1
-        # By the number of the pass among those with the same key, and the key.
+        # Keyed by (index among the passes with the same key, key).
         self._passes: dict[tuple[int, Hashable], PassCache] = {}
         self._previous: dict[tuple[int, Hashable], PassCache] = {}
 
     def next_step(self) -> None:
-        """Begin a step; the caches that the step before did not use are dropped."""
+        """Start a new step and drop the caches that the previous step did not use."""
         self._step += 1
         self._previous, self._passes = self._passes, {}
 
     def next_pass(self, key: Hashable) -> PassCache:
-        """The cache of the next pass of this step. `key` is what it is conditioned on."""
+        """Return the cache for the next forward pass, whose conditioning is identified by `key`."""
         numbered = (sum(other == key for _, other in self._passes), key)
-        found = self._previous.get(numbered) or PassCache(self._config)
-        found.begin(self._step)
-        self._passes[numbered] = found
-        return found
+        cache = self._previous.get(numbered) or PassCache(self._config)
+        cache.begin(self._step)
+        self._passes[numbered] = cache
+        return cache
 
 
 class CachingMixin:
-    """Caching in the calls of a pipeline. It is off at first."""
+    """Adds feature caching to a pipeline. Caching is disabled by default."""
 
     scheduler: Any
     _cache_config: CacheConfig | None = None
 
     def enable_cache(self, config: CacheConfig | Any) -> None:
-        """Let neighbouring steps of later calls share features, in place of an earlier setting.
+        """Reuse UNet features across denoising steps, replacing any previous cache setting.
 
-        Raises ValueError for a cache of diffusers, whose hooks need a transformer's blocks.
+        Args:
+            config: The cache mode and interval.
+
+        Raises:
+            ValueError: If `config` is not a `CacheConfig`. The diffusers cache configs are not
+                supported because their hooks require a transformer model.
         """
         if not isinstance(config, CacheConfig):
             kind = type(config).__name__
-            right = "CacheConfig('deep') of demo_t2v.diffusion.caching"
-            raise ValueError(f"enable_cache: {kind} does not fit this network; give {right}")
+            expected = "`demo_t2v.diffusion.caching.CacheConfig`"
+            raise ValueError(f"{kind} is not supported by this UNet. Pass a {expected}.")
         self._cache_config = config
 
     def disable_cache(self) -> None:
-        """Compute all features in each step."""
+        """Disable caching, so that every step runs the full model."""
         self._cache_config = None
 
     @property
     def is_cache_enabled(self) -> bool:
-        """Whether neighbouring steps share features."""
+        """True if feature caching is enabled."""
         return self._cache_config is not None
 
     def check_cache(self, num_steps: int) -> None:
-        """Raise ValueError where the cache does not fit the scheduler or the number of steps."""
+        """Raise ValueError if the cache is incompatible with the scheduler or the step count."""
         if self._cache_config is not None:
             self._cache_config.check(self.scheduler, num_steps)
 
     def start_cache(self, num_steps: int, output_attention: bool = False) -> StepCache | None:
-        """An empty cache for one call; None without caching.
+        """Create an empty cache for one pipeline call, or return None if caching is disabled.
 
-        Raises ValueError as `check_cache`, and for `output_attention`, which needs all layers.
+        Raises:
+            ValueError: If `check_cache` fails, or if `output_attention` is set, which requires all
+                layers to run.
         """
         if self._cache_config is None:
             return None
         self.check_cache(num_steps)
         if output_attention:
-            raise ValueError("output_attention: needs complete steps; call disable_cache() first")
+            raise ValueError(
+                "`output_attention` cannot be used with caching. Call `disable_cache()` first."
+            )
         return StepCache(self._cache_config)

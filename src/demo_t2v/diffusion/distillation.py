@@ -1,12 +1,13 @@
-"""Distillation of a guided ODE to a few steps without guidance.
+"""Distillation of a guided teacher into a few-step student that needs no guidance.
 
-The student takes N steps at the timesteps t_1 > ... > t_N of its scheduler. From the latents x at
-t_i it learns the clean latents whose DDIM step to t_{i+1} ends where the teacher's solution of the
-probability-flow ODE from x ends: progressive distillation (arXiv 2202.00512, sec. 3) in one stage,
-with a teacher under guidance (arXiv 2210.03142). Solution and step have the same start, so the
-target is a function of the input, and the squared error does not average different videos.
+The student takes N steps at its scheduler's timesteps t_1 > ... > t_N. Given latents x at t_i, it
+learns to predict the clean latents for which one DDIM step to t_{i+1} matches the teacher's
+solution of the probability flow ODE. This is single-stage progressive distillation (arXiv
+2202.00512, sec. 3) with a guided teacher (arXiv 2210.03142). Teacher and student start from the
+same x, so the target is a deterministic function of the input and the squared error does not
+average over different videos.
 
-Below, a = sqrt(alpha_bar) and s = sqrt(1 - alpha_bar) at a timestep.
+Notation: a = sqrt(alpha_bar) and s = sqrt(1 - alpha_bar) at a given timestep.
 """
 
 from __future__ import annotations
@@ -25,18 +26,21 @@ from demo_t2v.diffusion.sampling import denoising_loop
 def student_scheduler(
     config: Mapping[str, Any], highest_noise_level: float, steps: int
 ) -> DDIMScheduler:
-    """DDIM (arXiv 2010.02502) on the first part of the noise schedule in `config`.
+    """Create a DDIM scheduler (arXiv 2010.02502) on a truncated copy of the noise schedule.
 
-    Latents at the highest timesteps are noise alone, so a step there is wasted. The scheduler has
-    the fraction `highest_noise_level` of the timesteps, at the clean end, rounded down to a
-    multiple of `steps`. Raises ValueError for a noise schedule whose beginning is no schedule of
-    diffusers.
+    Latents at the highest timesteps are pure noise, so a step there would be wasted. The scheduler
+    keeps the lowest `highest_noise_level` fraction of the timesteps in `config`, rounded down to a
+    multiple of `steps`.
+
+    Raises:
+        ValueError: If the truncated schedule cannot be expressed as a diffusers beta schedule.
     """
     if config["beta_schedule"] not in ("linear", "scaled_linear") or config.get("trained_betas"):
         raise ValueError(
-            f"beta_schedule {config['beta_schedule']}: must be linear or scaled_linear"
+            "`beta_schedule` must be linear or scaled_linear, without `trained_betas`, but is "
+            f"{config['beta_schedule']}."
         )
-    whole = DDIMScheduler(
+    full = DDIMScheduler(
         num_train_timesteps=config["num_train_timesteps"],
         beta_start=config["beta_start"],
         beta_end=config["beta_end"],
@@ -47,18 +51,18 @@ def student_scheduler(
     )
     count = round(highest_noise_level * config["num_train_timesteps"])
     count = count - count % steps or count
-    part: DDIMScheduler = DDIMScheduler.from_config(
-        whole.config, num_train_timesteps=count, beta_end=float(whole.betas[count - 1])
+    truncated: DDIMScheduler = DDIMScheduler.from_config(
+        full.config, num_train_timesteps=count, beta_end=float(full.betas[count - 1])
     )
-    return part
+    return truncated
 
 
 def solve(
     denoise: Denoiser, latents: Tensor, scheduler: Any, first_step: int, num_steps: int
 ) -> Tensor:
-    """The ODE's solution after `num_steps` steps of the scheduler, from its step `first_step` on.
+    """Integrate the ODE for `num_steps` scheduler steps, starting at step `first_step`.
 
-    Its timesteps must be set. A solver with a memory of earlier steps begins anew.
+    The scheduler's timesteps must already be set. The history of a multistep solver is reset.
     """
     scheduler.set_timesteps(scheduler.num_inference_steps, device=latents.device)
     scheduler.set_begin_index(first_step)
@@ -69,10 +73,10 @@ def solve(
 def clean_target(
     latents: Tensor, solution: Tensor, alpha_bar: Tensor, next_alpha_bar: Tensor
 ) -> Tensor:
-    """The clean latents x0 whose DDIM step from `latents` ends at `solution`; all (B, ...).
+    """Solve for the clean latents x0 whose DDIM step moves `latents` to `solution`.
 
-    With x = `latents` at a and s, and x' = `solution` at a' and s', the step is
-    x' = a' x0 + (s' / s)(x - a x0), so x0 = (x' - (s' / s) x) / (a' - (s' / s) a)
+    All tensors have shape (B, ...). With x = `latents` at (a, s) and x' = `solution` at (a', s'),
+    the step is x' = a' x0 + (s' / s)(x - a x0), so x0 = (x' - (s' / s) x) / (a' - (s' / s) a)
     (arXiv 2202.00512, algorithm 2).
     """
     ratio = ((1 - next_alpha_bar) / (1 - alpha_bar)).sqrt()
@@ -80,15 +84,15 @@ def clean_target(
 
 
 def distillation_loss(clean: Tensor, target: Tensor, alpha_bar: Tensor) -> Tensor:
-    """The squared error of clean latents, divided by s^2: the weight SNR + 1 of arXiv 2202.00512.
+    """Compute the mean squared error of the clean latents, weighted by 1 / s^2 = SNR + 1.
 
-    It is the squared error of the velocity (sec. 4 there). Its mean is a scalar.
+    This equals the mean squared error of the velocity (arXiv 2202.00512, sec. 4).
     """
     return (clean.float() - target).square().mean() / (1 - alpha_bar)
 
 
 def next_alpha_bar(scheduler: DDIMScheduler, step: int) -> Tensor:
-    """alpha_bar after step `step` of a scheduler whose timesteps are set; 1 after the last one."""
+    """Return alpha_bar after the given scheduler step, or 1 after the final step."""
     later = scheduler.timesteps[step + 1 :]
     alphas: Tensor = scheduler.alphas_cumprod
     return alphas[later[0].cpu()] if len(later) else torch.ones_like(alphas[0])

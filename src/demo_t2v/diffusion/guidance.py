@@ -1,4 +1,4 @@
-"""Guidance: the combination of predictions for different prompts in one denoising step."""
+"""Classifier-free guidance (CFG), with separate scales for content and motion."""
 
 from __future__ import annotations
 
@@ -8,31 +8,32 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
-if TYPE_CHECKING:  # the command line imports this file, and torch loads slowly
+if TYPE_CHECKING:  # the CLI imports this module, and torch is slow to import
     from torch import Tensor
 
 Denoiser = Callable[["Tensor", "Tensor"], "Tensor"]
-"""(latents (B, C, F, H, W), timestep) -> a prediction of the same shape."""
+"""A function that maps latents (B, C, F, H, W) and a timestep to a same-shaped prediction."""
 GuidanceOrder = Literal["content", "motion"]
 Interval = tuple[float, float]
-"""Lowest and highest noise level, as fractions of the training's timesteps; both are included."""
+"""An inclusive range of noise levels, as fractions of the training timesteps."""
 ALL_NOISE_LEVELS: Final[Interval] = (0.0, 1.0)
 
 NO_MOTION_BRANCH: Final = (
-    "motion_guidance_scale, bypass_guidance_scale: the model has no motion branch; use "
-    "guidance_scale"
+    "The model has no motion branch, so it does not support `motion_guidance_scale` or "
+    "`bypass_guidance_scale`. Use `guidance_scale` instead."
 )
 
 
 def classifier_free_guidance(denoise: Denoiser, scale: float) -> Denoiser:
-    """Guide a denoiser whose batch has the unconditional samples first (arXiv 2207.12598).
+    """Wrap a denoiser with classifier-free guidance (arXiv 2207.12598).
 
-    The result takes B latents and calls `denoise` once with 2B: eps_u + scale (eps_c - eps_u).
+    The wrapper takes B latents, calls `denoise` once on a batch of 2B with the unconditional
+    samples first, and returns eps_u + scale * (eps_c - eps_u).
     """
 
     def guided(latents: Tensor, timestep: Tensor) -> Tensor:
-        twice = latents.repeat(2, *[1] * (latents.ndim - 1))
-        unconditional, conditional = denoise(twice, timestep).chunk(2)
+        doubled = latents.repeat(2, *[1] * (latents.ndim - 1))
+        unconditional, conditional = denoise(doubled, timestep).chunk(2)
         return unconditional + scale * (conditional - unconditional)
 
     return guided
@@ -40,10 +41,16 @@ def classifier_free_guidance(denoise: Denoiser, scale: float) -> Denoiser:
 
 @dataclass(frozen=True)
 class Scale:
-    """A guidance scale, and the noise levels at which it acts (arXiv 2404.07724).
+    """A guidance scale that applies within an interval of noise levels (arXiv 2404.07724).
 
-    Raises ValueError for a scale that is negative or not finite, and for an interval that is not
-    within [0, 1].
+    Args:
+        value: The guidance scale.
+        interval: The lowest and highest noise level at which the scale applies, as fractions of the
+            training timesteps.
+
+    Raises:
+        ValueError: If `value` is negative or not finite, or if `interval` is not an ordered pair
+            within [0, 1].
     """
 
     value: float
@@ -51,15 +58,17 @@ class Scale:
 
     def __post_init__(self) -> None:
         if not (math.isfinite(self.value) and self.value >= 0):
-            raise ValueError(f"guidance scale {self.value}: must be finite, and 0 or more")
+            raise ValueError(
+                f"A guidance scale must be finite and non-negative, but got {self.value}."
+            )
         if not 0 <= self.interval[0] <= self.interval[1] <= 1:
             raise ValueError(
-                f"guidance interval {self.interval}: must be two noise levels from 0 to 1, the "
-                "lower one first"
+                "A guidance interval must be two noise levels from 0 to 1 in ascending order, but "
+                f"got {self.interval}."
             )
 
     def at(self, noise_level: float, neutral: float) -> float:
-        """The scale at a noise level in [0, 1]; `neutral` outside the interval."""
+        """Return the scale at a noise level in [0, 1], or `neutral` outside the interval."""
         low, high = self.interval
         return self.value if low <= noise_level <= high else neutral
 
@@ -68,12 +77,12 @@ _ONE: Final = Scale(1.0)
 
 
 class Condition(NamedTuple):
-    """What a prediction is conditioned on: the prompt (True) or the negative prompt (False)."""
+    """Selects the prompt (True) or the negative prompt (False) for each text encoder."""
 
     content: bool
     motion: bool
     bypass: bool = False
-    """Whether the motion branch is left out, as with a motion strength of 0."""
+    """Whether to skip the motion branch, which is equivalent to a motion strength of 0."""
 
 
 NEGATIVES: Final = Condition(False, False)
@@ -83,18 +92,25 @@ BYPASS: Final = Condition(True, True, bypass=True)
 
 @dataclass(frozen=True)
 class ContentMotionGuidance:
-    """Classifier-free guidance with one scale for the content and one for the motion prompt.
+    """Classifier-free guidance with separate scales for the content and motion prompts.
 
-    With the prompts c (content) and m (motion) and their negatives nc and nm, the result is
+    Given a content prompt c, a motion prompt m and their negative prompts nc and nm, the result is
 
         eps(nc, nm) + s_c [eps(c, nm) - eps(nc, nm)] + s_m [eps(c, m) - eps(c, nm)]
 
-    as InstructPix2Pix does for image and text (arXiv 2211.09800, eq. 3). With `first` "motion" the
-    motion prompt stands in the first bracket and the content prompt in the second. Equal scales are
-    classifier-free guidance (arXiv 2207.12598, eq. 6 with scale 1 + w) and need two predictions.
+    InstructPix2Pix combines image and text guidance in the same way (arXiv 2211.09800, eq. 3). With
+    equal scales, this reduces to standard CFG (arXiv 2207.12598, eq. 6 with scale 1 + w) and needs
+    only two predictions.
 
-    Bypass guidance adds s_b [eps(c, m) - eps(c, m) without the motion branch]. Its weak model is a
-    part of the network, as in spatio-temporal skip guidance (arXiv 2411.18664).
+    Bypass guidance adds s_b [eps(c, m) - eps(c, m) without the motion branch]. As in spatiotemporal
+    skip guidance (arXiv 2411.18664), the weak model is the same model with some layers skipped.
+
+    Args:
+        content: The content guidance scale s_c.
+        motion: The motion guidance scale s_m.
+        bypass: The bypass guidance scale s_b.
+        first: The prompt that is applied in the first bracket. `"motion"` swaps the roles of the
+            two prompts in the formula.
     """
 
     content: Scale = _ONE
@@ -104,17 +120,17 @@ class ContentMotionGuidance:
 
     @property
     def uses_negative(self) -> bool:
-        """Whether a prediction is conditioned on a negative prompt."""
+        """True if any prediction is conditioned on a negative prompt."""
         return not (self.content.value == self.motion.value == 1)
 
     @property
     def separates(self) -> bool:
-        """Whether it treats content and motion differently, which a base model cannot."""
+        """True if the scales differ or bypass guidance is on. Both require a motion branch."""
         return self.content != self.motion or self.bypass.value != 0
 
     @property
     def conditions(self) -> list[Condition]:
-        """The conditions of all predictions that a step may need."""
+        """The conditions of all predictions that a step might need."""
         return self._needed(
             negatives=self.uses_negative,
             one_prompt=self.content != self.motion,
@@ -123,16 +139,16 @@ class ContentMotionGuidance:
 
     @property
     def max_predictions(self) -> int:
-        """The most predictions in a step that run the complete network."""
+        """Maximum number of predictions per step, not counting the bypass prediction."""
         return (2 if self.content == self.motion else 3) if self.uses_negative else 1
 
     def __call__(
         self, predict: Callable[[Sequence[Condition]], Sequence[Tensor]], noise_level: float
     ) -> Tensor:
-        """The guided prediction (B, C, F, H, W) at a noise level in [0, 1].
+        """Compute the guided prediction (B, C, F, H, W) at a noise level in [0, 1].
 
-        `predict` is called once and returns a prediction (B, C, F, H, W) for each condition.
-        Predictions that cancel out in the sum are not made.
+        `predict` is called once and must return one prediction per condition. Predictions that
+        would cancel out in the sum are skipped.
         """
         content = self.content.at(noise_level, neutral=1.0)
         motion = self.motion.at(noise_level, neutral=1.0)
@@ -152,11 +168,11 @@ class ContentMotionGuidance:
 
     @property
     def _one_prompt(self) -> Condition:
-        """One prompt and the other's negative: (c, nm), or with `first` "motion" (nc, m)."""
+        """The intermediate condition: (c, nm), or (nc, m) if `first` is "motion"."""
         return Condition(self.first == "content", self.first == "motion")
 
     def _needed(self, negatives: bool, one_prompt: bool, bypass: bool) -> list[Condition]:
-        """The conditions of the sum without those that are not needed, in its order."""
+        """List the required conditions in the order in which they appear in the sum."""
         needed = {NEGATIVES: negatives, self._one_prompt: one_prompt, PROMPTS: True, BYPASS: bypass}
         return [condition for condition, is_needed in needed.items() if is_needed]
 
@@ -172,15 +188,17 @@ def make_guidance(
     motion_guidance_interval: Interval | None = None,
     bypass_guidance_interval: Interval = ALL_NOISE_LEVELS,
 ) -> ContentMotionGuidance:
-    """The guidance of the options with these names.
+    """Build a `ContentMotionGuidance` from the inference options of the same names.
 
-    `guidance_scale` and `guidance_interval` are those of both prompts, where theirs are None. A
-    `guidance_scale` below 1 counts as 1, which is no guidance. Raises ValueError for scales and
-    intervals that Scale refuses.
+    The content and motion settings default to `guidance_scale` and `guidance_interval`. A
+    `guidance_scale` below 1 is treated as 1, which disables guidance.
+
+    Raises:
+        ValueError: If a scale or interval is invalid (see `Scale`).
     """
-    both = max(Scale(guidance_scale).value, 1.0)
-    content = both if content_guidance_scale is None else content_guidance_scale
-    motion = both if motion_guidance_scale is None else motion_guidance_scale
+    shared_scale = max(Scale(guidance_scale).value, 1.0)
+    content = shared_scale if content_guidance_scale is None else content_guidance_scale
+    motion = shared_scale if motion_guidance_scale is None else motion_guidance_scale
     return ContentMotionGuidance(
         Scale(content, content_guidance_interval or guidance_interval),
         Scale(motion, motion_guidance_interval or guidance_interval),

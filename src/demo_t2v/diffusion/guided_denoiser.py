@@ -1,4 +1,4 @@
-"""The network under guidance, for the prompts of one call of the pipeline."""
+"""The UNet combined with guidance and the prompt embeddings of one pipeline call."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from demo_t2v.models.unet import DemoUNet
 
 @dataclass
 class GuidedDenoiser:
-    """Noisy latents (B, C, F, h, w) and a timestep to the guided prediction of the same shape."""
+    """Maps noisy latents (B, C, F, h, w) and a timestep to a guided prediction."""
 
     unet: DemoUNet
     num_train_timesteps: int
@@ -28,16 +28,16 @@ class GuidedDenoiser:
     guider: ContentMotionGuidance
     motion_strength: float = 1.0
     attention: list[Tensor] | None = None
-    """Each call appends the motion attention (B, F, h, w) of the prompts."""
+    """If set, each call appends the prompts' motion attention map (B, F, h, w) to this list."""
     cache: StepCache | None = None
-    """Features of earlier steps; the caller begins the steps."""
+    """Feature cache. The caller must call `next_step` before each denoising step."""
 
     def __call__(self, latents: Tensor, timestep: Tensor) -> Tensor:
         noise_level = float(timestep) / self.num_train_timesteps
         return self.guider(partial(self._predict, latents, timestep), noise_level)
 
     def for_frames(self, window: slice) -> Self:
-        """The denoiser of some frames; the same where all frames have the same prompts."""
+        """Return a denoiser for a window of frames, slicing any per-frame embeddings."""
         negative = self.negative_prompt_embeds
         if not (self.prompt_embeds.per_frame or (negative is not None and negative.per_frame)):
             return self
@@ -49,17 +49,17 @@ class GuidedDenoiser:
 
     @cached_property
     def dtype(self) -> torch.dtype:
-        """The precision of the network, which goes through all of its layers to find it."""
+        """The UNet's dtype, cached because looking it up iterates over all layers."""
         dtype: torch.dtype = self.unet.dtype
         return dtype
 
     def _predict(
         self, latents: Tensor, timestep: Tensor, conditions: Sequence[Condition]
     ) -> list[Tensor]:
-        """A prediction for each condition: one pass with the motion branch, and one without."""
-        complete = tuple(condition for condition in conditions if not condition.bypass)
-        predictions = self._run(latents, timestep, complete, self.motion_strength)
-        if len(complete) < len(conditions):
+        """Predict each condition, using a second forward pass for the bypass condition."""
+        with_motion = tuple(condition for condition in conditions if not condition.bypass)
+        predictions = self._run(latents, timestep, with_motion, self.motion_strength)
+        if len(with_motion) < len(conditions):
             predictions += self._run(latents, timestep, (PROMPTS,), 0.0)
         return predictions
 
@@ -70,7 +70,7 @@ class GuidedDenoiser:
         conditions: tuple[Condition, ...],
         motion_strength: float,
     ) -> list[Tensor]:
-        """Run the network once, with the conditions along the batch axis."""
+        """Run the UNet once, with the conditions stacked along the batch dimension."""
         states = reduce(TextStates.join, map(self._states, conditions))
         attention = self.attention if motion_strength else None
         output = self.unet(
@@ -88,7 +88,7 @@ class GuidedDenoiser:
         return list(output.sample.float().chunk(len(conditions)))
 
     def _states(self, condition: Condition) -> TextStates:
-        """The states that a condition selects for each of the two encoders."""
+        """Select the positive or negative embeddings for each encoder."""
         content = self.prompt_embeds if condition.content else self.negative_prompt_embeds
         motion = self.prompt_embeds if condition.motion else self.negative_prompt_embeds
         assert content is not None
@@ -97,6 +97,6 @@ class GuidedDenoiser:
 
 
 def join_attention(attention: Sequence[Tensor], windows: Sequence[slice]) -> Tensor:
-    """Attention (B, T, F, h, w) of T steps, from that of each window in each step."""
+    """Merge per-window attention maps from T steps into one tensor (B, T, F, h, w)."""
     steps = [attention[first:][: len(windows)] for first in range(0, len(attention), len(windows))]
     return torch.stack([average_windows(maps, windows, dim=1) for maps in steps], dim=1)

@@ -1,8 +1,7 @@
-"""Functions of the noise process that diffusers' schedulers do not have.
+"""Noise process utilities that diffusers schedulers do not provide.
 
-`alphas_cumprod` (T,) is the scheduler's. Below, a = sqrt(alphas_cumprod[t]) and
-s = sqrt(1 - alphas_cumprod[t]), so that noisy latents are a x0 + s epsilon (arXiv 2006.11239,
-eq. 4).
+Notation: given the scheduler's `alphas_cumprod` (T,), let a = sqrt(alphas_cumprod[t]) and
+s = sqrt(1 - alphas_cumprod[t]). Noisy latents are then a x0 + s epsilon (arXiv 2006.11239, eq. 4).
 """
 
 from __future__ import annotations
@@ -18,20 +17,20 @@ PredictionType = Literal["epsilon", "v_prediction"]
 
 @dataclass(frozen=True)
 class NoiseProcess:
-    """The noise of a diffusers scheduler, and what a network trained with it predicts.
+    """The forward process and prediction target defined by a diffusers scheduler.
 
-    All tensors are (B, ...), timesteps (B,).
+    Timesteps have shape (B,), and all other tensors have shape (B, ...).
     """
 
     scheduler: Any
 
     def add(self, clean: Tensor, noise: Tensor, timesteps: Tensor) -> Tensor:
-        """Noisy latents."""
+        """Add noise to clean latents."""
         noisy: Tensor = self.scheduler.add_noise(clean, noise, timesteps)
         return noisy
 
     def target(self, clean: Tensor, noise: Tensor, timesteps: Tensor) -> Tensor:
-        """What the network should predict: the noise, or the velocity."""
+        """Return the training target, which is either the noise or the velocity."""
         if self.scheduler.config.prediction_type == "epsilon":
             return noise
         velocity: Tensor = self.scheduler.get_velocity(clean, noise, timesteps)
@@ -40,21 +39,21 @@ class NoiseProcess:
     def clean_and_noise(
         self, prediction: Tensor, noisy: Tensor, timesteps: Tensor
     ) -> tuple[Tensor, Tensor]:
-        """The clean latents and the noise that follow from a prediction."""
+        """Recover the clean latents and the noise from a model prediction."""
         alphas, kind = self.scheduler.alphas_cumprod, self.scheduler.config.prediction_type
         return latents_and_noise(prediction, noisy, timesteps, alphas, kind)
 
     def min_snr_weights(self, timesteps: Tensor, gamma: float) -> Tensor:
-        """Min-SNR weights (B,) of the squared error of a prediction."""
+        """Compute per-sample Min-SNR loss weights (B,)."""
         alphas, kind = self.scheduler.alphas_cumprod, self.scheduler.config.prediction_type
         return min_snr_weights(timesteps, alphas, kind, gamma)
 
 
 def shifted_timesteps(uniform: Tensor, shift: float, count: int) -> Tensor:
-    """Timesteps (B,) below `count` for uniform draws u (B,) in [0, 1).
+    """Map uniform samples u (B,) in [0, 1) to shifted integer timesteps in [0, count).
 
-    They are shift u / (1 + (shift - 1) u) of `count` (arXiv 2403.03206, eq. 23). A shift above 1
-    moves them towards the noise.
+    The timestep is count * shift * u / (1 + (shift - 1) * u) (arXiv 2403.03206, eq. 23). A shift
+    above 1 favors higher noise levels.
     """
     shifted = shift * uniform / (1 + (shift - 1) * uniform)
     return (shifted * count).long().clamp(max=count - 1)
@@ -67,20 +66,25 @@ def latents_and_noise(
     alphas_cumprod: Tensor,
     prediction_type: PredictionType,
 ) -> tuple[Tensor, Tensor]:
-    """The clean latents x0 and the noise epsilon that follow from a prediction.
+    """Recover the clean latents x0 and the noise epsilon from a model prediction.
 
-    prediction and noisy (B, ...), timesteps (B,); both results are (B, ...), and
-    a x0 + s epsilon = noisy. From epsilon, x0 = (noisy - s epsilon) / a (arXiv 2006.11239,
-    eq. 15), whose error is unbounded as alphas_cumprod goes to zero. From the velocity,
-    x0 = a noisy - s v and epsilon = s noisy + a v (arXiv 2202.00512, appendix D).
+    `timesteps` has shape (B,), and all other tensors have shape (B, ...). The results satisfy
+    a x0 + s epsilon = noisy.
+
+    - For epsilon prediction, x0 = (noisy - s epsilon) / a (arXiv 2006.11239, eq. 15). The error in
+      x0 grows without bound as `alphas_cumprod` approaches zero.
+    - For v-prediction, x0 = a noisy - s v and epsilon = s noisy + a v (arXiv 2202.00512, appendix
+      D).
     """
-    alpha_bar = _at(timesteps, alphas_cumprod).view(-1, *[1] * (noisy.ndim - 1))  # (B, 1, 1, ...)
+    alpha_bar = _alpha_bar_at(timesteps, alphas_cumprod).view(
+        -1, *[1] * (noisy.ndim - 1)
+    )  # (B, 1, 1, ...)
     a, s = alpha_bar.sqrt(), (1 - alpha_bar).sqrt()
     if prediction_type == "epsilon":
         return (noisy - s * prediction) / a, prediction
     if prediction_type == "v_prediction":
         return a * noisy - s * prediction, s * noisy + a * prediction
-    raise _unknown(prediction_type)
+    raise _prediction_type_error(prediction_type)
 
 
 def min_snr_weights(
@@ -89,34 +93,37 @@ def min_snr_weights(
     prediction_type: PredictionType,
     gamma: float = 5.0,
 ) -> Tensor:
-    """Min-SNR weights (B,) of the squared error at `timesteps` (B,) (arXiv 2303.09556, sec. 3.4).
+    """Compute Min-SNR loss weights (B,) for `timesteps` (B,) (arXiv 2303.09556, sec. 3.4).
 
-    With snr = (a / s)^2, the weight of the error of x0 is min(snr, gamma). This is
-    min(snr, gamma) / snr for epsilon, and min(snr, gamma) / (snr + 1) for the velocity.
+    With snr = (a / s)^2, the squared error of x0 is weighted by min(snr, gamma). This corresponds
+    to min(snr, gamma) / snr for epsilon prediction and min(snr, gamma) / (snr + 1) for
+    v-prediction.
     """
-    alpha_bar = _at(timesteps, alphas_cumprod)
+    alpha_bar = _alpha_bar_at(timesteps, alphas_cumprod)
     snr = alpha_bar / (1 - alpha_bar)
     if prediction_type == "epsilon":
         return (gamma / snr).clamp(max=1)
     if prediction_type == "v_prediction":
         return snr.clamp(max=gamma) / (snr + 1)
-    raise _unknown(prediction_type)
+    raise _prediction_type_error(prediction_type)
 
 
 def offset_noise(noise: Tensor, offset: Tensor, strength: float) -> Tensor:
-    """noise (B, C, F, H, W) plus `strength` times an offset that is constant over each frame.
+    """Add a spatially constant offset, scaled by `strength`, to noise (B, C, F, H, W).
 
-    `offset` is standard normal: (B, C, F) for one number a frame, as in DEMO and ModelScopeT2V
-    (`noise_strength`), or (B, C, 1) for one a clip. The sum is added to the latents, and is the
-    epsilon to be predicted. It helps the denoiser to learn the mean brightness.
+    `offset` is standard normal, with shape (B, C, F) for a per-frame offset, as in DEMO and
+    ModelScopeT2V (`noise_strength`), or (B, C, 1) for a per-clip offset. The result serves as both
+    the added noise and the epsilon target. Offset noise helps the model learn overall brightness.
     """
     return noise + strength * offset[..., None, None]
 
 
-def _at(timesteps: Tensor, alphas_cumprod: Tensor) -> Tensor:
-    """alphas_cumprod[timesteps], on the device of `timesteps`."""
+def _alpha_bar_at(timesteps: Tensor, alphas_cumprod: Tensor) -> Tensor:
+    """Index `alphas_cumprod` on the device of `timesteps`."""
     return alphas_cumprod.to(timesteps.device)[timesteps]
 
 
-def _unknown(prediction_type: str) -> ValueError:
-    return ValueError(f"prediction type {prediction_type!r}: should be epsilon or v_prediction")
+def _prediction_type_error(prediction_type: str) -> ValueError:
+    return ValueError(
+        f"`prediction_type` must be epsilon or v_prediction, but is {prediction_type!r}."
+    )

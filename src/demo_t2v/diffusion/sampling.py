@@ -1,4 +1,4 @@
-"""From noise to clean latents."""
+"""The denoising loop."""
 
 from __future__ import annotations
 
@@ -10,12 +10,13 @@ from torch import Tensor
 from demo_t2v.diffusion.guidance import Denoiser
 
 OnStep = Callable[[int, Tensor, Tensor, Tensor, Tensor], Tensor]
-"""Number of the step, its timestep, noisy latents, the prediction for them, and the latents after
-the step; what it returns replaces the last ones."""
+"""A callback `(step, timestep, noisy, prediction, latents)` that runs after each step. Its return
+value replaces the latents.
+"""
 
 
 def sample(denoise: Denoiser, noise: Tensor, scheduler: Any, steps: int) -> Tensor:
-    """Clean latents from normal noise, both (B, C, F, h, w), in `steps` steps of the scheduler."""
+    """Denoise standard normal noise (B, C, F, h, w) into clean latents in `steps` steps."""
     scheduler.set_timesteps(steps, device=noise.device)
     return denoising_loop(
         denoise, noise * scheduler.init_noise_sigma, scheduler, scheduler.timesteps
@@ -30,14 +31,15 @@ def denoising_loop(
     on_step: OnStep | None = None,
     **options: Any,
 ) -> Tensor:
-    """The latents after a step at each of the timesteps, which are the scheduler's next ones.
+    """Take one scheduler step per timestep and return the resulting latents.
 
-    `options` are those of its `step`.
+    `timesteps` must continue from the scheduler's current position. `options` are passed to
+    `scheduler.step`.
     """
-    for number, timestep in enumerate(timesteps):
+    for index, timestep in enumerate(timesteps):
         noisy = scheduler.scale_model_input(latents, timestep)
         prediction = denoise(noisy, timestep)
         latents = scheduler.step(prediction, timestep, latents, **options).prev_sample
         if on_step is not None:
-            latents = on_step(number, timestep, noisy, prediction, latents)
+            latents = on_step(index, timestep, noisy, prediction, latents)
     return latents

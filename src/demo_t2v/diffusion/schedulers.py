@@ -1,4 +1,4 @@
-"""Schedulers by name, the release's own, and checks of the ones that a pipeline is given."""
+"""Scheduler construction and validation, and the DDIM variant used by the official code."""
 
 from __future__ import annotations
 
@@ -38,15 +38,17 @@ _FLOW_CLASSES: Final[dict[str, Any]] = {
     "euler": FlowMatchEulerDiscreteScheduler,  # arXiv 2403.03206
     "heun": FlowMatchHeunDiscreteScheduler,
 }
-"""The same for flow matching. diffusers' pipelines give schedulers with noise no generator."""
+"""Flow matching schedulers. Stochastic ones are omitted because the diffusers pipelines do not pass
+them a generator.
+"""
 _OPTIONS: Final[dict[str, Any]] = {
-    "clip_sample": False,  # latents go beyond [-1, 1]
+    "clip_sample": False,  # latents are not limited to [-1, 1]
     "thresholding": False,
     "algorithm_type": "dpmsolver++",
     "final_sigmas_type": "zero",
     "lower_order_final": True,
 }
-"""Options that `make_scheduler` sets where a class or a saved configuration has them."""
+"""Overrides that `make_scheduler` applies if the class or the saved config has the option."""
 _NOISE: Final = (
     "prediction_type",
     "num_train_timesteps",
@@ -56,20 +58,21 @@ _NOISE: Final = (
 )
 
 
-# diffusers finds the loading methods by the base class SchedulerMixin, named in this module.
+# diffusers looks up the loading methods through SchedulerMixin, so this module must expose that
+# base class.
 class ModelScopeDDIMScheduler(DDIMScheduler, SchedulerMixin):
-    """DDIM with the timesteps of ModelScopeT2V and DEMO (arXiv 2308.06571, 2410.24219).
+    """DDIM with the timestep spacing of ModelScopeT2V and DEMO (arXiv 2308.06571, 2410.24219).
 
-    With the stride `num_train_timesteps // num_inference_steps` they are 1, 1 + stride, ... below
-    `num_train_timesteps`, in falling order. Where the division leaves a remainder, there are more
-    timesteps than `num_inference_steps`, and the first is higher than in diffusers: 31 timesteps
-    from 991 for 30 steps.
+    With `stride = num_train_timesteps // num_inference_steps`, the timesteps are 1, 1 + stride, ...
+    up to `num_train_timesteps`, in descending order. If the division has a remainder, there are
+    more timesteps than requested, and they start higher than in diffusers. For example, 30 steps
+    yield 31 timesteps starting at 991.
     """
 
     def set_timesteps(
         self, num_inference_steps: int, device: str | torch.device | None = None
     ) -> None:
-        """Set the timesteps. Raises ValueError for more steps than the training has timesteps."""
+        """Set the timesteps, raising ValueError if there are more than `num_train_timesteps`."""
         super().set_timesteps(num_inference_steps, device)
         count = self.config.num_train_timesteps
         timesteps = 1 + torch.arange(0, count, count // num_inference_steps, device=device)
@@ -77,39 +80,42 @@ class ModelScopeDDIMScheduler(DDIMScheduler, SchedulerMixin):
 
 
 def make_scheduler(name: str, config: Mapping[str, Any]) -> SchedulerMixin:
-    """The scheduler `name` for the noise process in the configuration of another scheduler.
+    """Create the scheduler called `name` with the noise process of another scheduler's config.
 
-    It keeps the betas, `num_train_timesteps`, `prediction_type` and `timestep_spacing` of
-    `config`, and never clips latents. Raises ValueError for an unknown name, and for the
-    configuration of a process that is not variance preserving (flow matching, EDM).
+    The new scheduler keeps the betas, `num_train_timesteps`, `prediction_type` and
+    `timestep_spacing` from `config`, and never clips latents.
+
+    Raises:
+        ValueError: If `name` is unknown, or if `config` describes a process that is not
+            variance-preserving, such as flow matching or EDM.
     """
     if name not in _CLASSES:
-        raise ValueError(f"scheduler {name!r}: must be one of {', '.join(_CLASSES)}")
+        raise ValueError(f"Invalid scheduler {name!r}: must be one of {', '.join(_CLASSES)}.")
     if "beta_schedule" not in config:
-        raise _wrong_process(config.get("_class_name", "without a class name"))
-    kind = _CLASSES[name]
-    accepted = _parameters(kind.__init__).keys() | config.keys()
+        raise _incompatible_process_error(config.get("_class_name", "(unnamed)"))
+    scheduler_class = _CLASSES[name]
+    accepted = _parameters(scheduler_class.__init__).keys() | config.keys()
     options = {key: value for key, value in _OPTIONS.items() if key in accepted}
-    # diffusers replaces the values of the keys in this list by the defaults of the new class.
+    # diffusers would reset the keys listed in this entry to the new class's defaults.
     known = {key: value for key, value in config.items() if key != "_use_default_values"}
-    scheduler: SchedulerMixin = kind.from_config(known | options)
+    scheduler: SchedulerMixin = scheduler_class.from_config(known | options)
     check_scheduler(scheduler)
     return scheduler
 
 
 def save_unclipped(scheduler: Any) -> None:
-    """Add `clip_sample: false` to the configuration of a scheduler without this option.
+    """Add `clip_sample=False` to the config of a scheduler that lacks this option.
 
-    Latents go beyond [-1, 1], and some schedulers clip by default. Those that `from_config` makes
-    from this configuration do not.
+    Latents are not limited to [-1, 1], but some schedulers clip them by default. The added entry
+    prevents clipping in schedulers that are later created with `from_config`.
     """
     if "clip_sample" not in _parameters(type(scheduler).__init__):
         scheduler.register_to_config(clip_sample=False)
 
 
 def make_flow_scheduler(name: str, own: Any) -> SchedulerMixin:
-    """The scheduler `name` for flow matching, with the shift of the model's `own` scheduler."""
-    kind = _FLOW_CLASSES[name]
+    """Create the flow matching scheduler `name`, with the shift of the model's scheduler `own`."""
+    scheduler_class = _FLOW_CLASSES[name]
     shift = own.config[flow_shift_option(own)]
     options = {
         "num_train_timesteps": own.config.num_train_timesteps,
@@ -118,35 +124,42 @@ def make_flow_scheduler(name: str, own: Any) -> SchedulerMixin:
         "flow_shift": shift,
         "shift": shift,
     }
-    accepted = _parameters(kind.__init__)
-    scheduler: SchedulerMixin = kind(**{key: options[key] for key in options if key in accepted})
+    accepted = _parameters(scheduler_class.__init__)
+    scheduler: SchedulerMixin = scheduler_class(
+        **{key: options[key] for key in options if key in accepted}
+    )
     return scheduler
 
 
 def flow_shift_option(scheduler: Any) -> str:
-    """The name of the option with the shift of the noise levels in flow matching.
+    """Return the name of the config option that holds the scheduler's flow matching shift.
 
-    Raises ValueError for a scheduler without a constant one.
+    Raises:
+        ValueError: If the scheduler does not use a constant shift.
     """
     config, known = scheduler.config, _parameters(type(scheduler).__init__)
     names = [name for name in ("shift", "flow_shift") if name in known]
     if not names or config.get("use_dynamic_shifting") or not config.get("use_flow_sigmas", True):
-        raise ValueError(f"flow_shift: {type(scheduler).__name__} has none here; leave it out")
+        raise ValueError(
+            f"{type(scheduler).__name__} is not configured with a constant shift. Remove the "
+            "`flow_shift` option."
+        )
     return names[0]
 
 
 def noise_process(scheduler: Any) -> dict[str, Any]:
-    """What a scheduler's configuration says about the noise that its network is trained with."""
+    """Return the scheduler config entries that define the training noise process."""
     return {key: scheduler.config.get(key) for key in _NOISE}
 
 
 def check_scheduler(scheduler: Any, noise: Mapping[str, Any] | None = None) -> None:
-    """Raise ValueError for a scheduler of another noise process, or one that clips latents.
+    """Raise ValueError if the scheduler uses the wrong noise process or would clip the latents.
 
-    `noise` is the model's, from `noise_process`; without it any that preserves the variance fits.
+    `noise` is the model's process, as returned by `noise_process`. If it is None, any
+    variance-preserving process is accepted.
     """
     name, config = type(scheduler).__name__, scheduler.config
-    predicts = config.get("prediction_type")
+    prediction_type = config.get("prediction_type")
     required = {
         key
         for key, value in _parameters(scheduler.step).items()
@@ -154,39 +167,41 @@ def check_scheduler(scheduler: Any, noise: Mapping[str, Any] | None = None) -> N
     }
     if (
         not hasattr(scheduler, "alphas_cumprod")
-        or predicts not in ("epsilon", "v_prediction")
+        or prediction_type not in ("epsilon", "v_prediction")
         or config.get("use_flow_sigmas")
         or not required <= {"model_output", "timestep", "sample"}
         or "Inverse" in name
     ):
-        raise _wrong_process(name)
+        raise _incompatible_process_error(name)
     for key, value in (noise or {}).items():
         if config.get(key) != value:
             raise ValueError(
-                f"scheduler {name}: has {key}={config.get(key)}, but the model has {value}; make "
-                f"it by {name}.from_config(CONFIG) from the configuration of the model's scheduler"
+                f"Scheduler {name} has {key}={config.get(key)}, but the model was trained with "
+                f"{value}. Create it with {name}.from_config(), passing the model's scheduler "
+                "config."
             )
     for option in ("clip_sample", "thresholding"):
         if config.get(option):
             raise ValueError(
-                f"scheduler {name}: {option}=True would clip the latents; "
-                f"make it with {option}=False"
+                f"Scheduler {name} has {option}=True, which would clip the latents. Create it with "
+                f"{option}=False."
             )
     last = (config.get("lower_order_final"), config.get("final_sigmas_type"))
     if name == "UniPCMultistepScheduler" and last == (False, "zero"):
         raise ValueError(
-            f"scheduler {name}: lower_order_final=False divides by zero in the last step; "
-            "make it with lower_order_final=True"
+            f"Scheduler {name} with lower_order_final=False divides by zero in the last step. "
+            "Create it with lower_order_final=True."
         )
 
 
 def set_timesteps(
     scheduler: Any, steps: int, timesteps: Sequence[int] | None, device: torch.device
 ) -> None:
-    """Set `steps` timesteps on the scheduler, or exactly `timesteps`.
+    """Configure the scheduler for `steps` steps, or for custom `timesteps` if given.
 
-    Raises ValueError for a list that the scheduler does not take, or that is not falling within
-    [0, num_train_timesteps), and for a number of steps that diffusers' DDIM does not take.
+    Raises:
+        ValueError: If the scheduler does not support custom timesteps, if they are not strictly
+            decreasing within [0, num_train_timesteps), or if DDIM cannot run `steps` steps.
     """
     name, count = type(scheduler).__name__, scheduler.config.num_train_timesteps
     if timesteps is None:
@@ -196,28 +211,31 @@ def set_timesteps(
         return
     if "timesteps" not in _parameters(scheduler.set_timesteps):
         raise ValueError(
-            f"timesteps: {name} takes num_inference_steps only; EulerDiscreteScheduler and "
-            "DPMSolverMultistepScheduler take a list"
+            f"{name} does not support custom `timesteps`. Pass `num_inference_steps`, or use "
+            "EulerDiscreteScheduler or DPMSolverMultistepScheduler."
         )
-    given = [int(step) for step in timesteps]
-    falling = all(first > second for first, second in pairwise(given))
-    if not given or not falling or given[0] >= count or given[-1] < 0:
-        raise ValueError(f"timesteps {given}: must fall, from {count - 1} at most to 0 at least")
-    scheduler.set_timesteps(timesteps=given, device=device)
+    values = [int(step) for step in timesteps]
+    decreasing = all(first > second for first, second in pairwise(values))
+    if not values or not decreasing or values[0] >= count or values[-1] < 0:
+        raise ValueError(
+            f"`timesteps` must be strictly decreasing and between 0 and {count - 1}, but got "
+            f"{values}."
+        )
+    scheduler.set_timesteps(timesteps=values, device=device)
 
 
 def _ddim_timesteps(steps: int, count: int) -> torch.Tensor:
-    """`steps` timesteps, `count // steps` apart, down to the one before clean latents.
+    """Return `steps` timesteps spaced `count // steps` apart, ending one stride before t = -1.
 
-    diffusers' DDIM always takes steps of this length. Its own trailing timesteps are farther apart
-    where the division leaves a remainder, so noise would be left. Raises ValueError where the first
-    of these timesteps would be far from pure noise.
+    DDIM in diffusers always steps by this stride. If the division has a remainder, its trailing
+    timesteps are spaced further apart than that, which leaves residual noise. Raises ValueError if
+    the first timestep would be too far from pure noise.
     """
     stride = count // steps
     if stride * steps < 0.9 * count:
         raise ValueError(
-            f"num_inference_steps {steps}: too far from a divisor of {count} for DDIM; take "
-            f"{count // (stride + 1)} or {count // stride}"
+            f"Invalid num_inference_steps {steps}: too far from a divisor of {count} for DDIM. Use "
+            f"{count // (stride + 1)} or {count // stride}."
         )
     return torch.arange(steps, 0, -1) * stride - 1
 
@@ -227,28 +245,34 @@ def step_options(
     generator: torch.Generator | list[torch.Generator] | None,
     eta: float | None,
 ) -> dict[str, Any]:
-    """Keyword arguments for the scheduler's `step`: those of `generator` and `eta` that it takes.
+    """Return `generator` and `eta` as keyword arguments, if `scheduler.step` accepts them.
 
-    `eta` in [0, 1] scales the noise that DDIM adds in a step (arXiv 2010.02502, eq. 16): 0 is
-    deterministic, 1 is DDPM. Raises ValueError for an `eta` that the scheduler does not take.
+    `eta` scales the noise that DDIM adds at each step (arXiv 2010.02502, eq. 16). A value of 0 is
+    deterministic, and 1 is equivalent to DDPM.
+
+    Raises:
+        ValueError: If `eta` is outside [0, 1], or is nonzero for a scheduler that does not use it.
     """
     if eta is not None and not 0 <= eta <= 1:
-        raise ValueError(f"eta {eta}: must be between 0 and 1")
+        raise ValueError(f"`eta` must be between 0 and 1, but is {eta}.")
     accepted = _parameters(scheduler.step)
     if eta and "eta" not in accepted:
-        raise ValueError(f"eta {eta}: {type(scheduler).__name__} has none; DDIMScheduler does")
+        raise ValueError(
+            f"{type(scheduler).__name__} does not support `eta`. Remove the option or use "
+            "DDIMScheduler."
+        )
     options = {"generator": generator, "eta": eta}
     return {key: value for key, value in options.items() if key in accepted and value is not None}
 
 
-def _wrong_process(name: str) -> ValueError:
+def _incompatible_process_error(name: str) -> ValueError:
     return ValueError(
-        f"scheduler {name}: does not sample a network that predicts epsilon or v from "
-        "variance-preserving noise (flow matching and EDM are other processes); take one of "
-        "pipe.scheduler.compatibles, by its from_config(pipe.scheduler.config)"
+        f"Scheduler {name} is incompatible with this model, which needs epsilon or v-prediction on "
+        "a variance-preserving process (not flow matching or EDM). Choose a class from "
+        "`pipe.scheduler.compatibles` and call its `from_config(pipe.scheduler.config)`."
     )
 
 
 def _parameters(function: Callable[..., Any]) -> dict[str, inspect.Parameter]:
-    """A function's or a bound method's parameters by name."""
+    """Return the parameters of a function or bound method by name."""
     return dict(inspect.signature(function).parameters)

@@ -1,18 +1,17 @@
-"""Videos of more frames than a network is trained for, by windows that overlap in time.
+"""Long video generation with overlapping temporal windows.
 
-FreeNoise (arXiv 2310.15169) runs a network of N frames on F > N frames by two means:
+FreeNoise (arXiv 2310.15169) runs a model trained on N frames on F > N frames with two techniques:
 
-- Noise rescheduling: the initial noise of the first N frames is repeated, shuffled within units of
-  S frames. So all windows have nearly the same noise, and show the same content.
-- Window-based attention fusion: temporal attention is computed in windows of N frames with a
-  stride of S, and its outputs for a frame are averaged with weights that fall with the distance
-  from the window's middle.
+- Noise rescheduling repeats the initial noise of the first N frames, shuffled in groups of S
+  frames. All windows then start from nearly the same noise and show the same content.
+- Window-based attention fusion computes temporal attention in windows of N frames with stride S,
+  and averages the outputs for each frame with weights that peak at the window center.
 
-Here the predictions of the network are averaged, with the same weights, in place of the outputs
-of attention, as in MultiDiffusion (arXiv 2302.08113) and Gen-L-Video (arXiv 2305.18264). So every
-layer gets the N frames that it is trained for: temporal convolutions, group normalisation over
-frames and an embedding of the frame's index too, which counts from 0 in each window. Activations
-take the memory of one window, whatever F is. The network runs once more for each further window.
+This module applies the same weights to the model's predictions instead of its attention outputs, as
+in MultiDiffusion (arXiv 2302.08113) and Gen-L-Video (arXiv 2305.18264). Every layer therefore sees
+exactly N frames, including the temporal convolutions, the group norms and the frame index
+embedding, which restarts at 0 in each window. Activation memory does not depend on F, and each
+additional window costs one more forward pass.
 """
 
 from __future__ import annotations
@@ -28,20 +27,22 @@ from demo_t2v.diffusion.guidance import Denoiser
 def split_windows(
     num_frames: int, window_frames: int, window_stride: int | None = None
 ) -> list[slice]:
-    """The frames of each window: at most `window_frames`, `window_stride` apart (None: half).
+    """Split a video into windows of `window_frames` frames, `window_stride` frames apart.
 
-    The last window ends with the video, so that its stride may be shorter. A video of at most
-    `window_frames` is one window. Raises ValueError for an empty window, and for a stride that
-    leaves frames out.
+    The stride defaults to half a window. The last window is aligned with the end of the video, so
+    its stride may be shorter. A video of at most `window_frames` frames forms a single window.
+
+    Raises:
+        ValueError: If `window_frames` is less than 1, or the stride is not in [1, window_frames].
     """
     if window_frames < 1:
-        raise ValueError(f"window_frames {window_frames}: must be at least 1")
+        raise ValueError(f"`window_frames` must be at least 1, but is {window_frames}.")
     if window_stride is None:
         window_stride = max(1, window_frames // 2)
     if not 1 <= window_stride <= window_frames:
         raise ValueError(
-            f"window_stride {window_stride}: must be at least 1, and at most the window's "
-            f"{window_frames} frames"
+            f"`window_stride` must be between 1 and the window length of {window_frames} frames, "
+            f"but is {window_stride}."
         )
     last = max(0, num_frames - window_frames)
     starts = [*range(0, last, window_stride), last]
@@ -49,10 +50,10 @@ def split_windows(
 
 
 def window_weights(windows: Sequence[slice]) -> list[Tensor]:
-    """The share of each window in the average of its frames: (N,) each.
+    """Return the per-frame blending weights (N,) of each window.
 
-    A window's weight rises by one a frame from its ends to its middle: 1, 2, 3, 2, 1. The shares
-    are these weights divided by their sum over all windows of a frame.
+    The weights are triangular, such as 1, 2, 3, 2, 1, and are normalized so that they sum to 1 over
+    all windows that contain a given frame.
     """
     weights = []
     for window in windows:
@@ -65,10 +66,7 @@ def window_weights(windows: Sequence[slice]) -> list[Tensor]:
 
 
 def average_windows(parts: Sequence[Tensor], windows: Sequence[slice], dim: int) -> Tensor:
-    """One tensor of all frames from one for each window, by `window_weights`.
-
-    `dim` is the axis of the frames.
-    """
+    """Merge per-window tensors along the frame dimension `dim`, weighted by `window_weights`."""
     shape = list(parts[0].shape)
     shape[dim] = windows[-1].stop
     average = parts[0].new_zeros(shape)
@@ -80,10 +78,10 @@ def average_windows(parts: Sequence[Tensor], windows: Sequence[slice], dim: int)
 
 
 def fuse_windows(denoiser_of: Callable[[slice], Denoiser], windows: Sequence[slice]) -> Denoiser:
-    """The denoiser of all frames whose prediction is the weighted average over the windows.
+    """Build a full-length denoiser that averages the predictions for overlapping windows.
 
-    `denoiser_of(window)` is the denoiser of these frames; it is called for one window after
-    another in each step.
+    `denoiser_of(window)` must return the denoiser for that window. Windows are processed
+    sequentially at each step.
     """
 
     def fused(latents: Tensor, timestep: Tensor) -> Tensor:
@@ -99,20 +97,21 @@ def reschedule_noise(
     window_stride: int,
     generator: torch.Generator | list[torch.Generator] | None = None,
 ) -> Tensor:
-    """The initial noise of F frames from that of the first N: (B, C, N, H, W) -> (B, C, F, H, W).
+    """Extend initial noise from (B, C, N, H, W) to (B, C, F, H, W) by noise rescheduling.
 
-    Each unit of `window_stride` frames behind the first N has the frames of the unit N frames
-    before it, in an order drawn for each video. `generator` may be a list with one for each video.
+    After the first N frames, each group of `window_stride` frames is a shuffled copy of the group N
+    frames earlier. Each video is shuffled independently, and `generator` can be a list with one
+    generator per video.
     """
     window_frames = noise.shape[2]
     generators = generator if isinstance(generator, list) else [generator] * len(noise)
     orders = []
-    for own in generators:
-        device = own.device if own else None
+    for rng in generators:
+        device = rng.device if rng else None
         order = list(range(window_frames))
         for start in range(window_frames, num_frames, window_stride):
-            unit = order[start - window_frames :][:window_stride]
-            shuffled = torch.randperm(len(unit), generator=own, device=device).tolist()
-            order += [unit[index] for index in shuffled]
+            group = order[start - window_frames :][:window_stride]
+            shuffled = torch.randperm(len(group), generator=rng, device=device).tolist()
+            order += [group[index] for index in shuffled]
         orders.append(torch.tensor(order[:num_frames], device=noise.device))
-    return torch.stack([one[:, order] for one, order in zip(noise, orders, strict=True)])
+    return torch.stack([video[:, order] for video, order in zip(noise, orders, strict=True)])

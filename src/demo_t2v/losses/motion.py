@@ -1,6 +1,6 @@
-"""The losses of DEMO (arXiv 2410.24219); eq. 10 is their weighted sum.
+"""The four loss terms of DEMO (arXiv 2410.24219), whose weighted sum is eq. 10.
 
-Each function returns a scalar, the mean over the batch.
+Each function returns a scalar averaged over the batch.
 """
 
 from __future__ import annotations
@@ -16,19 +16,24 @@ from torch.nn import functional as F
 from demo_t2v.losses.optical_flow import FlowEstimator, resize, resize_flow, video_flow
 
 MIN_FLOW_NORM: Final = 1e-2
-"""Smallest norm of a clip's flow, in pixels: below it the cosine goes to zero."""
+"""Lower bound on a clip's flow norm, in pixels. Below it, the cosine similarity tends to zero."""
 MIN_SPAN: Final = 1e-4
-"""Smallest range of a clip's attention maps: below it they are not spread over [-1, 1]."""
+"""Added to the value range of the attention maps so that nearly flat maps are not amplified."""
 
 
 def diffusion(prediction: Tensor, target: Tensor, weights: Tensor | None = None) -> Tensor:
-    """Diffusion loss, eq. 1 and 2: the mean squared error of the prediction.
+    """Compute the diffusion loss (eq. 1 and 2), the mean squared error of the prediction.
 
-    prediction and target (B, ...), weights (B,) of the samples (None: all 1).
-    Raises ValueError for shapes that differ.
+    Args:
+        prediction: Model output of shape (B, ...).
+        target: Noise or velocity of the same shape.
+        weights: Optional per-sample weights of shape (B,).
+
+    Raises:
+        ValueError: If the shapes differ.
     """
     _check_shapes("prediction", prediction, "target", target)
-    return _mean((prediction - target).square(), weights)
+    return _weighted_mean((prediction - target).square(), weights)
 
 
 def text_motion(
@@ -38,16 +43,25 @@ def text_motion(
     size: int = 32,
     prompted: Tensor | None = None,
 ) -> Tensor:
-    """Text-motion loss, eq. 3 to 5: minus the cosine of the maps' flow and the real clip's flow.
+    """Compute the text-motion loss (eq. 3 to 5).
 
-    `maps` are the [eot] attention maps (B, h, w, F), one for each motion transformer. Maps of one
-    resolution are averaged. The values of each clip are spread over [-1, 1], and maps whose
-    shorter side is less than `size` are enlarged bilinearly, since flow over a few pixels is
-    meaningless. `real_flow` (B, F-1, 2, H, W) is resized to the same size and has no gradient. The
-    cosine is computed over space and time of a clip together, then averaged over resolutions and
-    samples. It is 0 for a clip or a map without motion, and for samples that are not `prompted`
-    (B,): the null text names no motion. Raises ValueError for no maps, and for maps and a flow of
-    different clips.
+    The loss is the negative cosine similarity between the optical flow of the [eot] attention maps
+    and the flow of the real clip. Maps of equal resolution are averaged and then normalized to [-1,
+    1] per clip. The similarity is computed jointly over space and time, and averaged over
+    resolutions and samples. It is 0 if the clip or the map is static.
+
+    Args:
+        maps: One attention map (B, h, w, F) per motion transformer.
+        estimator: The optical flow estimator for the maps.
+        real_flow: Flow of the real clips, of shape (B, F-1, 2, H, W). It is detached and resized to
+            match the maps.
+        size: Maps whose shorter side is below this size are upsampled bilinearly, because flow
+            across only a few pixels is meaningless.
+        prompted: Boolean mask (B,) of the samples that have a motion prompt. The others contribute
+            0, because the unconditional prompt describes no motion.
+
+    Raises:
+        ValueError: If `maps` is empty, or its batch size or frame count does not match the flow.
     """
     if prompted is not None:
         if not prompted.any():
@@ -58,22 +72,30 @@ def text_motion(
     for attention in maps:
         by_resolution.setdefault(attention.shape, []).append(attention)
     if not by_resolution:
-        raise ValueError("no attention maps: the network has no motion transformers")
+        raise ValueError(
+            "The text-motion loss received no attention maps. It requires a model with motion "
+            "transformers."
+        )
     cosines = [
-        _flow_cosine(torch.stack(alike).mean(dim=0), estimator, real_flow, size)
-        for alike in by_resolution.values()
+        _flow_cosine(torch.stack(group).mean(dim=0), estimator, real_flow, size)
+        for group in by_resolution.values()
     ]
     return -torch.stack(cosines).mean()
 
 
 def regularization(motion: Tensor, image: Tensor, prompted: Tensor | None = None) -> Tensor:
-    """Regularization loss, eq. 6: minus the cosine of the motion encoder's state and an image's.
+    """Compute the regularization loss (eq. 6), a negative text-image cosine similarity.
 
-    motion (B, D), the state of [eot], and image (B, D), the CLIP embedding of each clip's middle
-    frame. Samples that are not `prompted` (B,) count as 0. Raises ValueError for shapes that
-    differ.
+    Args:
+        motion: The motion encoder's [eot] embeddings, of shape (B, D).
+        image: CLIP image embeddings of each clip's middle frame, of shape (B, D).
+        prompted: Boolean mask (B,) of the samples that have a motion prompt. The others contribute
+            0.
+
+    Raises:
+        ValueError: If the shapes differ.
     """
-    _check_shapes("motion state", motion, "image embedding", image)
+    _check_shapes("motion state", motion, "motion embedding", image)
     if prompted is not None:
         if not prompted.any():
             return motion.new_zeros(())
@@ -82,16 +104,20 @@ def regularization(motion: Tensor, image: Tensor, prompted: Tensor | None = None
 
 
 def video_motion(predicted: Tensor, real: Tensor, space: Literal["x0", "eps"] = "x0") -> Tensor:
-    """Video-motion loss, eq. 7 to 9: the squared error of differences of consecutive frames.
+    """Compute the video-motion loss (eq. 7 to 9), the mean squared error of frame differences.
 
-    predicted and real (B, C, F, H, W). In the space "x0", as in the paper, they are clean latents.
-    In "eps", as in the released code, they are the predicted and the added noise, and absolute
-    values of the differences are compared. Raises ValueError for shapes that differ or for a
-    single frame.
+    Args:
+        predicted: Predicted clean latents or noise, of shape (B, C, F, H, W).
+        real: The corresponding ground truth.
+        space: `"x0"` compares the frame differences of clean latents, as in the paper. `"eps"`
+            compares the absolute frame differences of the noise, as in the official code.
+
+    Raises:
+        ValueError: If the shapes differ or there are fewer than two frames.
     """
     _check_shapes("predicted", predicted, "real", real)
     if real.shape[2] < 2:
-        raise ValueError(f"a clip of {real.shape[2]} frames has no motion: it takes 2 or more")
+        raise ValueError(f"The video-motion loss needs at least 2 frames, but got {real.shape[2]}.")
     differences = [latents.diff(dim=2) for latents in (predicted, real)]
     if space == "eps":
         differences = [difference.abs() for difference in differences]
@@ -101,32 +127,32 @@ def video_motion(predicted: Tensor, real: Tensor, space: Literal["x0", "eps"] = 
 def _flow_cosine(
     attention: Tensor, estimator: FlowEstimator, real_flow: Tensor, size: int
 ) -> Tensor:
-    """The mean cosine of the flow of attention maps (B, h, w, F) and the real flow (eq. 4, 5)."""
+    """Compute the mean cosine similarity of attention flow and real flow (eq. 4 and 5)."""
     samples, height, width, frames = attention.shape
     if real_flow.shape[:2] != (samples, frames - 1):
         raise ValueError(
-            f"attention maps of {samples} clips of {frames} frames and a real flow of "
-            f"{real_flow.shape[0]} clips of {real_flow.shape[1] + 1}: must be the same"
+            f"The attention maps cover {samples} clips of {frames} frames, but the real flow "
+            f"covers {real_flow.shape[0]} clips of {real_flow.shape[1] + 1} frames."
         )
     scale = max(1.0, size / min(height, width))
     shape = (round(height * scale), round(width * scale))
-    video = resize(rearrange(_spread(attention), "b h w f -> b f h w"), shape)[:, None]
+    video = resize(rearrange(_normalize(attention), "b h w f -> b f h w"), shape)[:, None]
     attention_flow = video_flow(estimator, video).flatten(1)  # (B, (F-1)*2*H*W)
     real = resize_flow(rearrange(real_flow.detach(), "b f d h w -> (b f) d h w"), shape)
     real = rearrange(real, "(b f) d h w -> b (f d h w)", b=samples)
     return F.cosine_similarity(attention_flow, real, dim=1, eps=MIN_FLOW_NORM).mean()
 
 
-def _spread(attention: Tensor) -> Tensor:
-    """Each sample's values (B, ...) scaled linearly, so that they span [-1, 1]."""
+def _normalize(attention: Tensor) -> Tensor:
+    """Rescale each sample of (B, ...) linearly to [-1, 1]."""
     samples = attention.float().flatten(1)
-    least, greatest = samples.amin(1, keepdim=True), samples.amax(1, keepdim=True)
-    spread = (2 * samples - least - greatest) / (greatest - least + MIN_SPAN)
-    return spread.view_as(attention)
+    low, high = samples.amin(1, keepdim=True), samples.amax(1, keepdim=True)
+    normalized = (2 * samples - low - high) / (high - low + MIN_SPAN)
+    return normalized.view_as(attention)
 
 
-def _mean(errors: Tensor, weights: Tensor | None) -> Tensor:
-    """The mean of errors (B, ...), where samples are multiplied by their weights (B,)."""
+def _weighted_mean(errors: Tensor, weights: Tensor | None) -> Tensor:
+    """Average errors (B, ...) with optional per-sample weights (B,)."""
     samples = errors.flatten(1).mean(dim=1)
     return samples.mean() if weights is None else (weights * samples).mean()
 
@@ -134,6 +160,6 @@ def _mean(errors: Tensor, weights: Tensor | None) -> Tensor:
 def _check_shapes(name: str, tensor: Tensor, other_name: str, other: Tensor) -> None:
     if tensor.shape != other.shape:
         raise ValueError(
-            f"{name} of shape {tuple(tensor.shape)}: should be that of {other_name}, "
-            f"{tuple(other.shape)}"
+            f"The {name} shape {tuple(tensor.shape)} must match the {other_name} shape "
+            f"{tuple(other.shape)}."
         )

@@ -1,7 +1,8 @@
-"""DEMO's training objective: the diffusion loss and the weighted motion losses.
+"""The DEMO training objective (arXiv 2410.24219, eq. 10).
 
-Eq. 10 of arXiv 2410.24219. `demo_t2v.losses.motion` has a function for each term; this module
-prepares their arguments. A loss whose weight is 0 is not computed; single frames have no motion.
+`demo_t2v.losses.motion` implements the individual terms, and this module prepares their inputs and
+sums them. Terms with a weight of 0 are skipped. The video-motion and text-motion terms are 0 for
+single frames.
 """
 
 from __future__ import annotations
@@ -19,48 +20,52 @@ from demo_t2v.losses.optical_flow import FlowEstimator, lucas_kanade
 
 @dataclass(frozen=True)
 class DenoiserBatch:
-    """Inputs of one training step of a denoiser, for B clips."""
+    """Inputs for one UNet training step on B clips."""
 
     latents: Tensor
-    """(B, C, F, h, w)"""
+    """Clean latents of shape (B, C, F, h, w)."""
     noise: Tensor
-    """(B, C, F, h, w)"""
+    """Noise of shape (B, C, F, h, w)."""
     timesteps: Tensor
-    """(B,)"""
+    """Timesteps of shape (B,)."""
     content_ids: Tensor
-    """(B, L) the content encoder's token ids: of the caption or of the null text."""
+    """Token IDs (B, L) of the caption or the unconditional prompt, for the content encoder."""
     motion_ids: Tensor
-    """(B, L) the motion encoder's token ids, or (B, F, L) for each frame."""
+    """Token IDs for the motion encoder, of shape (B, L), or (B, F, L) per frame."""
     has_motion_prompt: Tensor
-    """(B,) bool: False where the motion encoder gets the null text."""
+    """Boolean mask (B,) that is False if the motion prompt was dropped."""
     content: Tensor | None = None
-    """(B, L, D) the content encoder's states, where they are cached."""
+    """Content embeddings (B, L, D), if they are cached."""
     flow: Tensor | None = None
-    """(B, F-1, 2, H, W) the real clips' optical flow, in pixels."""
+    """Optical flow (B, F-1, 2, H, W) of the real clips, in pixels."""
     image: Tensor | None = None
-    """(B, D) CLIP's embeddings of the clips' middle frames."""
+    """CLIP image embeddings (B, D) of each clip's middle frame."""
     frames: Tensor | None = None
-    """uint8 (B, F, H, W, 3): clips that the step encodes; `latents` is empty until then."""
+    """uint8 clips (B, F, H, W, 3) to encode during the step. `latents` is empty until then."""
     places: Tensor | None = None
-    """(B, F) index of each frame in its clip; None for whole clips."""
+    """The frame indices (`frame_indices`), of shape (B, F), giving each frame's position in its
+    clip. None for complete clips.
+    """
     motion_strength: Tensor | None = None
-    """(B,) 0 for samples that skip the motion transformers, otherwise 1; None if none can skip."""
+    """Per-sample strength (B,): 0 to skip the motion transformers, otherwise 1. None if skipping is
+    disabled.
+    """
 
 
 @dataclass(frozen=True)
 class DenoiserOutput:
-    """Outputs of the networks for B clips."""
+    """Model outputs for B clips."""
 
     prediction: Tensor
-    """(B, C, F, h, w)"""
+    """Predicted noise or velocity of shape (B, C, F, h, w)."""
     attention_maps: tuple[Tensor, ...] = ()
-    """(B, h, w, F) each: the motion transformers' attention to the [eot] token."""
+    """One [eot] attention map (B, h, w, F) per motion transformer."""
     motion_state: Tensor | None = None
-    """(B, D) the motion encoder's state at the [eot] token."""
+    """The motion encoder's [eot] embedding, of shape (B, D)."""
 
 
 class Objective:
-    """Eq. 10: the sum of the diffusion loss and of the weighted motion losses."""
+    """The diffusion loss plus the weighted motion losses (eq. 10)."""
 
     def __init__(
         self,
@@ -73,7 +78,10 @@ class Objective:
         min_snr_gamma: float | None = None,
         flow_estimator: FlowEstimator = lucas_kanade,
     ) -> None:
-        """`scheduler` is the one that adds the noise; `flow_estimator` is for attention maps."""
+        """Set up the objective for the training `scheduler`.
+
+        `flow_estimator` computes the optical flow of the attention maps.
+        """
         self.video_motion_weight = video_motion_weight
         self.text_motion_weight = text_motion_weight
         self.regularization_weight = regularization_weight
@@ -85,20 +93,18 @@ class Objective:
     def __call__(
         self, batch: DenoiserBatch, noisy: Tensor, output: DenoiserOutput
     ) -> tuple[Tensor, dict[str, float]]:
-        """The scalar loss and its unweighted terms; `noisy` (B, C, F, h, w) are the network's
-        input latents.
-        """
+        """Return the total loss and its unweighted terms for the UNet input `noisy`."""
         terms = {"diffusion": (1.0, self._diffusion(batch, output.prediction))}
-        zero, moves = output.prediction.new_zeros(()), output.prediction.shape[2] > 1
+        zero, is_video = output.prediction.new_zeros(()), output.prediction.shape[2] > 1
         if self.video_motion_weight:
-            value = self._video_motion(batch, noisy, output.prediction) if moves else zero
+            value = self._video_motion(batch, noisy, output.prediction) if is_video else zero
             terms["video_motion"] = (self.video_motion_weight, value)
-        # Samples with the null text count as 0, so that the loss of a batch is the mean of the
-        # losses of its micro-batches.
+        # Samples without a motion prompt contribute 0 instead of being excluded, so that the loss
+        # of a batch equals the mean loss of its micro-batches.
         prompted = batch.has_motion_prompt
         if self.text_motion_weight and batch.flow is not None:
             value = zero
-            if moves:
+            if is_video:
                 maps, estimator = output.attention_maps, self._flow_estimator
                 value = text_motion(maps, estimator, batch.flow, prompted=prompted)
             terms["text_motion"] = (self.text_motion_weight, value)
@@ -110,7 +116,7 @@ class Objective:
         return total, {name: value.item() for name, (_, value) in terms.items()}
 
     def _diffusion(self, batch: DenoiserBatch, prediction: Tensor) -> Tensor:
-        """Eq. 1 and 2, for the scheduler's prediction type."""
+        """Compute eq. 1 and 2 for the scheduler's prediction type."""
         target = self._noise.target(batch.latents, batch.noise, batch.timesteps)
         weights = None
         if self._min_snr_gamma is not None:
@@ -118,7 +124,7 @@ class Objective:
         return diffusion(prediction, target, weights)
 
     def _video_motion(self, batch: DenoiserBatch, noisy: Tensor, prediction: Tensor) -> Tensor:
-        """Eq. 7 to 9, on clean latents or on the noise."""
+        """Compute eq. 7 to 9 on either the clean latents or the noise."""
         clean, noise = self._noise.clean_and_noise(prediction, noisy, batch.timesteps)
         if self._video_motion_space == "eps":
             return video_motion(noise, batch.noise, "eps")

@@ -1,7 +1,7 @@
-"""Optical flow between frames: Lucas-Kanade, which has no weights, and RAFT.
+"""Differentiable optical flow estimators: Lucas-Kanade, which needs no weights, and RAFT.
 
-A flow (N, 2, H, W) is the displacement of each pixel of the first frame, in pixels, x then y,
-positive to the right and down: second(x + flow(x)) is about first(x).
+A flow field (N, 2, H, W) gives the (x, y) displacement of each pixel in the first frame, in pixels.
+Positive values point right and down, so second(x + flow(x)) approximates first(x).
 """
 
 from __future__ import annotations
@@ -20,31 +20,35 @@ from torch.nn import functional as F
 from demo_t2v.core.extras import install_command
 
 WINDOW: Final = 5
-"""Side of the averaging window in pixels, at each level."""
+"""Size of the averaging window at each pyramid level, in pixels."""
 ITERATIONS: Final = 2
-"""Iterations at each level."""
+"""Number of iterations per pyramid level."""
 COARSEST: Final = 8
-"""Shorter side of the coarsest level in pixels, unless the frames are smaller."""
+"""Minimum length of the shorter side of the coarsest level, unless the frames are smaller."""
 DAMPING: Final = 1e-4
-"""Added to the mean squared slopes: below it the flow goes to zero."""
+"""Added to the mean squared image gradients, so that flow tends to zero in flat regions."""
 _FIRST_CONVOLUTION: Final = "feature_encoder.convnormrelu.0.weight"
-_LARGE_WIDTH: Final = 64  # its channels in raft_large; raft_small has 32
-_OTHER_WEIGHTS: Final = "{}: does not hold this RAFT network's weights"
+_LARGE_WIDTH: Final = 64  # channels of that layer in raft_large (32 in raft_small)
+_WRONG_WEIGHTS: Final = "{} does not contain weights for this RAFT model."
 
 
 class FlowEstimator(Protocol):
-    """Frames (N, C, H, W) in [-1, 1], first and second -> their flow (N, 2, H, W)."""
+    """Computes the flow (N, 2, H, W) between two batches of frames (N, C, H, W) in [-1, 1]."""
 
     def __call__(self, first: Tensor, second: Tensor, /) -> Tensor: ...
 
 
 def video_flow(estimator: FlowEstimator, video: Tensor) -> Tensor:
-    """video (B, C, F, H, W) in [-1, 1] -> flow (B, F-1, 2, H, W) from each frame to the next.
+    """Compute the flow (B, F-1, 2, H, W) between consecutive frames of a video.
 
-    The estimator is called once, with all pairs of frames. Raises ValueError for a single frame.
+    `video` has shape (B, C, F, H, W) and values in [-1, 1]. All frame pairs are passed to the
+    estimator in one batch.
+
+    Raises:
+        ValueError: If the video has fewer than two frames.
     """
     if video.shape[2] < 2:
-        raise ValueError(f"a clip of {video.shape[2]} frames has no flow: it takes 2 or more")
+        raise ValueError(f"Optical flow needs at least 2 frames, but got {video.shape[2]}.")
     first, second = (
         rearrange(v, "b c f h w -> (b f) c h w") for v in (video[:, :, :-1], video[:, :, 1:])
     )
@@ -52,7 +56,7 @@ def video_flow(estimator: FlowEstimator, video: Tensor) -> Tensor:
 
 
 def clip_flow(estimator: FlowEstimator, clips: Tensor, size: tuple[int, int]) -> Tensor:
-    """uint8 clips (B, F, H, W, 3) -> flow (B, F-1, 2, *size) in pixels of that size."""
+    """Compute the flow of uint8 clips (B, F, H, W, 3) and resize it to (B, F-1, 2, *size)."""
     if clips.shape[1] == 1:
         return torch.empty(len(clips), 0, 2, *size)
     video = rearrange(clips, "b f h w c -> b c f h w").float() / 127.5 - 1
@@ -61,25 +65,24 @@ def clip_flow(estimator: FlowEstimator, clips: Tensor, size: tuple[int, int]) ->
 
 
 def resize(frames: Tensor, size: tuple[int, int]) -> Tensor:
-    """frames (N, C, H, W) -> (N, C, *size), bilinear with antialiasing."""
+    """Resize frames (N, C, H, W) to `size` with antialiased bilinear interpolation."""
     return F.interpolate(frames, size, mode="bilinear", align_corners=False, antialias=True)
 
 
 def resize_flow(flow: Tensor, size: tuple[int, int]) -> Tensor:
-    """flow (N, 2, H, W) -> (N, 2, *size), with values in pixels of the new size."""
+    """Resize a flow field (N, 2, H, W) to `size` and rescale its displacements to match."""
     height, width = flow.shape[2:]
     scale = flow.new_tensor([size[1] / width, size[0] / height])
     return resize(flow, size) * scale[:, None, None]
 
 
 def lucas_kanade(first: Tensor, second: Tensor) -> Tensor:
-    """Iterated Lucas-Kanade from coarse to fine (IJCAI 1981), a FlowEstimator without weights.
+    """Estimate optical flow with iterative coarse-to-fine Lucas-Kanade (IJCAI 1981).
 
-    Each iteration solves two equations for each pixel in closed form. Few iterations are needed at
-    each level, so gradients to both frames pass through a short graph; Horn and Schunck's method
-    needs about a hundred. Updates are damped, and the final flow is damped towards zero where the
-    window has no texture. Flow and gradients are finite for all frames, and zero for frames of one
-    colour.
+    Each iteration solves a 2x2 linear system per pixel in closed form. A few iterations per level
+    are enough, compared with about a hundred for Horn-Schunck, which keeps the autograd graph
+    short. Updates are damped, and the final flow is shrunk toward zero in textureless regions. The
+    flow and its gradients are finite for any input, and zero for uniform frames.
     """
     sizes = [(first.shape[2], first.shape[3])]
     while min(sizes[0]) >= 2 * COARSEST:
@@ -90,80 +93,85 @@ def lucas_kanade(first: Tensor, second: Tensor) -> Tensor:
         flow = resize_flow(flow, size)
         first_resized, second_resized = resize(first, size), resize(second, size)
         for _ in range(ITERATIONS):
-            normal, right = _equations(first_resized, second_resized, flow)
-            flow = flow + _solve(normal, right)
+            normal, rhs = _normal_equations(first_resized, second_resized, flow)
+            flow = flow + _solve(normal, rhs)
     xx, xy, yy = normal.unbind(1)
     x, y = flow.unbind(1)
     return _solve(normal, torch.stack([xx * x + xy * y, xy * x + yy * y], dim=1))
 
 
-def _equations(first: Tensor, second: Tensor, flow: Tensor) -> tuple[Tensor, Tensor]:
-    """The normal equations, averaged over the window, for the residual of `flow`.
+def _normal_equations(first: Tensor, second: Tensor, flow: Tensor) -> tuple[Tensor, Tensor]:
+    """Build the window-averaged normal equations for the residual of `flow`.
 
-    Left side (N, 3, H, W): the entries xx, xy, yy of the structure tensor; right side
-    (N, 2, H, W). Slopes are means of both frames', accurate to second order in the displacement.
+    Returns the structure tensor entries xx, xy and yy (N, 3, H, W) and the right-hand side (N, 2,
+    H, W). Image gradients are averaged over both frames, which is accurate to second order in the
+    displacement.
     """
-    moved = warp(second, flow)
-    x, y = _slopes((first + moved) / 2)
-    error = first - moved
+    warped = warp(second, flow)
+    x, y = _image_gradients((first + warped) / 2)
+    error = first - warped
     terms = torch.stack([x * x, x * y, y * y, x * error, y * error], dim=1)
-    terms = terms.sum(dim=2)  # over colours
-    for _ in range(2):  # two box filters are about a Gaussian
+    terms = terms.sum(dim=2)  # sum over color channels
+    for _ in range(2):  # two box filters approximate a Gaussian
         terms = F.avg_pool2d(terms, WINDOW, stride=1, padding=WINDOW // 2)
     return terms[:, :3], terms[:, 3:]
 
 
-def _solve(normal: Tensor, right: Tensor) -> Tensor:
-    """The solution (N, 2, H, W) of the damped equations; the determinant is at least DAMPING^2."""
+def _solve(normal: Tensor, rhs: Tensor) -> Tensor:
+    """Solve the damped normal equations, whose determinant is at least DAMPING^2."""
     xx, xy, yy = normal.unbind(1)
-    x, y = right.unbind(1)
+    x, y = rhs.unbind(1)
     xx, yy = xx + DAMPING, yy + DAMPING
     solution = torch.stack([yy * x - xy * y, xx * y - xy * x], dim=1)
     return solution / (xx * yy - xy * xy)[:, None]
 
 
-def _slopes(frames: Tensor) -> tuple[Tensor, Tensor]:
-    """Central differences of frames (N, C, H, W) along x and y, of the same shape."""
-    wide = F.pad(frames, (1, 1, 1, 1), mode="replicate")
-    x = wide[:, :, 1:-1, 2:] - wide[:, :, 1:-1, :-2]
-    y = wide[:, :, 2:, 1:-1] - wide[:, :, :-2, 1:-1]
+def _image_gradients(frames: Tensor) -> tuple[Tensor, Tensor]:
+    """Compute the x and y gradients of frames (N, C, H, W) by central differences."""
+    padded = F.pad(frames, (1, 1, 1, 1), mode="replicate")
+    x = padded[:, :, 1:-1, 2:] - padded[:, :, 1:-1, :-2]
+    y = padded[:, :, 2:, 1:-1] - padded[:, :, :-2, 1:-1]
     return x / 2, y / 2
 
 
 def warp(frames: Tensor, flow: Tensor) -> Tensor:
-    """frames(x + flow(x)), (N, C, H, W), bilinear; pixels of the edge are repeated beyond it."""
+    """Sample frames (N, C, H, W) bilinearly at x + flow(x), with border padding."""
     height, width = flow.shape[2:]
     x = torch.arange(width, device=flow.device, dtype=flow.dtype) + flow[:, 0]
     y = torch.arange(height, device=flow.device, dtype=flow.dtype)[:, None] + flow[:, 1]
-    # grid_sample counts from -1 to 1, edge to edge of the frame.
+    # grid_sample coordinates run from -1 to 1 between the outer edges of the frame.
     grid = torch.stack([(2 * x + 1) / width - 1, (2 * y + 1) / height - 1], dim=-1)
     return F.grid_sample(frames, grid, padding_mode="border", align_corners=False)
 
 
 class Raft(nn.Module):
-    """RAFT (arXiv 2003.12039) as a FlowEstimator: frozen weights, gradients for the frames.
+    """A frozen RAFT model (arXiv 2003.12039) that is differentiable with respect to the frames.
 
-    `network` takes two batches of frames (N, 3, H, W) in [-1, 1], with sides that are multiples of
-    8 and at least 128, and returns a list of flows, the best one last. The default is
-    torchvision's raft_small, or raft_large if `weights` are those. `weights` is a file with the
-    state dict, as torchvision distributes it; without it torchvision downloads raft_small's.
-    Raises ValueError without torchvision, and for a file of other weights.
+    Args:
+        weights: Path to a torchvision RAFT state dict. If None, torchvision downloads the
+            `raft_small` weights.
+        network: A module that maps two batches of frames (N, 3, H, W) in [-1, 1] to a list of
+            flows, with the most refined last. H and W are multiples of 8 and at least 128. Defaults
+            to torchvision's `raft_small` or `raft_large`, whichever matches `weights`.
+
+    Raises:
+        ValueError: If torchvision is not installed or the file does not contain matching weights.
     """
 
     def __init__(self, weights: Path | None = None, network: nn.Module | None = None) -> None:
         super().__init__()
-        state = None if weights is None else _read(weights)
+        state = None if weights is None else _load_weights(weights)
         self.large = len((state or {}).get(_FIRST_CONVOLUTION, ())) == _LARGE_WIDTH
-        self.network = network or _raft(self.large, download=state is None)
+        self.network = network or _build_raft(self.large, download=state is None)
         if state is not None:
             try:
                 self.network.load_state_dict(state)
             except RuntimeError:
-                raise ValueError(_OTHER_WEIGHTS.format(weights)) from None
+                raise ValueError(_WRONG_WEIGHTS.format(weights)) from None
         self.requires_grad_(False).eval()
 
     def forward(self, first: Tensor, second: Tensor) -> Tensor:
-        """Frames (N, 1 or 3, H, W) in [-1, 1] -> flow (N, 2, H, W)."""
+        """Compute the flow (N, 2, H, W) between frames (N, 1 or 3, H, W) in [-1, 1]."""
         height, width = first.shape[2:]
         scale = max(1.0, 128 / min(height, width))
         size = (8 * math.ceil(height * scale / 8), 8 * math.ceil(width * scale / 8))
@@ -172,23 +180,25 @@ class Raft(nn.Module):
         return resize_flow(network(*frames)[-1], (height, width))
 
 
-def _raft(large: bool, download: bool) -> nn.Module:
+def _build_raft(large: bool, download: bool) -> nn.Module:
     try:
         models = importlib.import_module("torchvision.models.optical_flow")
     except ModuleNotFoundError:
-        raise ValueError(f"RAFT needs torchvision: {install_command('raft')}") from None
-    make = models.raft_large if large else models.raft_small
-    network: nn.Module = make(weights="DEFAULT" if download else None)
+        raise ValueError(
+            f"RAFT requires torchvision. Install it with: {install_command('raft')}"
+        ) from None
+    build = models.raft_large if large else models.raft_small
+    network: nn.Module = build(weights="DEFAULT" if download else None)
     return network
 
 
-def _read(weights: Path) -> dict[str, Tensor]:
+def _load_weights(weights: Path) -> dict[str, Tensor]:
     try:
         state = torch.load(weights, map_location="cpu", weights_only=True)
     except OSError as error:
-        raise ValueError(f"{weights}: cannot be read ({error.strerror})") from None
+        raise ValueError(f"Cannot read {weights} ({error.strerror}).") from None
     except (RuntimeError, TypeError, EOFError, pickle.UnpicklingError):
         state = None
     if not isinstance(state, dict):
-        raise ValueError(_OTHER_WEIGHTS.format(weights))
+        raise ValueError(_WRONG_WEIGHTS.format(weights))
     return state

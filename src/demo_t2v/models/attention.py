@@ -1,12 +1,12 @@
-"""The three kinds of transformer in the denoiser.
+"""The three transformer types used in the UNet.
 
-- content: self-attention over the positions of a frame, then cross-attention to the content states;
-- motion: self-attention over the frames at a position, then cross-attention to the motion states
-  (added by DEMO);
-- temporal: self-attention over the frames at a position, twice (from the base model).
+- content: spatial self-attention within a frame, then cross-attention to the content embeddings.
+- motion: temporal self-attention at each position, then cross-attention to the motion embeddings.
+  DEMO adds this type.
+- temporal: two layers of temporal self-attention at each position, as in the base model.
 
-All frames and positions of a sample share the states of its texts: cross-attention treats all their
-queries as one sequence.
+All frames and positions of a sample share the same text embeddings, so cross-attention treats their
+queries as a single sequence.
 """
 
 from __future__ import annotations
@@ -22,36 +22,37 @@ from torch.nn import functional as F
 TransformerKind = Literal["content", "motion", "temporal"]
 
 ROWS_AT_ONCE: Final = 1024
-"""Rows that a feed-forward layer computes at once on a CPU. The widest layers then read their
-weights once, and the results of narrow layers fit into the cache."""
+"""Chunk size, in rows, for feed-forward layers on CPU. At this size the widest layers read their
+weights only once, and the activations of narrow layers fit in the CPU cache.
+"""
 
 SEQUENCES_AT_ONCE: Final = 65_535
-"""Largest batch of one call of attention on a GPU. CUDA's kernels take no larger one."""
+"""Maximum batch size that the CUDA attention kernels accept in one call."""
 
 
 def computes_on_cpu(x: Tensor) -> bool:
-    """Whether torch computes operations on `x` by a CPU's libraries, not in compiled code."""
+    """Return True if operations on `x` run eagerly on the CPU, outside `torch.compile`."""
     return x.device.type == "cpu" and not torch.compiler.is_compiling()
 
 
 def has_onednn() -> bool:
-    """Whether torch was built with oneDNN."""
+    """Return True if PyTorch was built with oneDNN."""
     return bool(torch.backends.mkldnn.is_available())  # type: ignore[no-untyped-call]
 
 
 class Linear(nn.Linear):
-    """A linear layer over the rows of its input, as one matrix product.
+    """A linear layer that flattens its input and runs a single matrix multiplication.
 
-    Without gradients, torch copies the weight for each element of the first dimension if an input
-    of more than two dimensions is not contiguous in memory.
+    Flattening avoids a slow path: without gradients, PyTorch copies the weight once per batch
+    element if the input is non-contiguous and has more than two dimensions.
 
-    In fp32 on a CPU oneDNN computes the layer, as a 1x1 convolution. torch passes fp32 matrix
-    products to MKL, which takes up to twice the time on AMD's CPUs. Quantized weights, as of
-    torchao, have products of their own.
+    In fp32 on CPU, the layer runs as a 1x1 convolution so that it uses oneDNN. PyTorch sends fp32
+    matrix multiplications to MKL, which is up to twice as slow on AMD CPUs. Quantized weights, such
+    as torchao's, keep their custom kernels.
     """
 
     def forward(self, x: Tensor) -> Tensor:
-        """x (..., C) -> (..., C')."""
+        """Project x from (..., C) to (..., C')."""
         rows = x.reshape(-1, self.in_features)
         is_plain = type(self.weight) in (nn.Parameter, Tensor)
         if is_plain and computes_on_cpu(x) and x.dtype == torch.float32 and has_onednn():
@@ -63,64 +64,67 @@ class Linear(nn.Linear):
     def _as_convolution(self, rows: Tensor) -> Tensor:
         positions = rows[None, None].permute(0, 3, 1, 2)  # channels last
         weight = self.weight[:, :, None, None]
-        # Dilation has no effect on a kernel of one position. With it torch selects oneDNN on one
-        # thread too.
+        # Dilation does not affect a 1x1 kernel, but it makes PyTorch choose oneDNN even when
+        # running on a single thread.
         y = F.conv2d(positions, weight, self.bias, dilation=2)
         return y.permute(0, 2, 3, 1)
 
 
 def scaled_dot_product_attention(query: Tensor, keys: Tensor, values: Tensor) -> Tensor:
-    """Attention of the query (N, heads, T, D) to keys and values (N, heads, L, D).
+    """Compute attention from queries (N, heads, T, D) to keys and values (N, heads, L, D).
 
-    diffusers' active backend computes it: torch's, unless `set_attention_backend` of any model, the
-    context `attention_backend` or the variable DIFFUSERS_ATTN_BACKEND selects another one.
+    This uses the active diffusers attention backend. The default is PyTorch's native backend, which
+    can be changed with `set_attention_backend` on any model, the `attention_backend` context
+    manager or the DIFFUSERS_ATTN_BACKEND environment variable.
 
-    A GPU gets at most `SEQUENCES_AT_ONCE` of the N sequences in one call. On a CPU, torch's
-    backward pass in bf16 takes 4 to 23 times as long as in fp32 (torch 2.13), so a training in bf16
-    computes attention in fp32.
+    On GPU, the batch is split into chunks of at most `SEQUENCES_AT_ONCE` sequences. On CPU, bf16
+    training computes attention in fp32, because the bf16 backward pass is 4 to 23 times slower
+    (torch 2.13).
     """
     if not computes_on_cpu(query) and len(query) > SEQUENCES_AT_ONCE:
         tensors = (torch.split(tensor, SEQUENCES_AT_ONCE) for tensor in (query, keys, values))
         return torch.cat([_attention(*part) for part in zip(*tensors, strict=True)])
-    slow = computes_on_cpu(query) and query.dtype == torch.bfloat16 and torch.is_grad_enabled()
-    if not slow:
+    needs_fp32 = (
+        computes_on_cpu(query) and query.dtype == torch.bfloat16 and torch.is_grad_enabled()
+    )
+    if not needs_fp32:
         return _attention(query, keys, values)
     with torch.autocast("cpu", enabled=False):
         return _attention(query.float(), keys.float(), values.float()).to(query.dtype)
 
 
 def _attention(*tensors: Tensor) -> Tensor:
-    """diffusers has the heads after the positions."""
+    """Call the diffusers attention backend, which expects the layout (N, T, heads, D)."""
     attended: Tensor = dispatch_attention_fn(*(tensor.transpose(1, 2) for tensor in tensors))
     return attended.transpose(1, 2)
 
 
 class Attention(nn.Module):
-    """Multi-head attention without biases on queries, keys and values."""
+    """Multi-head attention with bias-free query, key and value projections."""
 
     def __init__(
         self, channels: int, heads: int, head_dim: int, cross_attention_dim: int | None
     ) -> None:
-        """`cross_attention_dim` is the width of the encoder states; None is self-attention."""
+        """Create a cross-attention layer, or self-attention if `cross_attention_dim` is None."""
         super().__init__()
         inner = heads * head_dim
         self.heads = heads
         self.to_q = Linear(channels, inner, bias=False)
-        # Texts have few rows, of which a matrix product is faster than a convolution.
+        # Text sequences are short, so a matrix multiplication is faster than a convolution.
         kind = Linear if cross_attention_dim is None else nn.Linear
         self.to_k = kind(cross_attention_dim or channels, inner, bias=False)
         self.to_v = kind(cross_attention_dim or channels, inner, bias=False)
-        self.to_out = nn.ModuleList([Linear(inner, channels)])  # named as in diffusers
+        self.to_out = nn.ModuleList([Linear(inner, channels)])  # matches the diffusers key
 
     def forward(self, x: Tensor, states: Tensor | None = None) -> Tensor:
-        """Attention of x (N, T, C) to encoder states (N, L, D); None: self-attention."""
+        """Attend from x (N, T, C) to `states` (N, L, D), or to x itself if `states` is None."""
         return self._merge(scaled_dot_product_attention(*self._project(x, states)))
 
     def with_map(self, x: Tensor, states: Tensor, token_index: Tensor) -> tuple[Tensor, Tensor]:
-        """As `forward`, and the attention map of one token of each sample (DEMO, eq. 3).
+        """Compute attention and also return the attention map of one token (DEMO, eq. 3).
 
-        x (B, T, C), token_index (B,) -> (B, T, C) and the map (B, T), averaged over the heads.
-        The softmax is computed once for both.
+        Given x (B, T, C) and `token_index` (B,), this returns the output (B, T, C) and the map (B,
+        T), averaged over heads. Both results share one softmax.
         """
         query, keys, values = self._project(x, states)
         scores = query * query.shape[-1] ** -0.5 @ keys.transpose(-1, -2)
@@ -130,7 +134,7 @@ class Attention(nn.Module):
         return self._merge(weights @ values), token_map
 
     def _project(self, x: Tensor, states: Tensor | None) -> tuple[Tensor, Tensor, Tensor]:
-        """Query, keys and values of all heads."""
+        """Project the inputs to per-head queries, keys and values."""
         states = x if states is None else states
         keys, values = self._split(self.to_k(states)), self._split(self.to_v(states))
         return self._split(self.to_q(x)), keys, values
@@ -143,29 +147,29 @@ class Attention(nn.Module):
 
 
 class GEGLU(nn.Module):
-    """A linear layer; GELU of one half of its output gates the other (arXiv 2002.05202)."""
+    """A linear projection with a GELU-gated activation (arXiv 2002.05202)."""
 
     def __init__(self, channels: int, inner: int) -> None:
         super().__init__()
         self.proj = Linear(channels, 2 * inner)
 
     def forward(self, x: Tensor) -> Tensor:
-        """x (..., C) -> (..., inner)."""
+        """Project x from (..., C) to (..., inner)."""
         value, gate = self.proj(x).chunk(2, dim=-1)
         return F.gelu(gate).mul_(value)
 
 
 class FeedForward(nn.Module):
-    """GEGLU to four times the width, then a linear layer back."""
+    """A GEGLU feed-forward layer with an expansion factor of 4."""
 
     def __init__(self, channels: int) -> None:
         super().__init__()
         inner = 4 * channels
-        gate, back = GEGLU(channels, inner), Linear(inner, channels)
-        self.net = nn.Sequential(gate, nn.Identity(), back)  # named as in diffusers
+        gate, proj_out = GEGLU(channels, inner), Linear(inner, channels)
+        self.net = nn.Sequential(gate, nn.Identity(), proj_out)  # matches the diffusers keys
 
     def forward(self, x: Tensor) -> Tensor:
-        """x (..., C) -> (..., C). A CPU computes some rows at a time, in its cache."""
+        """Apply the layer to x (..., C). On CPU, rows are processed in cache-sized chunks."""
         if not computes_on_cpu(x):
             return self.net(x)  # type: ignore[no-any-return]
         rows = x.reshape(-1, x.shape[-1])
@@ -174,7 +178,7 @@ class FeedForward(nn.Module):
 
 
 class TransformerBlock(nn.Module):
-    """Self-attention, cross-attention (or a second self-attention), feed-forward."""
+    """A block of self-attention, cross-attention (or more self-attention) and feed-forward."""
 
     def __init__(
         self, channels: int, heads: int, head_dim: int, cross_attention_dim: int | None
@@ -190,10 +194,14 @@ class TransformerBlock(nn.Module):
     def forward(
         self, x: Tensor, encoder_hidden_states: Tensor | None, token_index: Tensor | None
     ) -> tuple[Tensor, Tensor | None]:
-        """x (N, T, C) -> (N, T, C) and, with `token_index` (B,), that token's map (B, N/B*T).
+        """Apply the block to x (N, T, C), whose rows are ordered by sample.
 
-        The encoder states are (B, L, D), where B divides N; rows of x are ordered by sample. They
-        may be (B, T, L, D), for each of the T frames; then `token_index` is (B, T).
+        `encoder_hidden_states` has shape (B, L, D), where B divides N, and `token_index` has shape
+        (B,). For per-frame conditioning, the shapes are (B, T, L, D) and (B, T).
+
+        Returns:
+            The output (N, T, C) and the attention map (B, N/B*T) of the selected token. The map is
+                None if `token_index` is None.
         """
         x = x + self.attn1(self.norm1(x))
         token_map = None
@@ -209,7 +217,7 @@ class TransformerBlock(nn.Module):
     def _cross_attention(
         self, x: Tensor, states: Tensor, token_index: Tensor | None
     ) -> tuple[Tensor, Tensor | None]:
-        """The queries of a sample, or of one of its frames, form one sequence."""
+        """Run cross-attention with one query sequence per sample, or per frame."""
         batch, frames, per_frame = len(states), x.shape[1], states.ndim == 4
         if per_frame:
             query = rearrange(x, "(b s) f c -> (b f) s c", b=batch)
@@ -229,16 +237,16 @@ class TransformerBlock(nn.Module):
 
 
 def frames_to_clips(x: Tensor, num_frames: int) -> Tensor:
-    """(B*F, C, H, W) -> (B, C, F, H*W), a view in the same memory layout.
+    """Reshape (B*F, C, H, W) to a (B, C, F, H*W) view, preserving the memory format.
 
-    For a single clip, one `rearrange` would give strides that torch does not recognize as channels
-    last.
+    With a batch size of 1, a single `rearrange` would produce strides that PyTorch does not
+    recognize as channels-last.
     """
     return rearrange(x.flatten(2), "(b f) c s -> b f c s", f=num_frames).transpose(1, 2)
 
 
 class Transformer(nn.Module):
-    """Norm, linear in, one transformer block over space or over time, linear out, residual."""
+    """A residual spatial or temporal transformer with group norm and input/output projections."""
 
     def __init__(
         self,
@@ -259,7 +267,7 @@ class Transformer(nn.Module):
         )
         self.transformer_blocks = nn.ModuleList([block])
         self.proj_out = Linear(inner, channels)
-        # Every transformer starts as the identity.
+        # Zero-initialize the output projection so that the transformer starts as the identity.
         nn.init.zeros_(self.proj_out.weight)
         nn.init.zeros_(self.proj_out.bias)
 
@@ -271,23 +279,27 @@ class Transformer(nn.Module):
         token_index: Tensor | None = None,
         strength: float | Tensor = 1.0,
     ) -> tuple[Tensor, Tensor | None]:
-        """x (B*F, C, H, W) -> x plus `strength` times the transformer's output, and a map.
+        """Add the transformer's output, scaled by `strength`, to x (B*F, C, H, W).
 
-        The encoder states are (B, L, D), or (B, F, L, D) for each frame; None is self-attention.
-        The map is None without `token_index` (B,). With it, a motion transformer returns the
-        attention (B, H, W, F) of each position and frame to that token, averaged over the heads.
+        `encoder_hidden_states` has shape (B, L, D), or (B, F, L, D) for per-frame conditioning.
+        Temporal transformers use only self-attention and take None.
+
+        Returns:
+            The output and an attention map. Given `token_index` (B,), a motion transformer returns
+                the attention (B, H, W, F) to that token, averaged over heads. Otherwise the map is
+                None.
         """
         height, width = x.shape[2:]
         if self.kind == "content":
             h = rearrange(self.norm(x), "n c h w -> n (h w) c")
-        else:  # as in the base model, group norm includes the frames
+        else:  # as in the base model, group norm statistics span all frames
             h = self.norm(frames_to_clips(x, num_frames))
             h = rearrange(h, "b c f s -> (b s) f c")
         h, token_map = self.transformer_blocks[0](
             self.proj_in(h), encoder_hidden_states, token_index
         )
         h = self.proj_out(h)
-        # Views: the sum reads h in its own order and has the memory layout of x.
+        # These reshapes are views, so the sum reads h without a copy and keeps x's memory format.
         if self.kind == "content":
             h = rearrange(h, "(b f) (h w) c -> b f c h w", f=num_frames, h=height)
         else:

@@ -1,4 +1,4 @@
-"""Frames to the latents of an autoencoder, and back."""
+"""Conversion between frames and VAE latents."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from torch import Tensor
 
 
 def to_pixels(frames: Tensor) -> Tensor:
-    """uint8 (N, H, W, 3) -> float32 (N, 3, H, W) in [-1, 1]."""
+    """Convert uint8 frames (N, H, W, 3) to float32 (N, 3, H, W) in [-1, 1]."""
     return rearrange(frames, "n h w c -> n c h w").float() / 127.5 - 1
 
 
 def encode_frames(vae: AutoencoderKL, frames: Tensor, chunk: int | None = None) -> Tensor:
-    """uint8 (N, H, W, 3) -> float32 posterior means (N, c, h, w), scaled.
+    """Encode uint8 frames (N, H, W, 3) into scaled float32 posterior means (N, c, h, w).
 
-    `chunk` frames are encoded at once (None: all).
+    Frames are encoded `chunk` at a time, or all at once if `chunk` is None.
     """
     pixels = to_pixels(frames).to(vae.dtype)
     parts = [
@@ -27,18 +27,18 @@ def encode_frames(vae: AutoencoderKL, frames: Tensor, chunk: int | None = None) 
 
 
 def encode_clips(vae: AutoencoderKL, clips: Tensor, chunk: int | None = None) -> Tensor:
-    """uint8 (B, F, H, W, 3) -> float32 posterior means (B, C, F, h, w), scaled."""
+    """Encode uint8 clips (B, F, H, W, 3) into scaled float32 posterior means (B, C, F, h, w)."""
     latents = encode_frames(vae, rearrange(clips, "b f h w c -> (b f) h w c"), chunk)
     return rearrange(latents, "(b f) c h w -> b c f h w", b=len(clips))
 
 
 def decode_clips(vae: AutoencoderKL, latents: Tensor, chunk: int | None = None) -> Tensor:
-    """Latents (B, C, F, h, w) -> float32 frames (B, F, H, W, 3) in [0, 1].
+    """Decode latents (B, C, F, h, w) into float32 frames (B, F, H, W, 3) in [0, 1].
 
-    `chunk` frames are decoded at once (None: all).
+    Frames are decoded `chunk` at a time, or all at once if `chunk` is None.
     """
     flat = rearrange(latents, "b c f h w -> (b f) c h w") / vae.config.scaling_factor
-    if flat.device.type == "cpu":  # the fastest layout for convolutions here
+    if flat.device.type == "cpu":  # CPU convolutions are fastest in channels-last format
         flat = flat.contiguous(memory_format=torch.channels_last)
     decoded = [vae.decode(part.to(vae.dtype)).sample for part in flat.split(chunk or len(flat))]
     video = rearrange(torch.cat(decoded), "(b f) c h w -> b f h w c", b=len(latents))

@@ -1,6 +1,6 @@
-"""The blocks of the denoiser, and their convolutional layers.
+"""UNet blocks and their convolutional layers.
 
-The frames are part of the batch axis: x is (B*F, C, H, W).
+Frames are folded into the batch dimension, so activations have shape (B*F, C, H, W).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from demo_t2v.models.attention import Transformer, TransformerKind, frames_to_cl
 
 @dataclass(frozen=True)
 class LayerSizes:
-    """Sizes that all layers of one network have in common."""
+    """Hyperparameters shared by all layers of a UNet."""
 
     temb_channels: int
     head_dim: int
@@ -32,7 +32,7 @@ class LayerSizes:
     motion: bool
 
     def transformer(self, kind: TransformerKind, channels: int, heads: int = 0) -> Transformer:
-        """A transformer with `heads` heads; 0: as many as fit into the width."""
+        """Build a transformer. If `heads` is 0, it defaults to `channels // head_dim`."""
         heads = heads or channels // self.head_dim
         return Transformer(
             kind, channels, heads, self.head_dim, self.cross_attention_dim, self.groups
@@ -40,40 +40,43 @@ class LayerSizes:
 
 
 class DeepFeatures(Protocol):
-    """The input of the last layer, stored in one forward pass for a later one."""
+    """A cache for the input of the UNet's last layer, reused across forward passes."""
 
     @property
     def complete(self) -> bool:
-        """Whether this forward pass computes all layers, and stores the features."""
+        """True if this forward pass must run all layers and refresh the cache."""
 
     def store(self, features: Tensor) -> None:
-        """Keep the features (B*F, C, H, W) of this forward pass."""
+        """Store the features (B*F, C, H, W) computed in this forward pass."""
 
     def load(self) -> Tensor:
-        """The features (B*F, C, H, W) for this forward pass."""
+        """Return the cached features (B*F, C, H, W) for this forward pass."""
 
 
 @dataclass(frozen=True)
 class ForwardPass:
-    """Inputs that all blocks share in one forward pass, and the attention maps they collect."""
+    """Inputs shared by all blocks during a forward pass, and the attention maps they collect."""
 
     num_frames: int
     temb: Tensor  # (B*F, T), after SiLU
     content: Tensor  # (B, L, D)
-    motion: Tensor | None  # (B, L, D), or (B, F, L, D) for each frame
-    motion_strength: float | Tensor  # one for all samples, or (B,)
-    eot_index: Tensor | None  # (B,), or (B, F) with motion states for each frame
+    motion: Tensor | None  # (B, L, D), or (B, F, L, D) per frame
+    motion_strength: float | Tensor  # scalar, or (B,) per sample
+    eot_index: Tensor | None  # (B,), or (B, F) with per-frame motion embeddings
     cache: DeepFeatures | None = None
-    eot_attention: list[Tensor] = field(default_factory=list)  # one (B, H, W, F) a layer
+    eot_attention: list[Tensor] = field(default_factory=list)  # (B, H, W, F) per layer
 
 
 class Block(nn.Module):
-    """Layers at one resolution: residual block, temporal convolution, three transformers."""
+    """A stack of layers, each with a ResNet block, temporal convolution and three transformers."""
 
     def __init__(
         self, channels: Sequence[tuple[int, int]], sizes: LayerSizes, attention: int
     ) -> None:
-        """`channels` (in, out) of each layer; the first `attention` layers have transformers."""
+        """Build one layer per (in, out) pair in `channels`.
+
+        Only the first `attention` layers include transformers.
+        """
         super().__init__()
         self.gradient_checkpointing = False
         outs = [out for _, out in channels]
@@ -85,7 +88,7 @@ class Block(nn.Module):
                 groups=sizes.groups,
                 dropout=sizes.dropout,
                 eps=1e-5,
-                skip_time_act=True,  # `ForwardPass.temb` is after SiLU
+                skip_time_act=True,  # SiLU is already applied to `ForwardPass.temb`
             )
             for width, out in channels
         )
@@ -105,7 +108,7 @@ class Block(nn.Module):
             )
 
     def run_layer(self, index: int, x: Tensor, run: ForwardPass) -> Tensor:
-        """Layer `index`: x (B*F, C, H, W) -> (B*F, C', H, W). Its motion map goes to `run`."""
+        """Apply one layer to x (B*F, C, H, W) and append its motion attention map to `run`."""
         if self.gradient_checkpointing and torch.is_grad_enabled():
             x, eot_map = self._gradient_checkpointing_func(self._layer, index, x, run)  # type: ignore[operator]
         else:
@@ -132,7 +135,7 @@ class Block(nn.Module):
 
 
 class DownBlock(Block):
-    """A block of the encoder half, with a downsampler unless it is the last one."""
+    """An encoder block. All but the last end with a downsampler."""
 
     def __init__(
         self,
@@ -148,7 +151,7 @@ class DownBlock(Block):
             )
 
     def forward(self, x: Tensor, run: ForwardPass) -> list[Tensor]:
-        """x (B*F, C, H, W) -> the output of each layer and of the downsampler."""
+        """Return the outputs of every layer and the downsampler, for use as skip connections."""
         outputs = []
         for index in range(len(self.resnets)):
             x = self.run_layer(index, x, run)
@@ -160,17 +163,17 @@ class DownBlock(Block):
 
 
 class MidBlock(Block):
-    """The block between both halves."""
+    """The bottleneck between the encoder and the decoder."""
 
     def forward(self, x: Tensor, run: ForwardPass) -> Tensor:
-        """x (B*F, C, H, W) -> the same shape."""
+        """Apply the block to x (B*F, C, H, W), preserving its shape."""
         for index in range(len(self.resnets)):
             x = self.run_layer(index, x, run)
         return x
 
 
 class UpBlock(Block):
-    """A block of the decoder half, with an upsampler unless it is the last one."""
+    """A decoder block. All but the last end with an upsampler."""
 
     def __init__(
         self,
@@ -184,15 +187,15 @@ class UpBlock(Block):
             self.upsamplers = nn.ModuleList([Upsample(channels[-1][1])])
 
     def is_last(self, index: int) -> bool:
-        """Whether layer `index` is the last one of the network."""
+        """Return True if layer `index` is the final layer of the UNet."""
         return index == len(self.resnets) - 1 and not hasattr(self, "upsamplers")
 
     def forward(self, inputs: list[Tensor], run: ForwardPass) -> Tensor:
-        """The output (B*F, C', H', W').
+        """Apply the block and return its output (B*F, C', H', W').
 
-        `inputs` are the input (B*F, C, H, W) and the skip connection of each layer. They are
-        taken off the list, so that none is in memory longer than needed. With fewer skip
-        connections only the last layers run.
+        `inputs` holds the block input (B*F, C, H, W), followed by one skip connection per layer.
+        Tensors are popped from the list so that they can be freed as early as possible. If there
+        are fewer skip connections than layers, only the last layers run.
         """
         layers = range(len(self.resnets))[1 - len(inputs) :]
         x = inputs.pop(0)
@@ -206,7 +209,7 @@ class UpBlock(Block):
 
 
 class TemporalConv(nn.Module):
-    """Four convolutions over three neighbouring frames each, with a residual connection."""
+    """A residual stack of four temporal convolutions with kernel size 3."""
 
     def __init__(self, channels: int, groups: int, dropout: float) -> None:
         super().__init__()
@@ -214,7 +217,7 @@ class TemporalConv(nn.Module):
         self.conv2 = self._convolution(channels, groups, nn.Dropout(dropout))
         self.conv3 = self._convolution(channels, groups, nn.Dropout(dropout))
         self.conv4 = self._convolution(channels, groups, nn.Dropout(dropout))
-        # A new layer is the identity.
+        # Zero-initialize the last convolution so that the layer starts as the identity.
         for weight in self.conv4[-1].parameters():
             nn.init.zeros_(weight)
 
@@ -224,7 +227,7 @@ class TemporalConv(nn.Module):
         return nn.Sequential(nn.GroupNorm(groups, channels), nn.SiLU(), *dropout, convolution)
 
     def forward(self, x: Tensor, num_frames: int) -> Tensor:
-        """x (B*F, C, H, W) -> the same shape."""
+        """Apply the layer to x (B*F, C, H, W), preserving its shape."""
         height = x.shape[2]
         h = frames_to_clips(x, num_frames)
         h = self.conv4(self.conv3(self.conv2(self.conv1(h))))
@@ -232,33 +235,33 @@ class TemporalConv(nn.Module):
 
 
 class FrameConv(nn.Conv3d):
-    """A (k, 1, 1) convolution, computed in two dimensions: faster on most devices.
+    """A (k, 1, 1) convolution implemented as a 2D convolution, which is faster on most devices.
 
-    An adapter of it (LoRA) consists of two of them: k = 3, then k = 1 without padding.
+    A LoRA for this layer consists of two such convolutions: k = 3, then k = 1 without padding.
     """
 
     def forward(self, x: Tensor) -> Tensor:
-        """x (B, C, F, H*W) -> the same shape."""
+        """Convolve x (B, C, F, H*W) along the frame dimension."""
         return F.conv2d(x, self.weight[..., 0], self.bias, padding=self.padding[:2])
 
 
 class Upsample(nn.Module):
-    """Nearest-neighbour interpolation to twice the height and width, then a convolution."""
+    """2x nearest-neighbor upsampling followed by a convolution."""
 
     def __init__(self, channels: int) -> None:
         super().__init__()
         self.conv = nn.Conv2d(channels, channels, 3, padding=1)
 
     def forward(self, x: Tensor) -> Tensor:
-        """x (N, C, H, W) -> (N, C, 2H, 2W)."""
+        """Upsample x from (N, C, H, W) to (N, C, 2H, 2W)."""
         return self.conv(F.interpolate(x, scale_factor=2.0, mode="nearest"))  # type: ignore[no-any-return]
 
 
 def timestep_embedding(timesteps: Tensor, channels: int) -> Tensor:
-    """Sinusoids of timesteps (B,): (B, channels), cosines first, then sines.
+    """Compute sinusoidal embeddings (B, channels) of timesteps (B,), with the cosines first.
 
-    diffusers' `get_timestep_embedding` differs by up to 6e-5 at 320 channels, since it computes
-    the frequencies by `exp`; the published weights were trained with `pow`.
+    The official weights were trained with frequencies computed by `pow`. `get_timestep_embedding`
+    in diffusers uses `exp`, and differs by up to 6e-5 at 320 channels.
     """
     half = channels // 2
     steps = torch.arange(half, device=timesteps.device, dtype=torch.float32)

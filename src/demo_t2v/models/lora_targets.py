@@ -1,6 +1,6 @@
-"""The layers that LoRA (arXiv 2106.09685) adapts, by named targets.
+"""Named sets of target layers for LoRA (arXiv 2106.09685).
 
-Imports nothing heavy: the training configuration names a target.
+The training config imports this module, so it must stay free of heavy imports.
 """
 
 from __future__ import annotations
@@ -8,13 +8,17 @@ from __future__ import annotations
 from typing import Final, Literal
 
 LoraTarget = Literal["motion", "all", "network"]
-"""`motion`: the motion transformers and the motion encoder, which DEMO adds; such an adapter has no
-effect at `motion_strength` 0. `all`: all transformers of the denoiser (content, motion, temporal),
-and the motion encoder if the model has one. `network`: all linear layers and convolutions of the
-denoiser, as for the adapters of few-step students (LCM-LoRA, arXiv 2311.05556)."""
+"""The layers that a LoRA adapts.
+
+- `motion`: the motion transformers and the motion encoder, which DEMO adds. The LoRA has no effect
+  when `motion_strength` is 0.
+- `all`: all UNet transformers (content, motion and temporal), and the motion encoder if present.
+- `network`: all linear and convolutional layers of the UNet, as used for few-step distillation
+  (LCM-LoRA, arXiv 2311.05556).
+"""
 
 _TRANSFORMER: Final = r"transformer_blocks\.\d+\.(attn[12]\.to_(q|k|v|out\.0)|ff\.net\.(0\.proj|2))"
-_DENOISER: Final[dict[LoraTarget, str]] = {  # among the linear layers and convolutions
+_DENOISER: Final[dict[LoraTarget, str]] = {  # matched against linear and conv layers only
     "motion": r".*\.motion_attentions\.\d+\." + _TRANSFORMER,
     "all": r".*\." + _TRANSFORMER,
     "network": r".*",
@@ -22,12 +26,12 @@ _DENOISER: Final[dict[LoraTarget, str]] = {  # among the linear layers and convo
 
 
 def lora_layers(target: LoraTarget, encoder_layers: int) -> dict[str, str]:
-    """A regular expression of the adapted layers' names for each component of the pipeline.
+    """Return a regular expression matching the target layers of each pipeline component.
 
-    In the denoiser: the projections of attention and feed-forward layers, or all linear layers and
-    convolutions. In the motion encoder of `encoder_layers` layers (0: no encoder): the projections
-    of self-attention, except for the target `network`. Its last layer is left out, because the
-    denoiser uses the states of the last but one.
+    In the UNet, the targets are the attention and feed-forward projections, or all linear and
+    convolutional layers for `network`. The other targets also adapt the self-attention projections
+    of the motion encoder, which has `encoder_layers` layers (0 if there is no motion encoder). The
+    last encoder layer is skipped because the UNet uses the penultimate hidden states.
     """
     layers = {"unet": _DENOISER[target]}
     if encoder_layers and target != "network":

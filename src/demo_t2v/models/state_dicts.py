@@ -1,4 +1,4 @@
-"""Checks and selections on state dicts: tensors by parameter name."""
+"""Utilities for validating and filtering state dicts."""
 
 from __future__ import annotations
 
@@ -14,24 +14,24 @@ _T = TypeVar("_T")
 
 
 class StateDictError(UserError):
-    """Tensors that do not belong to a network; the message lists them on one line."""
+    """Raised when a state dict does not match a model."""
 
 
 def shapes_of(state: Mapping[str, Tensor]) -> dict[str, Shape]:
-    """The shape of each tensor."""
+    """Return the shape of each tensor by name."""
     return {name: tuple(tensor.shape) for name, tensor in state.items()}
 
 
 def check_state_dict(state: Mapping[str, Tensor], expected: Mapping[str, Shape]) -> None:
-    """Raise StateDictError unless `state` has exactly the expected names and shapes.
+    """Raise StateDictError unless `state` has exactly the expected keys and shapes.
 
-    The message lists the first three tensors of each kind: missing, surplus, misshapen.
+    The message lists up to three missing, unexpected and mismatched tensors each.
     """
     shapes = shapes_of(state)
     problems = {
         "missing": [name for name in expected if name not in shapes],
-        "surplus": [name for name in shapes if name not in expected],
-        "misshapen": [
+        "unexpected": [name for name in shapes if name not in expected],
+        "mismatched": [
             f"{name} {shapes[name]} should be {shape}"
             for name, shape in expected.items()
             if shapes.get(name, shape) != shape
@@ -43,11 +43,11 @@ def check_state_dict(state: Mapping[str, Tensor], expected: Mapping[str, Shape])
         if names
     ]
     if messages:
-        raise StateDictError("these are not the network's tensors; " + "; ".join(messages))
+        raise StateDictError(f"The weights do not match the model ({'; '.join(messages)}).")
 
 
 def select_component(component: str, entries: Mapping[str, _T]) -> dict[str, _T]:
-    """The entries `component.name` as `name`: one network of a pipeline's state dict."""
+    """Extract one component's entries from a pipeline state dict and strip their prefix."""
     prefix = f"{component}."
     return {k.removeprefix(prefix): v for k, v in entries.items() if k.startswith(prefix)}
 

@@ -1,4 +1,4 @@
-"""Text conditioning: states of the content encoder and of the motion encoder, both CLIP."""
+"""Text conditioning with two CLIP encoders, one for content and one for motion."""
 
 from __future__ import annotations
 
@@ -19,29 +19,30 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class TextStates:
-    """Encoder states of B prompts, which the denoiser is conditioned on."""
+    """Text embeddings for a batch of B prompts, used to condition the UNet."""
 
     content: Tensor
-    """(B, L, D)."""
+    """Content embeddings of shape (B, L, D)."""
     motion: Tensor | None
-    """(B, L, D), or (B, F, L, D) for each frame; None in the base model, which has no motion
-    encoder."""
+    """Motion embeddings of shape (B, L, D), or (B, F, L, D) per frame. None for a base model, which
+    has no motion encoder.
+    """
     eot_index: Tensor
-    """(B,), or (B, F) for each frame: position of the end-of-text token in the motion prompt."""
+    """Index of the end-of-text token in the motion prompt, of shape (B,) or (B, F) per frame."""
 
     def map(self, change: Callable[[Tensor], Tensor]) -> TextStates:
-        """Apply `change` to each tensor, such as a slice of its rows."""
+        """Apply `change` to each tensor, for example to slice the batch."""
         motion = None if self.motion is None else change(self.motion)
         return TextStates(change(self.content), motion, change(self.eot_index))
 
     @property
     def per_frame(self) -> bool:
-        """Whether each frame has motion states of its own."""
+        """True if the motion embeddings have a frame dimension."""
         return self.motion is not None and self.motion.ndim == 4
 
     @property
     def eot_state(self) -> Tensor | None:
-        """The motion encoder's state (B, D) of [eot]; that of the middle frame, if each has one."""
+        """The motion embedding (B, D) of the [eot] token, from the middle frame if per-frame."""
         if self.motion is None:
             return None
         motion, ends = self.motion, self.eot_index
@@ -51,30 +52,30 @@ class TextStates:
         return motion[torch.arange(len(ends), device=ends.device), ends]
 
     def frames(self, window: slice) -> TextStates:
-        """The states of some frames. States that all frames share stay as they are."""
+        """Select a range of frames. Embeddings shared by all frames are returned unchanged."""
         if not self.per_frame:
             return self
         assert self.motion is not None
         return TextStates(self.content, self.motion[:, window], self.eot_index[:, window])
 
     def repeat(self, count: int) -> TextStates:
-        """Each row `count` times; copies of a row are adjacent."""
+        """Repeat each batch element `count` times, keeping its copies adjacent."""
         return self.map(lambda tensor: tensor.repeat_interleave(count, dim=0))
 
     def join(self, other: TextStates) -> TextStates:
-        """These rows, then those of `other`, along the batch axis."""
+        """Concatenate with `other` along the batch dimension."""
         motion = None
         if self.motion is not None and other.motion is not None:
-            motion = torch.cat(_same_frames(self.motion, other.motion, 3))
+            motion = torch.cat(_broadcast_frames(self.motion, other.motion, 3))
         return TextStates(
             content=torch.cat([self.content, other.content]),
             motion=motion,
-            eot_index=torch.cat(_same_frames(self.eot_index, other.eot_index, 1)),
+            eot_index=torch.cat(_broadcast_frames(self.eot_index, other.eot_index, 1)),
         )
 
 
-def _same_frames(first: Tensor, second: Tensor, dimensions: int) -> tuple[Tensor, Tensor]:
-    """Both tensors, with an axis of frames, (B, F, ...), if one of them has it."""
+def _broadcast_frames(first: Tensor, second: Tensor, dimensions: int) -> tuple[Tensor, Tensor]:
+    """Broadcast both tensors to (B, F, ...) if only one has a frame dimension."""
     if first.ndim == second.ndim:
         return first, second
     frames = max(first, second, key=lambda tensor: tensor.ndim).shape[1]
@@ -88,9 +89,9 @@ def _same_frames(first: Tensor, second: Tensor, dimensions: int) -> tuple[Tensor
 
 
 def penultimate_states(encoder: CLIPTextModel, ids: Tensor) -> Tensor:
-    """States of the last but one layer after the final layer norm: ids (B, L) -> (B, L, D).
+    """Encode token IDs (B, L) into the penultimate layer's hidden states (B, L, D).
 
-    ModelScopeT2V and Stable Diffusion 2 use CLIP this way.
+    The final layer norm is applied to the result, as in ModelScopeT2V and Stable Diffusion 2.
     """
     hidden = encoder(input_ids=ids, output_hidden_states=True).hidden_states[-2]
     states: Tensor = encoder.final_layer_norm(hidden)
@@ -98,26 +99,32 @@ def penultimate_states(encoder: CLIPTextModel, ids: Tensor) -> Tensor:
 
 
 def token_ids(tokenizer: CLIPTokenizer, prompts: Sequence[str], config: CLIPTextConfig) -> Tensor:
-    """Token ids (B, L), cut or padded as the encoder of `config` was trained."""
+    """Tokenize prompts into IDs (B, L), truncated or padded to the encoder's context length."""
     length = config.max_position_embeddings
-    cut = tokenizer(list(prompts), max_length=length, truncation=True).input_ids
-    # OpenCLIP pads with token 0, which is "!" in a prompt: a tokenizer cannot have it as padding.
-    return torch.tensor([ids + [config.pad_token_id] * (length - len(ids)) for ids in cut])
+    truncated = tokenizer(list(prompts), max_length=length, truncation=True).input_ids
+    # Pad manually: OpenCLIP pads with ID 0, which also encodes "!" and so cannot be registered as
+    # the tokenizer's padding token.
+    return torch.tensor([ids + [config.pad_token_id] * (length - len(ids)) for ids in truncated])
 
 
 @lru_cache
 def warn_of_cut(length: int, prompt: str, rest: str) -> None:  # noqa: ARG001
-    """Warn once for each prompt, also if it is in several batches."""
+    """Warn that a prompt was truncated, once per prompt even if it appears in several batches."""
     dropped = textwrap.shorten(rest, 80, placeholder=" ...")
-    logger.warning("the prompt is longer than %d tokens; dropped: %r", length, dropped)
+    logger.warning("Truncated a prompt longer than %d tokens. Dropped text: %r", length, dropped)
 
 
 class TextConditioner:
-    """Encodes prompts by a tokenizer and two encoders.
+    """Encodes prompts with a shared tokenizer and the content and motion encoders.
 
-    `device` is where the encoders compute, by default where their weights are. With offloading
-    the two differ. `motion_words` are learned vectors (K, D) by name: the motion encoder reads them
-    in place of `<name>` (textual inversion, arXiv 2208.01618).
+    Args:
+        tokenizer: The tokenizer for both encoders.
+        content_encoder: The content text encoder.
+        motion_encoder: The motion text encoder, or None for a base model.
+        device: The execution device. Defaults to the device of the weights, which is not the
+            execution device when offloading is enabled.
+        motion_words: Learned motion tokens, as embeddings (K, D) by name. They replace `<name>` in
+            the motion encoder's input (textual inversion, arXiv 2208.01618).
     """
 
     def __init__(
@@ -136,11 +143,11 @@ class TextConditioner:
 
     @property
     def max_tokens(self) -> int:
-        """Tokens of a prompt that are read, without the first and the last one."""
+        """Maximum prompt length in tokens, excluding the start and end tokens."""
         return int(self.content_encoder.config.max_position_embeddings) - 2
 
     def tokens(self, prompts: Sequence[str]) -> Tensor:
-        """Token ids (B, L), padded; a prompt longer than L is cut with one warning."""
+        """Tokenize prompts into padded IDs (B, L), with a warning for each truncated prompt."""
         length = self.max_tokens
         for prompt in dict.fromkeys(prompts):
             ids = self.tokenizer(prompt, add_special_tokens=False, verbose=False).input_ids
@@ -150,9 +157,9 @@ class TextConditioner:
         return token_ids(self.tokenizer, prompts, self.content_encoder.config)
 
     def motion_tokens(self, prompts: Sequence[str]) -> Tensor:
-        """Token ids (B, L) of motion prompts, as `tokens`.
+        """Tokenize motion prompts into IDs (B, L), expanding learned motion tokens.
 
-        The n-th of all motion words' vectors has the id V + n, where V is the vocabulary's size.
+        The n-th learned embedding is assigned the ID V + n, where V is the vocabulary size.
         """
         if not self.motion_words:
             return self.tokens(prompts)
@@ -164,17 +171,17 @@ class TextConditioner:
         ids = self.tokens(["" if word.search(prompt) else prompt for prompt in prompts])
         for row, prompt in enumerate(prompts):
             if word.search(prompt):
-                ids[row] = self._tokens_of_pieces(prompt, word.split(prompt), words)
+                ids[row] = self._tokenize_segments(prompt, word.split(prompt), words)
         return ids
 
-    def _tokens_of_pieces(
-        self, prompt: str, pieces: Sequence[str], words: Mapping[str, list[int]]
+    def _tokenize_segments(
+        self, prompt: str, segments: Sequence[str], words: Mapping[str, list[int]]
     ) -> Tensor:
-        """Token ids (L,) of a prompt's pieces, each a text or one of `words`."""
+        """Tokenize a prompt that has been split into plain text and learned motion tokens."""
         body: list[int] = []
-        for piece in pieces:
-            plain = self.tokenizer(piece, add_special_tokens=False, verbose=False).input_ids
-            body += words.get(piece, plain)
+        for segment in segments:
+            plain = self.tokenizer(segment, add_special_tokens=False, verbose=False).input_ids
+            body += words.get(segment, plain)
         if len(body) > self.max_tokens:
             dropped = [token for token in body[self.max_tokens :] if token < len(self.tokenizer)]
             warn_of_cut(self.max_tokens, prompt, str(self.tokenizer.decode(dropped)))
@@ -185,7 +192,7 @@ class TextConditioner:
         return row
 
     def motion_states(self, ids: Tensor) -> Tensor:
-        """The motion encoder's states (B, L, D) of `motion_tokens` (B, L)."""
+        """Encode IDs (B, L) from `motion_tokens` into motion embeddings (B, L, D)."""
         assert self.motion_encoder is not None
         ids = ids.to(self.device or self.motion_encoder.device)
         size = self.motion_encoder.config.vocab_size
@@ -197,7 +204,8 @@ class TextConditioner:
         def insert(_module: Any, _inputs: Any, embedded: Tensor) -> Tensor:
             return torch.where(learned[..., None], rows.to(embedded), embedded)
 
-        # The encoder takes token ids only, and offloading moves its layers when they are called.
+        # Use a hook because the encoder accepts only token IDs, and offloading moves its layers to
+        # the device only when they are called.
         hook = self.motion_encoder.embeddings.token_embedding.register_forward_hook(insert)
         try:
             return penultimate_states(self.motion_encoder, ids.masked_fill(learned, 0))
@@ -205,19 +213,19 @@ class TextConditioner:
             hook.remove()
 
     def eot_index(self, ids: Tensor) -> Tensor:
-        """Position of the first end-of-text token in each row: (B, L) -> (B,)."""
+        """Return the index (B,) of the first end-of-text token in each row of `ids` (B, L)."""
         ends: Tensor = ids == self.tokenizer.eos_token_id
         return ends.int().argmax(dim=-1)
 
     def __call__(self, content: Sequence[str], motion: Sequence[str] | None = None) -> TextStates:
-        """States of the content prompts and of the motion prompts (None: the same prompts)."""
+        """Encode content and motion prompts. `motion` defaults to the content prompts."""
         content_ids = self.tokens(content)
         if motion is None and not self.motion_words:
             return self.states(content_ids)
         return self.states(content_ids, self.motion_tokens(content if motion is None else motion))
 
     def states(self, content_ids: Tensor, motion_ids: Tensor | None = None) -> TextStates:
-        """States from token ids (B, L); `motion_ids` None: the same ids."""
+        """Encode token IDs (B, L). `motion_ids` defaults to `content_ids`."""
         device = self.device or self.content_encoder.device
         content_ids = content_ids.to(device)
         motion_ids = content_ids if motion_ids is None else motion_ids.to(device)

@@ -1,4 +1,4 @@
-"""OpenCLIP's tokenizer, for converted models. Saved models name this module."""
+"""The OpenCLIP tokenizer used by converted models. Saved models refer to this module path."""
 
 from __future__ import annotations
 
@@ -14,12 +14,13 @@ _END: Final = "<end_of_text>"
 _WORDS: Final = r"'s|'t|'re|'ve|'m|'ll|'d|\p{L}+|\p{N}|[^\s\p{L}\p{N}]+"
 
 
-# diffusers finds the loading methods by the base class PreTrainedTokenizerFast, named here.
+# diffusers looks up the loading methods through PreTrainedTokenizerFast, so this module must expose
+# that base class.
 class OpenCLIPTokenizer(CLIPTokenizer, PreTrainedTokenizerFast):
-    """CLIP's byte-pair encoding after the text cleaning of `open_clip.SimpleTokenizer`.
+    """CLIP byte-pair encoding with the text cleaning of `open_clip.SimpleTokenizer`.
 
-    transformers' `CLIPTokenizer` neither repairs mojibake nor unescapes HTML, reads a literal
-    `<|endoftext|>` as the token, and has other names for the special tokens.
+    Unlike OpenCLIP, the transformers `CLIPTokenizer` does not fix mojibake or unescape HTML, treats
+    a literal `<|endoftext|>` as a special token, and names its special tokens differently.
     """
 
     def __init__(
@@ -33,28 +34,28 @@ class OpenCLIPTokenizer(CLIPTokenizer, PreTrainedTokenizerFast):
         **kwargs: Any,
     ) -> None:
         super().__init__(vocab, merges, unk_token, bos_token, eos_token, pad_token, **kwargs)
-        self.backend_tokenizer.normalizer = None  # `clean` normalizes
+        self.backend_tokenizer.normalizer = None  # `clean` handles normalization
         self.backend_tokenizer.pre_tokenizer = pre_tokenizers.Sequence([
             pre_tokenizers.Split(Regex(_WORDS), behavior="removed", invert=True),
             pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False),
         ])  # fmt: skip
 
     def _encode_plus(self, text: Any, *args: Any, **kwargs: Any) -> BatchEncoding:
-        """Encode cleaned text; all public methods of the tokenizer call this one."""
+        """Clean the text before encoding. All public encoding methods go through this method."""
         cleaned = clean(text) if isinstance(text, str) else [clean(line) for line in text]
         return super()._encode_plus(cleaned, *args, **kwargs)
 
 
 def clean(text: str) -> str:
-    """Clean text as OpenCLIP: mojibake repaired, HTML unescaped twice, lower case."""
+    """Clean text as OpenCLIP does: fix mojibake, unescape HTML twice and convert to lowercase."""
     repaired: str = ftfy.fix_text(text)
     return " ".join(unescape(unescape(repaired)).split()).lower()
 
 
 def clip_vocabulary(merges: list[tuple[str, ...]], start: str, end: str) -> dict[str, int]:
-    """Token numbers as CLIP counts them: bytes, bytes that end a word, `merges`, start, end.
+    """Build a vocabulary in CLIP's order: bytes, word-final bytes, merges, start and end tokens.
 
-    A byte is a token within and at the end of a word, so no word is unknown.
+    Every byte has both a word-internal and a word-final token, so any text can be encoded.
     """
     letters = sorted(pre_tokenizers.ByteLevel.alphabet())
     tokens = [*letters, *(letter + "</w>" for letter in letters), *map("".join, merges), start, end]

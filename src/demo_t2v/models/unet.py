@@ -1,4 +1,4 @@
-"""DemoUNet: the denoiser of ModelScopeT2V with DEMO's motion transformers. It wires the blocks."""
+"""The ModelScopeT2V UNet, extended with DEMO's motion transformers."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from einops import rearrange
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from demo_t2v.core.compiler import allow_many_shapes
 from demo_t2v.models.blocks import (
     Block,
     DeepFeatures,
@@ -28,15 +29,16 @@ from demo_t2v.models.blocks import (
 )
 
 Conditioning = tuple[Tensor, Tensor | None]
-"""The content states and the motion states of `DemoUNet.forward`."""
+"""A pair of content and motion embeddings, as accepted by `DemoUNet.forward`."""
 
 
 @dataclass
 class DemoUNetOutput(BaseOutput):
-    """`sample` (B, C, F, H, W); with `eot_index`, one motion-attention map (B, h, w, F) a layer.
+    """Output of `DemoUNet`.
 
-    diffusers moves such an output to the device of the input, where `device_map` has the network on
-    another one.
+    `sample` is the prediction, of shape (B, C, F, H, W). If `eot_index` was passed, `eot_attention`
+    holds one motion attention map (B, h, w, F) per layer. When `device_map` places the model on a
+    different device, diffusers moves this output back to the input's device.
     """
 
     sample: Tensor
@@ -44,13 +46,16 @@ class DemoUNetOutput(BaseOutput):
 
     @property
     def mean_eot_attention(self) -> Tensor:
-        """The mean of the maps over the layers, each resized to `sample`: (B, F, H, W) in [0, 1].
+        """The attention maps resized to `sample` and averaged over layers: (B, F, H, W) in [0, 1].
 
-        Raises ValueError where there are no maps: without `eot_index`, or without motion
-        transformers.
+        Raises:
+            ValueError: If `eot_index` was not passed or the model has no motion transformers.
         """
         if not self.eot_attention:
-            raise ValueError("eot_attention: the forward pass had none")
+            raise ValueError(
+                "The forward pass returned no attention maps. Pass `eot_index` to a model with "
+                "motion transformers."
+            )
         size = self.sample.shape[3:]
         resized = [
             F.interpolate(rearrange(layer_map.float(), "b h w f -> b f h w"), size, mode="bilinear")
@@ -60,27 +65,42 @@ class DemoUNetOutput(BaseOutput):
 
 
 def latent_multiple(config: Mapping[str, Any]) -> int:
-    """The number of which both sides of a DemoUNet's latents are multiples, by its settings."""
+    """Return the number that the latent height and width must be divisible by."""
     return int(config.get("patch_size", 1) * 2 ** (len(config["block_out_channels"]) - 1))
 
 
 class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
-    """Latent video denoiser; the default sizes are those of the release (1,684.86 M parameters).
+    """A video UNet conditioned on separate content and motion embeddings.
 
-    With `motion=False` it is ModelScopeT2V's base network (arXiv 2308.06571; 1,411.23 M).
-    With `temporal=False` too, it is an image network that denoises each frame separately. A base
-    network can be initialized from it, as ModelScopeT2V was from Stable Diffusion.
+    The defaults match the official DEMO model (1,684.86M parameters). With `motion=False`, this is
+    the ModelScopeT2V base model (arXiv 2308.06571, 1,411.23M parameters). With `temporal=False` as
+    well, it is an image model that denoises each frame independently. An image model can initialize
+    a base model, just as Stable Diffusion initialized ModelScopeT2V.
 
-    `sample_size` (latent side) and `sample_frames` are the sizes that the weights were trained
-    for. `attention` lists the levels with transformers. With `frame_embedding` an embedding of the
-    frame's index is added to that of the timestep. The release has none and infers the index from
-    the padding of its temporal convolutions. With `patch_size` P, squares of P x P latents are one
-    position of the network, as in a vision transformer. `dropout` applies to residual blocks and
-    temporal convolutions, not to transformers.
+    Args:
+        sample_size: Latent height and width used in training.
+        sample_frames: Number of frames used in training.
+        in_channels: Number of channels in the input latents.
+        out_channels: Number of channels in the prediction.
+        block_out_channels: Number of channels at each resolution level.
+        layers_per_block: Number of layers in each down block. Up blocks have one more.
+        attention: Whether each resolution level includes transformers.
+        cross_attention_dim: Dimension of the text embeddings.
+        attention_head_dim: Dimension of each attention head.
+        num_input_heads: Number of heads in the temporal transformer after the input convolution.
+        norm_num_groups: Number of groups for group normalization.
+        dropout: Dropout probability in ResNet blocks and temporal convolutions. Transformers do not
+            use dropout.
+        temporal: Whether to include temporal convolutions and temporal transformers.
+        motion: Whether to include DEMO's motion transformers.
+        frame_embedding: Whether to add a frame index embedding to the timestep embedding. The
+            official model has none and infers frame position from temporal convolution padding.
+        patch_size: Size P of the P x P latent patches that the model treats as one position, as in
+            a vision transformer.
     """
 
     _supports_gradient_checkpointing = True
-    _repeated_blocks = ["ResnetBlock2D", "TemporalConv", "Transformer"]  # noqa: RUF012 (diffusers')
+    _repeated_blocks = ["ResnetBlock2D", "TemporalConv", "Transformer"]  # noqa: RUF012
 
     @register_to_config
     def __init__(
@@ -118,7 +138,7 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         self.time_embedding = TimestepEmbedding(first, sizes.temb_channels)
         if frame_embedding:
             self.place_embedding = TimestepEmbedding(first, sizes.temb_channels)
-            # Zero at first: adding it to a trained network does not change the output.
+            # Zero-initialize so that adding the embedding to a trained model preserves its output.
             nn.init.zeros_(self.place_embedding.linear_2.weight)
             nn.init.zeros_(self.place_embedding.linear_2.bias)
         if temporal:
@@ -146,26 +166,31 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
 
     @classmethod
     def from_base(cls, base: DemoUNet, **changes: Any) -> Self:
-        """A network that starts from a trained one, with changed arguments.
+        """Create a UNet from a trained one, with `changes` applied to its config.
 
-        `motion=True` makes DEMO's network of a base. Raises RuntimeError for weights of other
-        shapes.
+        For example, `motion=True` turns a base model into a DEMO model.
+
+        Raises:
+            RuntimeError: If the changes alter the shape of an existing weight.
         """
-        # diffusers' own entries begin with `_`; one of them would reset changes to defaults.
+        # Drop diffusers' private config entries, one of which would reset `changes` to the
+        # defaults.
         sizes = {key: value for key, value in base.config.items() if not key.startswith("_")}
         unet: Self = cls(**sizes | changes).to(base.device)
         return unet.start_from(base)
 
     def start_from(self, base: DemoUNet) -> Self:
-        """Take the weights of a base; its motion transformers, or copies of the content ones.
+        """Load the weights of `base`, initializing any new motion transformers from content ones.
 
-        Raises RuntimeError for weights of other shapes.
+        Raises:
+            RuntimeError: If a weight in `base` has a different shape.
         """
         self.load_state_dict(base.state_dict(), strict=False)
         if self.config.motion and not base.config.motion:
             self.init_motion_from_content()
             if not base.config.temporal:
-                # A copy reads a text twice, which spoils an image network; a base has adapted.
+                # A copied transformer applies the text conditioning a second time. A video base
+                # model tolerates this, but it degrades an image model, so zero the output.
                 for name, weight in self.named_parameters():
                     if "motion_attentions." in name and ".proj_out." in name:
                         nn.init.zeros_(weight)
@@ -173,30 +198,31 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
 
     @property
     def blocks(self) -> list[Block]:
-        """All blocks in the order of the forward pass."""
+        """All blocks in execution order."""
         return [*self.down_blocks, self.mid_block, *self.up_blocks]
 
     def prepare_conditioning(self, content: Tensor, motion: Tensor | None = None) -> Conditioning:
-        """Both texts' states as one argument of `forward`."""
+        """Pack the content and motion embeddings into the `conditioning` argument of `forward`."""
         return content, motion
 
     def compile_repeated_blocks(self, *args: Any, **options: Any) -> None:
-        """As in diffusers; each level has blocks of its own shapes, and all are compiled."""
-        from demo_t2v.core.compiler import allow_many_shapes
-
+        """Compile the repeated blocks, raising the recompile limit to cover all levels."""
         allow_many_shapes()
         super().compile_repeated_blocks(*args, **options)
 
     def init_motion_from_content(self) -> None:
-        """Copy each layer's content transformer to its motion transformer."""
+        """Initialize each motion transformer as a copy of its layer's content transformer."""
         for block in self.blocks:
             block.motion_attentions.load_state_dict(block.attentions.state_dict())
 
     def check_size(self, height: int, width: int) -> None:
-        """Raise ValueError for latents (height, width) that cannot be halved at each level."""
+        """Raise ValueError if the latent size is not divisible by the total downsampling factor."""
         step = latent_multiple(self.config)
         if height % step or width % step or min(height, width) < step:
-            raise ValueError(f"latents of {height}x{width}: both sides must be multiples of {step}")
+            raise ValueError(
+                f"The latent height and width must be multiples of {step}, but are {height} and "
+                f"{width}."
+            )
 
     def forward(
         self,
@@ -210,37 +236,48 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         cache: DeepFeatures | None = None,
         places: Tensor | None = None,
     ) -> DemoUNetOutput:
-        """Predict the noise in `sample`, or the velocity of a network trained for it.
+        """Predict the noise in `sample`, or the velocity for a v-prediction model.
 
-        - `sample` (B, C, F, H, W), and `timestep` (B,) or one for all samples.
-        - `content` (B, L, D) and `motion` (B, L, D): the states of the text encoders. Motion states
-          may be (B, F, L, D), for each frame. `conditioning` is both of them in one argument.
-        - `motion_strength` scales the output of the motion transformers: 0 is the base network.
-          A tensor (B,) gives each sample its own strength.
-        - `eot_index` (B,) or (B, F): position of the end-of-text token in the motion prompt. With
-          it the output has the attention maps of this token (DEMO, eq. 3).
-        - `cache`: if it has features, only the first and the last layer are computed.
-        - `places` (B, F): the index of each frame in its clip; None: 0 to F - 1.
+        Args:
+            sample: Noisy latents of shape (B, C, F, H, W).
+            timestep: A single timestep, or a tensor of shape (B,).
+            content: Content embeddings of shape (B, L, D).
+            motion: Motion embeddings of shape (B, L, D), or (B, F, L, D) per frame.
+            conditioning: A `(content, motion)` pair that replaces the two separate arguments.
+            motion_strength: Multiplier for the output of the motion transformers, either a scalar
+                or a per-sample tensor of shape (B,). A value of 0 runs the base model.
+            eot_index: Index of the end-of-text token in the motion prompt, of shape (B,) or (B, F).
+                If given, the output includes that token's attention maps (DEMO, eq. 3).
+            cache: A feature cache. On a cache hit, only the first and last layers run.
+            places: The frame indices (`frame_indices`), of shape (B, F), giving each frame's
+                position in its clip. Defaults to 0, ..., F - 1. Used only with `frame_embedding`.
 
-        Raises ValueError for sides that are no multiples of the deepest level's stride.
+        Returns:
+            A `DemoUNetOutput` with the prediction and, if requested, the attention maps.
+
+        Raises:
+            ValueError: If the content embeddings are missing, or if H or W is not a multiple of the
+                total downsampling factor.
         """
         self.check_size(*sample.shape[3:])
         if conditioning is not None:
             content, motion = conditioning
         if content is None:
-            raise ValueError("the denoiser needs content states")
+            raise ValueError(
+                "The UNet requires content embeddings. Pass `content` or `conditioning`."
+            )
         num_frames = sample.shape[2]
         temb = self._embed(timestep, sample, places)
         run = ForwardPass(num_frames, temb, content, motion, motion_strength, eot_index, cache)
 
-        # Down blocks push their outputs, up blocks pop them: no tensor is referenced after its use.
+        # Down blocks push their outputs and up blocks pop them, so each tensor is freed after use.
         frames = rearrange(sample, "b c f h w -> (b f) c h w")
         if self.config.patch_size > 1:
             frames = F.pixel_unshuffle(frames, self.config.patch_size)
         if frames.device.type == "cpu" and not torch.is_grad_enabled():
-            # All layers keep this layout: positions as rows, and clips as frames, are views. On a
-            # GPU torch's group norm copies to the other layout. With gradients it can end the
-            # process in this layout, where weights are frozen (torch 2.13).
+            # All layers preserve channels-last format, which turns their reshapes into views. It is
+            # not used on GPU, where group norm would copy to contiguous format, or with gradients,
+            # where it can crash the process if some weights are frozen (torch 2.13).
             frames = frames.contiguous(memory_format=torch.channels_last)
         features = [self.conv_in(frames)]
         if self.config.temporal:
@@ -250,7 +287,7 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
                 features += down_block(features[-1], run)
             features.append(self.mid_block(features[-1], run))
             for up_block in self.up_blocks:
-                # A list that nothing else reads: hooks of DeepSpeed and FSDP2 pass a copy of it on.
+                # Pass a fresh list, because DeepSpeed and FSDP2 hooks give the block a copy.
                 inputs = [features.pop() for _ in range(len(up_block.resnets) + 1)]
                 features.append(up_block(inputs, run))
         else:
@@ -263,7 +300,7 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         return DemoUNetOutput(prediction, None if eot_index is None else tuple(run.eot_attention))
 
     def _embed(self, timestep: Tensor | int, sample: Tensor, places: Tensor | None) -> Tensor:
-        """SiLU of the embedding of timestep and frame index, for each frame: (B*F, T)."""
+        """Embed the timestep and frame indices and apply SiLU, returning shape (B*F, T)."""
         batch, num_frames = len(sample), sample.shape[2]
         width = self.config.block_out_channels[0]
         timesteps = torch.as_tensor(timestep, device=sample.device).expand(batch)
@@ -272,7 +309,7 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         if self.config.frame_embedding:
             if places is None:
                 places = torch.arange(num_frames, device=sample.device)
-            places = timestep_embedding(places.flatten(), width).to(sample.dtype)
-            place = self.place_embedding(places)
-            temb = temb + place.repeat(len(temb) // len(place), 1)
+            sinusoids = timestep_embedding(places.flatten(), width).to(sample.dtype)
+            frame_emb = self.place_embedding(sinusoids)
+            temb = temb + frame_emb.repeat(len(temb) // len(frame_emb), 1)
         return F.silu(temb)
