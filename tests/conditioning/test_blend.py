@@ -1,4 +1,4 @@
-"""Blends of motion prompts: texts to weights, weights in frames, and what is refused."""
+"""Tests for parsing, validating and weighting motion prompt blends."""
 
 from typing import Any
 
@@ -22,7 +22,7 @@ from demo_t2v.conditioning.timeline import Timeline
         ("falls:0->1", ("falls",), ((0, 1),)),
     ],
 )
-def test_a_text_has_parts_and_weights(
+def test_blend_text_is_parsed_into_prompts_and_weights(
     text: str, prompts: tuple[str, ...], weights: tuple[Any, ...]
 ) -> None:
     blend = parse_blend(text)
@@ -45,13 +45,13 @@ def test_a_text_has_parts_and_weights(
         "a dog says: hello + a cat says: goodbye",
     ],
 )
-def test_sentences_stay_prompts(text: str) -> None:
+def test_ordinary_sentences_are_not_blends(text: str) -> None:
     assert parse_blend(text) == Blend((text,), (1.0,))
     assert as_motion_prompts(text) == [text]
 
 
 @pytest.mark.parametrize(
-    ("text", "line"),
+    ("text", "message"),
     [
         ("falls:x + rises:y", "'x' in 'falls:x' is not a number"),
         ("falls:0.5 + rises:half", "'half' in 'rises:half' is not a number"),
@@ -65,10 +65,10 @@ def test_sentences_stay_prompts(text: str) -> None:
         ("falls:0.5 + rises", "'rises' has no weight"),
     ],
 )
-def test_bad_texts(text: str, line: str) -> None:
+def test_malformed_blend_text_is_rejected(text: str, message: str) -> None:
     with pytest.raises(MotionPromptError, match="blend: ") as error:
         parse_blend(text)
-    assert line in str(error.value)
+    assert message in str(error.value)
     assert "\n" not in str(error.value)
 
 
@@ -76,7 +76,7 @@ PIECES = ("falls", "1", ".5", "nan", ":", ":0.5", ":1->0", "->", "+", " + ", "-"
 
 
 @given(st.lists(st.sampled_from(PIECES), max_size=12).map("".join) | st.text())
-def test_any_text_is_a_prompt_or_a_blend_that_reads_back(text: str) -> None:
+def test_any_text_round_trips_or_raises_a_one_line_error(text: str) -> None:
     try:
         blend = parse_blend(text)
     except MotionPromptError as error:
@@ -87,7 +87,7 @@ def test_any_text_is_a_prompt_or_a_blend_that_reads_back(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("prompts", "weights", "line"),
+    ("prompts", "weights", "message"),
     [
         ((), (), "0 weights for 0 prompts"),
         (("a", "b"), (1,), "1 weights for 2 prompts"),
@@ -95,13 +95,13 @@ def test_any_text_is_a_prompt_or_a_blend_that_reads_back(text: str) -> None:
         (("a",), ((1, 2, 3),), "the weight (1, 2, 3) of 'a' is not a finite number"),
     ],
 )
-def test_bad_blends(prompts: Any, weights: Any, line: str) -> None:
+def test_invalid_blend_arguments_are_rejected(prompts: Any, weights: Any, message: str) -> None:
     with pytest.raises(MotionPromptError) as error:
         Blend(prompts, weights)
-    assert line in str(error.value)
+    assert message in str(error.value)
 
 
-def test_a_segment_of_a_timeline_has_its_own_blend() -> None:
+def test_timeline_segment_can_be_a_blend() -> None:
     timeline = Timeline((0, 3), ("a", "b:1->0 + c:0->1"))
     texts, weights = timeline.text_weights(6)
     assert texts == ["a", "b", "c"]

@@ -1,4 +1,4 @@
-"""Motion prompts as people write them: each way in reads each form as the same timeline."""
+"""Tests that every entry point parses every motion prompt format to the same timeline."""
 
 import csv
 import json
@@ -50,22 +50,22 @@ FORMS = {
         '"segment_lengths": [2, 6]}',
         Timeline((0, 2), ("waves", "jumps")),
     ),
-    "one a line": ("0: waves\n4: jumps\n", TWO),
+    "one per line": ("0: waves\n4: jumps\n", TWO),
     "commas": ("0: waves, 4: jumps", TWO),
     "JSON": ('[["0", "waves"], [4, "jumps"]]', TWO),
     "timestamps": ("[00:00-00:01] waves\n[00:01-00:02] jumps", TWO),
 }
-"""What other programs read, and the same timeline here: 8 frames, 4 a second."""
+"""Timeline formats of other tools, with the expected result for 8 frames at 4 fps."""
 
 
 def received(config: InferenceConfig, job: Job) -> Any:
-    """The motion prompt that the pipeline gets for a job."""
+    """Return the motion prompt that the pipeline receives for a job."""
     (motion,) = prompt_arguments([job], config, {}, None)["motion_prompt"]
     return read_motion(motion)
 
 
-class Ways:
-    """The ways in which a motion text comes to a pipeline, each with its result."""
+class EntryPoints:
+    """Sends a motion prompt through each entry point and returns the parsed result."""
 
     def __init__(
         self, folder: Path, model: Path, pipeline: DemoPipeline, patch: pytest.MonkeyPatch
@@ -121,23 +121,25 @@ class Ways:
 
 
 @pytest.fixture
-def ways(
+def entry_points(
     tmp_path: Path, tiny_folder: Path, tiny_pipeline: DemoPipeline, monkeypatch: pytest.MonkeyPatch
-) -> Ways:
-    return Ways(tmp_path, tiny_folder, tiny_pipeline, monkeypatch)
+) -> EntryPoints:
+    return EntryPoints(tmp_path, tiny_folder, tiny_pipeline, monkeypatch)
 
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize(
     "way", ["flag_motion_prompt", "flag_motion", "column", "yaml", "page", "python"]
 )
-def test_each_way_in_reads_each_form(ways: Ways, way: str, form: str) -> None:
+def test_every_entry_point_parses_every_format(
+    entry_points: EntryPoints, way: str, form: str
+) -> None:
     text, expected = FORMS[form]
-    assert getattr(ways, way)(text) == expected
+    assert getattr(entry_points, way)(text) == expected
 
 
-def test_the_table_of_other_programs() -> None:
-    """Each row of the document has a timeline as it is there, and the same here."""
+def test_documented_timeline_formats_are_equivalent() -> None:
+    """Each row of the docs table pairs another tool's syntax with our equivalent."""
     table = (ROOT / "docs/generation.md").read_text().partition("| from | as there |")[2]
     rows = [
         line.replace("\\|", "\0").split("|") for line in table.split("\n\n")[0].splitlines()[2:]
@@ -171,7 +173,7 @@ def test_the_table_of_other_programs() -> None:
         '{"local_prompts": ["falls, then waits", "moves up"], "segment_lengths": ["3", 3.0]}',
     ],
 )
-def test_a_timeline_as_people_write_it(text: str) -> None:
+def test_timeline_spelling_variants_are_parsed(text: str) -> None:
     assert read_motion(text, 8, 16) == Timeline((0, 8), ("falls, then waits", "moves up"))
 
 
@@ -185,7 +187,7 @@ def test_a_timeline_as_people_write_it(text: str) -> None:
         [["0", "rises"], ["8", "falls"]],
     ],
 )
-def test_the_values_of_a_call(entries: Any) -> None:
+def test_timeline_accepts_mappings_and_pairs(entries: Any) -> None:
     expected = Timeline((0, 8), ("rises", "falls"))
     assert as_motion_prompts(entries, fps=8) == [expected]
     assert as_motion_prompts([entries, "falls"], fps=8) == [expected, "falls"]
@@ -208,7 +210,7 @@ def test_the_values_of_a_call(entries: Any) -> None:
         "8: falls",
     ],
 )
-def test_words(text: str) -> None:
+def test_ordinary_text_is_not_a_timeline(text: str) -> None:
     assert read_motion(text, 8, 16) == text
 
 
@@ -219,88 +221,110 @@ def test_words(text: str) -> None:
         ("[0s: a] [1s-3s: b]", "'b' ends at frame 23, beyond the clip; its last frame is 15"),
         (
             "[0s-1.5s: a] [1s: b]",
-            "'b' begins at frame 8, but the motion before it ends at frame 11",
+            "'b' begins at frame 8, but the previous motion ends at frame 11",
         ),
-        ("[1s: a] [0s: b]", "frame 0 follows frame 8; frames must rise"),
-        ("[0s: a] [1s b]", "has a number in brackets without a motion; write `[1s: waves]"),
-        ("[0s: a] [1s: b] c", "'c' has no time, and no frame is left for it"),
+        ("[1s: a] [0s: b]", "frame 0 follows frame 8. Start frames must be increasing"),
+        (
+            "[0s: a] [1s b]",
+            "has a number in brackets without a motion. Use the format `[1s: waves]",
+        ),
+        ("[0s: a] [1s: b] c", "'c' has no start time, and no frames are left for it"),
         ('"0": "a", "16": "b"', "frame 16 is beyond the clip"),
         ('"8": "a", "0": "b"', "frame 0 follows frame 8"),
         ('"0": "a", "0": "b"', "frame 0 follows frame 0"),
-        ('"0": "a" "8": "b"', "is no valid JSON; write `"),
-        ('"0": "a", "8": 3', "3 is no text"),
+        ('"0": "a" "8": "b"', "is not valid JSON. Use the format `"),
+        ('"0": "a", "8": 3', "3 is not a string"),
         ("a | ", "the motion prompt at frame 8 is empty"),
-        ("|".join("abcdefghijklmnopq"), "a motion has less than a frame; the video has 16"),
-        ("a [0-50] | b [40-90]", "'b [40-90]' begins at 40, but the motion before it ends at 50"),
-        ("a [50-0] | b [0-9]", "'a' has no frames"),
-        ("a [0-50] | b", "'b' does not end with its share; write `waves [0-50] | jumps [50-150]`"),
-        ('{"local_prompts": ["a", "b"], "segment_lengths": [1]}', "segment_lengths should be a li"),
-        ('{"local_prompts": ["a", "b"], "segment_lengths": [1, -1]}', "'b' has no frames"),
-        ('{"local_prompts": "a"}', "local_prompts should be a list of texts"),
-        ('{"local_prompts": ["a"], "mode": "hard"}', "'mode' is no key of it; the keys are global"),
-        ('{"global_prompt": "a cat", "local_prompts": ["a"]}', "global_prompt 'a cat' is not the"),
+        ("|".join("abcdefghijklmnopq"), "a motion lasts less than a frame in a video of 16 frames"),
+        ("a [0-50] | b [40-90]", "'b [40-90]' begins at 40, but the previous motion ends at 50"),
+        ("a [50-0] | b [0-9]", "'a' covers no frames"),
+        (
+            "a [0-50] | b",
+            "'b' does not end with a range. Use the format `waves [0-50] | jumps [50-150]`",
+        ),
+        ('{"local_prompts": ["a", "b"], "segment_lengths": [1]}', "segment_lengths must be a list"),
+        ('{"local_prompts": ["a", "b"], "segment_lengths": [1, -1]}', "'b' covers no frames"),
+        ('{"local_prompts": "a"}', "local_prompts must be a list of strings"),
+        ('{"local_prompts": ["a"], "mode": "hard"}', "unknown key 'mode'. The valid keys are glob"),
+        ('{"global_prompt": "a cat", "local_prompts": ["a"]}', "global_prompt 'a cat' differs"),
         ("0: a\n16: b", "frame 16 is beyond the clip"),
-        ("0: a\nb", "'b' has no frame; write `0: falls; 8: grows`"),
+        ("0: a\nb", "'b' has no start frame. Use the format `0: falls; 8: grows`"),
         ("0: a 8: b", "there is no semicolon before `8:`"),
-        ("a; 8: b", "'a' has no frame"),
-        ("0-5: a; 8-15: b", "'b' begins at frame 8, but the motion before it ends at frame 5; let"),
+        ("a; 8: b", "'a' has no start frame"),
+        (
+            "0-5: a; 8-15: b",
+            "'b' begins at frame 8, but the previous motion ends at frame 5. Start",
+        ),
         ("7-0: a; 8: b", "'7-0' ends before it begins"),
-        ("8: a; 9: b", "begins at frame 8; it must begin at frame 0"),
-        ("0: a; 1.5: b", "'1.5' is no frame"),
+        ("8: a; 9: b", "begins at frame 8. The first motion must begin at frame 0"),
+        ("0: a; 1.5: b", "'1.5' is not a valid frame"),
         ("-1: a; 8: b", "'-1' begins before the clip"),
-        ("0s a; 1s b", "'0s a' should begin with a frame and a colon; write `0: falls; 8: grows`"),
+        (
+            "0s a; 1s b",
+            "'0s a' should begin with a frame and a colon. Use the format `0: falls; 8: grows`",
+        ),
         ("Scene 1:\na\nScene 2:\nb", "'Scene 1:' should begin with a frame and a colon"),
         ("0%: a; 50%: b", "'0%: a' should begin with a frame and a colon"),
     ],
 )
-def test_a_wrong_timeline_is_one_line_and_exit_code_2(tmp_path: Path, text: str, line: str) -> None:
-    """The built-in model has 16 frames, 8 a second."""
+def test_invalid_timeline_exits_with_code_2_and_a_one_line_error(
+    tmp_path: Path, text: str, line: str
+) -> None:
+    """The built-in model generates 16 frames at 8 fps."""
     in_process.assert_refused(tmp_path, line, "generate", PROMPT, f"--motion-prompt={text}")
 
 
 @pytest.mark.parametrize(
     ("value", "line"),
     [
-        ({}, "is empty"),
-        ({8: "a"}, "begins at frame 8"),
-        ({"first": "a"}, "'first' is no frame and no time"),
-        ([(0, "a"), (8,)], r"\(8,\) has no frame"),
-        ([(0, None)], "None is no text"),
-        ([3], "3 has no frame"),
-        ([["a", "b"]], "'a' has no frame"),
-        ([(True, "a")], "True is no frame"),
+        ({}, "it is empty"),
+        ({8: "a"}, "it begins at frame 8"),
+        ({"first": "a"}, "'first' is not a frame or a time"),
+        ([(0, "a"), (8,)], r"\(8,\) has no start frame"),
+        ([(0, None)], "None is not a string"),
+        ([3], "3 has no start frame"),
+        ([["a", "b"]], "'a' has no start frame"),
+        ([(True, "a")], "True is not a frame"),
     ],
 )
-def test_wrong_values_of_a_call(value: Any, line: str) -> None:
-    with pytest.raises(MotionPromptError, match=f"^timeline: {line}"):
+def test_invalid_timeline_values_are_rejected(value: Any, line: str) -> None:
+    with pytest.raises(MotionPromptError, match=f"^Invalid timeline: {line}"):
         as_motion_prompts(value, 8, 16)
 
 
-def test_what_a_call_must_say() -> None:
-    with pytest.raises(MotionPromptError, match="'0s' needs fps; give it, or a frame"):
+def test_timestamps_need_fps_and_relative_lengths_need_num_frames() -> None:
+    with pytest.raises(MotionPromptError, match="'0s' requires a positive `fps`"):
         read_motion("0s: a; 1s: b")
-    with pytest.raises(MotionPromptError, match="shares of a video need its num_frames"):
+    with pytest.raises(MotionPromptError, match="relative lengths requires `num_frames`"):
         read_motion("a | b")
 
 
 @pytest.mark.parametrize(
     ("text", "motion", "line"),
     [
-        ("[1s: swims]", "swims", "no motion is given before frame 8, so 'swims' is there, too"),
+        (
+            "[1s: swims]",
+            "swims",
+            "The timeline has no motion before frame 8, so 'swims' starts at frame 0.",
+        ),
         (
             "0-3: swims; 4-7: dives",
             Timeline((0, 4), ("swims", "dives")),
-            "no motion is given from frame 8 on, so 'dives' goes on",
+            "The timeline has no motion from frame 8 onward, so 'dives' continues to the end.",
         ),
-        ("8: swims", "8: swims", "'8: swims' is read as words; a timeline begins with `0:`"),
+        (
+            "8: swims",
+            "8: swims",
+            "Treating '8: swims' as a plain prompt, because a timeline must begin with `0:`.",
+        ),
     ],
 )
-def test_a_timing_without_an_effect_is_logged_once(
+def test_ineffective_timing_is_logged_once(
     caplog: pytest.LogCaptureFixture, text: str, motion: MotionPrompt, line: str
 ) -> None:
     for _ in range(2):
         assert read_motion(text, 8, 16) == motion
-    assert caplog.messages == [f"timeline: {line}"]
+    assert caplog.messages == [line]
 
 
 PIECES = (
@@ -309,12 +333,12 @@ PIECES = (
     *("a:0.5 + b:0.5", "**", "\u2013", "\uff1a", "\u201c", '{"local_prompts": ["', "0:02"),
 )
 texts = st.lists(st.sampled_from(PIECES), max_size=12).map("".join) | st.text(
-    st.characters(exclude_categories=["Cc", "Cf", "Cs"])  # files leave characters without width out
+    st.characters(exclude_categories=["Cc", "Cf", "Cs"])  # prompt files strip zero-width characters
 )
 
 
 def read(motion: Any) -> str:
-    """The motion prompt with single spaces, or that it is refused, which takes one line."""
+    """Return the parsed prompt with normalized whitespace, or "refused" for a one-line error."""
     try:
         found = str(read_motion(motion, 8, 16, PROMPT))
     except UserError as error:
@@ -334,11 +358,11 @@ def limits(tiny_pipeline: DemoPipeline) -> Limits:
 
 
 SHORT_CLIP = "beyond the clip|less than a frame|contains a tag"
-"""Why the page, whose model makes 8 frames, refuses what others read."""
+"""Errors that occur only in the web UI, whose test model generates 8 frames."""
 
 
 def read_on_page(limits: Limits, text: str) -> str:
-    """The motion prompt of a request, or the error."""
+    """Return the motion prompt of a web request, or the error message."""
     values = limits.values(num_frames=8)
     try:
         return read(limits.read_form("decompose", PROMPT, text, *values).motion_prompt)
@@ -347,7 +371,7 @@ def read_on_page(limits: Limits, text: str) -> str:
 
 
 @given(text=texts)
-def test_any_text_is_read_or_refused_alike(limits: Limits, folder: Path, text: str) -> None:
+def test_all_entry_points_agree_on_arbitrary_text(limits: Limits, folder: Path, text: str) -> None:
     expected = read(text)
     flags = load(InferenceConfig, None, (), {"motion": [text], "motion_prompt": text})
     assert read(flags.motion_prompt) == expected
@@ -356,13 +380,13 @@ def test_any_text_is_read_or_refused_alike(limits: Limits, folder: Path, text: s
     assert read(load(InferenceConfig, folder / "config.yaml").motion_prompt) == expected
     (folder / "prompts.json").write_text(json.dumps([{"prompt": PROMPT, "motion": text}]))
     ((_, _, *motion),) = read_prompts(folder / "prompts.json")
-    assert not motion or read(motion[0]) == expected  # `-` or `NA` is an empty cell
+    assert not motion or read(motion[0]) == expected  # `-` and `NA` count as empty cells
     on_page = read_on_page(limits, text)
     assert on_page == expected or expected == "refused" or re.search(SHORT_CLIP, on_page)
 
 
 @given(texts)
-def test_the_rows_of_the_page_are_read_as_the_text(text: str) -> None:
+def test_timeline_editor_rows_round_trip(text: str) -> None:
     if rows := timeline_rows(text, 16, 8):
         assert read(rows_text(rows)) == read(text)
 
@@ -371,7 +395,7 @@ def test_the_rows_of_the_page_are_read_as_the_text(text: str) -> None:
     st.lists(st.integers(1, 99), min_size=1, unique=True).map(sorted),
     st.text("ab ,.:;|8[]\"'", min_size=1),
 )
-def test_a_timeline_as_json_is_the_same(starts: list[int], motion: str) -> None:
+def test_json_timeline_matches_the_mapping(starts: list[int], motion: str) -> None:
     timeline = dict.fromkeys((0, *starts), motion)
     assert read(json.dumps(timeline)) == read(timeline)
 
@@ -379,13 +403,13 @@ def test_a_timeline_as_json_is_the_same(starts: list[int], motion: str) -> None:
 @pytest.mark.parametrize(
     "unit", ["8", " ", ";", ", 1", "0: ", "[0s: ", "[[", "x->y:", "a:", '"0": ']
 )
-def test_long_texts_are_quick(unit: str) -> None:
-    """A visitor of the page may send any text; a slow pattern takes minutes for these."""
+def test_long_inputs_are_parsed_quickly(unit: str) -> None:
+    """Web users can send any text, and a backtracking pattern would take minutes on these."""
     for text in (unit * 100_000, f"0:{unit * 100_000} x"):
         read(text)
 
 
-def test_motions_of_a_json_file(tmp_path: Path) -> None:
+def test_prompt_file_accepts_a_json_timeline(tmp_path: Path) -> None:
     file = tmp_path / "prompts.jsonl"
     file.write_text('{"prompt": "a car", "motion": {"0": "rises", "8": "falls"}}\n')
     ((_, _, motion),) = read_prompts(file)
@@ -401,7 +425,7 @@ def test_motions_of_a_json_file(tmp_path: Path) -> None:
         "[{0: rises}, {8: falls}]",
     ],
 )
-def test_a_timeline_in_yaml(text: str) -> None:
+def test_yaml_override_accepts_a_timeline(text: str) -> None:
     assert load(InferenceConfig, None, [f"motion={text}"]).motion == ("0: rises", "8: falls")
 
 
@@ -416,7 +440,9 @@ def test_a_timeline_in_yaml(text: str) -> None:
         ("motion_prompt: {0: falls, 8: grows}", ("falls", "grows")),
     ],
 )
-def test_the_values_of_yaml(tmp_path: Path, text: str, prompts: tuple[str, ...]) -> None:
+def test_yaml_config_accepts_every_timeline_format(
+    tmp_path: Path, text: str, prompts: tuple[str, ...]
+) -> None:
     (tmp_path / "a.yaml").write_text(text)
     config = load(InferenceConfig, tmp_path / "a.yaml")
     assert read_motion(config.motion or config.motion_prompt, 8, 16) == Timeline((0, 8), prompts)

@@ -1,4 +1,4 @@
-"""Motion words: their files, what the encoders read of them, how they are learned and refused."""
+"""Tests for saving, loading, encoding and learning motion tokens."""
 
 import json
 import signal
@@ -46,7 +46,7 @@ def _without_words(pipeline: DemoPipeline) -> None:
 
 
 def word_for(pipeline: DemoPipeline, text: str = "falls", name: str = "hop") -> MotionWord:
-    """A word whose vectors are those of the tokens of `text`."""
+    """Create a motion token from the input embeddings of `text`."""
     ids = pipeline.tokenizer(text, add_special_tokens=False).input_ids
     vectors = pipeline.motion_encoder.embeddings.token_embedding.weight.detach()[ids].clone()
     return MotionWord(name, vectors, null_state(pipeline.text_conditioner()))
@@ -54,14 +54,14 @@ def word_for(pipeline: DemoPipeline, text: str = "falls", name: str = "hop") -> 
 
 @pytest.fixture
 def file(pipeline: DemoPipeline, tmp_path: Path) -> Path:
-    """A word that means "falls"."""
+    """A motion token file equivalent to the word "falls"."""
     word_for(pipeline).save(tmp_path / "hop.safetensors")
     return tmp_path / "hop.safetensors"
 
 
 @pytest.fixture
 def clip(tmp_path: Path) -> Path:
-    """A video of 8 frames."""
+    """An 8-frame video."""
     return write_numbered(tmp_path / "clip.mp4", 8, size=(32, 32))
 
 
@@ -71,18 +71,18 @@ def motion_of(pipeline: DemoPipeline, motion: Any, content: str = "a car") -> to
     return states.motion
 
 
-def test_a_file_is_small_and_has_its_metadata(file: Path, pipeline: DemoPipeline) -> None:
+def test_token_file_is_small_and_has_metadata(file: Path, pipeline: DemoPipeline) -> None:
     vectors = MotionWord.read(file).vectors
     assert torch.equal(vectors, word_for(pipeline).vectors)
     with safe_open(file, "pt") as stored:
-        known = stored.metadata()
+        metadata = stored.metadata()
     expected = {"name": "hop", "width": "24", "num_vectors": str(len(vectors))}
-    assert known == expected | {"motion_word_version": "1", "format": "pt"}
-    MotionWord("x" * 64, torch.zeros(16, 2048), torch.ones(2048)).save(file)  # the largest
+    assert metadata == expected | {"motion_word_version": "1", "format": "pt"}
+    MotionWord("x" * 64, torch.zeros(16, 2048), torch.ones(2048)).save(file)  # maximum size
     assert file.stat().st_size < MAX_BYTES
 
 
-def test_the_motion_encoder_reads_the_vectors_in_place_of_the_word(
+def test_motion_encoder_substitutes_the_learned_embeddings(
     file: Path, pipeline: DemoPipeline
 ) -> None:
     plain, _ = pipeline.encode_prompt("a car", "a fish falls in the snow", "snow")
@@ -101,7 +101,7 @@ def test_the_motion_encoder_reads_the_vectors_in_place_of_the_word(
     assert torch.equal(changed.content, plain.content)
 
 
-def test_words_are_read_in_lists_timelines_blends_and_long_prompts(
+def test_tokens_work_in_lists_timelines_blends_and_long_prompts(
     file: Path, pipeline: DemoPipeline, caplog: pytest.LogCaptureFixture
 ) -> None:
     pipeline.load_motion_word(file)
@@ -119,7 +119,9 @@ def test_words_are_read_in_lists_timelines_blends_and_long_prompts(
     assert "longer than 14 tokens" in caplog.text
 
 
-def test_without_words_angle_brackets_are_text(file: Path, pipeline: DemoPipeline) -> None:
+def test_angle_brackets_are_plain_text_without_loaded_tokens(
+    file: Path, pipeline: DemoPipeline
+) -> None:
     before = motion_of(pipeline, "a <hop> car", "a <hop> car")
     pipeline.load_motion_word(file)
     other = motion_of(pipeline, None, "a <b> car")  # an ordinary prompt
@@ -131,13 +133,13 @@ def test_without_words_angle_brackets_are_text(file: Path, pipeline: DemoPipelin
 @pytest.mark.parametrize(
     ("content", "motion", "line"),
     [
-        ("a car", "it <hopp>", "<hopp> is no loaded motion word; there is <hop>"),
-        ("a car", [[(0, "<hop>"), (2, "<x-1>")]], "<x-1> is no loaded motion word"),
-        ("a car", [Blend(("<hop>", "<x>"), (1.0, 1.0))], "<x> is no loaded motion word"),
-        ("a car <hop>", None, "the content encoder does not read the motion word <hop>"),
+        ("a car", "it <hopp>", "Unknown motion token <hopp> .* tokens are: <hop>"),
+        ("a car", [[(0, "<hop>"), (2, "<x-1>")]], "Unknown motion token <x-1>"),
+        ("a car", [Blend(("<hop>", "<x>"), (1.0, 1.0))], "Unknown motion token <x>"),
+        ("a car <hop>", None, "<hop> cannot be used in the content prompt"),
     ],
 )
-def test_prompts_that_are_refused(
+def test_invalid_token_usage_is_rejected(
     file: Path, pipeline: DemoPipeline, content: str, motion: Any, line: str
 ) -> None:
     pipeline.load_motion_word(file)
@@ -161,11 +163,11 @@ NO_WORD = "no complete safetensors file of a motion word"
         ({"surplus": torch.zeros(1)}, NO_WORD),
         ({"motion_word_version": None}, NO_WORD),
         ({"motion_word_version": "2"}, "has format 2; this program reads 1"),
-        ({"name": "a b"}, "'a b': write a name of 1 to 64 letters"),
-        ({"name": None}, "'': write a name of 1 to 64 letters"),
+        ({"name": "a b"}, "name 'a b'. Use 1 to 64 ASCII letters"),
+        ({"name": None}, "name ''. Use 1 to 64 ASCII letters"),
     ],
 )
-def test_files_that_are_refused(
+def test_invalid_token_files_are_rejected(
     file: Path, pipeline: DemoPipeline, changes: dict[str, Any], line: str
 ) -> None:
     with safe_open(file, "pt") as stored:
@@ -182,7 +184,7 @@ def test_files_that_are_refused(
     assert not pipeline.motion_words
 
 
-def test_sources_that_are_refused(file: Path, pipeline: DemoPipeline) -> None:
+def test_invalid_token_sources_are_rejected(file: Path, pipeline: DemoPipeline) -> None:
     text, large = file.with_name("text.safetensors"), file.with_name("large")
     text.write_text("no tensors")
     large.write_bytes(bytes(MAX_BYTES + 1))
@@ -192,13 +194,13 @@ def test_sources_that_are_refused(file: Path, pipeline: DemoPipeline) -> None:
         (text, None, NO_WORD),
         (large, None, "larger than 200 kB"),
         (file, None, "<hop> is loaded already; give another name"),
-        (file, "<b>", "write a name"),
+        (file, "<b>", "Invalid motion token name"),
     ):
         with pytest.raises(MotionWordError, match=message):
             pipeline.load_motion_word(source, name)
 
 
-def test_a_model_without_a_motion_branch(file: Path, pipeline: DemoPipeline) -> None:
+def test_base_model_rejects_motion_tokens(file: Path, pipeline: DemoPipeline) -> None:
     unet = DemoUNet.from_config({**pipeline.unet.config, "motion": False})
     base = DemoPipeline(**pipeline.components | {"motion_encoder": None, "unet": unet})
     with pytest.raises(MotionWordError, match="has no motion branch to read motion words"):
@@ -208,7 +210,9 @@ def test_a_model_without_a_motion_branch(file: Path, pipeline: DemoPipeline) -> 
         MotionWordTask(config, base, torch.zeros(1, 4, 4, 4, 4))
 
 
-def test_the_command_reads_words(file: Path, tiny_folder: Path, tmp_path: Path) -> None:
+def test_generate_command_loads_motion_tokens(
+    file: Path, tiny_folder: Path, tmp_path: Path
+) -> None:
     words = ("generate", "--model", tiny_folder, "--steps", 1, "--motion-word", file)
     entries = []
     for out, motion in (("word", "0: a <hop>; 2: <hop>"), ("plain", "0: a falls; 2: falls")):
@@ -220,10 +224,10 @@ def test_the_command_reads_words(file: Path, tiny_folder: Path, tmp_path: Path) 
     assert entries[0]["settings"]["motion_word"] == [str(file)]
     assert len(entries[0]["settings"]["motion_word_hash"]) == 16
     unknown = ("--motion", "0: <hop>", "--motion", "2: <x>")
-    in_process.assert_refused(tmp_path, "<x> is no loaded motion word", *words, "a car", *unknown)
+    in_process.assert_refused(tmp_path, "Unknown motion token <x>", *words, "a car", *unknown)
 
 
-def test_prompts_encoded_beforehand_have_their_words(file: Path, tiny_folder: Path) -> None:
+def test_precomputed_embeddings_include_motion_tokens(file: Path, tiny_folder: Path) -> None:
     config = load(InferenceConfig, None, ["device=cpu", f"motion_word={file}"])
     jobs = make_jobs([("1", "a car", "a fish <hop>"), ("2", "a car", "a fish falls")], 1, 0)
     runner = Runner.load(resolve(str(tiny_folder)), config, Plan(4, drop_text=True), jobs)
@@ -231,7 +235,7 @@ def test_prompts_encoded_beforehand_have_their_words(file: Path, tiny_folder: Pa
     assert torch.equal(word, plain)
 
 
-def test_a_clip_is_read_over_its_whole_length(tmp_path: Path) -> None:
+def test_frames_are_sampled_across_the_whole_clip(tmp_path: Path) -> None:
     video = write_numbered(tmp_path / "clip.mp4", 31)
     assert numbers(read_whole_clip(video, 4, 64)) == [0, 10, 20, 30]
     assert numbers(read_whole_clip(video, 31, 64)) == list(range(31))
@@ -241,7 +245,7 @@ def test_a_clip_is_read_over_its_whole_length(tmp_path: Path) -> None:
     assert numbers(read_whole_clip(folder, 4, 64)) == [0, 2, 4, 6]
 
 
-def test_clips_that_are_refused(tmp_path: Path) -> None:
+def test_invalid_clips_are_rejected(tmp_path: Path) -> None:
     folder, file = tmp_path / "frames", tmp_path / "frames/0.png"
     folder.mkdir()
     with pytest.raises(VideoError, match="is a folder without pictures"):
@@ -258,7 +262,7 @@ def test_clips_that_are_refused(tmp_path: Path) -> None:
             read_whole_clip(source, frames, 64)
 
 
-def test_learning_lowers_the_loss_and_changes_the_vectors_only(
+def test_training_lowers_the_loss_and_updates_only_the_token(
     pipeline: DemoPipeline, tmp_path: Path
 ) -> None:
     config = MotionWordTrainConfig(log_dir=tmp_path, name="hop", content="a car", lr=0.1)
@@ -281,14 +285,14 @@ def test_learning_lowers_the_loss_and_changes_the_vectors_only(
     assert torch.equal(MotionWord.read(tmp_path).vectors, task.model.vectors)
 
 
-def test_samples_depend_on_their_numbers_only(pipeline: DemoPipeline, tmp_path: Path) -> None:
+def test_samples_depend_only_on_their_indices(pipeline: DemoPipeline, tmp_path: Path) -> None:
     config = MotionWordTrainConfig(log_dir=tmp_path, name="hop", batch_size=4)
     task = MotionWordTask(config, pipeline, torch.randn(4, 4, 4, 4, 4))
     whole, half = task.batch(range(4, 8)), task.batch(range(6, 8))
     assert torch.equal(whole.noise[2:], half.noise)
     assert torch.equal(whole.timesteps[2:], half.timesteps)
-    uniform = [t / 1000 / (4 - 3 * t / 1000) for t in whole.timesteps.tolist()]  # without the shift
-    assert [int(4 * each) for each in uniform] == [0, 1, 2, 3]
+    uniform = [t / 1000 / (4 - 3 * t / 1000) for t in whole.timesteps.tolist()]  # undo the shift
+    assert [int(4 * value) for value in uniform] == [0, 1, 2, 3]
     pairs = {
         (int(row), part)
         for start in range(0, 16, 4)
@@ -296,7 +300,7 @@ def test_samples_depend_on_their_numbers_only(pipeline: DemoPipeline, tmp_path: 
         for row in range(4)
         if torch.equal(latents, task.clips[row])
     }
-    assert len(pairs) == 16  # each clip with each part of the noise levels
+    assert len(pairs) == 16  # every clip is paired with every noise quartile
 
 
 def test_an_interrupted_run_resumes(clip: Path, tiny_folder: Path, tmp_path: Path) -> None:
@@ -318,14 +322,14 @@ def test_an_interrupted_run_resumes(clip: Path, tiny_folder: Path, tmp_path: Pat
     assert torch.equal(whole.vectors, halves.vectors)
 
 
-def test_the_learning_command(
+def test_learn_motion_command_writes_a_token_file(
     clip: Path,
     tiny_folder: Path,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capfd: pytest.CaptureFixture[str],
 ) -> None:
-    """From a video and a folder of frames."""
+    """The inputs are a video file and a folder of frames."""
     write_video(np.stack([picture(n, 32, 32) for n in range(4)]), tmp_path / "frames", 8, "png")
     words = ("learn-motion", clip, "frames", "--name", "hop", "--model", tiny_folder)
     done = in_process.run(tmp_path, *words, "--content", "a car", "--steps", 1, "--vectors", 3)
@@ -341,14 +345,14 @@ def test_the_learning_command(
 @pytest.mark.parametrize(
     ("words", "line"),
     [
-        ("clip.mp4 --name a.b", "'a.b': write a name of 1 to 64 letters"),
+        ("clip.mp4 --name a.b", "name 'a.b'. Use 1 to 64 ASCII letters"),
         ("clip.mp4 " * 9 + "--name hop", "9 clips: give 1 to 8"),
         ("none.mp4 --name hop", "none.mp4: cannot be read"),
-        ("clip.mp4 --name hop --content <hop>", "does not read the motion word <hop>"),
+        ("clip.mp4 --name hop --content <hop>", "<hop> cannot be used in the content prompt"),
         ("clip.mp4 --name hop --out x/y/z", "give the name of a file"),
     ],
 )
-def test_what_the_learning_command_refuses(
+def test_learn_motion_command_rejects_invalid_arguments(
     clip: Path, tiny_folder: Path, words: str, line: str
 ) -> None:
     command = ("learn-motion", *words.split(), "--model", tiny_folder)

@@ -1,4 +1,4 @@
-"""Motion timelines and blends: weights in frames, motion states, and what is refused."""
+"""Tests for the frame weights, embeddings and validation of timelines and blends."""
 
 from pathlib import Path
 from typing import Any
@@ -33,7 +33,7 @@ def pipeline(tiny_pipeline: DemoPipeline) -> DemoPipeline:
 
 
 def latents(pipeline: DemoPipeline, motion_prompt: Any, **options: Any) -> torch.Tensor:
-    """Two videos of one batch, with the two motion prompts of a list."""
+    """Generate a batch of two videos from a list of two motion prompts."""
     return latents_of(pipeline, ["a car", "a pear"], motion_prompt=motion_prompt, **options)
 
 
@@ -43,7 +43,7 @@ def test_without_a_cross_fade_each_frame_has_one_prompt(crossfade: int) -> None:
     assert weights.tolist() == [[1, 0, 0]] * 2 + [[0, 1, 0]] * 3 + [[0, 0, 1]]
 
 
-def test_a_cross_fade_is_linear_and_centred() -> None:
+def test_cross_fade_is_linear_and_centered() -> None:
     weights = Timeline((0, 4), ("a", "b")).frame_weights(8, crossfade=4)
     second = [0, 0, 0.125, 0.375, 0.625, 0.875, 1, 1]
     assert weights[:, 1].tolist() == second
@@ -51,7 +51,7 @@ def test_a_cross_fade_is_linear_and_centred() -> None:
 
 
 @given(st.lists(st.integers(1, 9), min_size=1, max_size=5), st.floats(0, 9))
-def test_weights_are_shares(lengths: list[int], width: float) -> None:
+def test_frame_weights_are_nonnegative_and_sum_to_one(lengths: list[int], width: float) -> None:
     starts = [sum(lengths[:number]) for number in range(len(lengths))]
     crossfade = min(width, *lengths) if len(lengths) > 1 else width
     weights = Timeline(tuple(starts), ("x",) * len(starts)).frame_weights(sum(lengths), crossfade)
@@ -60,7 +60,7 @@ def test_weights_are_shares(lengths: list[int], width: float) -> None:
     assert weights.min() >= -1e-6
 
 
-def test_a_timeline_fits_its_clip() -> None:
+def test_timeline_must_fit_the_clip() -> None:
     timeline = Timeline((0, 16), ("rises", "falls"))
     with pytest.raises(MotionPromptError, match="frame 16 is beyond the clip; its last frame is"):
         timeline.frame_weights(16)
@@ -68,7 +68,7 @@ def test_a_timeline_fits_its_clip() -> None:
         timeline.frame_weights(20, crossfade=5)
 
 
-def test_one_prompt_with_weight_1_is_the_prompt(pipeline: DemoPipeline) -> None:
+def test_single_prompt_with_weight_1_is_a_plain_prompt(pipeline: DemoPipeline) -> None:
     assert as_motion_prompts([f"{FALLS}:1", Blend((FALLS,), (1,))]) == [FALLS, FALLS]
     assert as_motion_prompts([(0, f"{FALLS}:1")]) == [FALLS]
     assert as_motion_prompts(Timeline((0,), (FALLS,))) == [FALLS]
@@ -79,7 +79,7 @@ def test_one_prompt_with_weight_1_is_the_prompt(pipeline: DemoPipeline) -> None:
 
 
 @pytest.mark.parametrize("guidance_scale", [1.0, 3.0])
-def test_a_motion_that_changes_changes_its_own_video_only(
+def test_timeline_affects_only_its_video_in_the_batch(
     pipeline: DemoPipeline, guidance_scale: float
 ) -> None:
     options = {"guidance_scale": guidance_scale, "negative_prompt": "snow"}
@@ -92,7 +92,7 @@ def test_a_motion_that_changes_changes_its_own_video_only(
     assert differ(faded[0], turns[0])
 
 
-def test_states_are_encoded_for_each_frame(pipeline: DemoPipeline) -> None:
+def test_timeline_produces_per_frame_embeddings(pipeline: DemoPipeline) -> None:
     timeline = [(0, RISES), (2, FALLS)]
     states, negatives = pipeline.encode_prompt("a car", [timeline], "snow", num_frames=4)
     alone, _ = pipeline.encode_prompt(["a car", "a car"], [RISES, FALLS])
@@ -103,11 +103,11 @@ def test_states_are_encoded_for_each_frame(pipeline: DemoPipeline) -> None:
     states, _ = pipeline.encode_prompt("a car", RAMP, num_frames=4)
     expected = [(1 - time) * falls + time * rises for time in (0, 1 / 3, 2 / 3, 1)]
     torch.testing.assert_close(states.motion[0], torch.stack(expected))
-    with pytest.raises(ValueError, match="prompt_embeds: made for 4 frames, not 6"):
+    with pytest.raises(ValueError, match="`prompt_embeds` was encoded for 4 frames, not 6"):
         pipeline(prompt_embeds=states, num_frames=6, guidance_scale=1)
 
 
-def test_constant_weights_have_no_states_for_each_frame(pipeline: DemoPipeline) -> None:
+def test_constant_blend_produces_shared_embeddings(pipeline: DemoPipeline) -> None:
     alone, _ = pipeline.encode_prompt(["a car", "a car"], [RISES, FALLS])
     texts = [f"{RISES}:0.25 + {FALLS}:0.75", RISES, Blend((FALLS, RISES), (2, -1))]
     states, _ = pipeline.encode_prompt(["a car"] * 3, texts)
@@ -117,22 +117,22 @@ def test_constant_weights_have_no_states_for_each_frame(pipeline: DemoPipeline) 
     assert states.eot_index.tolist() == alone.eot_index[[1, 0, 1]].tolist()
 
 
-def test_encoders_alone_need_the_number_of_frames(tiny_folder: Path) -> None:
+def test_encoding_without_a_unet_requires_num_frames(tiny_folder: Path) -> None:
     encoders = load_saved(tiny_folder, unet=None, vae=None)
     assert encoders.encode_prompt("a car", RAMP, num_frames=4)[0].eot_index.shape == (1, 4)
-    with pytest.raises(ValueError, match="num_frames: none given, and this pipeline has no den"):
+    with pytest.raises(ValueError, match="`num_frames` is required because this pipeline has no"):
         encoders.encode_prompt("a car", RAMP)
 
 
-def test_a_model_without_a_motion_branch(pipeline: DemoPipeline) -> None:
+def test_base_model_rejects_timelines_and_blends(pipeline: DemoPipeline) -> None:
     base = changed(pipeline, unet=without_motion(pipeline.unet), motion_encoder=None)
     for motion in ([(0, RISES), (2, FALLS)], f"{RISES}:0.5 + {FALLS}:0.5"):
-        with pytest.raises(MotionPromptError, match="the model has no motion encoder; give one"):
+        with pytest.raises(MotionPromptError, match="the model has no motion encoder. Use a"):
             latents(base, [motion, FALLS])
 
 
-def test_prompts_encoded_beforehand_have_their_motions(tiny_folder: Path) -> None:
-    """A content prompt is not read as a blend, also beside a job that has a motion prompt."""
+def test_precomputed_embeddings_keep_their_motion_prompts(tiny_folder: Path) -> None:
+    """A content prompt is never parsed as a blend, even if another job has a motion prompt."""
     model = resolve(str(tiny_folder))
     config = InferenceConfig(
         device="cpu", num_inference_steps=2, motion=(f"0: {RISES}", f"2: {RAMP}")
@@ -145,10 +145,10 @@ def test_prompts_encoded_beforehand_have_their_motions(tiny_folder: Path) -> Non
         assert np.abs(first.frames.astype(int) - second.frames).max() <= 1
 
 
-def test_the_command_line(tmp_path: Path, tiny_folder: Path) -> None:
-    words = ("generate", "a car", "--model", tiny_folder, "--steps", "1", "--motion", "0: rises")
-    words += ("--motion", "0.25s: falls:0.5 + spins:0.5", "--motion-crossfade", "2")
-    done = in_process.run(tmp_path, *words)
+def test_cli_accepts_a_timeline_with_a_cross_fade(tmp_path: Path, tiny_folder: Path) -> None:
+    args = ("generate", "a car", "--model", tiny_folder, "--steps", "1", "--motion", "0: rises")
+    args += ("--motion", "0.25s: falls:0.5 + spins:0.5", "--motion-crossfade", "2")
+    done = in_process.run(tmp_path, *args)
     assert done.returncode == 0, done.stderr
     (entry,) = read_manifest(tmp_path / "outputs").values()
     assert entry["settings"]["motion"] == ["0: rises", "0.25s: falls:0.5 + spins:0.5"]

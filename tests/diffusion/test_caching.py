@@ -1,4 +1,4 @@
-"""Features that neighbouring steps share: by hand, in calls of a pipeline, and what is refused."""
+"""Tests for feature caching across denoising steps."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,8 +21,8 @@ from helpers import in_process
 from helpers.pipelines import changed, differ, in_one_step, latents_of, seeded
 from helpers.tiny_networks import tiny_unet
 
-COMPLETE, BETWEEN = ["first", "deep", "last"], ["first", "last"]
-"""The blocks that run in a step, by the names of `calls`."""
+FULL, CACHED = ["first", "deep", "last"], ["first", "last"]
+"""The blocks that run in a full step and in a cached step, as recorded by `calls`."""
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +32,7 @@ def shared(tiny_pipeline: DemoPipeline) -> DemoPipeline:
 
 @pytest.fixture
 def pipeline(shared: DemoPipeline, monkeypatch: pytest.MonkeyPatch) -> Iterator[DemoPipeline]:
-    """The cache is off before and after each test; a forecast is allowed in four steps."""
+    """A pipeline with caching disabled that allows `forecast` with only four steps."""
     monkeypatch.setattr(caching, "FORECAST_STEPS", 2)
     yield shared
     shared.disable_cache()
@@ -40,7 +40,7 @@ def pipeline(shared: DemoPipeline, monkeypatch: pytest.MonkeyPatch) -> Iterator[
 
 @pytest.fixture
 def calls(pipeline: DemoPipeline) -> Iterator[list[str]]:
-    """The blocks that run: `first` or `last` of the network, or `deep`."""
+    """Record which UNet blocks run, as `first`, `deep` or `last`."""
     names: list[str] = []
     unet = pipeline.unet
     blocks = {"first": unet.conv_in, "deep": unet.mid_block, "last": unet.up_blocks[-1]}
@@ -59,7 +59,7 @@ def cached(pipeline: DemoPipeline, name: CacheName = "deep", interval: int = 2) 
 
 
 def run(name: CacheName, interval: int, features: list[float]) -> list[float | None]:
-    """What a pass loads in each step; None in steps that are complete and store `features`."""
+    """Return the value loaded at each step, or None for full steps, which store `features`."""
     cache, loaded = PassCache(CacheConfig(name, interval)), []
     for step, value in enumerate(features):
         cache.begin(step)
@@ -69,28 +69,28 @@ def run(name: CacheName, interval: int, features: list[float]) -> list[float | N
     return loaded
 
 
-def test_deep_features_are_reused_as_they_are() -> None:
+def test_deep_cache_reuses_features_unchanged() -> None:
     assert run("deep", 2, [1, 2, 3, 4, 5]) == [None, 1, None, 3, None]
     assert run("deep", 3, [1, 2, 3, 4, 5]) == [None, 1, 1, None, 4]
     assert run("deep", 1, [1, 2, 3]) == run("forecast", 1, [1, 2, 3]) == [None] * 3
 
 
-def test_a_forecast_is_on_the_line_through_two_complete_steps() -> None:
-    """Before there are two, it is the features of the first."""
+def test_forecast_extrapolates_from_the_last_two_full_steps() -> None:
+    """Until there are two full steps, the first step's features are reused."""
     assert run("forecast", 2, [1, 0, 5, 0, 3, 0]) == [None, 1, None, 7, None, 2]
     assert run("forecast", 3, [0, 9, 9, 6, 9, 9]) == [None, 0, 0, None, 8, 10]
 
 
 @pytest.mark.parametrize(("name", "interval"), [("deep", 2), ("deep", 4), ("forecast", 2)])
-def test_the_steps_between_compute_the_outer_layers_only(
+def test_cached_steps_run_only_the_outer_layers(
     pipeline: DemoPipeline, calls: list[str], name: CacheName, interval: int
 ) -> None:
     latents_of(cached(pipeline, name, interval))
-    assert calls == (COMPLETE + BETWEEN * (interval - 1)) * (4 // interval)
+    assert calls == (FULL + CACHED * (interval - 1)) * (4 // interval)
 
 
-def test_features_that_do_not_change_are_cached_without_loss(pipeline: DemoPipeline) -> None:
-    """The input of the last layer is made the same in all steps."""
+def test_caching_constant_features_is_lossless(pipeline: DemoPipeline) -> None:
+    """Zeroing two convolutions makes the last layer's input the same at every step."""
     constant = changed(pipeline, unet=tiny_unet())
     resnet = constant.unet.up_blocks[-1].resnets[-2]
     for convolution in (resnet.conv2, resnet.conv_shortcut):
@@ -111,7 +111,7 @@ def test_a_cache_changes_the_video_until_it_is_disabled(pipeline: DemoPipeline) 
     assert torch.equal(latents_of(pipeline), plain)
 
 
-def test_no_video_depends_on_its_batch_or_on_the_call_before(pipeline: DemoPipeline) -> None:
+def test_videos_are_independent_of_the_batch_and_previous_calls(pipeline: DemoPipeline) -> None:
     def stop(pipeline: DemoPipeline, step: int, _: Tensor, tensors: dict[str, Tensor]) -> dict:
         pipeline._interrupt = step == 2
         return tensors
@@ -123,10 +123,11 @@ def test_no_video_depends_on_its_batch_or_on_the_call_before(pipeline: DemoPipel
     torch.testing.assert_close(together[1:], alone, atol=1e-4, rtol=1e-4)
 
 
-def test_each_pass_of_a_step_has_its_own_features(pipeline: DemoPipeline, calls: list[str]) -> None:
-    """Windows that do not overlap are videos of their own, also on a timeline.
+def test_each_forward_pass_has_a_separate_cache(pipeline: DemoPipeline, calls: list[str]) -> None:
+    """Non-overlapping windows behave like separate videos, even with a timeline.
 
-    With three scales each window has a pass for all conditions, and one without the motion branch.
+    With three guidance scales, each window needs one pass for all conditions and one without the
+    motion branch.
     """
     noise, motions = torch.randn(1, 4, 8, 4, 4), ("a car moves up", "a fish falls")
     timeline = [(0, motions[0]), (4, motions[1])]
@@ -134,45 +135,45 @@ def test_each_pass_of_a_step_has_its_own_features(pipeline: DemoPipeline, calls:
     scales = {"motion_guidance_scale": 4.0, "bypass_guidance_scale": 1.0}
     options = windows | scales
     whole = latents_of(cached(pipeline), latents=noise, motion_prompt=timeline, **options)
-    assert calls == (COMPLETE * 4 + BETWEEN * 4) * 2
+    assert calls == (FULL * 4 + CACHED * 4) * 2
     for frames, motion in zip((slice(0, 4), slice(4, 8)), motions, strict=True):
         part = latents_of(pipeline, latents=noise[:, :, frames], motion_prompt=motion, **scales)
         torch.testing.assert_close(whole[:, :, frames], part, atol=1e-4, rtol=1e-4)
 
 
-def test_a_step_in_which_guidance_begins_or_ends_is_complete(
+def test_turning_guidance_on_or_off_forces_a_full_step(
     pipeline: DemoPipeline, calls: list[str]
 ) -> None:
-    """Guidance acts in the second and the third step, whose noise levels are 0.75 and 0.5."""
+    """Guidance applies in the second and third steps, at noise levels 0.75 and 0.5."""
     guider = ContentMotionGuidance(Scale(3.0, (0.4, 0.8)), Scale(3.0, (0.4, 0.8)))
     latents_of(cached(pipeline, interval=4), guider=guider)
-    assert calls == COMPLETE + COMPLETE + BETWEEN + COMPLETE
+    assert calls == FULL + FULL + CACHED + FULL
 
 
-def test_a_network_of_one_level(pipeline: DemoPipeline) -> None:
+def test_caching_works_with_a_single_level_unet(pipeline: DemoPipeline) -> None:
     small = changed(pipeline, unet=tiny_unet(block_out_channels=(16,), attention=(True,)))
     plain = latents_of(small)
     assert torch.equal(latents_of(cached(small, interval=1)), plain)
     assert differ(latents_of(cached(small)), plain)
 
 
-def test_maps_need_complete_steps(pipeline: DemoPipeline) -> None:
-    with pytest.raises(ValueError, match="output_attention: needs complete steps"):
+def test_output_attention_is_rejected_with_caching(pipeline: DemoPipeline) -> None:
+    with pytest.raises(ValueError, match="`output_attention` cannot be used with caching"):
         latents_of(cached(pipeline), output_attention=True)
 
 
-def test_what_cannot_be_configured() -> None:
+def test_invalid_cache_configs_are_rejected() -> None:
     name: Any = "shallow"
-    with pytest.raises(ValueError, match="cache 'shallow': must be deep or forecast"):
+    with pytest.raises(ValueError, match="must be 'deep' or 'forecast', but is 'shallow'"):
         CacheConfig(name)
-    with pytest.raises(ValueError, match="cache_interval 0: must be at least 1"):
+    with pytest.raises(ValueError, match="`cache_interval` must be at least 1, but is 0"):
         CacheConfig("deep", 0)
     other: Any = FirstBlockCacheConfig()
-    with pytest.raises(ValueError, match=r"FirstBlockCacheConfig does not fit .* CacheConfig"):
+    with pytest.raises(ValueError, match=r"FirstBlockCacheConfig is not supported .*CacheConfig"):
         CachingMixin().enable_cache(other)
 
 
-def test_the_configured_cache(tiny_folder: Path) -> None:
+def test_inference_config_enables_the_cache(tiny_folder: Path) -> None:
     config = InferenceConfig(cache="deep", device="cpu")
     assert Runner.load(resolve(str(tiny_folder)), config).pipeline.is_cache_enabled
     settings = video_settings(config)
@@ -180,5 +181,5 @@ def test_the_configured_cache(tiny_folder: Path) -> None:
     assert "cache_interval" not in video_settings(InferenceConfig())
 
 
-def test_an_explanation_needs_all_layers(tmp_path: Path) -> None:
+def test_explain_has_no_cache_option(tmp_path: Path) -> None:
     in_process.assert_refused(tmp_path, "No such option: --cache", "explain", "a", "--cache=deep")

@@ -1,4 +1,4 @@
-"""Guidance and the published sampler, against recorded figures and by hand."""
+"""Tests for guidance and the official sampler, against golden and analytical values."""
 
 import math
 from collections.abc import Sequence
@@ -17,13 +17,13 @@ from helpers.golden import make_input, recorded, relative_error
 def toy_predictions(
     latents: Tensor, timestep: Tensor, conditions: Sequence[Condition]
 ) -> list[Tensor]:
-    """The denoiser of the recorded figures; the unconditional prediction is 0.6 of the other."""
+    """Mimic the golden-value denoiser, whose unconditional output is 0.6 times the conditional."""
     sine = torch.sin(0.7 * latents + 0.001 * timestep)
     return [sine * (1.0 if condition.content else 0.6) for condition in conditions]
 
 
 def sample(steps: int) -> Tensor:
-    """The published sampler's latents from the recorded noise, under guidance 9."""
+    """Run the official sampler on the reference noise with a guidance scale of 9."""
     sampler = modelscope_scheduler()
     sampler.set_timesteps(steps)
     guider = make_guidance(9.0)
@@ -38,8 +38,8 @@ def sample(steps: int) -> Tensor:
     ("file", "steps"),
     [("ddim", 20), ("ddim", 50), ("ddim_uneven", 30), ("ddim_uneven", 150), ("ddim_uneven", 1000)],
 )
-def test_guided_ddim_matches_the_recorded_figures(file: str, steps: int) -> None:
-    """So its noise schedule and its timesteps are the published ones."""
+def test_guided_ddim_matches_golden_values(file: str, steps: int) -> None:
+    """This also verifies that the noise schedule and timesteps match the official code."""
     expected = recorded(f"{file}.safetensors")[f"ddim_{steps}"]
     assert relative_error(sample(steps), expected) < 1e-5
 
@@ -53,7 +53,7 @@ PREDICTIONS = {NEGATIVE: 1.0, CONTENT: 4.0, MOTION: 3.0, POSITIVE: 6.0, BYPASS: 
 
 
 def guide(guider: ContentMotionGuidance, noise_level: float = 0.5) -> tuple[float, list[Condition]]:
-    """The guided value of PREDICTIONS, and the conditions that were predicted."""
+    """Return the guided combination of PREDICTIONS and the conditions that were requested."""
     asked: list[Condition] = []
 
     def predict(conditions: Sequence[Condition]) -> list[Tensor]:
@@ -78,12 +78,14 @@ def guide(guider: ContentMotionGuidance, noise_level: float = 0.5) -> tuple[floa
         ([1, None, None, 2], 6 + 2 * 0.5, [POSITIVE, BYPASS]),
     ],
 )
-def test_guidance_by_hand(scales: Any, expected: float, conditions: list[Condition]) -> None:
-    """Scales of both prompts, of the content, of the motion and of the bypass; and the order."""
+def test_guidance_matches_the_formula(
+    scales: Any, expected: float, conditions: list[Condition]
+) -> None:
+    """`scales` lists the shared, content, motion and bypass scales, followed by the order."""
     assert guide(make_guidance(*scales)) == (expected, conditions)
 
 
-def test_a_scale_acts_in_its_interval() -> None:
+def test_scale_applies_only_within_its_interval() -> None:
     guider = make_guidance(
         2.0,
         motion_guidance_scale=4.0,
@@ -98,11 +100,11 @@ def test_a_scale_acts_in_its_interval() -> None:
     assert guide(guider, 0.7) == (4 + 4 * 2, [CONTENT, POSITIVE])
 
 
-def test_the_interval_of_one_prompt_replaces_that_of_both() -> None:
+def test_per_prompt_interval_overrides_the_shared_interval() -> None:
     guider = make_guidance(3.0, guidance_interval=(0.4, 0.8), motion_guidance_interval=(0.0, 0.5))
     assert guide(guider, 0.5)[0] == 1 + 3 * 5
-    assert guide(guider, 0.2)[0] == 4 + 3 * 2  # the motion prompt alone is guided
-    assert guide(guider, 0.6)[0] == 1 + 3 * 3 + 2  # the content prompt alone
+    assert guide(guider, 0.2)[0] == 4 + 3 * 2  # only motion guidance applies
+    assert guide(guider, 0.6)[0] == 1 + 3 * 3 + 2  # only content guidance applies
 
 
 @pytest.mark.parametrize("scale", [-1.0, math.nan, math.inf])
@@ -110,13 +112,13 @@ def test_the_interval_of_one_prompt_replaces_that_of_both() -> None:
     "name",
     ["guidance_scale", "content_guidance_scale", "motion_guidance_scale", "bypass_guidance_scale"],
 )
-def test_scales_that_cannot_be(name: str, scale: float) -> None:
-    with pytest.raises(ValueError, match=f"guidance scale {scale}: must be finite, and 0 or more"):
+def test_invalid_scales_are_rejected(name: str, scale: float) -> None:
+    with pytest.raises(ValueError, match=f"must be finite and non-negative, but got {scale}"):
         make_guidance(**{"guidance_scale": 2.0, name: scale})
 
 
 @pytest.mark.parametrize("interval", [(0.5, 0.2), (-0.1, 1.0), (0.0, 1.1), (math.nan, 1.0)])
-def test_intervals_that_cannot_be(interval: tuple[float, float]) -> None:
+def test_invalid_intervals_are_rejected(interval: tuple[float, float]) -> None:
     for name in ("motion_guidance_interval", "guidance_interval"):
         with pytest.raises(ValueError, match="must be two noise levels from 0 to 1"):
             make_guidance(2.0, **{name: interval})

@@ -1,4 +1,4 @@
-"""Schedulers of diffusers for the noise of a saved one; those of other processes are refused."""
+"""Tests for creating diffusers schedulers from a saved config and rejecting incompatible ones."""
 
 import inspect
 from collections.abc import Mapping
@@ -31,12 +31,12 @@ OTHERS = ["DDIMParallelScheduler", "DDPMParallelScheduler", "LCMScheduler", "TCD
 CPU = torch.device("cpu")
 MEAN = 2.0
 FLOW = {"use_flow_sigmas": True, "prediction_type": "flow_prediction"}
-PROCESS = r"does not sample a network .* pipe\.scheduler\.compatibles"
+PROCESS = r"is incompatible with this model.*pipe\.scheduler\.compatibles"
 
 
 @pytest.fixture(scope="module", params=["sprites", "converted"])
 def saved(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Any:
-    """The configuration in the built-in model's folder, and in that of a converted one."""
+    """The scheduler config of `sprites` or of a converted official model."""
     if request.param == "sprites":
         folder = BUILT_IN["sprites"] / "scheduler"
         return diffusers.DPMSolverMultistepScheduler.from_pretrained(folder).config
@@ -46,15 +46,16 @@ def saved(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
 
 
 def sample(scheduler: Any, steps: int, spread: float, consistent: bool = False) -> Tensor:
-    """Latents from the exact denoiser of latents with a mean of 2 and a deviation of `spread`.
+    """Sample with the exact denoiser for a Gaussian with mean 2 and standard deviation `spread`.
 
-    A `consistent` one predicts the end of the path through the noisy latents, not their mean.
+    If `consistent` is set, the denoiser predicts the endpoint of the ODE trajectory, like a
+    consistency model, instead of the posterior mean.
     """
     set_timesteps(scheduler, steps, None, CPU)
     rng = torch.Generator().manual_seed(1)
     latents = torch.randn(1, 4, 4, 32, 32, generator=rng) * scheduler.init_noise_sigma
-    takes = inspect.signature(scheduler.step).parameters
-    extra = {"generator": rng} if "generator" in takes else {}
+    accepted = inspect.signature(scheduler.step).parameters
+    extra = {"generator": rng} if "generator" in accepted else {}
     sigmas = ((1 - scheduler.alphas_cumprod) / scheduler.alphas_cumprod).sqrt().log()
     for timestep in scheduler.timesteps:
         noisy = scheduler.scale_model_input(latents, timestep)
@@ -73,7 +74,9 @@ def sample(scheduler: Any, steps: int, spread: float, consistent: bool = False) 
 
 
 @pytest.mark.parametrize("name", get_args(SchedulerName))
-def test_each_by_name_samples_a_gaussian(name: SchedulerName, saved: Mapping[str, Any]) -> None:
+def test_every_named_scheduler_samples_a_gaussian(
+    name: SchedulerName, saved: Mapping[str, Any]
+) -> None:
     scheduler = make_scheduler(name, saved)
     for key in ("beta_start", "beta_end", "prediction_type", "timestep_spacing"):
         assert scheduler.config[key] == saved[key]
@@ -83,7 +86,7 @@ def test_each_by_name_samples_a_gaussian(name: SchedulerName, saved: Mapping[str
 
 
 @pytest.mark.parametrize("name", COMPATIBLE + OTHERS)
-def test_each_of_diffusers_samples_by_the_saved_configuration(
+def test_every_diffusers_scheduler_works_with_the_saved_config(
     name: str, saved: Mapping[str, Any]
 ) -> None:
     if name in NEEDS:
@@ -93,51 +96,53 @@ def test_each_of_diffusers_samples_by_the_saved_configuration(
     assert float((sample(scheduler, 20, 0.0) - MEAN).abs().mean()) < 0.05
 
 
-def test_options_of_a_saved_scheduler_that_would_change_the_result_are_not_taken_over() -> None:
-    """From a saved configuration that clips, leaves noise and divides by zero."""
+def test_harmful_saved_options_are_overridden() -> None:
+    """The saved config would clip latents, leave residual noise and divide by zero."""
     saved = DDIMScheduler(clip_sample=True, thresholding=True).config
     options = {"final_sigmas_type": "sigma_min", "lower_order_final": False}
     options |= {"algorithm_type": "sde-dpmsolver++"}
-    wanted = {"clip_sample": False, "thresholding": False, "final_sigmas_type": "zero"}
-    wanted |= {"lower_order_final": True, "algorithm_type": "dpmsolver++"}
+    expected = {"clip_sample": False, "thresholding": False, "final_sigmas_type": "zero"}
+    expected |= {"lower_order_final": True, "algorithm_type": "dpmsolver++"}
     for name in get_args(SchedulerName):
-        made = make_scheduler(name, {**saved, **options}).config
-        assert made["final_sigmas_type"] == "zero"
-        assert all(made.get(key, value) == value for key, value in wanted.items())
+        created = make_scheduler(name, {**saved, **options}).config
+        assert created["final_sigmas_type"] == "zero"
+        assert all(created.get(key, value) == value for key, value in expected.items())
 
 
 @pytest.mark.parametrize("name", get_args(SchedulerName))
-def test_the_defaults_of_a_scheduler_are_its_noise_too(name: SchedulerName) -> None:
-    """Those of other classes differ: LCM's and Heun's betas, for example."""
-    known = DDIMScheduler()
-    made = make_scheduler(name, known.config)
-    assert torch.equal(made.alphas_cumprod, known.alphas_cumprod)
-    assert made.config["timestep_spacing"] == "leading"
+def test_default_config_values_are_preserved(name: SchedulerName) -> None:
+    """Defaults differ between classes, for example the betas of LCM and Heun."""
+    source = DDIMScheduler()
+    created = make_scheduler(name, source.config)
+    assert torch.equal(created.alphas_cumprod, source.alphas_cumprod)
+    assert created.config["timestep_spacing"] == "leading"
 
 
 @pytest.mark.parametrize(
     ("name", "config", "line"),
     [
         ("dpm", DDIMScheduler().config, r"'dpm': must be one of dpm\+\+, ddim, unipc"),
-        ("ddim", diffusers.FlowMatchEulerDiscreteScheduler().config, "does not sample a network"),
-        ("heun", {}, "without a class name: does not sample a network"),
+        ("ddim", diffusers.FlowMatchEulerDiscreteScheduler().config, "is incompatible with"),
+        ("heun", {}, "unnamed. is incompatible with this model"),
     ],
 )
-def test_configurations_of_other_processes_are_refused(name: Any, config: Any, line: str) -> None:
-    with pytest.raises(ValueError, match=rf"^scheduler .*{line}.*\Z"):
+def test_unknown_names_and_incompatible_configs_are_rejected(
+    name: Any, config: Any, line: str
+) -> None:
+    with pytest.raises(ValueError, match=rf"^(Invalid scheduler|Scheduler) .*{line}.*\Z"):
         make_scheduler(name, config)
 
 
-def test_a_pipeline_saves_its_scheduler_so_that_others_do_not_clip(
+def test_saved_scheduler_config_disables_clipping(
     tiny_pipeline: DemoPipeline, tmp_path: Path
 ) -> None:
-    """Also where an older folder has no such option."""
+    """This includes schedulers from older folders whose config lacks the option."""
     bare = EulerDiscreteScheduler(beta_start=0.001, beta_end=0.02)
     assert DDIMScheduler.from_config(bare.config).config.clip_sample
     changed(tiny_pipeline, scheduler=bare).scheduler.save_pretrained(tmp_path)
-    known = EulerDiscreteScheduler.from_pretrained(tmp_path)
-    assert not DDIMScheduler.from_config(known.config).config.clip_sample
-    clips = DDIMScheduler()  # it has the option, which stays as it is
+    source = EulerDiscreteScheduler.from_pretrained(tmp_path)
+    assert not DDIMScheduler.from_config(source.config).config.clip_sample
+    clips = DDIMScheduler()  # an explicit setting is left unchanged
     save_unclipped(clips)
     assert clips.config.clip_sample
 
@@ -151,30 +156,34 @@ def test_a_pipeline_saves_its_scheduler_so_that_others_do_not_clip(
         ("DPMSolverMultistepScheduler", FLOW, PROCESS),
         ("DPMSolverMultistepScheduler", {"use_flow_sigmas": True}, PROCESS),
         ("DDIMScheduler", {"prediction_type": "sample"}, PROCESS),
-        ("DDIMScheduler", {"clip_sample": True}, "clip_sample=True would clip the latents; make "),
-        ("UniPCMultistepScheduler", {"thresholding": True}, "thresholding=True would clip"),
+        (
+            "DDIMScheduler",
+            {"clip_sample": True},
+            "clip_sample=True, which would clip the latents. Create",
+        ),
+        ("UniPCMultistepScheduler", {"thresholding": True}, "thresholding=True, which would clip"),
         ("UniPCMultistepScheduler", {"lower_order_final": False}, "=False divides by zero"),
     ],
 )
-def test_what_does_not_sample_the_model_is_refused(
+def test_incompatible_schedulers_are_rejected(
     name: str, options: dict[str, Any], line: str
 ) -> None:
     scheduler = getattr(diffusers, name).from_config(modelscope_scheduler().config, **options)
-    with pytest.raises(ValueError, match=rf"^scheduler {name}: .*{line}.*\Z"):
+    with pytest.raises(ValueError, match=rf"^Scheduler {name} .*{line}.*\Z"):
         check_scheduler(scheduler)
 
 
-def test_a_scheduler_that_is_assigned_needs_the_noise_of_the_model(
+def test_assigned_scheduler_must_match_the_training_noise_process(
     tiny_pipeline: DemoPipeline,
 ) -> None:
     pipeline = changed(tiny_pipeline, num_inference_steps=1)
-    own = pipeline.scheduler.config
-    pipeline.scheduler = DDIMScheduler.from_config(own, beta_end=0.5)
-    with pytest.raises(ValueError, match=r"beta_end=0\.5, but .* by DDIMScheduler\.from_config"):
+    config = pipeline.scheduler.config
+    pipeline.scheduler = DDIMScheduler.from_config(config, beta_end=0.5)
+    with pytest.raises(ValueError, match=r"beta_end=0\.5, but .* with DDIMScheduler\.from_config"):
         pipeline("a car")
-    pipeline.scheduler = DDIMScheduler.from_config(own, rescale_betas_zero_snr=True)
+    pipeline.scheduler = DDIMScheduler.from_config(config, rescale_betas_zero_snr=True)
     pipeline("a car")
-    pipeline.register_modules(scheduler=DDIMScheduler.from_config(own, beta_end=0.5))
+    pipeline.register_modules(scheduler=DDIMScheduler.from_config(config, beta_end=0.5))
     pipeline("a car")
 
 
@@ -192,26 +201,26 @@ def test_ddim_ends_at_clean_latents(steps: int) -> None:
 @pytest.mark.parametrize(
     ("kind", "steps", "timesteps", "line"),
     [
-        (DDIMScheduler, 256, None, r"steps 256: .* for DDIM; take 250 or 333$"),
-        (DDIMScheduler, 2, [900, 5], "timesteps: DDIMScheduler takes num_inference"),
-        (EulerDiscreteScheduler, 2, [5, 900], r"timesteps \[5, 900\]: must fall, from"),
-        (EulerDiscreteScheduler, 2, [1000, 1], "from 999 at most to 0 at least"),
-        (EulerDiscreteScheduler, 2, [], r"timesteps \[\]: must fall"),
+        (DDIMScheduler, 256, None, r"steps 256: .* for DDIM\. Use 250 or 333\.$"),
+        (DDIMScheduler, 2, [900, 5], "DDIMScheduler does not support custom `timesteps`"),
+        (EulerDiscreteScheduler, 2, [5, 900], r"strictly decreasing .* but got \[5, 900\]"),
+        (EulerDiscreteScheduler, 2, [1000, 1], "between 0 and 999"),
+        (EulerDiscreteScheduler, 2, [], r"strictly decreasing .* but got \[\]"),
     ],
 )
-def test_timesteps_that_cannot_be(kind: Any, steps: int, timesteps: Any, line: str) -> None:
+def test_invalid_timesteps_are_rejected(kind: Any, steps: int, timesteps: Any, line: str) -> None:
     with pytest.raises(ValueError, match=line):
         set_timesteps(kind(timestep_spacing="trailing"), steps, timesteps, CPU)
 
 
-def test_timesteps_may_end_at_the_last_one() -> None:
+def test_custom_timesteps_can_span_the_full_range() -> None:
     scheduler = EulerDiscreteScheduler()
     set_timesteps(scheduler, 2, [999, 0], CPU)
     assert scheduler.timesteps.tolist() == [999, 0]
 
 
-def test_an_eta_that_cannot_be() -> None:
-    with pytest.raises(ValueError, match=r"eta 0\.5: EulerDiscreteScheduler has none; DDIM"):
+def test_invalid_eta_is_rejected() -> None:
+    with pytest.raises(ValueError, match=r"EulerDiscreteScheduler does not support `eta`.* DDIM"):
         step_options(EulerDiscreteScheduler(), None, 0.5)
-    with pytest.raises(ValueError, match=r"eta 2\.0: must be between 0 and 1"):
+    with pytest.raises(ValueError, match=r"`eta` must be between 0 and 1, but is 2\.0"):
         step_options(DDIMScheduler(), None, 2.0)

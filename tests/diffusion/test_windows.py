@@ -1,4 +1,4 @@
-"""Windows in time: their frames, their fusion, their noise, and videos longer than a window."""
+"""Tests for sliding windows, noise rescheduling and long video generation."""
 
 from collections.abc import Iterator
 from itertools import pairwise
@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import args
 from hypothesis import strategies as st
 from torch import Tensor
 
@@ -19,10 +19,10 @@ from helpers import in_process
 from helpers.pipelines import differ, in_one_step, latents_of, seeded
 
 SIZES = st.tuples(st.integers(1, 20), st.integers(1, 20)).map(lambda pair: (max(pair), min(pair)))
-"""A window's frames and the stride, which is at most as long."""
+"""Pairs of a window length and a stride that does not exceed it."""
 
 
-@given(st.integers(1, 300), SIZES)
+@args(st.integers(1, 300), SIZES)
 def test_windows_cover_all_frames(num_frames: int, sizes: tuple[int, int]) -> None:
     windows = split_windows(num_frames, *sizes)
     assert windows[0].start == 0
@@ -33,21 +33,21 @@ def test_windows_cover_all_frames(num_frames: int, sizes: tuple[int, int]) -> No
         assert second.start <= first.stop
 
 
-def test_windows_by_hand() -> None:
+def test_split_windows_returns_the_expected_slices() -> None:
     assert split_windows(4, 4, 2) == [slice(0, 4)]
     assert split_windows(8, 4, 2) == [slice(0, 4), slice(2, 6), slice(4, 8)]
     assert split_windows(9, 4, 3) == [slice(0, 4), slice(3, 7), slice(5, 9)]
 
 
-def test_windows_that_cannot_be() -> None:
-    with pytest.raises(ValueError, match="window_frames 0: must be at least 1"):
+def test_invalid_windows_are_rejected() -> None:
+    with pytest.raises(ValueError, match="`window_frames` must be at least 1, but is 0"):
         split_windows(8, 0)
     for stride in (0, 5):
-        with pytest.raises(ValueError, match=f"window_stride {stride}: must .* at most .* 4 frame"):
+        with pytest.raises(ValueError, match=f"`window_stride` must .* 4 frames, but is {stride}"):
             split_windows(8, 4, stride)
 
 
-@given(st.integers(1, 100), SIZES)
+@args(st.integers(1, 100), SIZES)
 def test_the_weights_of_a_frame_sum_to_one(num_frames: int, sizes: tuple[int, int]) -> None:
     windows, total = split_windows(num_frames, *sizes), torch.zeros(num_frames)
     for window, weight in zip(windows, window_weights(windows), strict=True):
@@ -57,7 +57,7 @@ def test_the_weights_of_a_frame_sum_to_one(num_frames: int, sizes: tuple[int, in
 
 
 def test_predictions_are_averaged_with_the_weights() -> None:
-    """Windows of 1, 2, 2, 1, two apart: frame 2 has 2 of the first and 1 of the second."""
+    """With weights 1, 2, 2, 1 and stride 2, frame 2 mixes the two windows in the ratio 2:1."""
 
     def denoiser_of(window: slice) -> Any:
         return lambda part, timestep: part * timestep + window.start
@@ -68,7 +68,7 @@ def test_predictions_are_averaged_with_the_weights() -> None:
     torch.testing.assert_close(fused.flatten(), 7 * latents.flatten() + starts)
 
 
-def test_each_unit_of_noise_has_the_frames_of_one_of_the_first_window() -> None:
+def test_rescheduled_noise_shuffles_groups_from_the_first_window() -> None:
     noise = torch.randn(2, 3, 8, 2, 2)
     long = reschedule_noise(noise, 30, 4, seeded(1, 2))
     assert long.shape == (2, 3, 30, 2, 2)
@@ -87,7 +87,7 @@ def test_each_unit_of_noise_has_the_frames_of_one_of_the_first_window() -> None:
         assert len({tuple(unit) for unit in units}) > 2
 
 
-def test_no_noise_depends_on_its_batch() -> None:
+def test_rescheduled_noise_is_independent_of_the_batch() -> None:
     noise = torch.randn(3, 2, 4, 2, 2)
     together = reschedule_noise(noise, 13, 2, seeded(5, 6, 7))
     alone = reschedule_noise(noise[1:2], 13, 2, seeded(6))
@@ -102,22 +102,20 @@ RISES, FALLS = "a car moves up", "a fish falls"
 
 @pytest.fixture(scope="module")
 def pipeline(tiny_pipeline: DemoPipeline) -> DemoPipeline:
-    """Its network is trained for 4 frames."""
+    """A pipeline whose UNet has a native length of 4 frames."""
     return in_one_step(tiny_pipeline)
 
 
 @pytest.fixture
 def seen(pipeline: DemoPipeline) -> Iterator[list[int]]:
-    """The numbers of frames that the network gets."""
+    """Record the number of frames in each UNet call."""
     frames: list[int] = []
-    hook = pipeline.unet.register_forward_pre_hook(
-        lambda _, given: frames.append(given[0].shape[2])
-    )
+    hook = pipeline.unet.register_forward_pre_hook(lambda _, args: frames.append(args[0].shape[2]))
     yield frames
     hook.remove()
 
 
-def test_a_clip_of_one_window_is_the_same(pipeline: DemoPipeline, seen: list[int]) -> None:
+def test_window_settings_do_not_affect_short_clips(pipeline: DemoPipeline, seen: list[int]) -> None:
     plain = latents_of(pipeline)
     assert torch.equal(latents_of(pipeline, window_frames=9, window_stride=1), plain)
     assert seen == [4, 4]
@@ -126,11 +124,13 @@ def test_a_clip_of_one_window_is_the_same(pipeline: DemoPipeline, seen: list[int
 def test_a_long_video_is_denoised_in_windows(pipeline: DemoPipeline, seen: list[int]) -> None:
     shapes = []
 
-    def look(_: Any, _step: int, _timestep: Any, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+    def record_shapes(
+        _: Any, _step: int, _timestep: Any, tensors: dict[str, Tensor]
+    ) -> dict[str, Tensor]:
         shapes.append((tensors["latents"].shape, tensors["clean"].shape))
         return tensors
 
-    callback = {"callback_on_step_end": look}
+    callback = {"callback_on_step_end": record_shapes}
     callback["callback_on_step_end_tensor_inputs"] = ["latents", "clean"]
     video = latents_of(pipeline, PROMPTS, num_frames=9, num_inference_steps=2, **callback)
     assert video.shape == (2, 4, 9, 4, 4)
@@ -141,7 +141,7 @@ def test_a_long_video_is_denoised_in_windows(pipeline: DemoPipeline, seen: list[
     assert seen == [6] * 2
 
 
-def test_a_timeline_runs_over_all_windows(pipeline: DemoPipeline, seen: list[int]) -> None:
+def test_timeline_spans_all_windows(pipeline: DemoPipeline, seen: list[int]) -> None:
     plain = latents_of(pipeline, PROMPTS, motion_prompt=[RISES, FALLS], num_frames=10)
     seen.clear()
     timeline = [(0, RISES), (8, FALLS)]
@@ -155,7 +155,7 @@ def test_a_timeline_runs_over_all_windows(pipeline: DemoPipeline, seen: list[int
     torch.testing.assert_close(turns[1:], alone, atol=1e-4, rtol=1e-4)
 
 
-def test_a_negative_timeline_runs_over_all_windows(pipeline: DemoPipeline) -> None:
+def test_negative_timeline_spans_all_windows(pipeline: DemoPipeline) -> None:
     positive, _ = pipeline.encode_prompt("a car", "a car falls")
     plain, changed = (
         pipeline(
@@ -171,8 +171,8 @@ def test_a_negative_timeline_runs_over_all_windows(pipeline: DemoPipeline) -> No
     torch.testing.assert_close(changed[:, :, :4], plain[:, :, :4], atol=1e-4, rtol=1e-4)
 
 
-def test_the_attention_of_all_frames(pipeline: DemoPipeline) -> None:
-    """The first two frames are in one window alone."""
+def test_attention_maps_cover_all_windows(pipeline: DemoPipeline) -> None:
+    """The first two frames belong to only one window."""
     noise = torch.randn(2, 4, 8, 4, 4)
     long, short = (
         pipeline(
@@ -188,9 +188,9 @@ def test_the_attention_of_all_frames(pipeline: DemoPipeline) -> None:
     torch.testing.assert_close(long[:, :, :2], short[:, :, :2])
 
 
-def test_the_command_line(tmp_path: Path, tiny_folder: Path) -> None:
-    words = ("generate", "a car", "--model", tiny_folder, "--steps", "1", "--frames", "9")
-    done = in_process.run(tmp_path, *words, "--window-frames", "5", "--window-stride", "3")
+def test_cli_accepts_window_options(tmp_path: Path, tiny_folder: Path) -> None:
+    args = ("generate", "a car", "--model", tiny_folder, "--steps", "1", "--frames", "9")
+    done = in_process.run(tmp_path, *args, "--window-frames", "5", "--window-stride", "3")
     assert done.returncode == 0, done.stderr
     (entry,) = read_manifest(tmp_path / "outputs").values()
     settings = entry["settings"]

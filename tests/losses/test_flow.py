@@ -1,4 +1,4 @@
-"""Flow estimators on pictures that were moved by a known amount."""
+"""Tests for the optical flow estimators on images with a known displacement."""
 
 import importlib.util
 from pathlib import Path
@@ -14,40 +14,40 @@ from demo_t2v.losses.optical_flow import Raft, lucas_kanade, resize, resize_flow
 
 
 def texture(x: Tensor, y: Tensor) -> Tensor:
-    """A smooth pattern that is known at every real-numbered place."""
+    """Evaluate a smooth pattern at arbitrary real coordinates."""
     waves = torch.sin(x / 3.1 + 0.4) + torch.cos(y / 2.7) + torch.sin((x + 2 * y) / 6.3)
     return waves / 3
 
 
-def picture(shift_x: float = 0.0, shift_y: float = 0.0, side: int = 32) -> Tensor:
-    """(1, 1, side, side): the texture moved right and down by so many pixels."""
-    place = torch.arange(side, dtype=torch.float32)
-    return texture(place[None, :] - shift_x, place[:, None] - shift_y)[None, None]
+def render(shift_x: float = 0.0, shift_y: float = 0.0, side: int = 32) -> Tensor:
+    """Render the texture as (1, 1, side, side), shifted right and down by the given pixels."""
+    coords = torch.arange(side, dtype=torch.float32)
+    return texture(coords[None, :] - shift_x, coords[:, None] - shift_y)[None, None]
 
 
 @settings(max_examples=25, deadline=None)
 @given(x=st.floats(-2.5, 2.5), y=st.floats(-2.5, 2.5))
-def test_lucas_kanade_finds_how_far_a_picture_was_moved(x: float, y: float) -> None:
-    flow = lucas_kanade(picture(), picture(x, y))
+def test_lucas_kanade_recovers_a_global_shift(x: float, y: float) -> None:
+    flow = lucas_kanade(render(), render(x, y))
     inner = flow[0, :, 6:-6, 6:-6]
     assert (inner[0] - x).abs().mean() < 0.25
     assert (inner[1] - y).abs().mean() < 0.25
 
 
-def test_lucas_kanade_finds_a_small_thing_that_moves_alone() -> None:
-    place = torch.arange(32, dtype=torch.float32)
+def test_lucas_kanade_tracks_a_small_moving_object() -> None:
+    coords = torch.arange(32, dtype=torch.float32)
 
     def spot(x: float) -> Tensor:
-        across, down = -((place - x) ** 2) / 12, -((place - 16) ** 2) / 12
+        across, down = -((coords - x) ** 2) / 12, -((coords - 16) ** 2) / 12
         return (across.exp()[None, :] * down.exp()[:, None])[None, None]
 
     flow = lucas_kanade(spot(14), spot(16))
     assert flow[0, 0, 16, 15].item() == pytest.approx(2.0, abs=0.3)
     assert flow[0, :, 16, 15][1].abs() < 0.2
-    assert flow[0, :, 2, 2].abs().max() < 0.05  # the far corner is blank: it stays
+    assert flow[0, :, 2, 2].abs().max() < 0.05  # the blank corner has no flow
 
 
-def test_frames_of_one_colour_do_not_move_and_pass_finite_gradients() -> None:
+def test_uniform_frames_have_zero_flow_and_finite_gradients() -> None:
     first = torch.zeros(2, 3, 16, 16, requires_grad=True)
     second = torch.full((2, 3, 16, 16), 0.5, requires_grad=True)
     flow = lucas_kanade(first, second)
@@ -58,7 +58,7 @@ def test_frames_of_one_colour_do_not_move_and_pass_finite_gradients() -> None:
         assert frame.grad.isfinite().all()
 
 
-def test_a_clip_s_pairs_go_through_in_one_call_and_come_back_in_order() -> None:
+def test_video_flow_batches_all_frame_pairs_in_order() -> None:
     calls = []
 
     def estimator(first: Tensor, second: Tensor) -> Tensor:
@@ -69,11 +69,11 @@ def test_a_clip_s_pairs_go_through_in_one_call_and_come_back_in_order() -> None:
     flow = video_flow(estimator, number.expand(2, 1, 3, 4, 4))
     assert calls == [4]
     assert flow[:, :, :, 0, 0].tolist() == [[[0, 1], [1, 3]], [[9, 7], [16, 9]]]
-    with pytest.raises(ValueError, match="a clip of 1 frames has no flow"):
+    with pytest.raises(ValueError, match="needs at least 2 frames, but got 1"):
         video_flow(estimator, number[:, :, :1])
 
 
-def test_a_resized_flow_has_other_numbers_and_a_smaller_picture_means() -> None:
+def test_resizing_rescales_flow_and_antialiases_images() -> None:
     flow = torch.tensor([3.0, -1.0]).view(1, 2, 1, 1).expand(1, 2, 4, 6)
     wider = resize_flow(flow, (8, 18))
     assert_close(wider, torch.tensor([9.0, -2.0]).view(1, 2, 1, 1).expand(1, 2, 8, 18))
@@ -86,11 +86,11 @@ def test_warp_follows_the_flow_and_repeats_the_edge() -> None:
     flow = torch.zeros(1, 2, 4, 6)
     flow[:, 0] = 1.5
     assert_close(warp(ramp, flow)[0, 0, 0], torch.tensor([1.5, 2.5, 3.5, 4.5, 5.0, 5.0]))
-    assert_close(warp(picture(2.0, 0.0), flow.new_zeros(1, 2, 32, 32)), picture(2.0, 0.0))
+    assert_close(warp(render(2.0, 0.0), flow.new_zeros(1, 2, 32, 32)), render(2.0, 0.0))
 
 
-class Doubling(nn.Module):
-    """In RAFT's place: its flow is the difference of the frames' means in pixels of its own."""
+class FakeRaft(nn.Module):
+    """A stand-in for RAFT whose flow is the difference between the frame means."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -104,12 +104,12 @@ class Doubling(nn.Module):
         return [0 * flow, flow]
 
 
-def test_raft_gets_sizes_that_it_takes_and_gives_the_last_flow_in_the_callers_pixels() -> None:
-    network = Doubling()
+def test_raft_resizes_its_input_and_rescales_the_final_flow() -> None:
+    network = FakeRaft()
     first = torch.zeros(3, 1, 36, 60, requires_grad=True)
     flow = Raft(network=network)(first, torch.ones(3, 1, 36, 60))
     assert network.sizes == [(3, 3, 128, 216)]
-    # One pixel of a frame of 128 x 216 is 36/128 and 60/216 of one here.
+    # One pixel at 128x216 corresponds to 36/128 by 60/216 pixels at the input size.
     assert_close(flow[:, 0], torch.full((3, 36, 60), 60 / 216))
     assert_close(flow[:, 1], torch.full((3, 36, 60), 36 / 128))
     flow.sum().backward()
@@ -120,17 +120,17 @@ def test_raft_gets_sizes_that_it_takes_and_gives_the_last_flow_in_the_callers_pi
 
 def test_raft_weights_are_read_from_a_file(tmp_path: Path) -> None:
     torch.save({"weight": torch.tensor(2.0)}, tmp_path / "raft.pth")
-    raft = Raft(tmp_path / "raft.pth", network=Doubling())
+    raft = Raft(tmp_path / "raft.pth", network=FakeRaft())
     flow = raft(torch.zeros(1, 3, 128, 128), torch.ones(1, 3, 128, 128))
     assert_close(flow, torch.full((1, 2, 128, 128), 2.0))
     torch.save({"other": torch.zeros(2)}, tmp_path / "other.pth")
-    with pytest.raises(ValueError, match=r"other\.pth: does not hold this RAFT"):
-        Raft(tmp_path / "other.pth", network=Doubling())
+    with pytest.raises(ValueError, match=r"other\.pth does not contain weights for this RAFT"):
+        Raft(tmp_path / "other.pth", network=FakeRaft())
 
 
 @pytest.mark.skipif(
     importlib.util.find_spec("torchvision") is not None, reason="torchvision is installed"
 )
-def test_without_torchvision_raft_says_what_to_install() -> None:
+def test_raft_without_torchvision_reports_the_install_command() -> None:
     with pytest.raises(ValueError, match="pip install 'torchvision"):
         Raft()

@@ -1,4 +1,4 @@
-"""The four losses, by hand and by the published implementation's figures, their sum, and noise."""
+"""Tests for the four losses, the combined objective and the noise utilities."""
 
 import math
 from dataclasses import replace
@@ -24,72 +24,72 @@ from demo_t2v.model_zoo.convert.importer import modelscope_scheduler
 from helpers.golden import make_input, recorded
 
 
-def test_diffusion_and_video_motion_agree_with_the_published_code() -> None:
-    """The recorded figures' denoiser is 0.8 sin(0.7 x + 0.001 t)."""
-    wanted, shape = recorded("losses.safetensors"), (2, 4, 8, 16, 16)
+def test_diffusion_and_video_motion_losses_match_the_official_code() -> None:
+    """The golden values were recorded with the denoiser 0.8 sin(0.7 x + 0.001 t)."""
+    expected, shape = recorded("losses.safetensors"), (2, 4, 8, 16, 16)
     latents, noise = make_input("x0", shape), make_input("eps", shape)
     timesteps = torch.tensor([3, 700])
     noisy = modelscope_scheduler().add_noise(latents, noise, timesteps)
-    assert_close(noisy, wanted["xt"], atol=1e-5, rtol=1e-5)
+    assert_close(noisy, expected["xt"], atol=1e-5, rtol=1e-5)
     prediction = 0.8 * torch.sin(0.7 * noisy + 0.001 * timesteps.view(2, 1, 1, 1, 1))
     for sample in range(2):
         one = prediction[sample : sample + 1], noise[sample : sample + 1]
-        assert_close(diffusion(*one), wanted["diffusion_loss"][sample], atol=0, rtol=1e-5)
+        assert_close(diffusion(*one), expected["diffusion_loss"][sample], atol=0, rtol=1e-5)
         loss = video_motion(*one, space="eps")
-        assert_close(loss, wanted["video_motion_loss_eps"][sample], atol=0, rtol=1e-5)
+        assert_close(loss, expected["video_motion_loss_eps"][sample], atol=0, rtol=1e-5)
 
 
-def test_diffusion_by_hand_with_and_without_weights() -> None:
+def test_diffusion_loss_with_and_without_weights() -> None:
     prediction = torch.tensor([[1.0, 2.0], [0.0, 0.0]])
     target = torch.tensor([[0.0, 0.0], [3.0, 1.0]])
     # The samples' errors are (1 + 4) / 2 = 2.5 and (9 + 1) / 2 = 5.
     assert diffusion(prediction, target).item() == pytest.approx(3.75)
     assert diffusion(prediction, target, torch.tensor([2.0, 0.0])).item() == pytest.approx(2.5)
-    with pytest.raises(ValueError, match=r"\(2, 1\): should be that of target, \(2, 3\)"):
+    with pytest.raises(ValueError, match=r"\(2, 1\) must match the target shape \(2, 3\)"):
         diffusion(torch.zeros(2, 1), torch.zeros(2, 3))
 
 
 def frames(*values: float) -> Tensor:
-    """A clip (1, 1, F, 1, 1) of one number a frame."""
+    """Create a clip (1, 1, F, 1, 1) with one value per frame."""
     return torch.tensor(values).view(1, 1, -1, 1, 1)
 
 
-def test_video_motion_by_hand() -> None:
+def test_video_motion_loss_matches_the_formula() -> None:
     predicted, real = frames(0.0, 1.0, -1.0), frames(5.0, 4.0, 4.0)
-    # Differences 1, -2 against -1, 0: errors 4, 4; of absolute values: 0, 4.
+    # The differences (1, -2) and (-1, 0) have squared errors (4, 4), or (0, 4) after abs().
     assert video_motion(predicted, real).item() == pytest.approx(4.0)
     assert video_motion(predicted, real, space="eps").item() == pytest.approx(2.0)
-    # An error that all frames share is none of the motion.
+    # An error shared by all frames is not a motion error.
     assert video_motion(real + 3, real).item() == 0
-    with pytest.raises(ValueError, match="a clip of 1 frames has no motion"):
+    with pytest.raises(ValueError, match="needs at least 2 frames, but got 1"):
         video_motion(frames(1.0), frames(2.0))
 
 
-def test_regularization_is_minus_the_cosine() -> None:
+def test_regularization_is_the_negative_cosine_similarity() -> None:
     motion = torch.tensor([[2.0, 0.0], [1.0, 1.0]])
     image = torch.tensor([[0.0, 3.0], [4.0, 0.0]])
     assert regularization(motion, image).item() == pytest.approx(-math.sqrt(0.5) / 2)
-    with pytest.raises(ValueError, match=r"image embedding, \(2, 2\)"):
+    with pytest.raises(ValueError, match=r"image embedding shape \(2, 2\)"):
         regularization(motion[:, :1], image)
 
 
 def moving_blob(step_x: float | Tensor, step_y: float, side: int = 32, count: int = 4) -> Tensor:
-    """A soft spot that moves by so many pixels a frame: maps (1, side, side, count) in [0, 1]."""
-    place = torch.arange(side, dtype=torch.float32)
+    """Create maps (1, side, side, count) in [0, 1] of a blob moving by the given step per frame."""
+    coords = torch.arange(side, dtype=torch.float32)
     spots = [
-        torch.exp(-((place - side / 2 - step_x * (f - 1.5)) ** 2) / 40)[None, :]
-        * torch.exp(-((place - side / 2 - step_y * (f - 1.5)) ** 2) / 40)[:, None]
+        torch.exp(-((coords - side / 2 - step_x * (f - 1.5)) ** 2) / 40)[None, :]
+        * torch.exp(-((coords - side / 2 - step_y * (f - 1.5)) ** 2) / 40)[:, None]
         for f in range(count)
     ]
     return torch.stack(spots, dim=-1)[None]
 
 
 def clip_flow(maps: Tensor) -> Tensor:
-    """The flow of a clip that looks like the maps."""
+    """Compute the flow of a clip whose frames are the given maps."""
     return video_flow(lucas_kanade, rearrange(2 * maps - 1, "b h w f -> b 1 f h w"))
 
 
-def test_attention_that_moves_as_the_clip_does_has_the_least_loss() -> None:
+def test_text_motion_loss_is_lowest_when_attention_follows_the_clip() -> None:
     right, left, down = (moving_blob(*step) for step in ((1.5, 0.0), (-1.5, 0.0), (0.0, 1.5)))
     flow = clip_flow(right)
     assert text_motion([right], lucas_kanade, flow).item() == pytest.approx(-1.0, abs=0.01)
@@ -97,7 +97,7 @@ def test_attention_that_moves_as_the_clip_does_has_the_least_loss() -> None:
     assert abs(text_motion([down], lucas_kanade, flow).item()) < 0.3
 
 
-def test_maps_of_one_resolution_are_averaged_and_resolutions_count_alike() -> None:
+def test_maps_are_averaged_per_resolution_and_resolutions_weighted_equally() -> None:
     right, left = moving_blob(1.5, 0.0), moving_blob(-1.5, 0.0)
     flow = clip_flow(right)
     fits = text_motion([right], lucas_kanade, flow)
@@ -106,11 +106,11 @@ def test_maps_of_one_resolution_are_averaged_and_resolutions_count_alike() -> No
     differs = text_motion([small], lucas_kanade, flow)
     both = text_motion([right, small, right], lucas_kanade, flow)
     assert_close(both, (fits + differs) / 2)
-    # Two maps whose motions cancel are one map that goes nowhere in particular.
+    # Averaging two maps with opposite motions leaves no dominant direction.
     assert abs(text_motion([right, left], lucas_kanade, flow).item()) < 0.5
 
 
-def test_a_clip_or_a_map_that_stands_still_has_no_say() -> None:
+def test_static_clip_or_map_gives_zero_loss() -> None:
     moving, still = moving_blob(1.5, 0.0), moving_blob(0.0, 0.0)
     assert abs(text_motion([moving], lucas_kanade, clip_flow(still)).item()) < 0.01
     blank = torch.full((1, 32, 32, 4), 0.3, requires_grad=True)
@@ -121,17 +121,17 @@ def test_a_clip_or_a_map_that_stands_still_has_no_say() -> None:
     assert blank.grad.isfinite().all()
 
 
-def test_following_the_gradient_makes_the_maps_move_as_the_clip() -> None:
+def test_gradient_aligns_attention_motion_with_the_clip() -> None:
     flow = clip_flow(moving_blob(1.5, 0.0)).requires_grad_()
     shift = torch.tensor(0.3, requires_grad=True)
     text_motion([moving_blob(shift, 0.0)], lucas_kanade, flow).backward()
     assert shift.grad is not None
     assert shift.grad < 0
-    assert flow.grad is None  # the clip's own flow is not trained
+    assert flow.grad is None  # the real flow is detached
 
 
-def test_small_maps_are_enlarged_in_their_shape() -> None:
-    """The estimator sees wide maps wide, with the shorter side that it needs."""
+def test_upsampling_small_maps_preserves_their_aspect_ratio() -> None:
+    """The shorter side is scaled to the minimum size for the estimator."""
     seen = []
 
     def estimate(first: Tensor, second: Tensor) -> Tensor:
@@ -143,10 +143,10 @@ def test_small_maps_are_enlarged_in_their_shape() -> None:
     assert {*seen} == {(32, 64)}
 
 
-def test_maps_and_flow_of_other_sizes_are_refused() -> None:
+def test_missing_or_mismatched_maps_are_rejected() -> None:
     with pytest.raises(ValueError, match="no attention maps"):
         text_motion([], lucas_kanade, torch.zeros(1, 3, 2, 8, 8))
-    with pytest.raises(ValueError, match="1 clips of 4 frames and a real flow of 1 clips of 6"):
+    with pytest.raises(ValueError, match="1 clips of 4 frames, but .* 1 clips of 6"):
         text_motion([moving_blob(1, 0)], lucas_kanade, torch.zeros(1, 5, 2, 8, 8))
 
 
@@ -165,20 +165,20 @@ def batch() -> DenoiserBatch:
 
 
 def noisy_and_velocity(batch: DenoiserBatch) -> tuple[Tensor, Tensor, Tensor]:
-    """Noisy latents, the velocity a eps - s x0, and s (B, 1, 1, 1, 1), by the formulas."""
-    kept = DDPMScheduler(beta_schedule="scaled_linear").alphas_cumprod[batch.timesteps]
-    a, s = kept.sqrt().view(-1, 1, 1, 1, 1), (1 - kept).sqrt().view(-1, 1, 1, 1, 1)
+    """Compute the noisy latents, the velocity a eps - s x0, and s (B, 1, 1, 1, 1)."""
+    alpha_bar = DDPMScheduler(beta_schedule="scaled_linear").alphas_cumprod[batch.timesteps]
+    a, s = alpha_bar.sqrt().view(-1, 1, 1, 1, 1), (1 - alpha_bar).sqrt().view(-1, 1, 1, 1, 1)
     return a * batch.latents + s * batch.noise, a * batch.noise - s * batch.latents, s
 
 
-def test_an_equal_error_in_all_frames_is_no_motion_error(batch: DenoiserBatch) -> None:
+def test_constant_error_across_frames_has_no_motion_loss(batch: DenoiserBatch) -> None:
     run = objective(video_motion_weight=0.1)
     noisy, velocity, s = noisy_and_velocity(batch)
     assert run(batch, noisy, DenoiserOutput(velocity))[0].item() < 1e-9
     loss, terms = run(batch, noisy, DenoiserOutput(velocity + 0.5))
     assert terms == pytest.approx({"diffusion": 0.25, "video_motion": 0}, rel=1e-4, abs=1e-9)
     assert loss.item() == pytest.approx(0.25, rel=1e-4)
-    # An error +0.5, -0.5, ... in v is one of -+0.5 s in x0: neighbours differ by s.
+    # An alternating error of +-0.5 in v is -+0.5 s in x0, so adjacent frames differ by s.
     sign = torch.tensor([1.0, -1.0, 1.0, -1.0]).view(1, 1, 4, 1, 1)
     loss, terms = run(batch, noisy, DenoiserOutput(velocity + 0.5 * sign))
     expected = s.square().mean().item()
@@ -186,16 +186,16 @@ def test_an_equal_error_in_all_frames_is_no_motion_error(batch: DenoiserBatch) -
     assert loss.item() == pytest.approx(0.25 + 0.1 * expected, rel=1e-4)
 
 
-def test_the_published_space_compares_the_noise(batch: DenoiserBatch) -> None:
+def test_eps_space_compares_absolute_noise_differences(batch: DenoiserBatch) -> None:
     noisy, _, _ = noisy_and_velocity(batch)
     run = objective(video_motion_weight=1.0, video_motion_space="eps", prediction_type="epsilon")
-    # |differences| of minus the noise are those of the noise.
+    # Negating the noise does not change its absolute differences.
     _, terms = run(batch, noisy, DenoiserOutput(-batch.noise))
     assert terms["video_motion"] == pytest.approx(0, abs=1e-9)
     assert terms["diffusion"] == pytest.approx(4 * batch.noise.square().mean().item(), rel=1e-5)
 
 
-def test_regularization_is_the_cosine_of_the_samples_with_a_motion_prompt(
+def test_regularization_ignores_samples_without_a_motion_prompt(
     batch: DenoiserBatch,
 ) -> None:
     noisy, velocity, _ = noisy_and_velocity(batch)
@@ -211,16 +211,16 @@ def test_regularization_is_the_cosine_of_the_samples_with_a_motion_prompt(
 def test_the_loss_of_a_batch_is_the_mean_over_its_halves(
     batch: DenoiserBatch, prompted: tuple[bool, bool]
 ) -> None:
-    """Also where samples have no motion prompt."""
+    """This also holds when some samples have no motion prompt."""
     batch = replace(batch, has_motion_prompt=torch.tensor(prompted))
     noisy, velocity, _ = noisy_and_velocity(batch)
     attention, state = torch.rand(2, 8, 8, 4), torch.rand(2, 2)
     run = objective(video_motion_weight=0.1, text_motion_weight=0.1, regularization_weight=0.1)
 
     def loss_of(rows: slice) -> float:
-        given = {name: value[rows] for name, value in vars(batch).items() if value is not None}
+        fields = {name: value[rows] for name, value in vars(batch).items() if value is not None}
         output = DenoiserOutput(velocity[rows] + 0.1, (attention[rows],), state[rows])
-        return run(DenoiserBatch(**given), noisy[rows], output)[0].item()
+        return run(DenoiserBatch(**fields), noisy[rows], output)[0].item()
 
     halves = loss_of(slice(0, 1)), loss_of(slice(1, 2))
     assert loss_of(slice(0, 2)) == pytest.approx(sum(halves) / 2, rel=1e-5)
@@ -239,20 +239,20 @@ def test_text_motion_has_gradients_for_samples_with_a_motion_prompt(batch: Denoi
         assert attention.grad[1].abs().sum() > 0
 
 
-def test_min_snr_weighs_each_sample(batch: DenoiserBatch) -> None:
+def test_min_snr_weights_each_sample(batch: DenoiserBatch) -> None:
     noisy, velocity, s = noisy_and_velocity(batch)
     _, terms = objective(min_snr_gamma=5)(batch, noisy, DenoiserOutput(velocity + 1))
-    kept = 1 - s.flatten().square()
-    snr = kept / (1 - kept)
-    wanted = (snr.clamp(max=5) / (snr + 1)).mean().item()
-    assert terms["diffusion"] == pytest.approx(wanted, rel=1e-4)
+    alpha_bar = 1 - s.flatten().square()
+    snr = alpha_bar / (1 - alpha_bar)
+    expected = (snr.clamp(max=5) / (snr + 1)).mean().item()
+    assert terms["diffusion"] == pytest.approx(expected, rel=1e-4)
 
 
 SCHEDULE = torch.tensor([0.96, 0.64, 0.36, 0.04])  # a = 0.98, 0.8, 0.6, 0.2
 
 
 @pytest.mark.parametrize(("kind", "prediction"), [("epsilon", 5.0), ("v_prediction", 2.8)])
-def test_latents_and_noise_by_hand(kind: Any, prediction: float) -> None:
+def test_latents_and_noise_match_the_formula(kind: Any, prediction: float) -> None:
     # a = 0.8, s = 0.6: a x0 + s epsilon = 0.8 * 2 + 0.6 * 5 = 4.6; a epsilon - s x0 = 2.8.
     predicted, noisy = torch.full((1, 1), prediction), torch.full((1, 1), 4.6)
     latents, noise = latents_and_noise(predicted, noisy, torch.tensor([1]), SCHEDULE, kind)
@@ -260,7 +260,7 @@ def test_latents_and_noise_by_hand(kind: Any, prediction: float) -> None:
     assert_close(noise, torch.full((1, 1), 5.0))
 
 
-def test_min_snr_weights_by_hand() -> None:
+def test_min_snr_weights_match_the_formula() -> None:
     # The signal-to-noise ratios are 24, 16/9, 9/16 and 1/24.
     every = torch.arange(4)
     epsilon = min_snr_weights(every, SCHEDULE, "epsilon", gamma=5.0)
@@ -269,25 +269,25 @@ def test_min_snr_weights_by_hand() -> None:
     assert_close(velocity, torch.tensor([5 / 25, 16 / 25, 9 / 25, 1 / 25]))
 
 
-def test_another_prediction_type_is_refused() -> None:
-    with pytest.raises(ValueError, match="'sample': should be epsilon or v_prediction"):
+def test_unknown_prediction_type_is_rejected() -> None:
+    with pytest.raises(ValueError, match="epsilon or v_prediction, but is 'sample'"):
         min_snr_weights(torch.tensor([0]), SCHEDULE, "sample")  # type: ignore[arg-type]
     ones = torch.ones(1, 1)
-    with pytest.raises(ValueError, match="'sample': should be epsilon or v_prediction"):
+    with pytest.raises(ValueError, match="epsilon or v_prediction, but is 'sample'"):
         latents_and_noise(ones, ones, torch.tensor([0]), SCHEDULE, "sample")  # type: ignore[arg-type]
 
 
-def test_every_draw_has_a_timestep() -> None:
-    """The largest one below 1 too, which rounds to 1 when it is shifted."""
+def test_shifted_timesteps_stay_in_range() -> None:
+    """The largest float below 1 rounds up to 1 after the shift and must be clamped."""
     draws = torch.tensor([0.0, 0.5, 1 - 2**-24])
     assert shifted_timesteps(draws, 4.0, 1000).tolist() == [0, 800, 999]
 
 
-def test_offset_noise_shifts_a_whole_frame_by_one_number() -> None:
+def test_offset_noise_is_constant_within_a_frame() -> None:
     noise = torch.randn(2, 3, 4, 5, 5, generator=torch.Generator().manual_seed(0))
     offset = torch.arange(24.0).view(2, 3, 4)
     shift = offset_noise(noise, offset, 0.1) - noise
     assert_close(shift, (0.1 * offset)[..., None, None].expand_as(noise))
-    of_a_clip = offset_noise(noise, offset[..., :1], 0.1) - noise
-    assert_close(of_a_clip, (0.1 * offset[..., :1])[..., None, None].expand_as(noise))
+    per_clip = offset_noise(noise, offset[..., :1], 0.1) - noise
+    assert_close(per_clip, (0.1 * offset[..., :1])[..., None, None].expand_as(noise))
     assert offset_noise(noise, offset, 0.0).equal(noise)

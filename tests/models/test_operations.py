@@ -1,7 +1,7 @@
-"""What the denoiser's layers compute, and how much: no figure may grow unnoticed.
+"""Tests for the UNet's layers, and regression limits on the amount of computation.
 
-A change that computes less lowers the figure: run the test, and write what it prints. A change
-that computes more says in its commit what the growth is for.
+If a change reduces the computation, run the test and lower the limit to the value that it reports.
+If a change raises a limit, explain why in the commit message.
 """
 
 import runpy
@@ -21,19 +21,17 @@ from demo_t2v.pipeline import DemoPipeline
 TIMING = Path(__file__).parents[2] / "benchmarks/timing.py"
 count_flops = runpy.run_path(str(TIMING))["count_flops"]
 
-# FLOPs (a product and a sum are two) and operator calls of one forward pass for one sample of the
-# network's own size.
+# FLOPs (counting a multiply-add as two) and operator calls of one forward pass, for one sample at
+# the model's native size.
 FORWARD_PASS = 3_987_056_640, 838
 
-# Forward passes of one default video of the built-in model, and the samples in them: two, with
-# prompt and negative prompt, in each of six steps with guidance, and one in each of two without.
+# Forward passes and total samples for one default `sprites` video: six guided steps with two
+# samples each, and two unguided steps with one.
 DEFAULT_VIDEO = 8, 14
 
 
-class Operators(TorchDispatchMode):
-    """Counts calls of operators that compute or copy (views do neither), and finds the number of
-    elements of the largest tensor that one takes.
-    """
+class OperatorCounter(TorchDispatchMode):
+    """Counts operator calls, excluding views, and tracks the size of the largest input tensor."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -41,7 +39,7 @@ class Operators(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         self.calls += not func.is_view
-        sizes = [each.numel() for each in args if isinstance(each, torch.Tensor)]
+        sizes = [arg.numel() for arg in args if isinstance(arg, torch.Tensor)]
         self.largest = max([self.largest, *sizes])
         return func(*args, **(kwargs or {}))
 
@@ -52,7 +50,7 @@ def built_in() -> DemoPipeline:
 
 
 @torch.no_grad()
-def test_a_forward_pass_of_the_built_in_denoiser(built_in: DemoPipeline) -> None:
+def test_forward_pass_stays_within_its_compute_budget(built_in: DemoPipeline) -> None:
     sizes = built_in.unet.config
     side = sizes.sample_size
     sample = torch.zeros(1, sizes.in_channels, sizes.sample_frames, side, side)
@@ -62,13 +60,13 @@ def test_a_forward_pass_of_the_built_in_denoiser(built_in: DemoPipeline) -> None
         built_in.unet(sample, 500, states, states)
 
     flops: int = count_flops(run)
-    with Operators() as operators:
+    with OperatorCounter() as operators:
         run()
     assert flops <= FORWARD_PASS[0], (flops, operators.calls)
     assert operators.calls <= FORWARD_PASS[1], (flops, operators.calls)
 
 
-def test_the_forward_passes_of_a_default_video(
+def test_default_video_stays_within_its_forward_pass_budget(
     built_in: DemoPipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     samples: list[int] = []
@@ -83,8 +81,10 @@ def test_the_forward_passes_of_a_default_video(
     assert sum(samples) <= DEFAULT_VIDEO[1], samples
 
 
-def pair(bias: bool = True, dtype: torch.dtype = torch.float32) -> tuple[Linear, nn.Linear]:
-    """Our layer and torch's, with the same weights."""
+def make_linear_pair(
+    bias: bool = True, dtype: torch.dtype = torch.float32
+) -> tuple[Linear, nn.Linear]:
+    """Create our `Linear` and a `torch.nn.Linear` with the same weights."""
     ours, theirs = Linear(12, 20, bias=bias, dtype=dtype), nn.Linear(12, 20, bias=bias, dtype=dtype)
     theirs.load_state_dict(ours.state_dict())
     return ours, theirs
@@ -92,8 +92,8 @@ def pair(bias: bool = True, dtype: torch.dtype = torch.float32) -> tuple[Linear,
 
 @pytest.mark.parametrize("shape", [(12,), (1, 12), (5, 12), (2, 3, 12), (2, 3, 4, 12)])
 @pytest.mark.parametrize("bias", [True, False])
-def test_values_and_gradients_are_those_of_torch(shape: tuple[int, ...], bias: bool) -> None:
-    layers = pair(bias)
+def test_linear_matches_torch_in_values_and_gradients(shape: tuple[int, ...], bias: bool) -> None:
+    layers = make_linear_pair(bias)
     inputs = [torch.randn(shape, requires_grad=True)]
     inputs.append(inputs[0].detach().clone().requires_grad_())
     outputs = [layer(x) for layer, x in zip(layers, inputs, strict=True)]
@@ -109,19 +109,19 @@ def test_values_and_gradients_are_those_of_torch(shape: tuple[int, ...], bias: b
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("bias", [True, False])
 @torch.no_grad()
-def test_an_input_of_any_layout_is_multiplied_by_one_weight(dtype: torch.dtype, bias: bool) -> None:
-    ours, theirs = (layer.requires_grad_(False) for layer in pair(bias, dtype))
+def test_linear_does_not_copy_its_weight_for_strided_input(dtype: torch.dtype, bias: bool) -> None:
+    ours, theirs = (layer.requires_grad_(False) for layer in make_linear_pair(bias, dtype))
     x = torch.randn(12, 4, 3, dtype=dtype).permute(2, 1, 0)
     torch.testing.assert_close(ours(x), theirs(x), rtol=2e-2, atol=2e-2)
-    # One weight, and one for each of three elements.
+    # Our layer uses the weight once, while PyTorch expands it for each of three batch elements.
     for layer, largest in ((ours, 240), (theirs, 720)):
-        with Operators() as operators:
+        with OperatorCounter() as operators:
             layer(x)
         assert operators.largest == largest
 
 
 class Quantized(Tensor):
-    """A weight that has matrix products and no slices, as those of torchao."""
+    """A weight that supports matrix multiplication but not slicing, like torchao's."""
 
     @classmethod
     def __torch_function__(cls, function: Any, *args: Any) -> Any:
@@ -130,20 +130,20 @@ class Quantized(Tensor):
 
 
 @torch.no_grad()
-def test_quantized_weights_have_their_own_product() -> None:
-    ours, theirs = pair()
+def test_linear_supports_quantized_weights() -> None:
+    ours, theirs = make_linear_pair()
     ours.weight = nn.Parameter(ours.weight.as_subclass(Quantized), requires_grad=False)
     x = torch.randn(3, 12)
     torch.testing.assert_close(ours(x).as_subclass(Tensor), theirs(x))
 
 
-def test_a_feed_forward_layer_computes_each_row_alone() -> None:
+def test_chunked_feed_forward_matches_unchunked() -> None:
     layer = FeedForward(4)
     x = torch.randn(2, ROWS_AT_ONCE, 4)[:, 5:]
     torch.testing.assert_close(layer(x), layer.net(x))
 
 
-def test_training_in_bf16_has_the_gradients_of_fp32() -> None:
+def test_bf16_attention_gradients_match_fp32() -> None:
     layer, gradients = Attention(16, heads=2, head_dim=8, cross_attention_dim=None), []
     x = torch.randn(3, 5, 16)
     for mixed in (False, True):

@@ -1,4 +1,4 @@
-"""Prompts to tokens to states."""
+"""Tests for tokenization and text encoding."""
 
 import logging
 import unicodedata
@@ -25,15 +25,15 @@ def condition(tiny_pipeline: DemoPipeline) -> TextConditioner:
 
 @pytest.fixture(scope="module")
 def tokenizer(tiny_pipeline: DemoPipeline) -> CLIPTokenizer:
-    """Trained on CAPTIONS, for at most 600 tokens."""
+    """A tokenizer trained on CAPTIONS, with a vocabulary of at most 600 tokens."""
     return tiny_pipeline.tokenizer
 
 
 @torch.no_grad()
-def test_states_are_the_last_but_one_layer_through_the_last_norm(
+def test_embeddings_are_the_normalized_penultimate_hidden_states(
     condition: TextConditioner,
 ) -> None:
-    """The encoder layer by layer, by hand: all layers but the last, then the final norm."""
+    """Compare with running all layers but the last manually, followed by the final norm."""
     encoder, ids = condition.content_encoder, condition.tokens(CAPTIONS)
     causal = torch.full((LENGTH, LENGTH), float("-inf")).triu(1)[None, None]
     hidden = encoder.embeddings(input_ids=ids)
@@ -42,14 +42,14 @@ def test_states_are_the_last_but_one_layer_through_the_last_norm(
         hidden = output if isinstance(output, torch.Tensor) else output[0]
     weights = encoder.final_layer_norm
     mean, variance = hidden.mean(-1, keepdim=True), hidden.var(-1, keepdim=True, correction=0)
-    by_hand = (hidden - mean) / (variance + weights.eps).sqrt() * weights.weight + weights.bias
+    expected = (hidden - mean) / (variance + weights.eps).sqrt() * weights.weight + weights.bias
     states = penultimate_states(encoder, ids)
-    torch.testing.assert_close(states, by_hand, rtol=1e-4, atol=1e-5)
+    torch.testing.assert_close(states, expected, rtol=1e-4, atol=1e-5)
     last = encoder(input_ids=ids).last_hidden_state
     assert not torch.allclose(states, last, atol=1e-2)
 
 
-def test_a_short_prompt_is_whole_and_padded(
+def test_short_prompt_is_padded(
     condition: TextConditioner, caplog: pytest.LogCaptureFixture
 ) -> None:
     ids = condition.tokens(["a car", ""])
@@ -61,10 +61,10 @@ def test_a_short_prompt_is_whole_and_padded(
     assert not caplog.records
 
 
-def test_a_long_prompt_is_cut_with_a_warning_that_shows_what_was_dropped(
+def test_long_prompt_is_truncated_with_a_warning(
     condition: TextConditioner, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """14 tokens fit between start and end; every word here is a token of its own."""
+    """There is room for 14 tokens between start and end, and each word here is one token."""
     words = ["moves", "slowly", "a"] * 5
     fits, long = " ".join(words[:14]), " ".join([*words[:14], "slowly", "grows"])
     with caplog.at_level(logging.WARNING):
@@ -73,13 +73,13 @@ def test_a_long_prompt_is_cut_with_a_warning_that_shows_what_was_dropped(
     assert torch.equal(whole, again)
     assert int(condition.eot_index(cut[None])) == LENGTH - 1
     assert len(caplog.records) == 1
-    assert caplog.messages[0].endswith("longer than 14 tokens; dropped: 'slowly grows'")
+    assert caplog.messages[0].endswith("longer than 14 tokens. Dropped text: 'slowly grows'")
 
 
-def test_the_longest_text_with_a_motion_word_is_whole(
+def test_maximum_length_prompt_with_a_motion_token_is_not_truncated(
     condition: TextConditioner, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """12 tokens and a word of 2 vectors."""
+    """The prompt has 12 ordinary tokens and a motion token with 2 embeddings."""
     encoders = condition.content_encoder, condition.motion_encoder
     words = {"hop": torch.zeros(2, 24)}
     with_words = TextConditioner(condition.tokenizer, *encoders, motion_words=words)
@@ -95,8 +95,8 @@ def test_eot_index_is_the_first_end_of_text(condition: TextConditioner) -> None:
     assert condition.eot_index(ids).tolist() == [1, 3, 2]
 
 
-def test_a_trained_tokenizer(tokenizer: CLIPTokenizer) -> None:
-    """CLIPTextModel reads an end-of-text id of 2 as 'unknown, take the highest'."""
+def test_trained_tokenizer_follows_clip_conventions(tokenizer: CLIPTokenizer) -> None:
+    """The end-of-text ID must not be 2, which CLIPTextModel treats as "use the highest ID"."""
     pieces = tokenizer.tokenize("a car moves slowly")
     assert pieces == ["a</w>", "car</w>", "moves</w>", "slowly</w>"]
     assert 2 < tokenizer.eos_token_id == len(tokenizer) - 1 < 600
@@ -104,8 +104,8 @@ def test_a_trained_tokenizer(tokenizer: CLIPTokenizer) -> None:
     assert sorted(tokenizer.get_vocab().values()) == list(range(len(tokenizer)))
 
 
-def bare(text: str) -> str:
-    """Without case and white space, which a CLIP tokenizer does not keep."""
+def normalize(text: str) -> str:
+    """Remove case and whitespace, which a CLIP tokenizer does not preserve."""
     folded = unicodedata.normalize("NFC", text)
     return "".join("".join(letter.lower() for letter in folded).split())
 
@@ -114,11 +114,11 @@ def bare(text: str) -> str:
 @given(text=st.text(max_size=30).filter(lambda text: "<|" not in text))
 @example(text="the pear's GLÜCK, 子犬が走る 🚗🏽 100%!")
 @example(text="\x00\x1f\u200b")
-def test_no_text_is_unknown(tokenizer: CLIPTokenizer, text: str) -> None:
+def test_any_text_round_trips_without_unknown_tokens(tokenizer: CLIPTokenizer, text: str) -> None:
     ids = tokenizer(text).input_ids
     assert ids[0] == tokenizer.bos_token_id
     assert ids[-1] == tokenizer.eos_token_id
     inner = ids[1:-1]
     assert tokenizer.eos_token_id not in inner
     assert tokenizer.bos_token_id not in inner
-    assert bare(tokenizer.decode(inner)) == bare(text)
+    assert normalize(tokenizer.decode(inner)) == normalize(text)

@@ -1,4 +1,4 @@
-"""The denoiser: published figures, and what must hold whatever the weights are."""
+"""Tests for `DemoUNet`: golden values from the official code, and architectural invariants."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -28,25 +28,25 @@ def unet() -> DemoUNet:
     return tiny_unet()
 
 
-def published_state(unet: DemoUNet) -> dict[str, Tensor]:
-    """Weights made from the published names, in the published shapes, for `unet`'s sizes."""
-    published = denoiser_to_original(unet.state_dict(), unet)
-    return {key: weight(key, tensor.shape) for key, tensor in published.items()}
+def official_state(unet: DemoUNet) -> dict[str, Tensor]:
+    """Generate deterministic weights for `unet` with the official key names and shapes."""
+    official = denoiser_to_original(unet.state_dict(), unet)
+    return {key: weight(key, tensor.shape) for key, tensor in official.items()}
 
 
-def published_network(**sizes: object) -> DemoUNet:
+def official_unet(**sizes: object) -> DemoUNet:
     with torch.device("meta"):
         unet = DemoUNet(**sizes).eval()
-    state = denoiser_from_original(published_state(unet), unet)
+    state = denoiser_from_original(official_state(unet), unet)
     unet.load_state_dict(state, assign=True)
     return unet
 
 
-def test_a_small_network_matches_the_recorded_figures() -> None:
-    unet = published_network(
+def test_small_unet_matches_golden_values() -> None:
+    unet = official_unet(
         block_out_channels=(64, 128, 256, 256), attention_head_dim=32, num_input_heads=2
     )
-    figures = recorded("unet_small.safetensors")
+    golden = recorded("unet_small.safetensors")
     output = unet(
         make_input("x", (2, 4, 8, 16, 16)),
         torch.tensor([10, 500]),
@@ -54,15 +54,15 @@ def test_a_small_network_matches_the_recorded_figures() -> None:
         make_input("motion", (2, 77, 1024)),
         eot_index=torch.tensor([5, 9]),
     )
-    assert relative_error(output.sample, figures["eps"]) < 1e-4
+    assert relative_error(output.sample, golden["eps"]) < 1e-4
     assert len(output.eot_attention) == 16
     for number, ours in enumerate(output.eot_attention):
-        assert relative_error(ours, figures[f"eot_attention.{number:02d}"]) < 1e-4
+        assert relative_error(ours, golden[f"eot_attention.{number:02d}"]) < 1e-4
 
 
 @pytest.mark.slow
-def test_the_full_network_matches_the_recorded_figures() -> None:
-    output = published_network()(
+def test_full_size_unet_matches_golden_values() -> None:
+    output = official_unet()(
         make_input("full.x", (1, 4, 4, 16, 16)),
         torch.tensor([321]),
         make_input("full.content", (1, 77, 1024)),
@@ -74,25 +74,26 @@ def test_the_full_network_matches_the_recorded_figures() -> None:
 @pytest.mark.parametrize(
     ("keys_json", "motion"), [("demo_unet_keys.json", True), ("modelscope_unet_keys.json", False)]
 )
-def test_every_published_name_and_shape_has_its_place(keys_json: str, motion: bool) -> None:
+def test_all_official_keys_and_shapes_convert_both_ways(keys_json: str, motion: bool) -> None:
     with torch.device("meta"):
         unet = DemoUNet(motion=motion)
-        published = {key: torch.empty(shape) for key, shape in manifest(keys_json).items()}
-    converted = denoiser_from_original(published, unet)
+        official = {key: torch.empty(shape) for key, shape in manifest(keys_json).items()}
+    converted = denoiser_from_original(official, unet)
     assert {k: v.shape for k, v in converted.items()} == {
         k: v.shape for k, v in unet.state_dict().items()
     }
     back = denoiser_to_original(converted, unet)
-    assert {k: v.shape for k, v in back.items()} == {k: v.shape for k, v in published.items()}
-    # Dropout is in convolutions alone: one in a residual block, three in a temporal convolution.
+    assert {k: v.shape for k, v in back.items()} == {k: v.shape for k, v in official.items()}
+    # Only convolutional layers use dropout: once per ResNet block and three times per temporal
+    # convolution.
     rates = {name: m.p for name, m in unet.named_modules() if isinstance(m, nn.Dropout)}
     assert set(rates.values()) == {0.1}
     assert len(rates) == 22 * 4
     assert all(".resnets." in name or ".temp_convs." in name for name in rates)
 
 
-def test_conversion_names_missing_surplus_and_misshapen_tensors(unet: DemoUNet) -> None:
-    state = published_state(unet)
+def test_conversion_reports_missing_unexpected_and_mismatched_tensors(unet: DemoUNet) -> None:
+    state = official_state(unet)
     bias = state.pop("out.2.bias")
     with pytest.raises(ValueError, match=r"out\.2\.bias"):
         denoiser_from_original(state, unet)
@@ -103,7 +104,7 @@ def test_conversion_names_missing_surplus_and_misshapen_tensors(unet: DemoUNet) 
 
 
 def inputs(batch: int = 2) -> tuple[Tensor, Tensor, Tensor]:
-    """Latents, content states and motion states."""
+    """Create random latents, content embeddings and motion embeddings."""
     generator = torch.Generator().manual_seed(0)
     shapes = [(batch, 4, 4, 4, 4), (batch, 7, 24), (batch, 7, 24)]
     latents, content, motion = (torch.randn(shape, generator=generator) for shape in shapes)
@@ -111,10 +112,10 @@ def inputs(batch: int = 2) -> tuple[Tensor, Tensor, Tensor]:
 
 
 @pytest.mark.parametrize(("dtype", "error"), [(torch.float16, 1e-2), (torch.bfloat16, 5e-2)])
-def test_half_precision(unet: DemoUNet, dtype: torch.dtype, error: float) -> None:
+def test_half_precision_is_close_to_fp32(unet: DemoUNet, dtype: torch.dtype, error: float) -> None:
     ends = torch.tensor([2, 6])
     exact = unet(inputs()[0], 7, *inputs()[1:], eot_index=ends)
-    x, content, motion = (each.to(dtype) for each in inputs())
+    x, content, motion = (tensor.to(dtype) for tensor in inputs())
     output = tiny_unet().to(dtype)(x, 7, content, motion, eot_index=ends)
     pairs = [(output.sample, exact.sample)]
     pairs += zip(output.eot_attention, exact.eot_attention, strict=True)
@@ -123,7 +124,7 @@ def test_half_precision(unet: DemoUNet, dtype: torch.dtype, error: float) -> Non
         assert relative_error(found.float(), expected) < error
 
 
-def test_without_its_motion_branch_it_is_the_base_network(unet: DemoUNet) -> None:
+def test_zero_motion_strength_matches_the_base_model(unet: DemoUNet) -> None:
     x, content, motion = inputs()
     base = without_motion(unet)(x, 7, content).sample
     assert torch.equal(unet(x, 7, content, motion, motion_strength=0.0).sample, base)
@@ -135,7 +136,24 @@ def test_without_its_motion_branch_it_is_the_base_network(unet: DemoUNet) -> Non
     assert torch.equal(silent(x, 7, content, motion).sample, base)
 
 
-def test_both_texts_can_be_one_argument(unet: DemoUNet) -> None:
+@pytest.mark.parametrize("per_frame", [False, True])
+def test_per_sample_motion_strength_matches_separate_scalar_calls(
+    unet: DemoUNet, per_frame: bool
+) -> None:
+    strengths = [0.0, 1.0, 0.4, 2.0]
+    x, content, motion = inputs(len(strengths))
+    if per_frame:
+        motion = torch.stack([motion.roll(frame, 0) for frame in range(x.shape[2])], dim=1)
+    batched = unet(x, 7, content, motion, motion_strength=torch.tensor(strengths)).sample
+    full_strength = unet(x, 7, content, motion).sample
+    for index, strength in enumerate(strengths):
+        row = slice(index, index + 1)
+        single = unet(x[row], 7, content[row], motion[row], motion_strength=strength).sample
+        torch.testing.assert_close(batched[row], single, rtol=1e-4, atol=1e-5)
+        assert torch.allclose(batched[row], full_strength[row], atol=1e-3) == (strength == 1)
+
+
+def test_conditioning_argument_matches_separate_arguments(unet: DemoUNet) -> None:
     x, content, motion = inputs()
     conditioning = unet.prepare_conditioning(content, motion)
     assert torch.equal(
@@ -143,7 +161,7 @@ def test_both_texts_can_be_one_argument(unet: DemoUNet) -> None:
     )
 
 
-def test_diffusers_selects_the_attention_s_backend(
+def test_diffusers_attention_backend_is_respected(
     unet: DemoUNet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fused, attention = [], F.scaled_dot_product_attention
@@ -156,7 +174,7 @@ def test_diffusers_selects_the_attention_s_backend(
     x, content, motion = inputs()
     expected = unet(x, 7, content, motion).sample
     assert all(fused)
-    with attention_backend():  # restores the one before
+    with attention_backend():  # restores the previous backend on exit
         unet.set_attention_backend("_native_math")
         fused.clear()
         assert torch.allclose(unet(x, 7, content, motion).sample, expected, atol=1e-4)
@@ -164,7 +182,7 @@ def test_diffusers_selects_the_attention_s_backend(
     assert not any(fused)
 
 
-def test_motion_states_for_each_frame(unet: DemoUNet) -> None:
+def test_per_frame_motion_embeddings(unet: DemoUNet) -> None:
     x, content, motion = inputs()
 
     def run(states: Tensor, ends: Tensor | None) -> tuple[Tensor, ...]:
@@ -173,12 +191,12 @@ def test_motion_states_for_each_frame(unet: DemoUNet) -> None:
 
     ends = torch.tensor([2, 6])
     one = run(motion, ends)
-    assert [tuple(each.shape) for each in one[1:]] == [
+    assert [tuple(tensor.shape) for tensor in one[1:]] == [
         (2, 4, 4, 4), (2, 2, 2, 4), (2, 2, 2, 4), (2, 2, 2, 4), (2, 2, 2, 4), (2, 4, 4, 4),
         (2, 4, 4, 4),
     ]  # fmt: skip
-    assert all(((each > 0) & (each < 1)).all() for each in one[1:])
-    torch.testing.assert_close(run(motion, None)[0], one[0])  # maps do not change the result
+    assert all(((tensor > 0) & (tensor < 1)).all() for tensor in one[1:])
+    torch.testing.assert_close(run(motion, None)[0], one[0])  # requesting maps has no side effect
     repeated = run(motion[:, None].expand(-1, 4, -1, -1), ends[:, None].expand(-1, 4))
     for first, second in zip(one, repeated, strict=True):
         torch.testing.assert_close(first, second)
@@ -186,21 +204,21 @@ def test_motion_states_for_each_frame(unet: DemoUNet) -> None:
     assert relative_error(run(changed, None)[0], one[0]) > 1e-3
 
 
-def test_a_frame_attends_to_its_own_states() -> None:
+def test_each_frame_attends_only_to_its_embeddings() -> None:
     block = TransformerBlock(16, 2, 8, 24)
     x, states = torch.randn(2 * 3, 4, 16), torch.randn(2, 4, 5, 24)  # 2 samples, 3 positions
     ends = torch.tensor([[0, 1, 2, 3], [4, 3, 2, 1]])
     query = block.norm2(x)
     attended, token_map = block._cross_attention(query, states, ends)
     for sample, frame in ((0, 0), (0, 3), (1, 2)):
-        own = states[sample, frame][None]
+        frame_states = states[sample, frame][None]
         rows = query[3 * sample : 3 * sample + 3, frame][None]
-        alone, alone_map = block.attn2.with_map(rows, own, ends[sample, frame][None])
+        alone, alone_map = block.attn2.with_map(rows, frame_states, ends[sample, frame][None])
         torch.testing.assert_close(attended[3 * sample : 3 * sample + 3, frame], alone[0])
         torch.testing.assert_close(token_map.view(2, 3, 4)[sample, :, frame], alone_map[0])
 
 
-def test_no_sample_depends_on_its_batch(unet: DemoUNet) -> None:
+def test_samples_are_independent_of_their_batch(unet: DemoUNet) -> None:
     x, content, motion = inputs(3)
     together = unet(x, torch.tensor([1, 50, 900]), content, motion).sample
     alone = unet(x[1:2], 50, content[1:2], motion[1:2]).sample
@@ -222,14 +240,14 @@ def test_gradient_checkpointing_gives_the_same_gradients() -> None:
         torch.testing.assert_close(plain, checkpointed)
 
 
-def test_without_its_temporal_layers_it_is_an_image_network() -> None:
+def test_unet_without_temporal_layers_denoises_frames_independently() -> None:
     unet = tiny_unet(motion=False, temporal=False)
     x, content, _ = inputs()
     clip = unet(x, 7, content).sample
     torch.testing.assert_close(clip[:, :, 1:2], unet(x[:, :, 1:2], 7, content).sample)
 
 
-def test_demo_starts_as_the_image_network_that_it_is_made_of() -> None:
+def test_demo_unet_initially_matches_its_image_model() -> None:
     image = tiny_unet(motion=False, temporal=False)
     video = DemoUNet.from_base(image, motion=True, temporal=True).eval()
     x, content, motion = inputs()
@@ -237,7 +255,7 @@ def test_demo_starts_as_the_image_network_that_it_is_made_of() -> None:
     torch.testing.assert_close(video(x, 7, content, motion).sample, expected)
 
 
-def test_a_frame_embedding_changes_nothing_until_it_is_trained(unet: DemoUNet) -> None:
+def test_untrained_frame_embedding_has_no_effect(unet: DemoUNet) -> None:
     embedded = DemoUNet.from_config({**unet.config, "frame_embedding": True}).eval()
     embedded.load_state_dict(unet.state_dict(), strict=False)
     x, content, motion = inputs()
@@ -245,33 +263,33 @@ def test_a_frame_embedding_changes_nothing_until_it_is_trained(unet: DemoUNet) -
 
 
 @pytest.mark.parametrize("embedded", [False, True])
-def test_a_frame_embedding_tells_frames_apart_that_look_alike(embedded: bool) -> None:
+def test_frame_embedding_distinguishes_identical_frames(embedded: bool) -> None:
     unet = tiny_unet(motion=False, temporal=False, frame_embedding=embedded)
     x, content, _ = inputs()
     clip = unet(x[:1, :, :1].expand(2, -1, 3, -1, -1), 7, content).sample
     assert torch.allclose(clip[:, :, 0], clip[:, :, 2], atol=1e-5) is not embedded
-    assert not torch.allclose(clip[0], clip[1], atol=1e-5)  # the texts differ
+    assert not torch.allclose(clip[0], clip[1], atol=1e-5)  # the prompts differ
     alone = unet(x[:1, :, :1].expand(-1, -1, 3, -1, -1), 7, content[1:]).sample
-    torch.testing.assert_close(clip[1:], alone)  # each sample has all places
+    torch.testing.assert_close(clip[1:], alone)  # every sample gets all frame indices
 
 
-def test_a_still_has_its_place_in_the_clip() -> None:
+def test_frame_indices_locate_single_frames_in_the_clip() -> None:
     unet = tiny_unet(motion=False, temporal=False, frame_embedding=True)
     x, content, _ = inputs()
     clip, places = unet(x, 7, content).sample, torch.tensor([[3, 0], [1, 2]])
-    stills = torch.stack([sample[:, place] for sample, place in zip(x, places, strict=True)])
+    stills = torch.stack([sample[:, indices] for sample, indices in zip(x, places, strict=True)])
     found = unet(stills, 7, content, places=places).sample
     torch.testing.assert_close(found, torch.stack([clip[0][:, [3, 0]], clip[1][:, [1, 2]]]))
 
 
-def test_a_new_network_starts_without_its_transformers(unet: DemoUNet) -> None:
-    """Every transformer's output is zero at first, so the states change nothing yet."""
+def test_untrained_unet_ignores_the_text_embeddings(unet: DemoUNet) -> None:
+    """All transformer outputs are zero-initialized."""
     new = DemoUNet.from_config(unet.config).eval()
     x, content, motion = inputs()
     assert torch.equal(new(x, 7, content, motion).sample, new(x, 7, 2 * content, -motion).sample)
 
 
-def test_sizes(unet: DemoUNet) -> None:
+def test_latent_size_must_be_divisible_by_the_downsampling_factor(unet: DemoUNet) -> None:
     _, content, motion = inputs()
     assert unet(torch.randn(2, 4, 9, 6, 2), 7, content, motion).sample.shape == (2, 4, 9, 6, 2)
     for height, width in ((3, 4), (4, 5), (1, 1)):
@@ -280,7 +298,7 @@ def test_sizes(unet: DemoUNet) -> None:
 
 
 @pytest.mark.parametrize("batch", [1, 2])
-def test_all_convolutions_of_a_cpu_have_one_memory_layout(batch: int) -> None:
+def test_cpu_convolutions_use_channels_last(batch: int) -> None:
     unet, layouts = tiny_unet(), []
     for module in unet.modules():
         if isinstance(module, nn.Conv2d | nn.Conv3d):
@@ -295,8 +313,8 @@ def test_all_convolutions_of_a_cpu_have_one_memory_layout(batch: int) -> None:
     assert all(layouts)
 
 
-def test_hooks_may_copy_the_lists_that_blocks_get(unet: DemoUNet) -> None:
-    """As those of DeepSpeed (ZeRO-3) and FSDP2 do."""
+def test_blocks_work_with_hooks_that_copy_list_arguments(unet: DemoUNet) -> None:
+    """DeepSpeed ZeRO-3 and FSDP2 install such hooks."""
     x, content, motion = inputs()
     hooked = tiny_unet()
     for block in hooked.blocks:
@@ -306,7 +324,7 @@ def test_hooks_may_copy_the_lists_that_blocks_get(unet: DemoUNet) -> None:
     assert torch.equal(hooked(x, 7, content, motion).sample, unet(x, 7, content, motion).sample)
 
 
-def test_patches_are_one_position_of_the_network() -> None:
+def test_patching_is_equivalent_to_pixel_unshuffle() -> None:
     folded = tiny_unet(in_channels=2, out_channels=2, patch_size=2)
     plain = tiny_unet(in_channels=8, out_channels=8)
     plain.load_state_dict(folded.state_dict())

@@ -1,4 +1,4 @@
-"""The steps of the method on numbers that are computed by hand."""
+"""Tests of the method's building blocks against analytically derived values."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from demo_t2v.training.data import videos
 from demo_t2v.training.validation import validation_loss
 
 
-class Doubling:
-    """An autoencoder whose latents are the pixels, twice as large."""
+class FakeVAE:
+    """A fake VAE that encodes pixels by multiplying them by 2."""
 
     config = SimpleNamespace(scaling_factor=5.0)
     dtype = torch.float32
@@ -34,9 +34,9 @@ class Doubling:
         return SimpleNamespace(sample=latents / 2)
 
 
-def test_frames_to_latents_and_back() -> None:
+def test_vae_encoding_round_trips() -> None:
     clips = torch.tensor([0, 255, 51], dtype=torch.uint8).view(1, 3, 1, 1, 1).expand(2, 3, 4, 4, 3)
-    vae = Doubling()
+    vae = FakeVAE()
     latents = encode_clips(vae, clips, chunk=4)
     assert latents.shape == (2, 3, 3, 4, 4)
     assert latents[0, 0, :, 0, 0].tolist() == pytest.approx([-10, 10, -6])  # 5 * 2 * [-1, 1, -0.6]
@@ -46,8 +46,8 @@ def test_frames_to_latents_and_back() -> None:
     assert vae.batches == [4, 2, 5, 1]
 
 
-class Subtracting:
-    """A scheduler that begins with noise three times as large, and subtracts predictions."""
+class FakeScheduler:
+    """A fake scheduler that scales the initial noise by 3 and subtracts each prediction."""
 
     init_noise_sigma = 3.0
     timesteps: Tensor
@@ -62,9 +62,9 @@ class Subtracting:
         return SimpleNamespace(prev_sample=latents - eta * prediction * timestep)
 
 
-def test_sampling_takes_each_step() -> None:
-    """3 * 4 = 12; 12 - 2 * (12 / 2 + 1) = -2; -2 - (-2 + 1) = -1."""
-    scheduler = Subtracting()
+def test_sampling_runs_every_scheduler_step() -> None:
+    """The latents go from 3 * 4 = 12 to 12 - 2 * (12 / 2 + 1) = -2 to -2 - (-2 + 1) = -1."""
+    scheduler = FakeScheduler()
     noise = torch.full((1, 1, 1, 1, 1), 4.0)
     assert sample(lambda noisy, _: noisy + 1, noise, scheduler, 2).item() == -1
     seen = []
@@ -72,7 +72,7 @@ def test_sampling_takes_each_step() -> None:
     def watch(
         number: int, timestep: Tensor, noisy: Tensor, prediction: Tensor, after: Tensor
     ) -> Any:
-        seen.append([number, *(each.item() for each in (timestep, noisy, prediction, after))])
+        seen.append([number, *(tensor.item() for tensor in (timestep, noisy, prediction, after))])
         return after + 1
 
     steps = scheduler.timesteps
@@ -80,7 +80,7 @@ def test_sampling_takes_each_step() -> None:
     assert seen == [[0, 2, 2, 2, 4], [1, 1, 5, 5, 5]]
 
 
-def test_guidance_goes_beyond_the_prompt() -> None:
+def test_guidance_extrapolates_past_the_conditional_prediction() -> None:
     guided = classifier_free_guidance(lambda twice, _: twice * torch.tensor([[1.0], [3.0]]), 2.5)
     assert guided(torch.ones(1, 1), torch.tensor(0)).item() == 1 + 2.5 * (3 - 1)
     assert [make_guidance(scale).max_predictions for scale in (1, 2)] == [1, 2]
@@ -88,8 +88,8 @@ def test_guidance_goes_beyond_the_prompt() -> None:
 
 
 @pytest.mark.parametrize("world", [1, 2])
-def test_the_validation_loss_is_the_mean_of_all_clips(world: int) -> None:
-    """Of three clips; with two processes the second one has nothing to count in its last turn."""
+def test_validation_loss_is_the_mean_over_all_clips(world: int) -> None:
+    """With three clips and two ranks, rank 1 has no clip in the last round."""
     losses = torch.tensor([1.0, 2.0, 6.0])
     task = SimpleNamespace(held_out=3, held_out_batch=lambda number: number)
     totals = []
@@ -102,7 +102,7 @@ def test_the_validation_loss_is_the_mean_of_all_clips(world: int) -> None:
     assert sum(totals) / world == pytest.approx(3)
 
 
-def test_long_videos_of_small_folders_are_split(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_videos_are_split_only_in_small_datasets(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(videos, "MAX_SPLIT_VIDEOS", 2)
     monkeypatch.setattr(videos, "SegmentedClips", lambda source: ("pieces", len(source)))
 

@@ -1,4 +1,4 @@
-"""Motion attention as an output of the pipeline."""
+"""Tests for the pipeline's `output_attention` option."""
 
 import pytest
 import torch
@@ -22,19 +22,19 @@ def attention(pipeline, **options):
     return call(pipeline, output_attention=True, **options).attention
 
 
-def test_the_mean_of_the_layers():
+def test_attention_maps_are_resized_and_averaged_over_layers():
     coarse = torch.tensor([[[[0.2, 0.6]]]])  # (B, h, w, F): one position, two frames
     fine = torch.zeros(1, 2, 2, 2)
     fine[0, 0, 0] = torch.tensor([0.8, 0.0])
     output = DemoUNetOutput(torch.zeros(1, 4, 2, 2, 2), (coarse, fine))
     expected = [[[0.5, 0.1], [0.1, 0.1]], [[0.3, 0.3], [0.3, 0.3]]]
     assert torch.allclose(output.mean_eot_attention, torch.tensor([expected]))
-    with pytest.raises(ValueError, match="eot_attention: the forward pass had none"):
+    with pytest.raises(ValueError, match="The forward pass returned no attention maps"):
         DemoUNetOutput(torch.zeros(1, 4, 2, 2, 2)).mean_eot_attention  # noqa: B018
 
 
 @pytest.mark.parametrize("guidance_scale", [1.0, 3.0])
-def test_a_map_for_each_video_step_and_frame(pipeline, guidance_scale):
+def test_output_has_one_map_per_video_step_and_frame(pipeline, guidance_scale):
     options = {"guidance_scale": guidance_scale, "num_inference_steps": 2}
     output = call(pipeline, output_attention=True, **options)
     batch, _, frames, height, width = output.frames.shape
@@ -46,8 +46,8 @@ def test_a_map_for_each_video_step_and_frame(pipeline, guidance_scale):
     torch.testing.assert_close(output.frames, plain.frames, atol=1e-4, rtol=1e-4)
 
 
-def test_it_is_that_of_the_prompt(pipeline):
-    """The first step's is that of one forward pass on the initial noise, whatever the guidance."""
+def test_attention_comes_from_the_conditional_prediction(pipeline):
+    """For any guidance, the first map matches a plain forward pass on the initial noise."""
     side, frames = pipeline.unet.config.sample_size, pipeline.unet.config.sample_frames
     pixels = side * pipeline.vae_scale_factor
     noise = pipeline.prepare_latents(2, frames, pixels, pixels, generator=seeded(1, 2))
@@ -72,7 +72,7 @@ def test_it_is_that_of_the_prompt(pipeline):
         torch.testing.assert_close(found[:, 0], output.mean_eot_attention, atol=1e-5, rtol=1e-4)
 
 
-def test_timelines_and_tuples(pipeline):
+def test_attention_supports_timelines_and_tuple_output(pipeline):
     timeline = [[(0, "a car falls"), (2, "a car grows and grows")], "a pear grows"]
     frames, maps = call(pipeline, motion_prompt=timeline, output_attention=True, return_dict=False)
     assert len(frames) == len(maps) == 2
@@ -82,9 +82,9 @@ def test_timelines_and_tuples(pipeline):
     assert len(call(pipeline, return_dict=False)) == 1
 
 
-def test_what_is_refused(pipeline):
-    with pytest.raises(ValueError, match="needs motion transformers, and motion_strength > 0"):
+def test_attention_requires_active_motion_transformers(pipeline):
+    with pytest.raises(ValueError, match="requires motion transformers and a nonzero"):
         attention(pipeline, motion_strength=0.0)
     unet = DemoUNet.from_config({**pipeline.unet.config, "motion": False})
-    with pytest.raises(ValueError, match="output_attention: needs motion transformers"):
+    with pytest.raises(ValueError, match="`output_attention` requires motion transformers"):
         attention(changed(pipeline, motion_encoder=None, unet=unet))

@@ -1,5 +1,6 @@
-"""The pipeline: prompts in, frames out, whatever the weights are."""
+"""Tests for `DemoPipeline` behavior that does not depend on trained weights."""
 
+import inspect
 import json
 import math
 import re
@@ -40,7 +41,7 @@ PROMPTS = ["a car falls", "the fish grows"]
 
 @contextmanager
 def inputs_of(module: nn.Module) -> Iterator[list[Tensor]]:
-    """The first input of every call of `module`."""
+    """Record the first argument of every call to `module`."""
     seen: list[Tensor] = []
     hook = module.register_forward_pre_hook(lambda _, args: seen.append(args[0]))
     yield seen
@@ -54,12 +55,12 @@ def pipeline(tiny_pipeline: DemoPipeline) -> DemoPipeline:
 
 @pytest.fixture(scope="module")
 def base_pipeline(pipeline: DemoPipeline) -> DemoPipeline:
-    """The same weights without what DEMO adds."""
+    """The same pipeline without DEMO's motion encoder and motion transformers."""
     return changed(pipeline, unet=without_motion(pipeline.unet), motion_encoder=None)
 
 
 @torch.no_grad()
-def test_forms_of_the_frames(pipeline: DemoPipeline) -> None:
+def test_output_types_are_consistent(pipeline: DemoPipeline) -> None:
     def call(**options: Any) -> Any:
         return pipeline(PROMPTS, generator=seeded(0, 1), **options)
 
@@ -76,20 +77,20 @@ def test_forms_of_the_frames(pipeline: DemoPipeline) -> None:
     assert np.array_equal(np.asarray(videos[1][2]), (frames[1, 2] * 255).round().astype(np.uint8))
 
 
-def test_sizes_are_honoured(pipeline: DemoPipeline) -> None:
+def test_output_has_the_requested_size(pipeline: DemoPipeline) -> None:
     frames = pipeline("a car", num_frames=3, height=16, width=48, generator=seeded(0)).frames
     assert frames.shape == (1, 3, 16, 48, 3)
 
 
-def test_a_saved_pipeline_has_its_defaults(
+def test_saved_pipeline_keeps_its_defaults(
     pipeline: DemoPipeline, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     defaults = {"negative_prompt": "snow", "guidance_interval": (0.0, 0.6), "guidance_scale": 4.0}
     defaults["num_inference_steps"] = 2  # at the noise levels 0.999 and 0.499
     expected = latents_of(pipeline, PROMPTS, **defaults)
-    own = changed(pipeline, **defaults)
-    assert torch.equal(latents_of(own, PROMPTS), expected)
-    own.save_pretrained(tmp_path)
+    configured = changed(pipeline, **defaults)
+    assert torch.equal(latents_of(configured, PROMPTS), expected)
+    configured.save_pretrained(tmp_path)
     capfd.readouterr()
     loaded = load_pipeline(str(tmp_path), "cpu")
     assert capfd.readouterr().err == ""
@@ -100,10 +101,10 @@ def test_a_saved_pipeline_has_its_defaults(
     assert torch.equal(latents_of(loaded, PROMPTS), expected)
     for option in ({"negative_prompt": ""}, {"guidance_interval": (0.0, 1.0)}):
         assert differ(latents_of(loaded, PROMPTS, **option), expected)
-    # A call needs padding and truncation, which the saved tokenizer does not have.
+    # The padding and truncation used during a call must not leak into the saved tokenizer.
     saved = json.loads((tmp_path / "tokenizer" / "tokenizer.json").read_text(encoding="utf-8"))
     assert (saved["truncation"], saved["padding"]) == (None, None)
-    # Older folders have neither of these two defaults.
+    # Older model folders lack these two defaults.
     file = tmp_path / "model_index.json"
     index = json.loads(file.read_text())
     del index["negative_prompt"], index["guidance_interval"]
@@ -113,7 +114,7 @@ def test_a_saved_pipeline_has_its_defaults(
     assert (older.negative_prompt, older.guidance_interval) == ("", (0.0, 1.0))
 
 
-def test_it_runs_in_half_precision(tiny_folder: Path) -> None:
+def test_pipeline_runs_in_half_precision(tiny_folder: Path) -> None:
     loaded = load_saved(tiny_folder, dtype=torch.bfloat16)
     assert loaded.unet.dtype == loaded.vae.dtype == torch.bfloat16
     frames = loaded("a car falls", num_inference_steps=1).frames
@@ -121,10 +122,10 @@ def test_it_runs_in_half_precision(tiny_folder: Path) -> None:
     assert np.isfinite(frames).all()
 
 
-def test_the_base_pipeline(
+def test_base_pipeline_matches_zero_motion_strength(
     pipeline: DemoPipeline, base_pipeline: DemoPipeline, tmp_path: Path
 ) -> None:
-    """It has no motion encoder, and makes the videos of the strength 0."""
+    """The base pipeline is saved and loaded without a motion encoder."""
     base_pipeline.save_pretrained(tmp_path)
     loaded = load_saved(tmp_path)
     assert loaded.motion_encoder is None
@@ -134,11 +135,11 @@ def test_the_base_pipeline(
     assert torch.equal(latents_of(pipeline, motion_strength=0.0), latents)
     assert differ(latents_of(pipeline), latents)
     for scales in ({"motion_guidance_scale": 5.0}, {"bypass_guidance_scale": 1.0}):
-        with pytest.raises(ValueError, match="the model has no motion branch"):
+        with pytest.raises(ValueError, match="The model has no motion branch"):
             latents_of(base_pipeline, **scales)
 
 
-def test_a_pipeline_from_another_one(pipeline: DemoPipeline) -> None:
+def test_from_pipe_keeps_motion_tokens_and_vocabulary(pipeline: DemoPipeline) -> None:
     source = changed(pipeline)
     source.motion_words = {"hop": torch.ones(1, 24)}
     source.vocabulary = Vocabulary(["a", "car", "falls"], ["a car falls"])
@@ -147,7 +148,7 @@ def test_a_pipeline_from_another_one(pipeline: DemoPipeline) -> None:
     assert other.vocabulary == source.vocabulary
 
 
-def test_the_seed_is_the_video(pipeline: DemoPipeline) -> None:
+def test_seed_determines_the_video(pipeline: DemoPipeline) -> None:
     first = latents_of(pipeline, generator=seeded(5)[0])
     assert torch.equal(latents_of(pipeline, generator=seeded(5)), first)
     assert differ(latents_of(pipeline, generator=seeded(6)), first)
@@ -158,10 +159,10 @@ def test_the_seed_is_the_video(pipeline: DemoPipeline) -> None:
 @pytest.mark.parametrize(
     ("name", "calls"), [("EulerAncestralDiscreteScheduler", 2), ("HeunDiscreteScheduler", 3)]
 )
-def test_schedulers_of_diffusers(
+def test_diffusers_schedulers_are_supported(
     tiny_pipeline: DemoPipeline, name: str, calls: int, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """No video depends on its batch, and the progress bar comes to its end."""
+    """Videos are independent of their batch, and the progress bar completes."""
     scheduler = getattr(diffusers, name).from_config(tiny_pipeline.scheduler.config)
     pipeline = changed(tiny_pipeline, scheduler=scheduler, num_inference_steps=2)
     pipeline.set_progress_bar_config(disable=False)
@@ -176,13 +177,13 @@ def test_schedulers_of_diffusers(
     assert differ(latents[:1], alone)
 
 
-def test_eta_adds_noise_of_the_generator(pipeline: DemoPipeline) -> None:
+def test_eta_adds_reproducible_noise(pipeline: DemoPipeline) -> None:
     noisy = latents_of(pipeline, eta=1.0)
     assert differ(noisy, latents_of(pipeline, eta=0.0))
     assert torch.equal(latents_of(pipeline, eta=1.0), noisy)
 
 
-def test_timesteps_of_the_caller(tiny_pipeline: DemoPipeline) -> None:
+def test_custom_timesteps_are_used(tiny_pipeline: DemoPipeline) -> None:
     scheduler = diffusers.EulerDiscreteScheduler.from_config(tiny_pipeline.scheduler.config)
     pipeline = changed(tiny_pipeline, scheduler=scheduler)
     latents_of(pipeline, timesteps=[900, 20])
@@ -190,7 +191,7 @@ def test_timesteps_of_the_caller(tiny_pipeline: DemoPipeline) -> None:
 
 
 @torch.no_grad()
-def test_decoding_in_chunks_changes_nothing(pipeline: DemoPipeline) -> None:
+def test_chunked_decoding_matches_full_decoding(pipeline: DemoPipeline) -> None:
     expected = pipeline(PROMPTS, generator=seeded(0, 1)).frames
     for chunk, batches in ((1, [1] * 8), (3, [3, 3, 2]), (100, [8])):
         with inputs_of(pipeline.vae.decoder) as seen:
@@ -199,10 +200,10 @@ def test_decoding_in_chunks_changes_nothing(pipeline: DemoPipeline) -> None:
         np.testing.assert_allclose(frames, expected, rtol=0, atol=1e-5)
 
 
-def test_a_callback_gets_the_tensors_of_each_step(
+def test_callback_receives_the_tensors_of_each_step(
     tiny_pipeline: DemoPipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The clean latents are those that the scheduler itself estimates."""
+    """The `clean` tensor matches the scheduler's estimate of the denoised latents."""
 
     class Watch(PipelineCallback):
         tensor_inputs = ("latents", "clean")
@@ -214,19 +215,19 @@ def test_a_callback_gets_the_tensors_of_each_step(
 
     def step(*inputs: Any, **options: Any) -> Any:
         output = original(*inputs, **options)
-        made.append((output.prev_sample, output.pred_original_sample))
+        scheduler_outputs.append((output.prev_sample, output.pred_original_sample))
         return output
 
-    steps, seen, made = [], [], []
+    steps, seen, scheduler_outputs = [], [], []
     expected = latents_of(tiny_pipeline)
     original = tiny_pipeline.scheduler.step
     monkeypatch.setattr(tiny_pipeline.scheduler, "step", step)
     assert torch.equal(latents_of(tiny_pipeline, callback_on_step_end=Watch()), expected)
     assert steps == [(0, 667, 3), (1, 334, 3), (2, 1, 3)]
-    torch.testing.assert_close(seen, made)
+    torch.testing.assert_close(seen, scheduler_outputs)
 
 
-def test_a_callback_may_change_the_latents_and_interrupt(pipeline: DemoPipeline) -> None:
+def test_callback_can_replace_latents_and_interrupt(pipeline: DemoPipeline) -> None:
     def stop(pipeline: DemoPipeline, step: int, _: Tensor, tensors: dict[str, Tensor]) -> dict:
         pipeline._interrupt = step == 1
         return {"latents": tensors["latents"] * 0 + step}
@@ -237,34 +238,52 @@ def test_a_callback_may_change_the_latents_and_interrupt(pipeline: DemoPipeline)
         assert pipeline.interrupt
         assert len(seen) == 2
         latents_of(pipeline, num_inference_steps=2)
-        assert len(seen) == 4  # the next call is complete
+        assert len(seen) == 4  # the next call runs all of its steps
 
 
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"height": 40}, "height 40: must be a multiple of 16, such as 32 or 48"),
-        ({"width": 0}, "width 0: must be a multiple of 16, such as 16 or 32"),
-        ({"num_frames": 0}, "num_frames 0: must be at least 1"),
-        ({"num_inference_steps": 0}, "num_inference_steps 0: must be at least 1"),
-        ({"num_videos_per_prompt": 0}, "num_videos_per_prompt 0: must be at least 1"),
-        ({"motion_prompt": ["a", "b"]}, "motion_prompt: 2 given for 1 prompts"),
+        ({"height": 40}, "`height` must be a multiple of 16, such as 32 or 48, but is 40."),
+        ({"width": 0}, "`width` must be a multiple of 16, such as 16 or 32, but is 0."),
+        ({"num_frames": 0}, "`num_frames` must be at least 1, but is 0."),
+        ({"num_inference_steps": 0}, "`num_inference_steps` must be at least 1, but is 0."),
+        ({"num_videos_per_prompt": 0}, "`num_videos_per_prompt` must be at least 1, but is 0."),
+        (
+            {"motion_prompt": ["a", "b"]},
+            "`motion_prompt` has length 2, but the number of prompts is 1.",
+        ),
         ({"motion_prompt": [(0, "a"), (9, "b")]}, "frame 9 is beyond the clip; its last frame is"),
-        ({"negative_prompt": ["a", "b"]}, "negative_prompt: 2 given for 1 prompts"),
-        ({"generator": 3}, "must be a torch.Generator, as in torch.Generator().manual_seed(3)"),
-        ({"generator": seeded(1, 2)}, "generator: 2 given for 1 videos"),
-        ({"num_videos_per_prompt": 2, "generator": seeded(1)}, "generator: 1 given for 2 videos"),
-        ({"prompt": []}, "prompt: none given"),
-        ({"latents": torch.zeros(1, 4, 4, 4, 8)}, "must be (1, 4, 4, 4, 4)"),
-        ({"output_type": "gif"}, "output_type 'gif': must be np or pt or pil or latent"),
-        ({"callback_on_step_end_tensor_inputs": ["vae"]}, "'vae': must be latents or clean"),
-        ({"timesteps": [9], "num_inference_steps": 1}, "must come without num_inference_steps"),
-        ({"motion_strength": math.nan}, "motion_strength nan: must be finite"),
-        ({"motion_prompt": "0: a; 2: b", "motion_crossfade": math.nan}, "motion_crossfade nan: "),
-        ({"motion_prompt": "0: a; 0.2s: b", "fps": 0}, "'0.2s' needs fps"),
+        (
+            {"negative_prompt": ["a", "b"]},
+            "`negative_prompt` has length 2, but the number of prompts is 1.",
+        ),
+        ({"generator": 3}, "not an integer. Use torch.Generator().manual_seed(3)"),
+        ({"generator": seeded(1, 2)}, "`generator` has length 2, but the number of videos is 1."),
+        (
+            {"num_videos_per_prompt": 2, "generator": seeded(1)},
+            "`generator` has length 1, but the number of videos is 2.",
+        ),
+        ({"prompt": []}, "Provide either `prompt` or `prompt_embeds`."),
+        ({"latents": torch.zeros(1, 4, 4, 4, 8)}, "must have shape (1, 4, 4, 4, 4)"),
+        ({"output_type": "gif"}, "one of ['np', 'pt', 'pil', 'latent'], but got 'gif'"),
+        (
+            {"one of ['latents', 'clean'], but got 'vae'": ["vae"]},
+            "'vae': must be latents or clean",
+        ),
+        (
+            {"timesteps": [9], "num_inference_steps": 1},
+            "either `timesteps` or `num_inference_steps`",
+        ),
+        ({"motion_strength": math.nan}, "`motion_strength` must be finite, but is nan."),
+        (
+            {"motion_prompt": "0: a; 2: b", "motion_crossfade": math.nan},
+            "`motion_crossfade` must be finite",
+        ),
+        ({"motion_prompt": "0: a; 0.2s: b", "fps": 0}, "'0.2s' requires a positive `fps`"),
     ],
 )
-def test_what_does_not_fit_is_refused_in_one_line(
+def test_invalid_arguments_raise_a_one_line_error(
     pipeline: DemoPipeline, options: dict[str, Any], message: str
 ) -> None:
     line = rf"^.*{re.escape(message)}.*\Z"
@@ -273,14 +292,67 @@ def test_what_does_not_fit_is_refused_in_one_line(
     assert not seen
 
 
-def test_only_frames_need_a_decoder(pipeline: DemoPipeline) -> None:
+@pytest.fixture
+def call_arguments() -> dict[str, Any]:
+    """Arguments for `check_inputs`, in the order in which earlier releases declared them."""
+    return {
+        "prompt": PROMPTS,
+        "motion_prompt": ["rises", "falls"],
+        "negative_prompt": "snow",
+        "prompt_embeds": None,
+        "negative_prompt_embeds": None,
+        "num_frames": 4,
+        "height": 32,
+        "width": 16,
+        "num_inference_steps": 2,
+        "timesteps": None,
+        "guider": make_guidance(2.0),
+        "num_videos_per_prompt": 2,
+        "generator": seeded(0, 1, 2, 3),
+        "output_type": "np",
+        "callback_tensors": ["clean"],
+    }
+
+
+def test_check_inputs_accepts_positional_and_keyword_arguments(
+    pipeline: DemoPipeline, call_arguments: dict[str, Any]
+) -> None:
+    assert list(inspect.signature(pipeline.check_inputs).parameters)[:15] == list(call_arguments)
+    assert pipeline.check_inputs(*call_arguments.values()) == 2
+    assert pipeline.check_inputs(**call_arguments) == 2
+    assert pipeline.check_inputs(**call_arguments, eta=0.5, motion_strength=2, fps=8) == 2
+    assert pipeline.check_inputs("a car") == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("motion_prompt", ["rises"]),
+        ("negative_prompt", ["snow"]),
+        ("num_frames", 0),
+        ("height", 40),
+        ("width", 40),
+        ("num_inference_steps", 0),
+        ("timesteps", [9]),
+        ("generator", 3),
+        ("output_type", "gif"),
+    ],
+)
+def test_check_inputs_validates_positional_arguments(
+    pipeline: DemoPipeline, call_arguments: dict[str, Any], name: str, value: Any
+) -> None:
+    with pytest.raises(ValueError, match=f"`{name}`"):
+        pipeline.check_inputs(*(call_arguments | {name: value}).values())
+
+
+def test_latent_output_does_not_need_a_vae(pipeline: DemoPipeline) -> None:
     without = changed(pipeline, vae=None)
     assert torch.equal(latents_of(without), latents_of(pipeline))
-    with pytest.raises(ValueError, match="vae: is missing; give output_type='latent'"):
+    with pytest.raises(ValueError, match="has no VAE. Pass `output_type='latent'`"):
         without("a car")
 
 
-def test_modular_diffusers(pipeline: DemoPipeline, tmp_path: Path) -> None:
+def test_modular_pipeline_matches_the_standard_one(pipeline: DemoPipeline, tmp_path: Path) -> None:
     pipeline.save_pretrained(tmp_path)
     modular = DemoBlocks().init_pipeline(str(tmp_path))
     modular.load_components(dtype=torch.float32)
@@ -288,9 +360,7 @@ def test_modular_diffusers(pipeline: DemoPipeline, tmp_path: Path) -> None:
     assert torch.equal(modular(**options, output="videos"), latents_of(pipeline, PROMPTS))
 
 
-def test_without_a_precision_all_networks_have_the_same(
-    pipeline: DemoPipeline, tmp_path: Path
-) -> None:
+def test_all_components_load_in_float32_by_default(pipeline: DemoPipeline, tmp_path: Path) -> None:
     deepcopy(pipeline).to(torch.float16).save_pretrained(tmp_path, True, "fp16")
     parts = load_saved(tmp_path).components.values()
     assert {part.dtype for part in parts if isinstance(part, nn.Module)} == {torch.float32}
@@ -302,11 +372,11 @@ def test_without_a_precision_all_networks_have_the_same(
         ({"guidance_scale": 1.0}, [2]),
         ({"guidance_scale": 1.1}, [4]),
         ({"motion_guidance_scale": 5.0, "bypass_guidance_scale": 0.5}, [6, 2]),
-        # At the noise levels 0.999, 0.749, 0.499 and 0.249.
+        # The noise levels are 0.999, 0.749, 0.499 and 0.249.
         ({"num_inference_steps": 4, "guidance_interval": (0.499, 0.75)}, [2, 4, 4, 2]),
     ],
 )
-def test_samples_in_each_run_of_the_network(
+def test_guidance_settings_determine_unet_batch_sizes(
     pipeline: DemoPipeline, scales: dict[str, Any], batches: list[int]
 ) -> None:
     with inputs_of(pipeline.unet) as seen:
@@ -330,11 +400,13 @@ def test_guidance_combines_the_predictions_of_each_prompt(pipeline: DemoPipeline
     guider = make_guidance(2.0, motion_guidance_scale=4.0, bypass_guidance_scale=3.0)
     guided = pipeline.prepare_denoiser(positive, negative, guider)(noise, timestep)
     torch.testing.assert_close(guided, expected, rtol=1e-4, atol=1e-4)
-    each = [neither, both, content, bypass]
-    assert all(differ(one, other) for one, other in product(each, each) if one is not other)
+    predictions = [neither, both, content, bypass]
+    assert all(
+        differ(one, other) for one, other in product(predictions, predictions) if one is not other
+    )
 
 
-def test_each_encoder_has_its_prompts(pipeline: DemoPipeline) -> None:
+def test_each_encoder_receives_the_correct_prompts(pipeline: DemoPipeline) -> None:
     states, negatives = pipeline.encode_prompt(PROMPTS, ["rises", "falls"], ["snow", "a pear"])
     (content, none), (motion, _), (negative, _) = (
         pipeline.encode_prompt(texts) for texts in (PROMPTS, ["rises", "falls"], ["snow", "a pear"])
@@ -344,17 +416,17 @@ def test_each_encoder_has_its_prompts(pipeline: DemoPipeline) -> None:
     expected = [content.content, motion.motion, negative.content, negative.motion]
     torch.testing.assert_close(found, expected)
     assert torch.equal(states.eot_index, motion.eot_index)
-    assert differ(content.content, content.motion)  # the encoders have weights of their own
+    assert differ(content.content, content.motion)  # the encoders do not share weights
 
 
 @pytest.mark.parametrize("scale", [1.0, 3.0])
-def test_encoded_prompts_are_as_good_as_prompts(pipeline: DemoPipeline, scale: float) -> None:
-    """Also of a pipeline without encoders, and for several videos of each prompt."""
+def test_prompt_embeds_match_text_prompts(pipeline: DemoPipeline, scale: float) -> None:
+    """This also holds without text encoders and with several videos per prompt."""
     texts = {"prompt": PROMPTS, "motion_prompt": ["rises", "falls"]}
     texts["negative_prompt"] = ["snow", "a pear"]
     options = {"guidance_scale": scale, "output_type": "latent"}
-    thrice = {name: [text for text in texts[name] for _ in range(3)] for name in texts}
-    expected = pipeline(**thrice, generator=seeded(*range(6)), **options).frames
+    repeated = {name: [text for text in texts[name] for _ in range(3)] for name in texts}
+    expected = pipeline(**repeated, generator=seeded(*range(6)), **options).frames
     options["num_videos_per_prompt"] = 3
     found = pipeline(**texts, generator=seeded(*range(6)), **options).frames
     assert torch.equal(found, expected)
@@ -363,11 +435,11 @@ def test_encoded_prompts_are_as_good_as_prompts(pipeline: DemoPipeline, scale: f
     embeds = {"prompt_embeds": states, "negative_prompt_embeds": negatives if scale > 1 else None}
     found = without(**embeds, generator=seeded(*range(6)), **options).frames
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-5)
-    with pytest.raises(ValueError, match="has no text encoders; give prompt_embeds"):
+    with pytest.raises(ValueError, match="has no text encoders. Pass `prompt_embeds`"):
         without(PROMPTS)
 
 
-def test_seconds_of_a_timeline_are_those_of_the_call(tiny_pipeline: DemoPipeline) -> None:
+def test_timeline_timestamps_use_the_fps_argument(tiny_pipeline: DemoPipeline) -> None:
     pipeline = with_effective_motion(in_one_step(tiny_pipeline))
     frames = latents_of(pipeline, motion_prompt="0: rises; 2: falls")
     seconds = "0s: rises; 0.5s: falls"
@@ -375,18 +447,21 @@ def test_seconds_of_a_timeline_are_those_of_the_call(tiny_pipeline: DemoPipeline
     assert differ(latents_of(pipeline, motion_prompt=seconds, fps=2), frames)
 
 
-def test_texts_that_do_not_go_together(pipeline: DemoPipeline) -> None:
+def test_conflicting_prompt_arguments_are_rejected(pipeline: DemoPipeline) -> None:
     states, negatives = pipeline.encode_prompt(PROMPTS, negative_prompt="")
     embeds = {"prompt_embeds": states, "negative_prompt_embeds": negatives}
     half = negatives.map(lambda tensor: tensor[:1])
     wrong: list[tuple[dict[str, Any], str]] = [
-        ({**embeds, "prompt": PROMPTS}, "must come without prompt"),
-        ({**embeds, "motion_prompt": PROMPTS}, "must come without prompt, motion_prompt"),
-        ({**embeds, "negative_prompt": "snow"}, "must come without"),
-        ({"prompt_embeds": states}, "guidance needs negative_prompt_embeds"),
-        ({**embeds, "negative_prompt_embeds": half}, "1 given for 2 prompts"),
-        ({"prompt": PROMPTS, "negative_prompt_embeds": negatives}, "must come with prompt_embeds"),
-        ({}, "prompt: none given"),
+        ({**embeds, "prompt": PROMPTS}, "cannot be combined with `prompt`"),
+        ({**embeds, "motion_prompt": PROMPTS}, "cannot be combined with `prompt`, `motion_prompt`"),
+        ({**embeds, "negative_prompt": "snow"}, "cannot be combined with .* `negative_prompt`"),
+        ({"prompt_embeds": states}, "Guidance requires `negative_prompt_embeds`"),
+        ({**embeds, "length 1, but the number of prompts is 2": half}, "1 given for 2 prompts"),
+        (
+            {"prompt": PROMPTS, "negative_prompt_embeds": negatives},
+            "can only be used with `prompt_embeds`",
+        ),
+        ({}, "Provide either `prompt` or `prompt_embeds`"),
     ]
     for options, message in wrong:
         with pytest.raises(ValueError, match=rf"^.*{message}.*\Z"):

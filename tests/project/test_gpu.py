@@ -1,4 +1,4 @@
-"""The program on a GPU, which is pretended: what it makes there is what it makes on the CPU."""
+"""Tests that the CLI produces the same results on a simulated GPU as on the CPU."""
 
 import json
 import re
@@ -22,7 +22,7 @@ from helpers.tiny_video_models import ltx_components, wan_components
 
 
 def frames(folder: Path) -> NDArray[np.float64]:
-    """All frames of all videos, which are folders of PNG files."""
+    """Load the frames of all videos, which are stored as folders of PNG files."""
     files = sorted(folder.rglob("*.png"))
     return np.stack([np.asarray(Image.open(file), float) for file in files])
 
@@ -36,11 +36,11 @@ def frames(folder: Path) -> NDArray[np.float64]:
         "--steps 2 --scheduler dpm++ --offload sequential",
     ],
 )
-def test_videos_are_those_of_the_cpu(place: Path, words: str) -> None:
+def test_gpu_videos_match_cpu_videos(place: Path, words: str) -> None:
     shared = ("generate", "--prompts", "three.csv", "--model", "model", "--format", "png")
     shared += ("--dtype", "float32", *words.split())
-    made = run(place, *shared, "--out", "gpu", command=ON_GPU)
-    assert made.returncode == 0, made.stderr
+    result = run(place, *shared, "--out", "gpu", command=ON_GPU)
+    assert result.returncode == 0, result.stderr
     on_cpu = ("--out", "cpu", "--device", "cpu", "--offload", "none")
     assert in_process.run(place, *shared, *on_cpu).returncode == 0
     assert np.abs(frames(place / "gpu") - frames(place / "cpu")).max() <= 1
@@ -53,7 +53,7 @@ LARGER = AUTOENCODER["model"] | {
     "up_block_types": ["UpDecoderBlock2D"] * 4,
     "block_out_channels": [8] * 4,
 }
-TRAININGS: dict[str, dict[str, Any]] = {
+TRAINING_RUNS: dict[str, dict[str, Any]] = {
     "autoencoder": AUTOENCODER,
     "student": {
         "task": "student", "teacher": "autoencoder/final", "train": "decoder", "resolution": 64,
@@ -70,16 +70,17 @@ TRAININGS: dict[str, dict[str, Any]] = {
         "text_motion_weight": 0, "regularization_weight": 0,
     },
 }  # fmt: skip
-"""Each task and each kind of denoiser. They start from the models before them, so that their losses
-depend on what those learned."""
+"""One run per task and UNet variant. Later runs start from the models of earlier ones, so their
+losses also reflect the earlier weight updates.
+"""
 COMMANDS = """
 import json, sys
 from pathlib import Path
 from fake_gpu import install
 install()
 from demo_t2v.training.data import chunks
-from helpers import in_process, stages  # whose tokenizer learns from fewer captions
-chunks.CHUNK = 5  # as `small_chunks`
+from helpers import in_process, stages  # `stages` trains its tokenizer on fewer captions
+chunks.CHUNK = 5  # same as the `small_chunks` fixture
 for words in json.loads(sys.argv[1]):
     done = in_process.run(Path(), *words)
     print(done.stderr, flush=True)
@@ -89,10 +90,10 @@ for words in json.loads(sys.argv[1]):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_chunks")
-def test_trainings_have_the_losses_of_the_cpu(tmp_path: Path) -> None:
-    """Those on the GPU share a process, which takes long to start."""
+def test_gpu_training_losses_match_cpu_losses(tmp_path: Path) -> None:
+    """All GPU runs share one process, because it is slow to start."""
     commands = []
-    for name, stage in TRAININGS.items():
+    for name, stage in TRAINING_RUNS.items():
         steps = {"num_steps": 1, "batch_size": 2, "lr": 1e-3, "warmup_steps": 0}
         config = SHARED | stage | steps | {"log_dir": name, "tensorboard": None}
         (tmp_path / f"{name}.yaml").write_text(safe_dump(config))
@@ -126,7 +127,9 @@ def test_trainings_have_the_losses_of_the_cpu(tmp_path: Path) -> None:
     ("pipeline", "components"),
     [(WanMotionPipeline, wan_components), (LTXMotionPipeline, ltx_components)],
 )
-def test_other_models_run(tmp_path: Path, pipeline: Any, components: Any, offload: str) -> None:
+def test_third_party_backbones_run_on_the_gpu(
+    tmp_path: Path, pipeline: Any, components: Any, offload: str
+) -> None:
     pipeline(**components()).save_pretrained(tmp_path / "model")
     size = ("--frames", 17, "--height", 32, "--width", 32, "--steps", 1, "--format", "png")
     motions = ("--motion", "0:rises", "--motion", "9:falls", "--offload", offload)
@@ -136,7 +139,7 @@ def test_other_models_run(tmp_path: Path, pipeline: Any, components: Any, offloa
 
 
 def counted(case: str) -> list[dict[str, int]]:
-    """The rows of `scripts/gpu/memory.py`, in bytes."""
+    """Run `scripts/gpu/memory.py` and return its rows, with sizes in bytes."""
     command = [PYTHON, f"{ROOT}/scripts/gpu/memory.py", "--json", case]
     done = subprocess.run(
         command, env=ENVIRONMENT, capture_output=True, text=True, timeout=TIMEOUT, check=False
@@ -149,12 +152,12 @@ def counted(case: str) -> list[dict[str, int]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("model", ["DEMO", "Wan 2.1 1.3B", "Wan 2.1 14B", "LTX-Video"])
-def test_plans_have_what_is_counted_and_at_most_a_third_more(model: str) -> None:
+def test_memory_plan_exceeds_the_simulated_peak_by_at_most_a_third(model: str) -> None:
     for row in counted(model):
         assert row["counted"] <= row["planned"] <= 4 / 3 * row["counted"], row
 
 
 @pytest.mark.slow
-def test_the_settings_of_an_adapter_leave_room_for_kernels_and_fragments() -> None:
+def test_lora_config_leaves_room_for_kernels_and_fragmentation() -> None:
     for row in counted("training"):
         assert OVERHEAD["gpu"] * row["counted"] + RESERVE["gpu"] < row["planned"], row

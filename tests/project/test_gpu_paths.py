@@ -1,4 +1,4 @@
-"""What a GPU would meet first, shown on a CPU: limits of its kernels, its errors, its memory."""
+"""CPU tests for GPU-specific code paths: kernel limits, CUDA errors and memory management."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def generate(place: Path, *more: object) -> subprocess.CompletedProcess[str]:
 @pytest.mark.parametrize(
     ("more", "parts"), [(0, []), (1, [1]), (SEQUENCES_AT_ONCE + 1, [SEQUENCES_AT_ONCE, 1])]
 )
-def test_a_large_batch_of_attention_is_computed_in_parts(
+def test_large_attention_batch_is_split_into_chunks(
     monkeypatch: pytest.MonkeyPatch, more: int, parts: list[int]
 ) -> None:
     sizes: list[int] = []
@@ -53,13 +53,13 @@ def test_a_large_batch_of_attention_is_computed_in_parts(
         (torch.AcceleratorError, "CUDA error: an illegal memory access was encountered", 0),
     ],
 )
-def test_an_error_that_a_device_survives_halves_the_batch(
+def test_recoverable_device_error_halves_the_batch(
     place: Path, monkeypatch: pytest.MonkeyPatch, kind: type[Exception], text: str, made: int
 ) -> None:
     forward = DemoUNet.forward
 
     def limited(self: DemoUNet, sample: Tensor, *more: Any, **options: Any) -> Any:
-        if len(sample) > 2:  # one video, with and without its prompt
+        if len(sample) > 2:  # one video with CFG
             raise kind(text)
         return forward(self, sample, *more, **options)
 
@@ -69,7 +69,7 @@ def test_an_error_that_a_device_survives_halves_the_batch(
     assert done.returncode == (0 if made else 1)
 
 
-def test_weights_are_sharded_before_they_go_to_the_device(
+def test_weights_are_sharded_before_moving_to_the_device(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     order: list[str] = []
@@ -89,15 +89,17 @@ def test_weights_are_sharded_before_they_go_to_the_device(
 @pytest.mark.parametrize(
     "options", [{"offload_type": "leaf_level"}, {"num_blocks_per_group": 1}], ids=["layer", "block"]
 )
-def test_group_offloading(tiny_folder: Path, options: dict[str, Any]) -> None:
+def test_group_offloading_does_not_change_the_output(
+    tiny_folder: Path, options: dict[str, Any]
+) -> None:
     expected = latents_of(load_saved(tiny_folder))
     pipeline = load_saved(tiny_folder)
     pipeline.enable_group_offload(torch.device("cpu"), **options)
     assert torch.equal(latents_of(pipeline), expected)
 
 
-def test_processes_wait_for_long_previews(tmp_path: Path) -> None:
-    """NCCL gives up after ten minutes by default, gloo after thirty."""
+def test_collective_timeout_allows_for_long_previews(tmp_path: Path) -> None:
+    """The default timeout is 10 minutes for NCCL and 30 minutes for Gloo."""
     program = """if True:
         import json, sys, torch
         from pathlib import Path
@@ -122,6 +124,6 @@ def test_processes_wait_for_long_previews(tmp_path: Path) -> None:
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    waits = [json.loads(line) for line in done.stdout.splitlines()]
-    assert len(waits) == 2
-    assert min(waits) >= 12 * 3600
+    timeouts = [json.loads(line) for line in done.stdout.splitlines()]
+    assert len(timeouts) == 2
+    assert min(timeouts) >= 12 * 3600
