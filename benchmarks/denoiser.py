@@ -1,16 +1,17 @@
-"""Measures one forward pass of the denoiser against that of diffusers' network.
+"""Benchmark one forward pass of `DemoUNet` against the equivalent diffusers UNet.
 
-    python benchmarks/denoiser.py --rounds 2                    published size, 256x256, 16 frames
+    python benchmarks/denoiser.py --rounds 2                    official size, 256x256, 16 frames
     python benchmarks/denoiser.py --dtype bfloat16 --json denoiser.json
-    python benchmarks/denoiser.py --widths 320 640 --side 16    its first two levels, smaller
+    python benchmarks/denoiser.py --widths 320 640 --side 16    first two levels, smaller latents
 
-Variants, in turn, in one process, with random weights:
-- demo: our network;
-- base: our network without motion transformers, as diffusers' one;
-- diffusers base: diffusers' UNet3DConditionModel, ModelScopeT2V's base network.
+These variants run alternately in one process, with random weights:
 
-FLOPs are counted. Seconds per FLOP are compared, round by round. With `--profile` the operators
-that take most of the first variant's time are listed, with copies, by their share of it.
+- demo: `DemoUNet`.
+- base: `DemoUNet` without motion transformers, which matches the diffusers architecture.
+- diffusers base: `UNet3DConditionModel`, the diffusers implementation of ModelScopeT2V.
+
+The variants are compared round by round in seconds per FLOP. `--profile` also reports the fraction
+of the first variant's time spent in its slowest operators and in copies.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ from demo_t2v.models.unet import DemoUNet
 TOKENS, STATE_WIDTH = 77, 1024
 POOL = 1 << 26
 LARGEST = 8
-"""Operators of a profile that are listed."""
+"""Number of operators listed in a profile."""
 COPIES = "aten::copy_"
 
 
@@ -64,7 +65,7 @@ def make_theirs(args: argparse.Namespace) -> UNet3DConditionModel:
 
 
 def fill(network: nn.Module, pool: Tensor) -> None:
-    """Give a network of the meta device random weights: slices of one tensor, to save memory."""
+    """Fill a meta-device model with random weights, sliced from one tensor to save memory."""
     offset = 0
     for module in network.modules():
         for name, weight in list(module.named_parameters(recurse=False)):
@@ -76,7 +77,7 @@ def fill(network: nn.Module, pool: Tensor) -> None:
 def forward(
     network: nn.Module, args: argparse.Namespace, device: str, dtype: torch.dtype
 ) -> Variant:
-    """A forward pass of one sample; our network reads the states of two texts."""
+    """Build a function that runs one forward pass on a single sample."""
     sample = torch.randn(1, 4, args.frames, args.side, args.side, device=device, dtype=dtype)
     states = torch.randn(1, TOKENS, STATE_WIDTH, device=device, dtype=dtype)
     timestep = torch.tensor([500], device=device)
@@ -106,14 +107,14 @@ def measure(args: argparse.Namespace) -> dict[str, Any]:
 
 
 def profile_shares(run: Variant, device: str) -> dict[str, float]:
-    """The share of the time that the largest operators take on `device`, and that of copies."""
-    own = "self_cpu_time_total" if device == "cpu" else "self_device_time_total"
+    """Return the fraction of time spent in the slowest operators and in copies."""
+    time_attribute = "self_cpu_time_total" if device == "cpu" else "self_device_time_total"
     with profile() as profiled:
         run()
     times = {
-        each.key: float(getattr(each, own))
-        for each in profiled.key_averages()
-        if each.device_type == DeviceType.CPU  # operators; the others are their kernels
+        event.key: float(getattr(event, time_attribute))
+        for event in profiled.key_averages()
+        if event.device_type == DeviceType.CPU  # operators, as opposed to their kernels
     }
     largest = sorted(times, key=lambda name: -times[name])[:LARGEST]
     total = sum(times.values())
@@ -123,15 +124,15 @@ def profile_shares(run: Variant, device: str) -> dict[str, float]:
 def report(
     results: dict[str, Measurement], flops: dict[str, int], rates: tuple[float, float]
 ) -> dict[str, Any]:
-    figures = {}
+    summary = {}
     peer = "diffusers base" if "diffusers base" in flops else next(iter(flops))
     for name, count in flops.items():
         spread = results[name].spread
-        by_peer = ratio(results[name], results[peer], flops[peer] / count)
-        figures[name] = {
+        relative = ratio(results[name], results[peer], flops[peer] / count)
+        summary[name] = {
             "seconds": asdict(spread),
             "tflop": round(count / 1e12, 4),
-            "ratio_of_seconds_per_flop": asdict(by_peer),
+            "ratio_of_seconds_per_flop": asdict(relative),
             "share_of_ceiling": round(count / spread.median / rates[0], 3),
             "peak_mib": round(results[name].peak_bytes / 2**20),
         }
@@ -139,7 +140,7 @@ def report(
         "ceiling_gflop_per_second": round(rates[0] / 1e9, 1),
         "ceiling_copy_gb_per_second": round(rates[1] / 1e9, 1),
         "compared_with": peer,
-        "variants": figures,
+        "variants": summary,
     }
 
 
@@ -150,16 +151,16 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
     parser.add_argument("--widths", type=int, nargs="+", default=[320, 640, 1280, 1280])
-    parser.add_argument("--layers", type=int, default=2, help="layers of a block")
-    parser.add_argument("--side", type=int, default=32, help="side of the latents")
+    parser.add_argument("--layers", type=int, default=2, help="layers per block")
+    parser.add_argument("--side", type=int, default=32, help="latent height and width")
     parser.add_argument("--frames", type=int, default=16)
     parser.add_argument("--dtype", default="float32", choices=["float32", "bfloat16", "float16"])
     parser.add_argument("--device", default="cuda" if cuda else "cpu")
     parser.add_argument("--variants", nargs="+", help="default: all")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--warm-up", type=int, default=1, help="rounds that do not count")
-    parser.add_argument("--profile", action="store_true", help="list the largest operators")
-    parser.add_argument("--json", type=Path, help="file for all figures")
+    parser.add_argument("--warm-up", type=int, default=1, help="number of untimed rounds")
+    parser.add_argument("--profile", action="store_true", help="list the slowest operators")
+    parser.add_argument("--json", type=Path, help="also write the results to this file")
     args = parser.parse_args()
     publish(measure(args), args, args.device, args.json)
 

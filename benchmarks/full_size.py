@@ -1,11 +1,11 @@
-"""Measures time and memory of a video at the published size.
+"""Measure the time and memory needed to generate a video with the full-size DEMO model.
 
     python benchmarks/full_size.py                            # random weights
-    python benchmarks/full_size.py --model Ryan-PR/DEMO       # published weights
+    python benchmarks/full_size.py --model Ryan-PR/DEMO       # official weights
     python benchmarks/full_size.py --dtype bfloat16 --compile
     python benchmarks/full_size.py --max-memory 8GB
 
-256x256, guidance 9. One run, on a GPU after some warm-up steps.
+The benchmark times one run at 256x256 with a guidance scale of 9. On a GPU, it warms up first.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ TEXT = CLIPTextConfig(
 
 
 def save_random(network: Any, seed: int, folder: Path) -> None:
-    """Save a network of the meta device with random weights in half precision."""
+    """Save a meta-device model with random half-precision weights."""
     rng = torch.Generator().manual_seed(seed)
     pool = torch.randn(1 << 22, generator=rng)
     network.to_empty(device="cpu")
@@ -54,13 +54,13 @@ def save_random(network: Any, seed: int, folder: Path) -> None:
         weight.data = values.reshape(weight.shape) * (width**-0.5 if weight.ndim > 1 else 0.02)
         if weight.ndim == 1:
             weight.data += 1
-    if not isinstance(network, ModelMixin):  # transformers' buffers have no values either
+    if not isinstance(network, ModelMixin):  # transformers buffers are uninitialized too
         network.embeddings.position_ids = torch.arange(77)[None]
     network.save_pretrained(folder)
 
 
 def make_model(folder: Path) -> None:
-    """Save a pipeline of the published sizes."""
+    """Save a pipeline with the official architecture and random weights."""
     with torch.device("meta"), torch.no_grad():
         networks = {
             "unet": DemoUNet(),
@@ -78,7 +78,7 @@ def make_model(folder: Path) -> None:
 
 def measure(model: str, args: argparse.Namespace) -> dict[str, Any]:
     resolved = resolve(model)
-    given = InferenceConfig(
+    requested = InferenceConfig(
         model=model,
         dtype=args.dtype,
         offload=args.offload,
@@ -89,17 +89,17 @@ def measure(model: str, args: argparse.Namespace) -> dict[str, Any]:
         num_frames=args.frames,
         num_inference_steps=args.steps,
     )
-    config = resolved.complete(given)
+    config = resolved.complete(requested)
     plan, note = plan_for(resolved, config, args.batch)
     jobs = make_jobs([("1", "a dog runs over a beach")], args.batch, 0)
     runner = Runner.load(resolved, config, plan, jobs)
     cuda = torch.cuda.is_available()
-    figures: dict[str, Any] = {"plan": note} if note else {}
-    if args.warm_up:  # the first steps select algorithms, or compile
+    results: dict[str, Any] = {"plan": note} if note else {}
+    if args.warm_up:  # the first steps autotune or compile kernels
         started = time.perf_counter()
         short = runner.config.model_copy(update={"num_inference_steps": args.warm_up})
         replace(runner, config=short).denoise(jobs)
-        figures["seconds_to_warm_up"] = since(started)
+        results["seconds_to_warm_up"] = since(started)
     times: list[float] = []
     started = time.perf_counter()
     done = runner.denoise(jobs, lambda _: times.append(since(started)))
@@ -107,11 +107,11 @@ def measure(model: str, args: argparse.Namespace) -> dict[str, Any]:
     seconds = since(started)
     steps = [b - a for a, b in pairwise([0.0, *times])]
     peak = peak_memory(torch.device("cuda" if cuda else "cpu"))
-    if cuda:  # memory of the driver and the allocator as well
+    if cuda:  # include driver and allocator overhead
         free, total = torch.cuda.mem_get_info()
-        figures["reserved_gib"] = round(torch.cuda.max_memory_reserved() / 2**30, 2)
-        figures["used_of_the_device_gib"] = round((total - free) / 2**30, 2)
-    return figures | {
+        results["reserved_gib"] = round(torch.cuda.max_memory_reserved() / 2**30, 2)
+        results["used_of_the_device_gib"] = round((total - free) / 2**30, 2)
+    return results | {
         "seconds": round(seconds, 3),
         "median_seconds_a_step": round(statistics.median(steps), 4),
         "seconds_a_step": [round(step, 4) for step in steps],
@@ -124,7 +124,7 @@ def measure(model: str, args: argparse.Namespace) -> dict[str, Any]:
 
 
 def since(started: float) -> float:
-    """Seconds until the GPU has finished all submitted work."""
+    """Wait for pending GPU work and return the seconds elapsed since `started`."""
     synchronize()
     return time.perf_counter() - started
 
@@ -134,19 +134,19 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("--model", help="default: the published sizes, random weights")
-    parser.add_argument("--make", type=Path, help="only save that default as a new folder")
+    parser.add_argument("--model", help="default: a full-size model with random weights")
+    parser.add_argument("--make", type=Path, help="save the random model to this folder and exit")
     steps, warm_up = (50, 3) if cuda else (2, 0)
     parser.add_argument("--steps", type=int, default=steps, help=f"default: {steps}")
     parser.add_argument("--warm-up", type=int, default=warm_up, help=f"default: {warm_up} steps")
     parser.add_argument("--batch", type=int, default=1)
-    parser.add_argument("--frames", type=int, default=16, help="of a video; more take windows")
-    parser.add_argument("--decode", type=int, default=1, help="frames decoded at once")
+    parser.add_argument("--frames", type=int, default=16, help="video length; over 16 uses windows")
+    parser.add_argument("--decode", type=int, default=1, help="frames to decode at a time")
     parser.add_argument("--dtype", default="auto")
     parser.add_argument("--offload", default="none")
-    parser.add_argument("--max-memory", help="such as 8GB")
-    parser.add_argument("--compile", action="store_true", help="the blocks of the denoiser")
-    parser.add_argument("--out", type=Path, help="a file for all figures, as JSON")
+    parser.add_argument("memory budget, such as 8GB", help="such as 8GB")
+    parser.add_argument("--compile", action="store_true", help="compile the UNet blocks")
+    parser.add_argument("--out", type=Path, help="also write the results to this JSON file")
     args = parser.parse_args()
     if args.make is not None:
         make_model(args.make)
@@ -154,8 +154,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         if args.model is None:
             make_model(Path(folder))
-        figures = measure(args.model or folder, args)
-    publish(figures, args, "cuda" if cuda else "cpu", args.out)
+        results = measure(args.model or folder, args)
+    publish(results, args, "cuda" if cuda else "cpu", args.out)
 
 
 if __name__ == "__main__":

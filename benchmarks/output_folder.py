@@ -1,9 +1,10 @@
-"""Seconds and memory of finding videos in output folders that have many.
+"""Measure the time and memory needed to look up videos in a large output folder.
 
     python benchmarks/output_folder.py --videos 1000 10000 100000
 
-*One new video* is found to be missing, written, and recorded. *All* are found to be there, which
-reads each file. A process measures each of them.
+The "one new video" case detects that a video is missing, writes it and records it in the manifest.
+The "all" case verifies that every video exists, which reads each file. Each case runs in a separate
+process.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ NEW = Job("new", "a new frog", 0, 5)
 
 
 def fill(path: Path, jobs: list[Job]) -> None:
-    """Write a copy of one video for each job, and the manifest."""
+    """Write the manifest and one copy of the same video for each job."""
     folder = OutputFolder(path, "sprites", SETTINGS)
     entry = folder.write(NEW, FRAMES, 1.0, "cpu")
     content = (path / entry["file"]).read_bytes()
@@ -43,8 +44,8 @@ def fill(path: Path, jobs: list[Job]) -> None:
 
 
 def measure(path: Path, jobs: list[Job]) -> tuple[float, float]:
-    """Seconds, and MB above the memory before, of one new video or of `jobs` that are there."""
-    with tempfile.TemporaryDirectory() as other:  # so that FFmpeg is loaded
+    """Return the seconds and extra MB needed to verify `jobs`, or to add a video if it is empty."""
+    with tempfile.TemporaryDirectory() as other:  # load FFmpeg before timing
         OutputFolder(Path(other), "sprites", SETTINGS).save(NEW, FRAMES, 1.0)
     memory, start = getrusage(RUSAGE_SELF).ru_maxrss, time.perf_counter()
     folder = OutputFolder(path, "sprites", SETTINGS)
@@ -56,28 +57,28 @@ def measure(path: Path, jobs: list[Job]) -> tuple[float, float]:
         folder.with_settings(dtype="float32").save(NEW, FRAMES, 1.0)
         assert folder.file(NEW).exists()
     seconds = time.perf_counter() - start
-    return seconds, (getrusage(RUSAGE_SELF).ru_maxrss - memory) / 1000  # Linux counts in kB
+    return seconds, (getrusage(RUSAGE_SELF).ru_maxrss - memory) / 1000  # Linux reports kB
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--videos", type=int, nargs="+", default=[1000, 10_000, 100_000])
-    parser.add_argument("--folder", type=Path, help=argparse.SUPPRESS)  # of a measuring process
+    parser.add_argument("--folder", type=Path, help=argparse.SUPPRESS)  # set for the child process
     parser.add_argument("--all", action="store_true", help=argparse.SUPPRESS)
-    given = parser.parse_args()
-    for count in given.videos:
+    args = parser.parse_args()
+    for count in args.videos:
         rows = [(str(n), f"frog number {n} jumps over a stone") for n in range(count)]
         jobs = make_jobs(rows, 1, 0)
-        if given.folder:
-            seconds, memory = measure(given.folder, jobs if given.all else [])
+        if args.folder:
+            seconds, memory = measure(args.folder, jobs if args.all else [])
             print(f"{seconds:.2f} s, {memory:.0f} MB")
             continue
         with tempfile.TemporaryDirectory() as folder:
             fill(Path(folder), jobs)
-            own = [sys.executable, __file__, "--videos", str(count), "--folder", folder]
+            command = [sys.executable, __file__, "--videos", str(count), "--folder", folder]
             for name, options in (("all", ["--all"]), ("one new video", [])):
                 print(f"{count} videos, {name}: ", end="", flush=True)
-                subprocess.run([*own, *options], check=True)
+                subprocess.run([*command, *options], check=True)
 
 
 if __name__ == "__main__":

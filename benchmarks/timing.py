@@ -1,8 +1,8 @@
-"""What the benchmarks of speed share: timing in turn, peak memory, FLOPs, ceiling, versions.
+"""Shared benchmark utilities: interleaved timing, peak memory, FLOP counts and machine info.
 
-`in_turn({"ours": ours, "theirs": theirs, **ceiling.variants}, rounds=5)` measures each variant,
-`ratio(results["ours"], results["theirs"])` is the median and the range of the rounds' ratios, and
-`ceiling.rates(results)` the FLOP/s and bytes/s that the machine reaches in the same run.
+`in_turn({"ours": ours, "theirs": theirs, **ceiling.variants}, rounds=5)` times each variant.
+`ratio(results["ours"], results["theirs"])` then gives the median and range of the per-round ratios,
+and `ceiling.rates(results)` gives the machine's peak FLOP/s and bytes/s from the same run.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ MATRIX_PRODUCT, COPY = "matrix product", "copy"
 
 @dataclass(frozen=True)
 class Spread:
-    """The median of some figures, the lowest and the highest."""
+    """The median, minimum and maximum of a set of measurements."""
 
     median: float
     low: float
@@ -48,7 +48,7 @@ class Spread:
 
 @dataclass(frozen=True)
 class Measurement:
-    """The seconds of each round of one variant, and its peak memory above the memory before it."""
+    """A variant's time per round, in seconds, and its peak memory above the baseline."""
 
     seconds: tuple[float, ...]
     peak_bytes: int
@@ -61,9 +61,9 @@ class Measurement:
 def in_turn(
     variants: Mapping[str, Variant], rounds: int, warm_up: int = 1, device: str = "cpu"
 ) -> dict[str, Measurement]:
-    """Run the variants one after another, `rounds` times (A B A B), after `warm_up` rounds.
+    """Time the variants in alternation (A B A B) for `rounds` rounds, after `warm_up` rounds.
 
-    The peak memory is that of `device`, the highest of all rounds.
+    Peak memory is measured on `device` and is the maximum over all rounds.
     """
     peaks = dict.fromkeys(variants, 0)
     seconds: dict[str, list[float]] = {name: [] for name in variants}
@@ -74,25 +74,25 @@ def in_turn(
             started = time.perf_counter()
             run()
             synchronize()
-            took = time.perf_counter() - started
+            elapsed = time.perf_counter() - started
             peaks[name] = max(peaks[name], peak_memory(torch.device(device)) - before)
             if number >= warm_up:
-                seconds[name].append(took)
+                seconds[name].append(elapsed)
     return {name: Measurement(tuple(seconds[name]), peaks[name]) for name in variants}
 
 
 def ratio(one: Measurement, other: Measurement, scale: float = 1.0) -> Spread:
-    """`scale` times the seconds of one variant, divided by those of another, round by round."""
+    """Summarize the per-round time ratios of two variants, multiplied by `scale`."""
     return Spread.of([scale * a / b for a, b in zip(one.seconds, other.seconds, strict=True)])
 
 
 def count_flops(run: Variant) -> int:
-    """FLOPs of matrix products, convolutions and attention; a product and a sum are two."""
+    """Count the FLOPs of matmuls, convolutions and attention, with a multiply-add as two."""
 
     def attention(query: Any, key: Any, value: Any, *_: object, **__: object) -> int:
         return sdpa_flop_count(query, key, value)
 
-    # torch's counter leaves out the operator that attention takes on a CPU.
+    # PyTorch's counter does not cover the CPU attention operator.
     formulas = {torch.ops.aten._scaled_dot_product_flash_attention_for_cpu: attention}
     with FlopCounterMode(display=False, custom_mapping=formulas) as counter:
         run()
@@ -100,9 +100,9 @@ def count_flops(run: Variant) -> int:
 
 
 class Ceiling:
-    """What the machine reaches: a large matrix product, and a copy within memory.
+    """Measures the machine's peak throughput with a large matmul and a memory copy.
 
-    `variants` belong into the same `in_turn` as what is compared with them.
+    Pass `variants` to the same `in_turn` call as the code under comparison.
     """
 
     def __init__(self, dtype: torch.dtype, device: str = "cpu") -> None:
@@ -112,20 +112,20 @@ class Ceiling:
         rows = torch.randn(side, side, device=device, dtype=dtype)
         source = torch.zeros(1 << 28, dtype=torch.uint8, device=device)
         target = torch.ones_like(source)
-        self.bytes = 2 * source.numel()  # read and written
+        self.bytes = 2 * source.numel()  # one read and one write
         self.variants: dict[str, Variant] = {
-            MATRIX_PRODUCT: lambda: layer(rows),  # by the fastest library, as in the denoiser
+            MATRIX_PRODUCT: lambda: layer(rows),  # uses the same fast path as the UNet
             COPY: lambda: target.copy_(source),
         }
 
     def rates(self, results: Mapping[str, Measurement]) -> tuple[float, float]:
-        """FLOP/s and bytes/s of the fastest round."""
+        """Return the FLOP/s and bytes/s of the fastest round."""
         product, copy = (min(results[name].seconds) for name in (MATRIX_PRODUCT, COPY))
         return self.flops / product, self.bytes / copy
 
 
 def environment(device: str = "cpu") -> dict[str, Any]:
-    """Device, threads and versions of a run."""
+    """Describe the device, thread count and library versions."""
     return {
         "device": torch.cuda.get_device_name(device) if _is_cuda(device) else _cpu_name(),
         "threads": torch.get_num_threads(),
@@ -139,9 +139,9 @@ def environment(device: str = "cpu") -> dict[str, Any]:
 def publish(
     figures: Mapping[str, Any], arguments: argparse.Namespace, device: str, file: Path | None
 ) -> None:
-    """Print the figures as JSON, with what they depend on; write them to a file if one is given."""
-    tree = environment(device) | {"arguments": vars(arguments)} | figures
-    text = json.dumps(tree, indent=1, default=str)
+    """Print the results with their environment as JSON, and also write them to `file` if given."""
+    report = environment(device) | {"arguments": vars(arguments)} | figures
+    text = json.dumps(report, indent=1, default=str)
     Console().print_json(text)
     if file is not None:
         file.write_text(f"{text}\n", encoding="utf-8")
@@ -165,9 +165,9 @@ def _cpu_name() -> str:
 
 
 def _reset_peak(device: str) -> int:
-    """Start a new measurement of the peak; returns the bytes in use."""
+    """Reset the peak memory counter and return the bytes currently in use."""
     if _is_cuda(device):
         torch.cuda.reset_peak_memory_stats(device)
-    else:  # Linux: the peak becomes the present memory
+    else:  # on Linux, this resets the peak RSS to the current RSS
         Path("/proc/self/clear_refs").write_text("5")
     return peak_memory(torch.device(device))

@@ -1,6 +1,6 @@
-"""Fixtures that several tests share: fixed seeds, one torch thread, small random networks.
+"""Shared fixtures: fixed seeds, single-threaded torch and tiny random models.
 
-Fixtures import what they use: the process that distributes the tests starts without it.
+Fixtures import their dependencies lazily so that the xdist controller starts quickly.
 """
 
 from __future__ import annotations
@@ -20,26 +20,27 @@ from helpers import fork_server
 if TYPE_CHECKING:
     from demo_t2v.pipeline import DemoPipeline
 
-# Without a deadline: no test depends on the time that an example takes.
+# Disable deadlines, because no test depends on how long an example takes.
 hypothesis.settings.register_profile("fixed", derandomize=True, deadline=None)
 hypothesis.settings.load_profile("fixed")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Make the folder of the fork server, which all test processes share, as they do the cores."""
-    os.environ.setdefault("OMP_NUM_THREADS", "1")  # before NumPy and torch are imported
-    os.environ["GRADIO_ANALYTICS_ENABLED"] = "False"  # else pages ask another host
+    """Set up the environment and the fork server folder that all test processes share."""
+    os.environ.setdefault("OMP_NUM_THREADS", "1")  # must precede the NumPy and torch imports
+    os.environ["GRADIO_ANALYTICS_ENABLED"] = "False"  # keep Gradio off the network
     if "FORK_SERVER" not in os.environ:
         folder = tempfile.TemporaryDirectory(prefix="fork-server-")
         config.add_cleanup(folder.cleanup)
         os.environ["FORK_SERVER"] = folder.name
-        os.environ["HF_MODULES_CACHE"] = f"{folder.name}/modules"  # a home may be read-only
+        os.environ["HF_MODULES_CACHE"] = f"{folder.name}/modules"  # $HOME may be read-only
         fork_server.write_commands(Path(folder.name))
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run the tests of a file in one process, for their fixtures, but each slow one apart and
-    first, so that none is left for a single core at the end.
+    """Group tests by file so that they share fixtures, and schedule slow tests first.
+
+    Slow tests are not grouped, so that they do not pile up on one core at the end of the run.
     """
     for item in items:
         if "slow" not in item.keywords:
@@ -56,17 +57,17 @@ def _one_thread() -> None:
 
 @pytest.fixture(autouse=True)
 def _fixed_seed(_one_thread: None) -> Iterator[None]:
-    """Networks that a test makes have the same random weights in every run."""
+    """Seed torch so that randomly initialized models are the same in every run."""
     import torch
 
     torch.manual_seed(0)
     yield
-    torch.set_num_threads(1)  # the test may have set another number, as trainings do
+    torch.set_num_threads(1)  # training runs may change the thread count
 
 
 @pytest.fixture
 def forks() -> Iterator[None]:
-    """Processes that the test forks do not finalize the garbage of the tests before."""
+    """Prevent forked processes from finalizing garbage left by earlier tests."""
     gc.freeze()
     yield
     gc.unfreeze()
@@ -74,7 +75,7 @@ def forks() -> Iterator[None]:
 
 @pytest.fixture(scope="module")
 def small_chunks() -> Iterator[None]:
-    """Sets of files of five encoded clips."""
+    """Limit feature cache chunks to five clips."""
     from demo_t2v.training.data import chunks
 
     with pytest.MonkeyPatch.context() as patch:
@@ -84,7 +85,7 @@ def small_chunks() -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def world(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """What the data sets of `kinds` need."""
+    """A folder with the models and data used by `helpers.datasets`."""
     from helpers.datasets import make_world
 
     return make_world(tmp_path_factory.mktemp("world"))
@@ -92,7 +93,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="session")
 def stages(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """All four stages in order, of small chunks; the folder has a run for each."""
+    """A folder with a completed run for each of the four training stages."""
     from demo_t2v.training.data import chunks
     from helpers.stages import AUTOENCODER, CLIP, DENOISER, load, run
 
@@ -109,7 +110,7 @@ def stages(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="session")
 def tiny_pipeline() -> DemoPipeline:
-    """A whole pipeline of random weights: 4 frames of 32x32 pixels."""
+    """A complete pipeline with random weights that generates 4 frames at 32x32."""
     from helpers.tiny_pipeline import make_tiny_pipeline
 
     return make_tiny_pipeline()
@@ -117,7 +118,7 @@ def tiny_pipeline() -> DemoPipeline:
 
 @pytest.fixture(scope="session")
 def tiny_folder(tiny_pipeline: DemoPipeline, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The same pipeline, saved."""
+    """The folder of the saved `tiny_pipeline`."""
     folder = tmp_path_factory.mktemp("tiny") / "model"
     tiny_pipeline.save_pretrained(folder)
     return folder
@@ -125,7 +126,7 @@ def tiny_folder(tiny_pipeline: DemoPipeline, tmp_path_factory: pytest.TempPathFa
 
 @pytest.fixture
 def place(tmp_path: Path, tiny_folder: Path) -> Path:
-    """A folder with that model as `model`, and three prompts in `three.csv`."""
+    """A working directory with the test model in `model` and three prompts in `three.csv`."""
     (tmp_path / "model").symlink_to(tiny_folder)
     (tmp_path / "three.csv").write_text("prompt\na car falls\na fish falls\na pear falls\n")
     return tmp_path

@@ -1,23 +1,23 @@
-"""Compare text encoders on equal networks: one that learns from clips, or DEMO's two.
+"""Compare a single text encoder with DEMO's two encoders on otherwise identical models.
 
     python scripts/docs/compare_encoders.py --device cuda
     python scripts/docs/compare_encoders.py --out runs/try --steps 4 --seeds 1
 
-A small network learns from nothing how 16 things go left, right, up and down. All networks have
-the same layers and take the same steps on the same clips. One text encoder learns from clips
-before, so that it tells motions apart; of things it says what the encoder of `sprites-base` does:
+Each variant trains a small UNet from scratch on 16 objects moving left, right, up or down, with the
+same architecture, steps and clips. First, a copy of the `sprites-base` text encoder is fine-tuned
+on clips so that it distinguishes motions while preserving its object embeddings. The variants are:
 
-- `one encoder`: all transformers read this encoder, which is trained on.
-- `two encoders`: only the motion transformers read it, and the content transformers read the frozen
-  encoder of `sprites-base`.
-- `two encoders, text-motion loss`: the same with this loss of the paper (arXiv 2410.24219, eq. 10).
-- `two encoders, all losses`: with the video-motion loss and the regularization, too.
+- `one encoder`: all transformers use the fine-tuned encoder, which continues to train.
+- `two encoders`: only the motion transformers use the fine-tuned encoder. The content transformers
+  use the frozen `sprites-base` encoder.
+- `two encoders, text-motion loss`: adds the paper's text-motion loss (arXiv 2410.24219, eq. 10).
+- `two encoders, all losses`: also adds the video-motion and regularization losses.
 
-The table has the mean over the seeds with a 95 % interval. `motion` and `thing` are the videos in
-which these are those of the prompt. For `other motion` and `same thing`, the motion prompt is the
-caption of another clip: its motion should come, and the thing of the prompt should stay. One in
-five pairs of thing and motion is never trained. The same command continues where an earlier one
-ended.
+The table reports the mean over seeds with a 95% confidence interval. `motion` and `thing` are the
+percentages of videos with the prompted motion and object. For `other motion` and `same thing`, the
+motion prompt is another clip's caption, so the video should show that caption's motion with the
+content prompt's object. One in five object-motion pairs is held out from training. Rerunning the
+command resumes an interrupted comparison.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ THINGS: Final = (
 MOTIONS: Final = ("left", "right", "up", "down")
 PLACE: Final = "in the sky"
 WORDINGS: Final = 5
-"""Captions of each pair of thing and motion."""
+"""Number of captions per object-motion pair."""
 NETWORK: Final = {
     "block_out_channels": [64],
     "attention": [True],
@@ -90,12 +90,12 @@ NETWORKS: Final[Mapping[str, Sequence[str]]] = {
     "two encoders, text-motion loss": ("text_motion_weight",),
     "two encoders, all losses": LOSSES,
 }
-"""Those of the LOSSES that have a weight of 0.1; the others have none."""
+"""The losses that each variant enables, with a weight of 0.1. The others are disabled."""
 FIGURES: Final = ("motion", "thing", "other motion", "same thing")
 
 
 class FewClips:
-    """The clips of all pairs that are trained. A motion always has the same path."""
+    """A dataset of all training pairs, with one fixed trajectory per motion."""
 
     def __init__(self, sampling: Sampling) -> None:
         self.sampling = sampling
@@ -106,7 +106,7 @@ class FewClips:
         return len(self.cases)
 
     def clip(self, index: int, seed: int) -> CaptionedClip:  # noqa: ARG002
-        """Clip `index`; `seed` is not used."""
+        """Render clip `index`. The seed is ignored."""
         thing, motion, wording = self.cases[index]
         path = trajectory(motion, "", np.random.default_rng(0), self.sampling.frames)
         frames = render(thing, PLACE, path, self.sampling.resolution)
@@ -114,8 +114,8 @@ class FewClips:
         return CaptionedClip(frames, words, f"{thing} {motion} {wording}")
 
 
-class EncoderOfClips(MotionEncoderTask):
-    """The training of the base's text encoder on clips. What it says of things stays the same."""
+class ClipTunedEncoderTask(MotionEncoderTask):
+    """Fine-tunes the base model's text encoder on clips while preserving its object embeddings."""
 
     def __init__(self, config: MotionEncoderTrainConfig) -> None:
         super().__init__(config)
@@ -123,44 +123,46 @@ class EncoderOfClips(MotionEncoderTask):
         self.encoder.load_state_dict(self.before.state_dict())
 
     def loss(self, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, dict[str, float]]:
-        """The squared errors of the predicted pixels and of the changed states."""
+        """Add the mean squared drift of the embeddings to the pixel prediction loss."""
         error, figures = super().loss(batch)
         states, before = (
-            penultimate_states(each, batch[0]) for each in (self.encoder, self.before)
+            penultimate_states(encoder, batch[0]) for encoder in (self.encoder, self.before)
         )
         return error + F.mse_loss(states, before), figures
 
 
-class OneEncoder(DenoiserTask):
-    """The training of a network with a single text encoder, for content and motion."""
+class SingleEncoderTask(DenoiserTask):
+    """Trains a UNet that uses a single text encoder for both content and motion."""
 
     def content_states(self, batch: DenoiserBatch) -> Tensor:
-        """The trained encoder's states (B, L, D) of the content prompts."""
+        """Encode the content prompts into (B, L, D) with the trainable encoder."""
         assert self.condition.motion_encoder is not None
         return penultimate_states(self.condition.motion_encoder, batch.content_ids)
 
     def pipeline(self) -> DemoPipeline:
-        """A pipeline that reads both prompts with the trained encoder."""
+        """Build a pipeline that uses the trained encoder for both prompts."""
         pipeline = super().pipeline()
         pipeline.register_modules(content_encoder=pipeline.motion_encoder)
         return pipeline
 
 
 def train_encoders(out: Path, steps: int) -> None:
-    """The encoder of clips, and the image tower that the regularization needs beside the base's."""
+    """Train the motion encoder, and the image encoder that the regularization loss needs."""
     keys = {"num_steps": steps, "batch_size": 64, "decay_steps": steps // 2, "threads": THREADS}
     if not (out / "motion-encoder" / "final").exists():
-        own = {"clip": BASE, "lr": 1e-3, "log_dir": out / "motion-encoder"}
-        config = find_models(load(AnyTrainConfig, CONFIGS / "motion-encoder.yaml", (), keys | own))
-        show("encoder of clips", train(EncoderOfClips(config), config))
+        overrides = {"clip": BASE, "lr": 1e-3, "log_dir": out / "motion-encoder"}
+        config = find_models(
+            load(AnyTrainConfig, CONFIGS / "motion-encoder.yaml", (), keys | overrides)
+        )
+        show("motion encoder", train(ClipTunedEncoderTask(config), config))
     if not (out / "clip" / "final").exists():
-        own = {"text": BASE, "log_dir": out / "clip"}
-        config = find_models(load(AnyTrainConfig, CONFIGS / "clip.yaml", (), keys | own))
-        show("image tower", train(make_task(config), config))
+        overrides = {"text": BASE, "log_dir": out / "clip"}
+        config = find_models(load(AnyTrainConfig, CONFIGS / "clip.yaml", (), keys | overrides))
+        show("image encoder", train(make_task(config), config))
 
 
 def train_network(name: str, seed: int, folder: Path, out: Path, steps: int) -> DemoPipeline:
-    """Train one network; returns its pipeline."""
+    """Train one variant and return its pipeline."""
     config = find_models(
         DenoiserTrainConfig(
             task="denoiser",
@@ -194,45 +196,47 @@ def train_network(name: str, seed: int, folder: Path, out: Path, steps: int) -> 
     )
     prepare(config)
     torch.manual_seed(seed)
-    task = (OneEncoder if name == "one encoder" else DenoiserTask)(config)
+    task = (SingleEncoderTask if name == "one encoder" else DenoiserTask)(config)
     show(f"{name}, seed {seed}", train(task, config))
     return task.pipeline()
 
 
 def show(name: str, lines: Iterable[Mapping[str, float]]) -> None:
-    """Print the log lines of a training."""
+    """Print the log records of a training run."""
     for line in lines:
         print(f"{name}: step {line['step']}, loss {line['loss']:.4f}", flush=True)
 
 
 def measure(pipeline: DemoPipeline) -> dict[str, float]:
-    """The percentages of right videos, by FIGURES."""
+    """Return the percentage of correct videos for each criterion in FIGURES."""
     pipeline.set_progress_bar_config(disable=True)
     cases = list(product(THINGS, MOTIONS))
     texts = [caption(*case, "", PLACE) for case in cases]
-    right = dict.fromkeys(FIGURES, 0)
-    shift = len(MOTIONS) + 1  # the next thing, with the next motion
+    correct = dict.fromkeys(FIGURES, 0)
+    shift = len(MOTIONS) + 1  # the next object and the next motion
     for number, (thing, motion) in enumerate(cases):
         other = (number + shift) % len(cases)
         seeds = [torch.Generator().manual_seed(number) for _ in range(2)]
         videos = pipeline(
             [texts[number]] * 2, motion_prompt=[texts[number], texts[other]], generator=seeds
         ).frames
-        own, swapped = (classify_video((video * 255).round().astype(np.uint8)) for video in videos)
-        found = (own.motion == motion, own.thing == thing)
+        plain, swapped = (
+            classify_video((video * 255).round().astype(np.uint8)) for video in videos
+        )
+        found = (plain.motion == motion, plain.thing == thing)
         found += (swapped.motion == cases[other][1], swapped.thing == thing)
-        for figure, is_right in zip(FIGURES, found, strict=True):
-            right[figure] += is_right
-    return {figure: 100 * count / len(cases) for figure, count in right.items()}
+        for figure, is_correct in zip(FIGURES, found, strict=True):
+            correct[figure] += is_correct
+    return {figure: 100 * count / len(cases) for figure, count in correct.items()}
 
 
 def mean_and_interval(values: Sequence[float]) -> str:
-    """The mean over the seeds, with its interval."""
+    """Format the mean over seeds with its confidence interval."""
     mean = estimate_mean(np.array(values))
     if mean.interval is None:
-        return f"{mean.value:.0f} %"
+        return f"{mean.value:.0f}%"
     low, high = mean.interval
-    return f"{mean.value:.0f} % ({max(0.0, low):.0f} to {min(100.0, high):.0f})"
+    return f"{mean.value:.0f}% ({max(0.0, low):.0f} to {min(100.0, high):.0f})"
 
 
 def main() -> None:
@@ -241,7 +245,7 @@ def main() -> None:
     )
     parser.add_argument("--out", type=Path, default=Path("runs/encoders"))
     parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu")
-    parser.add_argument("--steps", type=int, default=1000, help="of each network")
+    parser.add_argument("--steps", type=int, default=1000, help="training steps per variant")
     parser.add_argument("--seeds", type=int, default=3)
     args = parser.parse_args()
     if args.device == "cpu":

@@ -1,21 +1,21 @@
-"""Measure the built-in models, and make the tables and pictures of the documents from them.
+"""Evaluate the built-in models and regenerate the tables and images in the docs.
 
-    python scripts/docs/document_models.py                 everything
-    python scripts/docs/document_models.py score-tables    from the scores that ship with the models
-    python scripts/docs/document_models.py scores page     these parts
+    python scripts/docs/document_models.py                 run all parts
+    python scripts/docs/document_models.py score-tables    rebuild tables from the bundled scores
+    python scripts/docs/document_models.py scores page     run the listed parts
 
-The parts are, in this order:
+The parts run in this order:
 
-    speed            the calibration of `--speed`, in the model's folder
-    scores           the scores that ship with the models: 324 videos by each
-    score-tables     their tables in docs/sprites.md
-    metrics          the table of metrics in docs/evaluation.md: 324 videos by each DEMO, real clips
-    examples         the web page's example videos
+    speed            the `--speed` calibration in the model folder
+    scores           the scores bundled with the models (324 videos per model)
+    score-tables     the score tables in docs/sprites.md
+    metrics          the metrics table in docs/evaluation.md (324 videos per model, and real clips)
+    examples         the example videos for the web UI
     animations       docs/motion.webp, timeline.webp, handles.webp and toys.webp
     explanation      docs/explain.webp
-    sensitivity      the table in docs/evaluation.md, and its chart
-    disentanglement  the table in docs/evaluation.md, its chart and the grids
-    page             docs/web.png, by Debian's chromium
+    sensitivity      the sensitivity table and chart in docs/evaluation.md
+    disentanglement  the disentanglement table, chart and grids in docs/evaluation.md
+    page             docs/web.png, captured with Debian's Chromium
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ SCORES = {
     "sprites-fast": "score-fast.json",
     "sprites-base": "score-base.json",
 }
-"""Files beside the models."""
+"""Name of each model's score file, which is stored next to the model folder."""
 SCRIPTS = Path(__file__).parents[1]
 DOCS = SCRIPTS.parent / "docs"
 CRITERIA = ("motion", "content", "both")
@@ -62,7 +62,7 @@ VARIANTS = (
     "bypass_guidance_scale=0.5",
     "speed=1.4x",
 )
-"""Options with which the disentanglement is measured, beside the defaults."""
+"""Settings for which disentanglement is measured in addition to the defaults."""
 
 
 def speed() -> None:
@@ -82,7 +82,7 @@ def write_score_tables() -> None:
 def metrics() -> None:
     evaluate_command = "-m", "demo_t2v", "evaluate"
     with tempfile.TemporaryDirectory() as folder:
-        models = "sprites", "sprites-fast"  # the others read no motion prompts
+        models = "sprites", "sprites-fast"  # the base model has no motion branch
         files = {name: Path(folder) / f"{name}.json" for name in ("real clips", *models)}
         clips = Path(folder) / "clips"
         clips.mkdir()
@@ -154,18 +154,18 @@ def page() -> None:
         browser = playwright.chromium.launch(
             executable_path=shutil.which("chromium"), args=["--no-sandbox", "--disable-gpu"]
         )
-        visit = browser.new_page(viewport={"width": 1280, "height": 880})
-        visit.goto(address)
-        visit.get_by_role("button", name="a dog runs", exact=True).click()
-        visit.get_by_text("Its settings are loaded").wait_for()
-        visit.get_by_role("button", name="Generate", exact=True).click()
-        visit.get_by_text("1 video in").wait_for()
-        visit.evaluate("scrollTo(0, 0)")
-        visit.wait_for_timeout(2000)  # scrolled, and the video is there
+        tab = browser.new_page(viewport={"width": 1280, "height": 880})
+        tab.goto(address)
+        tab.get_by_role("button", name="a dog runs", exact=True).click()
+        tab.get_by_text("Loaded this example").wait_for()
+        tab.get_by_role("button", name="Generate", exact=True).click()
+        tab.get_by_text("1 video in").wait_for()
+        tab.evaluate("scrollTo(0, 0)")
+        tab.wait_for_timeout(2000)  # let scrolling and video loading finish
         half = "video => { video.pause(); video.currentTime = video.duration / 2; }"
-        visit.locator("#result video").evaluate(half)
-        visit.wait_for_timeout(500)
-        visit.screenshot(path=picture)
+        tab.locator("#result video").evaluate(half)
+        tab.wait_for_timeout(500)
+        tab.screenshot(path=picture)
         browser.close()
         server.terminate()
         Image.open(picture).convert("RGB").save(DOCS / "web.png", optimize=True)
@@ -185,42 +185,42 @@ PARTS = {
 }
 
 
-def run(*words: Path | str | int) -> None:
-    """Run Python with these words behind it."""
-    subprocess.run([sys.executable, *map(str, words)], check=True)
+def run(*args: Path | str | int) -> None:
+    """Run Python with the given arguments."""
+    subprocess.run([sys.executable, *map(str, args)], check=True)
 
 
 def save_webp(picture: Path, target: Path) -> None:
-    """Convert a picture to WebP."""
+    """Convert an image to WebP."""
     Image.open(picture).convert("RGB").save(target, quality=80, method=6)
 
 
 def score_file(model: str) -> Path:
-    """The score that ships with a built-in model."""
+    """Return the path of the score file bundled with a built-in model."""
     return BUILT_IN[model].parent / SCORES[model]
 
 
 def block(name: str) -> re.Pattern[str]:
-    """What stands in a page between the comments of this name."""
+    """Build a pattern that matches the text between the named marker comments."""
     return re.compile(rf"(?<=<!-- {name} -->\n).*?(?=<!-- end of {name} -->)", re.DOTALL)
 
 
 def replace_block(page: Path, name: str, text: str) -> None:
-    """Replace what stands in a page between the comments of this name."""
-    whole, count = block(name).subn(lambda _: text, page.read_text(encoding="utf-8"))
+    """Replace the text between the named marker comments in a docs page."""
+    updated, count = block(name).subn(lambda _: text, page.read_text(encoding="utf-8"))
     if count != 1:
-        raise SystemExit(f"{page}: has no comments '{name}'")
+        raise SystemExit(f"{page} must contain exactly one pair of '{name}' marker comments.")
     with atomic_write(page) as partial:
-        partial.write_text(whole, encoding="utf-8")
+        partial.write_text(updated, encoding="utf-8")
     print(f"wrote {page}: {name}", flush=True)
 
 
 def score_tables(reports: Iterable[Report]) -> str:
-    """Tables in Markdown of all models: right videos with 95 % intervals, and by motion."""
-    heads, pairs, motions = ["motion"], [], {}
+    """Format Markdown tables of overall accuracy with 95% intervals, and accuracy per motion."""
+    headers, pairs, motions = ["motion"], [], {}
     for model in (report.subjects[0] for report in reports):
         name = f"`{model.name}`"
-        heads += [name, "seen instead"]
+        headers += [name, "seen instead"]
         for kind, held_out in PAIRS.items():
             videos = model.subset(held_out)
             right = accuracies(videos)
@@ -230,14 +230,14 @@ def score_tables(reports: Iterable[Report]) -> str:
             seen = ", ".join(f"{other} {count}" for other, count in others.most_common(3))
             motions.setdefault(motion, [motion]).extend((f"{share.right} of {share.count}", seen))
     by_pairs = table(("model", "pairs", "videos", *CRITERIA), pairs)
-    return f"\n{by_pairs}\n\n{table(heads, motions.values())}\n\n"
+    return f"\n{by_pairs}\n\n{table(headers, motions.values())}\n\n"
 
 
 def metrics_table(results: Mapping[str, Results]) -> str:
-    """Table in Markdown: the figures of all metrics that were computed, with 95 % intervals."""
+    """Format a Markdown table of all computed metrics with 95% intervals."""
     rows: dict[str, list[str]] = {}
-    for column, each in enumerate(results.values(), start=1):
-        for metric in each.metrics:
+    for column, item in enumerate(results.values(), start=1):
+        for metric in item.metrics:
             if metric.figure is not None:
                 row = rows.setdefault(metric.name, [metric.name, *[""] * len(results)])
                 row[column] = shown(metric.figure.value, metric.figure.interval, 3)
@@ -245,19 +245,19 @@ def metrics_table(results: Mapping[str, Results]) -> str:
 
 
 def sensitivity_table(report: Mapping[str, Any]) -> str:
-    """Table in Markdown: 1 - cosine of both encoders with 95 % intervals, by part of speech."""
+    """Format a Markdown table of each encoder's cosine distance by part of speech."""
     lists = report["word_lists"]
     rows: dict[str, list[str]] = {}
-    for each in report["sensitivities"]:
-        kind, part, figure = each["describes"], each["part"], each["cosine"]
+    for item in report["sensitivities"]:
+        kind, part, figure = item["describes"], item["part"], item["cosine"]
         row = rows.setdefault(part, [f"{part} ({kind})", str(len(lists[kind][part]))])
         row.append(shown(figure["value"], figure["interval"], 2))
-    heads = "part of speech", "words", "content encoder", "motion encoder"
-    return f"\n{table(heads, rows.values())}\n\n"
+    headers = "part of speech", "words", "content encoder", "motion encoder"
+    return f"\n{table(headers, rows.values())}\n\n"
 
 
 def shown(value: float, interval: Sequence[float] | None, digits: int) -> str:
-    """A value with its interval, if it has one, as `0.25 (0.2 to 0.3)`."""
+    """Format a value and its optional interval, as in `0.25 (0.2 to 0.3)`."""
     if interval is None:
         return f"{value:.{digits}g}"
     low, high = interval
@@ -265,11 +265,13 @@ def shown(value: float, interval: Sequence[float] | None, digits: int) -> str:
 
 
 def disentanglement_table(variants: Iterable[Mapping[str, Any]]) -> str:
-    """Table in Markdown: videos with both right in each way, and ratios of one prompt's grid."""
+    """Format a Markdown table of correct videos per control method, and the distance ratios."""
     rows = []
     for variant in variants:
         grids = {grid["handle"]: grid for grid in variant["grids"]}
-        counts = [grids[way]["right"]["both"]["right"] if way in grids else "" for way in HANDLES]
+        counts = [
+            grids[method]["right"]["both"]["right"] if method in grids else "" for method in HANDLES
+        ]
         ratios = [grids[HANDLES[0]][f"{name} distance"]["ratio"] for name in ("colour", "track")]
         name = variant["variant"].removeprefix("model=")
         rows.append((f"`{name}`", *map(str, counts), *(f"{ratio:.2g}" for ratio in ratios)))
@@ -277,14 +279,14 @@ def disentanglement_table(variants: Iterable[Mapping[str, Any]]) -> str:
 
 
 def percent(share: Proportion) -> str:
-    """The share of right videos with its interval, as `86 % (80 to 90)`."""
+    """Format a proportion as a percentage with its confidence interval."""
     low, high = (100 * end for end in share.interval)
     return f"{100 * share.right / share.count:.0f} % ({low:.0f} to {high:.0f})"
 
 
-def table(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """A table in Markdown."""
-    return "\n".join(f"| {' | '.join(row)} |" for row in (heads, ["---"] * len(heads), *rows))
+def table(headers: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Format a Markdown table."""
+    return "\n".join(f"| {' | '.join(row)} |" for row in (headers, ["---"] * len(headers), *rows))
 
 
 def main() -> None:
@@ -292,11 +294,13 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
     parser.add_argument("parts", nargs="*", metavar="PART", help="default: all of them")
-    wanted = parser.parse_args().parts
-    if unknown := set(wanted) - PARTS.keys():
-        parser.error(f"{', '.join(sorted(unknown))}: must be of {', '.join(PARTS)}")
+    selected = parser.parse_args().parts
+    if unknown := set(selected) - PARTS.keys():
+        parser.error(
+            f"Unknown parts: {', '.join(sorted(unknown))}. Choose from {', '.join(PARTS)}."
+        )
     for name, part in PARTS.items():
-        if name in wanted or not wanted:
+        if name in selected or not selected:
             print(f"{name} ...", flush=True)
             part()
 

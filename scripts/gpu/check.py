@@ -1,4 +1,4 @@
-"""Checks the requirements of `scripts/gpu/run.sh`; prints JSON about the machine."""
+"""Check the requirements of `scripts/gpu/run.sh` and print a JSON description of the machine."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ NEEDED = (
 
 
 def main(device: str) -> int:
-    known: dict[str, object] = {"python": platform.python_version(), "cores": os.cpu_count()}
+    info: dict[str, object] = {"python": platform.python_version(), "cores": os.cpu_count()}
     missing = []
     for name in NEEDED:
         try:
@@ -24,19 +24,19 @@ def main(device: str) -> int:
         except ImportError as error:
             missing.append(f"{name} ({error})")
         else:
-            known[name] = getattr(module, "__version__", "there")
-    if "torch" in known:
+            info[name] = getattr(module, "__version__", "there")
+    if "torch" in info:
         import torch
 
         if tuple(map(int, torch.__version__.split(".")[:2])) < (2, 11):
             missing.append("torch 2.11 or newer")
         if torch.cuda.is_available():
             card = torch.cuda.get_device_properties(0)
-            known |= {"gpu": card.name, "gpu_gib": round(card.total_memory / 2**30, 1)}
-            known |= {"gpus": torch.cuda.device_count(), "cuda": torch.version.cuda}
+            info |= {"gpu": card.name, "gpu_gib": round(card.total_memory / 2**30, 1)}
+            info |= {"gpus": torch.cuda.device_count(), "cuda": torch.version.cuda}
         elif device == "cuda":
             missing.append("a GPU that torch sees")
-    print(json.dumps(known | {"missing": missing}, indent=2))
+    print(json.dumps(info | {"missing": missing}, indent=2))
     return 1 if missing else 0
 
 

@@ -1,15 +1,16 @@
-"""A pretended GPU, for machines without one. This runs `demo-t2v` on it:
+"""A simulated GPU for machines without one. Run this script in place of `demo-t2v`:
 
     python scripts/gpu/fake_gpu.py generate "a frog falls" --steps 2 --frames 4
 
-Its tensors compute on the CPU. They refuse what those of a GPU refuse: a tensor or a generator of
-another device.
+Operations run on the CPU, but raise the same errors as on a GPU when given a tensor or generator
+from another device.
 
-After `install(numbers=False)` they have sizes alone, and a model of any size runs in seconds and in
-little memory. `gpu.max_memory_allocated()` counts the bytes that its tensors take on a GPU, without
-the workspaces of kernels and the fragments of an allocator. What depends on numbers sees zeros.
+With `install(numbers=False)`, tensors have shapes but no data, so a model of any size runs in
+seconds with little memory. `gpu.max_memory_allocated()` reports the memory that the tensors would
+occupy on a GPU, excluding kernel workspaces and allocator fragmentation. Code that reads tensor
+values gets zeros.
 
-`install` changes the whole process. It comes before all other use of torch's devices.
+`install` affects the whole process and must be called before any other use of torch devices.
 """
 
 from __future__ import annotations
@@ -31,9 +32,9 @@ from torch.utils.backend_registration import _setup_privateuseone_for_python_bac
 
 KIND: Final = "pretended"
 _BLOCK: Final = 512
-"""CUDA's allocator takes multiples of so many bytes."""
+"""Allocation granularity of the CUDA allocator, in bytes."""
 _MIXED: Final = ("copy_", "_to_copy", "index", "index_put", "_index_put_impl_")
-"""Operations that take tensors of the CPU and of a GPU together."""
+"""Operations that accept a mix of CPU and GPU tensors."""
 _IN_HALF: Final = (
     *("linear", "matmul", "mm", "bmm", "addmm", "addbmm", "baddbmm", "conv1d", "conv2d", "conv3d"),
     "scaled_dot_product_attention",
@@ -42,44 +43,46 @@ _IN_FLOAT32: Final = (
     *("layer_norm", "group_norm", "softmax.int", "log_softmax.int", "exp", "log", "sum", "mean"),
     *("mse_loss", "cosine_similarity"),
 )
-"""What `torch.autocast` computes in half precision, and what in float32, as for CUDA."""
+"""The operations that CUDA autocast runs in half precision and in float32, respectively."""
 
 _FACTORIES: Final = (
     *("empty.memory_format", "empty_strided", "arange", "arange.start", "arange.start_step"),
     "eye.m",
 )
-"""Operations that make tensors from none; others use these."""
+"""Primitive tensor factories, on which the other factories are built."""
 _ALL, _ATEN = Library("_", "IMPL"), Library("aten", "IMPL")
 _AUTOCAST: Final = torch._C.DispatchKeySet(torch._C.DispatchKey.AutocastPrivateUse1)
 
 
 class PretendedGPU:
-    """The device's module, as `torch.cuda` is that of an NVIDIA GPU."""
+    """The simulated device's counterpart to `torch.cuda`."""
 
     def __init__(self) -> None:
         self.contents = torch.device("cpu")
-        """The device that has the contents of all tensors."""
+        """The real device that holds the tensor data."""
         self.total_memory = 16 << 30
         self._allocated = self._peak = 0
-        self._sizes: dict[int, int] = {}
-        self._lock = threading.RLock()  # a storage can end while another one is added
+        self._run_on_meta: dict[int, int] = {}
+        self._lock = threading.RLock()  # a storage can be freed while another is being added
 
     def allocate(self, storage: torch.UntypedStorage) -> None:
-        """Count a storage until it ends. Raises OutOfMemoryError."""
+        """Track a storage until it is freed, raising OutOfMemoryError if it does not fit."""
         key, size = storage._cdata, -(-storage.nbytes() // _BLOCK) * _BLOCK
         with self._lock:
-            if key in self._sizes:
+            if key in self._run_on_meta:
                 return
             if self._allocated + size > self.total_memory:
-                raise torch.OutOfMemoryError(f"{KIND} GPU out of memory: no {size} bytes are free")
-            self._sizes[key] = size
+                raise torch.OutOfMemoryError(
+                    f"{KIND} GPU out of memory. Tried to allocate {size} bytes."
+                )
+            self._run_on_meta[key] = size
             self._allocated += size
             self._peak = max(self._peak, self._allocated)
         weakref.finalize(storage, self._free, key)
 
     def _free(self, key: int) -> None:
         with self._lock:
-            self._allocated -= self._sizes.pop(key)
+            self._allocated -= self._run_on_meta.pop(key)
 
     def memory_allocated(self, _: Any = None) -> int:
         return self._allocated
@@ -100,7 +103,7 @@ class PretendedGPU:
         return [torch.float16, torch.bfloat16]
 
     def get_rng_state(self, _: Any = None) -> Tensor:
-        return torch.get_rng_state()  # the CPU's generator draws the device's numbers
+        return torch.get_rng_state()  # the device uses the CPU generator
 
     def is_available(self) -> bool:
         return True
@@ -117,7 +120,7 @@ class PretendedGPU:
         return False
 
     def synchronize(self, *_: Any) -> None:
-        """Nothing to wait for; also where nothing is cached, seeded or selected."""
+        """Do nothing. Also serves as the no-op for caching, seeding and device selection."""
 
     empty_cache = set_device = manual_seed = manual_seed_all = set_rng_state = synchronize
 
@@ -126,7 +129,7 @@ gpu: Final = PretendedGPU()
 
 
 class DeviceTensor(Tensor):
-    """A tensor of the device. Its content is a tensor of another one."""
+    """A tensor on the simulated device, backed by a CPU or meta tensor."""
 
     __torch_function__ = torch._C._disabled_torch_function_impl
     content: Tensor
@@ -134,7 +137,7 @@ class DeviceTensor(Tensor):
 
     @staticmethod
     def __new__(cls: Any, content: Tensor, requires_grad: bool | None = None) -> Any:
-        if requires_grad is not None:  # accelerate makes a weight by the class of the one before
+        if requires_grad is not None:  # accelerate calls the old parameter's class
             return torch.nn.Parameter(content, requires_grad)
         tensor = Tensor._make_wrapper_subclass(
             cls,
@@ -161,7 +164,7 @@ class DeviceTensor(Tensor):
         return f"{type(self).__name__}({self.content})"
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        return self.detach().cpu().__reduce_ex__(protocol)  # as files have it
+        return self.detach().cpu().__reduce_ex__(protocol)  # serialize as a CPU tensor
 
     def tolist(self) -> Any:
         return self.cpu().tolist()
@@ -172,14 +175,14 @@ class DeviceTensor(Tensor):
 
 
 def compute(op: Any, *args: Any, **kwargs: Any) -> Any:
-    """Run an operation that has tensors of the device, or the device as an argument."""
+    """Run an operation whose inputs or target are on the simulated device."""
     name = op.name().removeprefix("aten::").partition(".")[0]
     leaves: list[Any] = []
     _apply(leaves.append, (args, kwargs))
-    own = {id(leaf.content): leaf for leaf in leaves if isinstance(leaf, DeviceTensor)}
+    device_tensors = {id(leaf.content): leaf for leaf in leaves if isinstance(leaf, DeviceTensor)}
     others = [leaf for leaf in leaves if type(leaf) is not DeviceTensor and _has_elements(leaf)]
     target = args[0].device if name == "copy_" else torch.device(kwargs.get("device") or KIND)
-    if own and others and name not in _MIXED:
+    if device_tensors and others and name not in _MIXED:
         raise RuntimeError(
             "Expected all tensors to be on the same device, but found at least two devices, "
             f"{KIND}:0 and {others[0].device}! ({name})"
@@ -200,7 +203,7 @@ def compute(op: Any, *args: Any, **kwargs: Any) -> Any:
     def wrap(leaf: Any) -> Any:
         if not isinstance(leaf, Tensor):
             return leaf
-        tensor = own[id(leaf)] if id(leaf) in own else DeviceTensor(leaf)
+        tensor = device_tensors[id(leaf)] if id(leaf) in device_tensors else DeviceTensor(leaf)
         if tensor.shape != leaf.shape:
             raise NotImplementedError(f"{name} resizes a tensor of the {KIND} GPU")
         return tensor
@@ -208,50 +211,50 @@ def compute(op: Any, *args: Any, **kwargs: Any) -> Any:
     args, kwargs = _apply(unwrap, (args, kwargs))
     if "device" in kwargs and target.type == KIND:
         kwargs["device"] = gpu.contents
-    run = op if gpu.contents.type == "cpu" else partial(_sizes, op)
+    run = op if gpu.contents.type == "cpu" else partial(_run_on_meta, op)
     result = run(*args, **kwargs)
     return _apply(wrap, result) if target.type == KIND else result
 
 
 _results: Final[dict[Any, Any]] = {}
-"""Functions that make the tensors of a result, by its operation and the sizes of its arguments."""
+"""Cached output factories, keyed by operation and argument metadata."""
 
 
-def _sizes(op: Any, *args: Any, **kwargs: Any) -> Any:
-    """Run an operation on tensors without numbers.
+def _run_on_meta(op: Any, *args: Any, **kwargs: Any) -> Any:
+    """Run an operation on meta tensors, caching the output shapes.
 
-    Torch works sizes out in Python, which takes longer than some operations themselves. New tensors
-    are made without it where the same operation had arguments of the same sizes.
+    PyTorch infers meta shapes in Python, which can be slower than the real operation. Repeated
+    calls with the same argument shapes skip that inference.
     """
-    key = (op, _described((args, kwargs)))
+    key = (op, _cache_key((args, kwargs)))
     if key in _results:
         return _apply(lambda make: make(), _results[key])
     result = op(*args, **kwargs)
-    given, made = list[Any](), list[Any]()
-    _apply(given.append, (args, kwargs))
-    _apply(made.append, result)
+    inputs, outputs = list[Any](), list[Any]()
+    _apply(inputs.append, (args, kwargs))
+    _apply(outputs.append, result)
     old, new = (
         [leaf.untyped_storage()._cdata for leaf in leaves if isinstance(leaf, Tensor)]
-        for leaves in (given, made)
+        for leaves in (inputs, outputs)
     )
-    if new and len({*old, *new}) == len({*old}) + len(new):  # none is a view
-        _results[key] = _apply(_maker, result)
+    if new and len({*old, *new}) == len({*old}) + len(new):  # no output is a view
+        _results[key] = _apply(_make_factory, result)
     return result
 
 
-def _described(tree: Any) -> Any:
-    """What the sizes of a result depend on, as a key."""
+def _cache_key(tree: Any) -> Any:
+    """Build a cache key from everything that determines an operation's output shapes."""
     if isinstance(tree, tuple | list):
-        return tuple(map(_described, tree))
+        return tuple(map(_cache_key, tree))
     if isinstance(tree, dict):
-        return tuple(tree), _described([*tree.values()])
+        return tuple(tree), _cache_key([*tree.values()])
     if isinstance(tree, Tensor):
         return tree.shape, tree.stride(), tree.dtype, tree.device
     return type(tree), tree
 
 
-def _maker(leaf: Any) -> Callable[[], Any]:
-    """A function that makes such a tensor, or returns another value."""
+def _make_factory(leaf: Any) -> Callable[[], Any]:
+    """Return a function that creates a tensor like `leaf`, or returns a non-tensor unchanged."""
     if not isinstance(leaf, Tensor):
         return lambda: leaf
     return partial(
@@ -260,7 +263,7 @@ def _maker(leaf: Any) -> Callable[[], Any]:
 
 
 def _apply(function: Callable[[Any], Any], tree: Any) -> Any:
-    """As torch's `tree_map`, which takes most of the time of a small operation."""
+    """Map over a nested structure. PyTorch's `tree_map` would dominate small operations."""
     if isinstance(tree, tuple | list):
         return type(tree)([_apply(function, branch) for branch in tree])
     if isinstance(tree, dict):
@@ -269,24 +272,24 @@ def _apply(function: Callable[[Any], Any], tree: Any) -> Any:
 
 
 def _has_elements(leaf: Any) -> bool:
-    """Whether it is a tensor with dimensions; a GPU takes others as numbers from the CPU."""
+    """Return True for tensors with at least one dimension. GPUs accept CPU scalars."""
     return isinstance(leaf, Tensor) and leaf.dim() > 0
 
 
 def _zeros(name: str, *args: Any, **kwargs: Any) -> Any:
-    """What the CPU gets from a tensor without numbers."""
+    """Return the zeros that the CPU receives when it reads a tensor without data."""
     if name == "_local_scalar_dense":
         return 0
     if name == "copy_":
         return args[0].zero_()
     shape, dtype = args[0].shape, kwargs.get("dtype") or args[0].dtype
-    # NumPy's zeros take no memory before they are read.
+    # NumPy allocates zeros lazily, so they use no memory until accessed.
     zeros = torch.from_numpy(np.zeros(shape.numel() * dtype.itemsize, np.uint8))
     return zeros.view(dtype).view(shape).to(kwargs["device"])
 
 
 class _FusedAttention(torch.autograd.Function):
-    """Sizes of attention as fused kernels compute it: without a table of scores."""
+    """Allocates the same tensors as a fused attention kernel, without a score matrix."""
 
     @staticmethod
     def forward(ctx: Any, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
@@ -305,7 +308,7 @@ def _attention(query: Tensor, key: Tensor, value: Tensor, *_: Any, **__: Any) ->
 
 
 def _in_precision(op: Any, dtype: torch.dtype | None, *args: Any, **kwargs: Any) -> Any:
-    """Run an operation under `torch.autocast`, in its precision if `dtype` is None."""
+    """Run an operation in `dtype`, or in the active autocast dtype if `dtype` is None."""
     precision = dtype or torch.get_autocast_dtype(KIND)
 
     def cast(leaf: Any) -> Any:
@@ -316,23 +319,23 @@ def _in_precision(op: Any, dtype: torch.dtype | None, *args: Any, **kwargs: Any)
 
 
 def _copy_from(source: Tensor, target: Tensor, _: bool = False) -> Tensor:
-    """What `torch.tensor(..., device=...)` calls."""
+    """Implement the copy that `torch.tensor(..., device=...)` performs."""
     copied: Tensor = compute(torch.ops.aten.copy_.default, target, source)
     return copied
 
 
 def _operation(name: str) -> Any:
-    """One of torch by its name, such as `softmax.int`."""
+    """Look up an ATen operator by name, such as `softmax.int`."""
     name, _, overload = name.partition(".")
     return getattr(getattr(torch.ops.aten, name), overload or "default")
 
 
 def install(numbers: bool = True, total_memory: int = 16 << 30) -> None:
-    """Make the device the accelerator that torch and accelerate find in this process."""
+    """Register the simulated device as this process's accelerator for torch and accelerate."""
     gpu.contents, gpu.total_memory = torch.device("cpu" if numbers else "meta"), total_memory
     _setup_privateuseone_for_python_backend(KIND, gpu)
     PartialState.default_device = property(lambda _: torch.device(KIND, 0))
-    # A weight stays the same object when its network moves, as on a GPU.
+    # Keep parameter objects identical when a model moves between devices, as on a real GPU.
     torch.__future__.set_swap_module_params_on_conversion(True)
     _ALL.fallback(fallthrough_kernel, "AutocastPrivateUse1")
     for name in _FACTORIES:
@@ -344,7 +347,7 @@ def install(numbers: bool = True, total_memory: int = 16 << 30) -> None:
             _ATEN.impl(name, kernel, "AutocastPrivateUse1")
     if not numbers:
         _ATEN.impl("scaled_dot_product_attention", _attention, "AutogradPrivateUse1")
-        fx_config.meta_nonzero_assume_all_nonzero = True  # schedulers look their timestep up
+        fx_config.meta_nonzero_assume_all_nonzero = True  # for the schedulers' timestep lookup
 
 
 def main() -> None:

@@ -1,11 +1,11 @@
-"""Counts the memory that a GPU needs, without one, and compares it with what is planned.
+"""Estimate peak VRAM on a simulated GPU and compare it with the memory planner's prediction.
 
-    python scripts/gpu/memory.py                 # videos of all models at their published sizes
-    python scripts/gpu/memory.py "Wan 2.1 14B"   # of one, or of a model's folder
-    python scripts/gpu/memory.py training        # an adapter of DEMO, by `train --clips`
+    python scripts/gpu/memory.py                 # generation with every model at its official size
+    python scripts/gpu/memory.py "Wan 2.1 14B"   # one model, by name or folder
+    python scripts/gpu/memory.py training        # LoRA training of DEMO with `train --clips`
 
-`fake_gpu` says what is counted. The planned memory is printed without its fixed reserve.
-`training` prints the memory of the GPU in its place.
+See `fake_gpu` for what the estimate includes. The planned memory is printed without its fixed
+reserve. For `training`, that column shows the GPU's total memory instead.
 """
 
 from __future__ import annotations
@@ -43,18 +43,26 @@ TRAINING: Final = "training"
 
 
 def count_videos(folder: Path, size: Mapping[str, int]) -> Iterator[dict[str, Any]]:
-    """Bytes for a video: planned and counted, by plan. `size` has a height and a width, or none."""
+    """Yield the planned and simulated peak bytes for one video under each memory plan.
+
+    `size` holds a height and width, or is empty to use the model's defaults.
+    """
     model, image = resolve(str(folder)), None
     if model.needs_image:
         Image.new("RGB", (64, 64)).save(image := str(folder / "start.png"))
-    given = InferenceConfig(model=str(folder), num_inference_steps=2, image=image, **size)
-    config, jobs = model.complete(given), make_jobs([("1", "a dog runs")], 1, 0, given)
+    requested_config = InferenceConfig(
+        model=str(folder), num_inference_steps=2, image=image, **size
+    )
+    config, jobs = (
+        model.complete(requested_config),
+        make_jobs([("1", "a dog runs")], 1, 0, requested_config),
+    )
     networks, request = read_networks(folder), requested(model, config, 1)
     for plan in plans(config.decode_chunk_size, KIND, networks):
         gpu.reset_peak_memory_stats()
         runner = Runner.load(model, config, plan, jobs)
         if plan.offload == "model" and "transformer_2" in networks:
-            # Without numbers all timesteps are 0, and the first transformer does not take its turn.
+            # Without tensor data, every timestep reads as 0, so the first transformer never runs.
             runner.pipeline.register_modules(transformer=None)
             runner.pipeline.enable_model_cpu_offload(device=KIND)
         done = runner.denoise(jobs)
@@ -65,27 +73,27 @@ def count_videos(folder: Path, size: Mapping[str, int]) -> Iterator[dict[str, An
         gc.collect()
 
 
-def made_on_gpu(network: Any, *sizes: Any) -> Any:
-    """A network in float32, which needs more memory than a small GPU has, and than many a CPU."""
+def build_on_gpu(network: Any, *sizes: Any) -> Any:
+    """Build a float32 model on the simulated GPU, since it may not fit in real memory."""
     gpu.total_memory = 1 << 40
     with torch.device(KIND):
         return network(*sizes)
 
 
 def store_frozen_weights(*args: Any) -> None:
-    """What a training does before the networks move to the GPU: only then the count begins."""
+    """Convert the frozen weights, then reset the peak. Real runs do this before using the GPU."""
     model_weights.store_frozen_weights(*args)
     gpu.reset_peak_memory_stats()
 
 
 def count_training(folder: Path) -> Iterator[dict[str, Any]]:
-    """Bytes for a step of an adapter of the model in `folder`, by the size of a GPU."""
+    """Yield the peak bytes of one LoRA training step for each GPU size preset."""
     write_video(np.zeros((16, 256, 256, 3), np.uint8), folder / "clip.mp4", 8, "mp4")
     os.chdir(folder)
     denoiser.store_frozen_weights = store_frozen_weights
     towers = CLIPTextConfig.from_pretrained(folder / "motion_encoder")
-    denoiser.make_denoiser = lambda *_: made_on_gpu(DemoUNet)
-    denoiser.load_motion_encoder = lambda _: made_on_gpu(CLIPTextModel, towers)
+    denoiser.make_denoiser = lambda *_: build_on_gpu(DemoUNet)
+    denoiser.load_motion_encoder = lambda _: build_on_gpu(CLIPTextModel, towers)
     for size, settings in GPU_SETTINGS.items():
         clips = folder / f"clips-{size}"
         clips.mkdir()
@@ -105,20 +113,20 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
     parser.add_argument("models", nargs="*", default=[*MODELS])
-    parser.add_argument("--size", metavar="HEIGHTxWIDTH", help="default: the model's own")
-    parser.add_argument("--json", action="store_true", help="a JSON object a line, in bytes")
+    parser.add_argument("--size", metavar="HEIGHTxWIDTH", help="default: the model's native size")
+    parser.add_argument("--json", action="store_true", help="print JSON Lines, with sizes in bytes")
     args = parser.parse_args()
     sides = map(int, args.size.split("x")) if args.size else ()
     size = dict(zip(("height", "width"), sides, strict=bool(args.size)))
     install(numbers=False, total_memory=1 << 40)
-    # The files of published sizes have no numbers to check, and none are drawn for them.
+    # The placeholder weight files contain no data, so skip validation and initialization.
     pipeline_folder.check_weights = lambda *_: None
     initialization.TORCH_INIT_FUNCTIONS["normal_"] = lambda tensor, *_, **__: tensor
     for name in args.models:
-        with tempfile.TemporaryDirectory() as place:
+        with tempfile.TemporaryDirectory() as temporary:
             folder = Path(name)
             if name in (*MODELS, TRAINING):
-                folder = Path(place)
+                folder = Path(temporary)
                 save("DEMO" if name == TRAINING else name, folder)
             rows = count_training(folder) if name == TRAINING else count_videos(folder, size)
             for row in rows:

@@ -1,4 +1,4 @@
-"""Models of the published sizes, in files that take no disk: their weights are holes."""
+"""Full-size models saved as sparse files, so that their weights use no disk space."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ from demo_t2v.pipeline import DemoPipeline
 _TOWER: Final = {"hidden_size": 1024, "intermediate_size": 4096, "num_hidden_layers": 24}
 _T5: Final = {"d_model": 4096, "d_ff": 10240, "d_kv": 64, "num_heads": 64, "num_layers": 24}
 _BYTES: Final = {"F16": 2, "BF16": 2, "F32": 4}
-_FILE: Final = 4 << 30
-"""Size from which another file begins: a process may map no more than there is memory."""
+_MAX_SHARD_BYTES: Final = 4 << 30
+"""Shard size limit, since a process may be unable to map a file larger than physical memory."""
 
 
 def demo() -> DemoPipeline:
-    """Ryan-PR/DEMO, with the text encoders of OpenCLIP ViT-H-14."""
+    """Build Ryan-PR/DEMO, with OpenCLIP ViT-H-14 text encoders."""
     towers = [CLIPTextModel(CLIPTextConfig(**_TOWER, num_attention_heads=16)) for _ in range(2)]
     return DemoPipeline(
         unet=DemoUNet(),
@@ -58,7 +58,7 @@ def demo() -> DemoPipeline:
 
 
 def wan(**sizes: int) -> WanPipeline:
-    """Wan 2.1; the defaults of diffusers are those of 14B."""
+    """Build Wan 2.1. The diffusers defaults correspond to the 14B model."""
     return WanPipeline(
         transformer=WanTransformer3DModel(**sizes),
         vae=AutoencoderKLWan(),
@@ -68,8 +68,8 @@ def wan(**sizes: int) -> WanPipeline:
     )
 
 
-def wan_from_pictures() -> WanImageToVideoPipeline:
-    """Wan 2.2 I2V-A14B. Latents of the picture and a mask stand beside the noisy latents."""
+def wan_image_to_video() -> WanImageToVideoPipeline:
+    """Build Wan 2.2 I2V-A14B, whose input also includes image latents and a mask."""
     parts = wan().components | {
         name: WanTransformer3DModel(in_channels=36) for name in ("transformer", "transformer_2")
     }
@@ -77,7 +77,7 @@ def wan_from_pictures() -> WanImageToVideoPipeline:
 
 
 def ltx() -> LTXPipeline:
-    """Lightricks/LTX-Video, whose sizes are diffusers' defaults."""
+    """Build Lightricks/LTX-Video, which matches the diffusers defaults."""
     return LTXPipeline(
         transformer=LTXVideoTransformer3DModel(),
         vae=AutoencoderKLLTXVideo(),
@@ -88,7 +88,7 @@ def ltx() -> LTXPipeline:
 
 
 def _tokenizer() -> CLIPTokenizer:
-    """Any one does: memory depends on the length of a text alone."""
+    """Load an arbitrary tokenizer, since memory use depends only on the sequence length."""
     return CLIPTokenizer.from_pretrained(BUILT_IN["sprites"] / "tokenizer")
 
 
@@ -96,13 +96,13 @@ MODELS: Final[Mapping[str, Callable[[], Any]]] = {
     "DEMO": demo,
     "Wan 2.1 1.3B": lambda: wan(num_attention_heads=12, ffn_dim=8960, num_layers=30),
     "Wan 2.1 14B": wan,
-    "Wan 2.2 I2V-A14B": wan_from_pictures,
+    "Wan 2.2 I2V-A14B": wan_image_to_video,
     "LTX-Video": ltx,
 }
 
 
 def save(name: str, folder: Path) -> None:
-    """Save one of `MODELS`, in the precisions that it runs in."""
+    """Save one of `MODELS` in the dtypes used for inference."""
     with torch.device("meta"):
         pipeline = MODELS[name]()
     pipeline.save_config(folder)
@@ -115,16 +115,16 @@ def save(name: str, folder: Path) -> None:
 
 
 def _save(network: Any, folder: Path, dtype: str) -> None:
-    """Save a network; `dtype` is the name of its precision in safetensors files."""
+    """Save a model as sparse safetensors shards. `dtype` is a safetensors dtype name."""
     name = "diffusion_pytorch_model" if isinstance(network, ModelMixin) else "model"
     network.save_config(folder) if name != "model" else network.config.save_pretrained(folder)
     files: list[dict[str, Any]] = [{}]
     size = 0
-    # A weight that two layers share has one name in the files.
+    # Save tied weights under a single key.
     for key, weight in {
         id(w): (k, w) for k, w in network.state_dict(keep_vars=True).items()
     }.values():
-        if size > _FILE:
+        if size > _MAX_SHARD_BYTES:
             files.append({})
             size = 0
         start, size = size, size + weight.numel() * _BYTES[dtype]

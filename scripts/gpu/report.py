@@ -1,8 +1,8 @@
-"""The report of `scripts/gpu/run.sh` as text, from the files of its work folder.
+"""Format a text report from the files in the work folder of `scripts/gpu/run.sh`.
 
     python scripts/gpu/report.py WORK
 
-It uses only Python's standard library. Missing files are left out.
+This script uses only the standard library and skips any missing files.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Any
 
 VIDEO_STEPS = 50
-"""Denoising steps of the published recipe."""
+"""Number of denoising steps in the official inference config."""
 
 
 def read(file: Path) -> Any:
-    """The content of a JSON file; None if it is missing or incomplete."""
+    """Load a JSON file, or return None if it is missing or incomplete."""
     try:
         return json.loads(file.read_text(encoding="utf-8"))
     except (OSError, ValueError):
@@ -33,7 +33,7 @@ def lines(work: Path) -> Iterator[str]:
     )
     for missing in machine.get("missing", ()):
         yield f"missing: {missing}"
-    yield "\npart                  seconds  ended"
+    yield "\npart                  seconds  status"
     parts = work / "parts.tsv"
     for line in parts.read_text(encoding="utf-8").splitlines() if parts.exists() else ():
         name, seconds, ended = line.split("\t")
@@ -45,11 +45,11 @@ def lines(work: Path) -> Iterator[str]:
 
 
 def stages(work: Path) -> Iterator[str]:
-    """The pace of each stage, and the last line of its log."""
+    """Report the throughput and last logged step of each training stage."""
     pace, plan = read(work / "run" / "pace.json") or {}, read(work / "run" / "plan.json") or {}
     if pace:
-        heads = "s a step   clips/s  waits for data   GiB     steps  last step    loss"
-        yield f"\n{'stage':16}  {heads}"
+        header = "  s/step   clips/s       data wait   GiB     steps  last step    loss"
+        yield f"\n{'stage':16}  {header}"
     for name, figures in pace.items():
         steps = plan.get(name, ["num_steps=-"])[0].partition("=")[2]
         line, metrics = {"step": "-"}, work / "run" / name / "metrics.jsonl"
@@ -63,56 +63,56 @@ def stages(work: Path) -> Iterator[str]:
 
 
 def full_size(work: Path) -> Iterator[str]:
-    """The measurements at the published size."""
+    """Report the full-size benchmarks."""
     files = sorted(work.glob("full_size-*.json"))
     if files:
         yield (
-            f"\nfull size             s a step   s a video of {VIDEO_STEPS} steps  GiB of tensors"
-            "  GiB of the device"
+            f"\nfull size               s/step     s/video ({VIDEO_STEPS} steps)      tensor GiB"
+            "         device GiB"
         )
     for file in files:
-        found = read(file) or {}
-        if "jobs" in found:  # of training
-            for job in found["jobs"]:
+        data = read(file) or {}
+        if "jobs" in data:  # of training
+            for job in data["jobs"]:
                 name = file.stem.removeprefix("full_size-")
                 yield f"{name:20} {job['seconds_per_step']:>9.4f} {'':23} {job['memory']:>15.1f}"
-        elif found:
-            step, decoding = found["median_seconds_a_step"], found["seconds_to_decode"]
-            video = (VIDEO_STEPS * step + decoding) / found["arguments"]["batch"]
+        elif data:
+            step, decoding = data["median_seconds_a_step"], data["seconds_to_decode"]
+            video = (VIDEO_STEPS * step + decoding) / data["arguments"]["batch"]
             yield (
                 f"{file.stem.removeprefix('full_size-'):20} {step:>9.4f} {video:>23.2f} "
-                f"{found['peak_gib']:>15.2f} {found.get('used_of_the_device_gib', ''):>18}"
+                f"{data['peak_gib']:>15.2f} {data.get('used_of_the_device_gib', ''):>18}"
             )
 
 
 def denoiser(work: Path) -> Iterator[str]:
-    """One forward pass, beside what the machine reaches, and the operators that take its time."""
-    found = read(work / "denoiser.json")
-    if found:
-        yield "\nforward pass              s  of the ceiling  s/FLOP by that of diffusers"
-        for name, figures in found["variants"].items():
+    """Report forward pass time relative to peak throughput, and the slowest operators."""
+    data = read(work / "denoiser.json")
+    if data:
+        yield "\nforward pass              s   of peak FLOP/s        s/FLOP vs. diffusers"
+        for name, figures in data["variants"].items():
             ratio = figures["ratio_of_seconds_per_flop"]["median"]
             yield (
                 f"{name:18} {figures['seconds']['median']:>8.4f} "
                 f"{figures['share_of_ceiling']:>15.0%} {ratio:>28.2f}"
             )
-        shares = (f"{name} {share:.0%}" for name, share in found["shares"].items())
+        shares = (f"{name} {share:.0%}" for name, share in data["shares"].items())
         yield f"time by operator: {', '.join(shares)}"
 
 
 def score(work: Path) -> Iterator[str]:
-    """The fraction of correct videos."""
-    found = read(work / "run" / "score.json")
-    for subject in found["subjects"] if found else ():
+    """Report the fraction of videos with the correct motion and object."""
+    data = read(work / "run" / "score.json")
+    for subject in data["subjects"] if data else ():
         for held_out in (False, True):
             videos = [v for v in subject["videos"] if v["held_out"] == held_out]
-            right = {
+            correct = {
                 kind: sum(v[kind] == v[f"seen_{kind}"] for v in videos)
                 for kind in ("motion", "thing")
             }
             if videos:
                 pairs = "held out" if held_out else "trained"
-                figures = ", ".join(f"{kind} {n / len(videos):.1%}" for kind, n in right.items())
+                figures = ", ".join(f"{kind} {n / len(videos):.1%}" for kind, n in correct.items())
                 yield f"\n{subject['role']}, {pairs} pairs: {figures} of {len(videos)} videos"
 
 

@@ -1,26 +1,26 @@
 #!/usr/bin/env bash
-# Train the built-in model and measure the full size, on one GPU, without network, within LIMIT
-# seconds:
-#   bash scripts/gpu/wheels.sh                 # before, where there is a network
-#   bash scripts/gpu/run.sh OUT                # there; OUT gets a few files of less than 16 MiB
-# Each part is a process of its own with a limit of its own: one that fails or is cut loses no other,
-# and what is known is written to OUT after each. These variables can be set, for the defaults below
-# are for a large GPU; PARTS names the parts to run, of those that are listed at the end.
+# Train the `sprites` model and benchmark the full-size model on one offline GPU machine, within
+# LIMIT seconds:
+#   bash scripts/gpu/wheels.sh                 # first, on a machine with network access
+#   bash scripts/gpu/run.sh OUT                # on the GPU machine; writes files under 16 MiB to OUT
+# Each part runs in a separate process with a timeout, so a failure does not affect the others, and
+# results are saved to OUT after every part. The defaults below suit a large GPU and can be
+# overridden in the environment. PARTS selects among the parts at the end of this file.
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 OUT=${1:-${OUT:-outputs/gpu}}
-LIMIT=${LIMIT:-540}          # seconds in all
-TRAINING=${TRAINING:-240}    # seconds of it, of which the pace of the stages is measured first
-REST=${REST:-120}            # seconds for its start, the scores and the cards, at most
+LIMIT=${LIMIT:-540}          # total time budget in seconds
+TRAINING=${TRAINING:-240}    # seconds for training, including the initial throughput measurement
+REST=${REST:-120}            # extra seconds for startup, scoring and model cards
 DEVICE=${DEVICE:-cuda}
 PARTS=${PARTS:-all}
-SCORE=${SCORE:-72 36}        # prompts of trained and of held-out pairs
-MODEL=${MODEL:-}             # for the full size; empty: the published size, random weights
-STEPS=${STEPS:-50}           # of a video
+SCORE=${SCORE:-72 36}        # number of prompts for trained and held-out pairs
+MODEL=${MODEL:-}             # full-size model; defaults to random weights
+STEPS=${STEPS:-50}           # denoising steps per video
 TRAIN_STEPS=${TRAIN_STEPS:-8}
-TRAIN=${TRAIN:-batch_size=4} # KEY=VALUE ... of the full-size training step
-RECIPE=${RECIPE:-}           # [STAGE.]KEY=VALUE ... of the recipe
-DENOISER=${DENOISER:-}       # options of benchmarks/denoiser.py, such as smaller sizes
+TRAIN=${TRAIN:-batch_size=4} # KEY=VALUE ... overrides for the full-size training step
+RECIPE=${RECIPE:-}           # [STAGE.]KEY=VALUE ... overrides for the recipe
+DENOISER=${DENOISER:-}       # options for benchmarks/denoiser.py, such as smaller sizes
 WHEELS=${WHEELS:-.whl}
 PYTHON=${PYTHON:-python3}
 mkdir -p "$OUT"
@@ -30,7 +30,7 @@ export PYTHONPATH=$PWD/src PYTHONUNBUFFERED=1 OMP_NUM_THREADS=${OMP_NUM_THREADS:
 export HF_HUB_OFFLINE=1 TORCHINDUCTOR_CACHE_DIR=$WORK/compiled
 [ "$DEVICE" = cuda ] || export CUDA_VISIBLE_DEVICES=
 
-# Run a part for at most so many seconds, and never beyond the end; then write down what is known.
+# Run one part within its timeout and the remaining total budget, then save the results.
 part() {
     local name=$1 limit=$2 left=$((LIMIT - SECONDS - 10)) began=$SECONDS ended
     shift 2
@@ -54,7 +54,7 @@ part() {
     [ "$ended" = well ]
 }
 
-# All small results as two files, whole whenever this is stopped.
+# Save the report and an archive of all small results, so that an interrupted run keeps them.
 keep() {
     "$PYTHON" scripts/gpu/report.py "$WORK" >"$WORK/report.txt"
     (
@@ -71,12 +71,12 @@ install() {
         --target "$WORK/site" "$WHEELS"/*.whl
 }
 
-full_size() { # NAME WORD...
+full_size() { # NAME TIMEOUT [OPTION...]
     part "$1" "$2" "$PYTHON" benchmarks/full_size.py --model "$MODEL" --steps "$STEPS" \
         --out "$WORK/full_size-$1.json" "${@:3}"
 }
 
-# The model in half precision, as files that are small enough: the denoiser, and the rest.
+# Export the model in half precision as two archives (UNet and the rest) to fit the size limit.
 pack() {
     part pack 40 "$PYTHON" - "$WORK/run/final" "$WORK/half" <<'END' || return
 import sys
@@ -91,7 +91,7 @@ END
 
 install >"$WORK/install.log" 2>&1 || cat "$WORK/install.log" >&2
 export PYTHONPATH=$PYTHONPATH:$WORK/site
-# No video is read or written here, and the wheel of PyAV is 34 MiB: something stands in for it.
+# This run does no video I/O and the PyAV wheel is 34 MiB, so stub out PyAV if it is missing.
 if ! "$PYTHON" -c 'import importlib.util as u, sys; sys.exit(not u.find_spec("av"))'; then
     for module in container packet stream video/reformatter; do
         mkdir -p "$WORK/site/av/$module"
@@ -118,7 +118,7 @@ part train-step 100 "$PYTHON" scripts/train_pace.py --steps "$TRAIN_STEPS" --uns
     --out "$WORK/full_size-train-step.json" -- configs/train.yaml log_dir="$WORK/full-train" \
     autoencoder="$MODEL" clip="$MODEL" base="$MODEL" 'train_dataset={type: sprites}' \
     deepspeed_config=null regularization_weight=0 $TRAIN
-seconds=$((LIMIT - SECONDS - 90)) # the score, and packing
+seconds=$((LIMIT - SECONDS - 90)) # reserve time for scoring and export
 [ $seconds -lt $TRAINING ] || seconds=$TRAINING
 [ $seconds -gt 30 ] || seconds=30
 part training $((seconds + REST)) "$PYTHON" scripts/train_sprites.py --out "$WORK/run" \
@@ -127,7 +127,7 @@ part training $((seconds + REST)) "$PYTHON" scripts/train_sprites.py --out "$WOR
 part denoiser 60 "$PYTHON" benchmarks/denoiser.py --device "$DEVICE" --dtype float16 --profile \
     --variants demo 'diffusers base' --json "$WORK/denoiser.json" $DENOISER
 full_size batch-4 60 --dtype float16 --batch 4 --steps 10
-# Temporal attention has more rows here than a CUDA kernel can start at once.
+# At this batch size, temporal attention exceeds the CUDA launch limit and must be chunked.
 full_size batch-32 60 --dtype float16 --batch 32 --steps 5
 full_size offload 60 --dtype float16 --offload model --steps 10
 full_size compiled-bf16 150 --dtype bfloat16 --compile

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# Download what a GPU machine without network may lack, for Python 3.12 and the versions of
-# constraints.txt: PyTorch, transformers, accelerate, huggingface_hub and tensorboard are to be
-# there. scripts/gpu/run.sh installs the folder; it and the checkout stay below 64 MiB together.
+# Download the wheels that an offline GPU machine may lack, for Python 3.12 and the versions in
+# constraints.txt. PyTorch, transformers, accelerate, huggingface_hub and tensorboard must already
+# be installed there. scripts/gpu/run.sh installs the wheels. Together with the checkout, they must
+# stay below 64 MiB.
 #   bash scripts/gpu/wheels.sh [FOLDER]     # default: .whl, which git ignores
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -17,5 +18,5 @@ platforms=(manylinux_2_28_x86_64 manylinux_2_17_x86_64 manylinux2014_x86_64 many
     --dest "$folder" "${packages[@]}"
 tree=$(git ls-files --cached --others --exclude-standard -z | du -bc --files0-from=- | tail -1 | cut -f1)
 wheels=$(du -bc "$folder"/*.whl | tail -1 | cut -f1)
-echo "$folder: $((wheels >> 20)) MiB of wheels, beside a checkout of $((tree >> 20)) MiB"
-[ $((tree + wheels)) -lt $((64 << 20)) ] || { echo "more than 64 MiB together" >&2; exit 1; }
+echo "$folder: $((wheels >> 20)) MiB of wheels, plus a checkout of $((tree >> 20)) MiB"
+[ $((tree + wheels)) -lt $((64 << 20)) ] || { echo "The wheels and the checkout exceed 64 MiB." >&2; exit 1; }

@@ -127,7 +127,7 @@ def test_encoding_without_a_unet_requires_num_frames(tiny_folder: Path) -> None:
 def test_base_model_rejects_timelines_and_blends(pipeline: DemoPipeline) -> None:
     base = changed(pipeline, unet=without_motion(pipeline.unet), motion_encoder=None)
     for motion in ([(0, RISES), (2, FALLS)], f"{RISES}:0.5 + {FALLS}:0.5"):
-        with pytest.raises(MotionPromptError, match="the model has no motion encoder. Use a"):
+        with pytest.raises(MotionPromptError, match=r"the model has no motion encoder. Use a"):
             latents(base, [motion, FALLS])
 
 

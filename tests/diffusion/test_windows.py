@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from hypothesis import args
+from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
@@ -22,7 +22,7 @@ SIZES = st.tuples(st.integers(1, 20), st.integers(1, 20)).map(lambda pair: (max(
 """Pairs of a window length and a stride that does not exceed it."""
 
 
-@args(st.integers(1, 300), SIZES)
+@given(st.integers(1, 300), SIZES)
 def test_windows_cover_all_frames(num_frames: int, sizes: tuple[int, int]) -> None:
     windows = split_windows(num_frames, *sizes)
     assert windows[0].start == 0
@@ -47,7 +47,7 @@ def test_invalid_windows_are_rejected() -> None:
             split_windows(8, 4, stride)
 
 
-@args(st.integers(1, 100), SIZES)
+@given(st.integers(1, 100), SIZES)
 def test_the_weights_of_a_frame_sum_to_one(num_frames: int, sizes: tuple[int, int]) -> None:
     windows, total = split_windows(num_frames, *sizes), torch.zeros(num_frames)
     for window, weight in zip(windows, window_weights(windows), strict=True):

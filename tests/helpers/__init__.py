@@ -1,1 +1,1 @@
-"""What several test modules share."""
+"""Utilities shared by the test modules."""

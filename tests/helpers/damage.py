@@ -1,4 +1,4 @@
-"""Damages saved models."""
+"""Utilities for corrupting saved models."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -8,7 +8,7 @@ from torch import Tensor
 
 
 def spoil(folder: Path, part: str, change: Callable[[dict[str, Tensor]], object]) -> None:
-    """Change the tensors of one part of a saved model."""
+    """Modify the saved tensors of one model component in place."""
     (file,) = (folder / part).glob("*.safetensors")
     tensors = load_file(file)
     change(tensors)

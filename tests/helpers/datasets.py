@@ -1,4 +1,4 @@
-"""A small data set of every kind, and training configurations for them."""
+"""A small dataset of every supported type, with matching training configs."""
 
 from pathlib import Path
 from typing import Any
@@ -18,7 +18,7 @@ from helpers.stages import AUTOENCODER, CLIP, DENOISER, load
 CLIPS = 6
 PARTS = ["content", "flow", "image", "latents", "tokens"]
 LATENTS = ("model.motion=false", "encode_text=false")
-"""Of each clip only the latents and the tokens are needed."""
+"""Overrides for a run that needs only each clip's latents and tokens."""
 OWN = '''
 import numpy as np
 from demo_t2v.data.clips import CaptionedClip
@@ -26,7 +26,7 @@ from demo_t2v.synthetic.sprites.sampling import draw_clip
 
 
 class Rows:
-    """Sprites in grey, as views with a reversed axis; `wrong` is a clip of another size."""
+    """Grayscale sprites as negative-stride views. Clip number `wrong` has the wrong size."""
 
     def __init__(self, sampling, videos, wrong=-1):
         self.sampling, self.videos, self.wrong = sampling, videos, wrong
@@ -43,7 +43,7 @@ class Rows:
 
 
 def make_world(folder: Path) -> Path:
-    """Random networks, a data set of real videos, its shards, and a custom data-set class."""
+    """Write random models, a video dataset, its shards and a custom dataset class to `folder`."""
     torch.manual_seed(0)
     AutoencoderKL(**AUTOENCODER["model"], scaling_factor=0.7).save_pretrained(folder / "vae")
     captions = [draw_clip(np.random.default_rng(n), 8, 1).caption for n in range(200)]
@@ -54,7 +54,7 @@ def make_world(folder: Path) -> Path:
     CLIPModel(CLIPConfig(**CLIP["model"] | {"text_config": text})).save_pretrained(folder / "clip")
     CLIPTextModel.from_pretrained(folder / "clip").save_pretrained(folder / "content_encoder")
     csv = write_sprite_dataset(folder / "data", CLIPS, resolution=32, frames=30, fps=10)
-    # One video a shard.
+    # Write one video per shard.
     write_shards(VideoClips(csv, folder / "data/videos"), folder / "shards", megabytes=1e-5)
     (folder / "own_clips.py").write_text(OWN)
     return folder
@@ -77,7 +77,7 @@ def dataset(world: Path, kind: str) -> dict[str, Any]:
 def configure(
     world: Path, folder: Path, kind: str | dict[str, Any] = "sprites", *overrides: str
 ) -> Any:
-    """Two steps of DEMO with the networks of `world`; also in `folder`, as `train.yaml`."""
+    """Build a two-step DEMO training config and save it as `folder/train.yaml`."""
     stage = {
         "autoencoder": str(world), "clip": str(world), "encode_text": True, "num_steps": 2,
         "train_dataset": dataset(world, kind) if isinstance(kind, str) else kind,

@@ -1,4 +1,4 @@
-"""A small folder of diffusers' `TextToVideoSDPipeline`, the base model in diffusers' layout."""
+"""A tiny base model in the folder layout of the diffusers `TextToVideoSDPipeline`."""
 
 from pathlib import Path
 
@@ -11,7 +11,7 @@ from helpers.tiny_networks import shake
 def write_text_to_video_folder(
     folder: Path,
 ) -> tuple[UNet3DConditionModel, CLIPTextModel, AutoencoderKL]:
-    """Save networks of random weights and a scheduler; returns the networks."""
+    """Save randomly initialized models and a scheduler, and return the models."""
     unet = UNet3DConditionModel(
         sample_size=8, block_out_channels=(32, 64), layers_per_block=1, cross_attention_dim=24,
         attention_head_dim=8, norm_num_groups=8,

@@ -1,4 +1,4 @@
-"""A disk that lacks what some shares and disks of clusters lack."""
+"""Simulates the limited file systems found on some network shares and clusters."""
 
 import errno
 import fcntl
@@ -11,7 +11,7 @@ import pytest
 
 
 def use_poor_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No locks, no modes, no times, no hard links; folders are not synced, no file is replaced."""
+    """Disable locks, chmod, utime, hard links, directory fsync and renaming over a file."""
 
     def refuse(*_: object, **__: object) -> None:
         raise OSError(errno.EOPNOTSUPP, "Operation not supported")

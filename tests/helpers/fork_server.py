@@ -1,12 +1,13 @@
-"""A Python interpreter whose imports are done, for tests that start many programs.
+"""A fork server that speeds up tests that start many Python processes.
 
-A new process pays seconds for importing diffusers and transformers. Here one server imports them
-once, and each program runs in a fork of it: a process with its own arguments, folder, environment
-and streams, that takes signals and has an exit code. `program.PYTHON` is the command.
+Importing diffusers and transformers takes seconds. The server imports them once and runs each
+program in a fork, which has separate arguments, working directory, environment and streams,
+receives signals and returns an exit code. Use `program.PYTHON` as the interpreter.
 
-Variables that libraries read while they are imported are those of the server, and limits of the
-caller do not reach the fork. Tests of these start `sys.executable`. In a fork that is the command
-itself, so that a launcher's processes are forks, too.
+Environment variables that libraries read at import time keep the server's values, and the caller's
+resource limits do not apply to the fork. Tests that depend on either must start `sys.executable`.
+Inside a fork, `sys.executable` points to the fork command, so processes started by a launcher are
+forks too.
 """
 
 import atexit
@@ -35,24 +36,24 @@ PROGRAMS = {
     "torchrun": "torch.distributed.run",
     "deepspeed": "deepspeed.launcher.runner",
 }
-"""Modules of the programs that documents and scripts call."""
-LENGTH = 8  # bytes of a number in a message
+"""The module behind each command that the docs and scripts call."""
+LENGTH = 8  # size of an integer in a message, in bytes
 
 
 def write_commands(folder: Path) -> None:
-    """Write `python` and `PROGRAMS` into `folder`; their server ends with this process."""
-    words = [sys.executable, "-IS", __file__, "run", str(folder), str(os.getpid())]
+    """Write `python` and `PROGRAMS` wrappers to `folder`. The server exits with this process."""
+    args = [sys.executable, "-IS", __file__, "run", str(folder), str(os.getpid())]
     commands = {"python": []} | {name: ["-m", module] for name, module in PROGRAMS.items()}
     for name, first in commands.items():
-        (folder / name).write_text(f'#!/bin/sh\nexec {shlex.join([*words, *first])} "$@"\n')
+        (folder / name).write_text(f'#!/bin/sh\nexec {shlex.join([*args, *first])} "$@"\n')
         (folder / name).chmod(0o755)
 
 
-def run(folder: Path, owner: str, words: list[str]) -> NoReturn:
-    """Run `python WORDS...` in a fork of the server; ends this process as the fork ends."""
+def run(folder: Path, owner: str, args: list[str]) -> NoReturn:
+    """Run `python` with the given arguments in a fork, and exit with the fork's status."""
     with socket.socket(socket.AF_UNIX) as server:
         _connect(server, folder, owner)
-        message = json.dumps([words, str(Path.cwd()), dict(os.environ)]).encode()
+        message = json.dumps([args, str(Path.cwd()), dict(os.environ)]).encode()
         socket.send_fds(server, [len(message).to_bytes(LENGTH)], [0, 1, 2])
         server.sendall(message)
         program = int.from_bytes(server.recv(LENGTH))
@@ -67,14 +68,14 @@ def run(folder: Path, owner: str, words: list[str]) -> NoReturn:
 
 
 def _connect(server: socket.socket, folder: Path, owner: str) -> None:
-    """Connect to the server of `folder`; the first program starts it."""
+    """Connect to the server in `folder`, starting it if necessary."""
     address, log = folder / "socket", folder / "log"
     with (folder / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         with suppress(FileNotFoundError, ConnectionRefusedError):
             server.connect(str(address))
             return
-        address.unlink(missing_ok=True)  # of a server that was killed, as by Ray with its workers
+        address.unlink(missing_ok=True)  # stale if the server was killed, for example by Ray
         with log.open("w") as output:
             started = subprocess.Popen(
                 [sys.executable, __file__, "serve", folder, owner],
@@ -90,12 +91,12 @@ def _connect(server: socket.socket, folder: Path, owner: str) -> None:
 
 
 def serve(folder: Path, owner: str, _: list[str]) -> None:
-    """Import what the programs need, then run one for each connection, until `owner` ends."""
+    """Preload the imports, then run one program per connection until `owner` exits."""
     for module in IMPORTS:
         importlib.import_module(module)
     gc.collect()
-    gc.freeze()  # forks share the pages that no collection writes to
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # no ended fork waits for this process
+    gc.freeze()  # keeps the garbage collector from dirtying pages shared with forks
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reap finished forks automatically
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(folder / "new"))
         listener.listen()
@@ -112,15 +113,15 @@ def serve(folder: Path, owner: str, _: list[str]) -> None:
 
 
 def _run_program(connection: socket.socket, server: Path) -> NoReturn:
-    """Run what the connection asks for in one more fork, and answer with its status."""
+    """Run the requested program in another fork and reply with its exit status."""
     length, streams, _, _ = socket.recv_fds(connection, LENGTH, 3)
     with connection.makefile("rb") as message:
-        words, folder, environment = json.loads(message.read(int.from_bytes(length)))
+        args, folder, environment = json.loads(message.read(int.from_bytes(length)))
     program = os.fork()
     if program:
         connection.sendall(program.to_bytes(LENGTH))
         ended = os.pidfd_open(program)
-        if connection in select.select([ended, connection], [], [])[0]:  # its caller was killed
+        if connection in select.select([ended, connection], [], [])[0]:  # the client was killed
             os.kill(program, signal.SIGKILL)
         _, status = os.waitpid(program, 0)
         with suppress(BrokenPipeError):
@@ -140,7 +141,7 @@ def _run_program(connection: socket.socket, server: Path) -> NoReturn:
     os.environ.update(environment)
     code: object = None
     try:
-        _run_python(words)
+        _run_python(args)
     except SystemExit as end:
         code = end.code
     except BaseException:
@@ -149,17 +150,17 @@ def _run_program(connection: socket.socket, server: Path) -> NoReturn:
     if not isinstance(code, int | None):
         print(code, file=sys.stderr)
         code = 1
-    threading._shutdown()  # waits for threads, as an interpreter that ends
+    threading._shutdown()  # join threads, as the interpreter does on exit
     atexit._run_exitfuncs()
     sys.stdout.flush()
     sys.stderr.flush()
-    os._exit(code or 0)  # without taking the imported modules apart, which takes half a second
+    os._exit(code or 0)  # skip module teardown, which takes half a second
 
 
-def _run_python(words: list[str]) -> None:
-    """As `python WORDS...`: `-m MODULE`, `-c CODE`, `-` or a script, and its arguments."""
+def _run_python(args: list[str]) -> None:
+    """Emulate the `python` command line: `-m MODULE`, `-c CODE`, `-` or a script."""
     sys.path[1:1] = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
-    match words[1:] if words[0] == "-u" else words:
+    match args[1:] if args[0] == "-u" else args:
         case ["-m", module, *rest]:
             sys.argv, sys.path[0] = [module, *rest], str(Path.cwd())
             runpy.run_module(module, run_name="__main__", alter_sys=True)
@@ -175,5 +176,5 @@ def _run_python(words: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    _, action, place, process, *others = sys.argv
-    {"run": run, "serve": serve}[action](Path(place), process, others)
+    _, action, directory, process, *others = sys.argv
+    {"run": run, "serve": serve}[action](Path(directory), process, others)

@@ -1,4 +1,4 @@
-"""Weights and inputs generated from their names, as for the recorded tensors in data/."""
+"""Deterministic weights and inputs, seeded by name, for the golden values in tests/data."""
 
 import json
 import math
@@ -20,7 +20,7 @@ def _normal(name: str, shape: Iterable[int]) -> np.ndarray:
 
 
 def weight(key: str, shape: Iterable[int]) -> Tensor:
-    """The parameter of this published name and shape."""
+    """Generate the parameter with the given official key and shape."""
     shape = tuple(shape)
     values = _normal(key, shape)
     if len(shape) >= 2:
@@ -33,21 +33,21 @@ def weight(key: str, shape: Iterable[int]) -> Tensor:
 
 
 def manifest(keys_json: str) -> dict[str, tuple[int, ...]]:
-    """Published names and shapes from a manifest in data/."""
+    """Load the official parameter names and shapes from a manifest in tests/data."""
     text = (DATA / keys_json).read_text(encoding="utf-8")
     return {key: tuple(shape) for key, shape in json.loads(text).items()}
 
 
 def make_input(name: str, shape: Iterable[int]) -> Tensor:
-    """The input called `name`."""
+    """Generate the input tensor with the given name."""
     return torch.from_numpy(_normal(name, shape))
 
 
 def recorded(file: str) -> dict[str, Tensor]:
-    """The recorded tensors of a file in data/."""
+    """Load golden tensors from a file in tests/data."""
     return load_file(DATA / file)
 
 
 def relative_error(actual: Tensor, expected: Tensor) -> float:
-    """The norm of the difference over the norm of `expected`."""
+    """Return the norm of the difference divided by the norm of `expected`."""
     return ((actual - expected).norm() / expected.norm()).item()

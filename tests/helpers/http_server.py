@@ -1,4 +1,4 @@
-"""Local HTTP servers: one with a test's handler, and one that refuses every connection."""
+"""Local HTTP endpoints for tests: a server with a custom handler, and a closed port."""
 
 import socket
 import threading
@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 @contextmanager
 def serve(handler: type[BaseHTTPRequestHandler]) -> Iterator[str]:
-    """The address of a server on a free port of this machine; it ends with the context."""
+    """Serve `handler` on a free local port and yield its URL."""
     server = ThreadingHTTPServer(("127.0.0.1", 0), handler)
     threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
     try:
@@ -21,7 +21,7 @@ def serve(handler: type[BaseHTTPRequestHandler]) -> Iterator[str]:
 
 @contextmanager
 def refuse() -> Iterator[str]:
-    """The address of a port that is taken, but on which nothing listens."""
+    """Yield the URL of a reserved local port that refuses connections."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         yield f"http://127.0.0.1:{taken.getsockname()[1]}"

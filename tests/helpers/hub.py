@@ -1,4 +1,4 @@
-"""The Hugging Face hub as a server of this machine, for its real client."""
+"""A local mock of the Hugging Face Hub, for use with the real `huggingface_hub` client."""
 
 import hashlib
 import importlib
@@ -21,12 +21,13 @@ PATH = re.compile(r"/(?:api/models/)?(?P<repository>[^/?]+/[^/?]+)(/resolve/[^/]
 
 
 class FolderHub(BaseHTTPRequestHandler):
-    """Serves each `folder/ORG/NAME` as a repository, or a model's `folder` as all of them.
+    """Serves each `folder/ORG/NAME` as a repository.
 
-    As many mirrors, it has no lists with the sizes of files (`/api/models/ORG/NAME/tree`).
-    Subclasses set `folder` and `sent`.
+    If `folder` is itself a model folder, it is served under every repository name. Like many
+    mirrors, this server does not implement file size listings (`/api/models/ORG/NAME/tree`).
 
-    `sent` are the names of the files that were downloaded, each with the first byte.
+    Subclasses must set `folder` and `sent`, which records the name and start offset of each
+    download.
     """
 
     folder: ClassVar[Path]
@@ -51,9 +52,9 @@ class FolderHub(BaseHTTPRequestHandler):
     do_HEAD = do_GET  # noqa: N815
 
     def content(self, file: Path) -> bytes:
-        """The bytes of a file that are sent; fewer than it has are a broken connection.
+        """Return the bytes to send. Returning too few simulates a dropped connection.
 
-        A sparse file of gigabytes is for clients that read its header only.
+        The size is capped because multi-gigabyte sparse files are only read for their headers.
         """
         with file.open("rb") as stream:
             return stream.read(1 << 26)
@@ -86,7 +87,7 @@ class FolderHub(BaseHTTPRequestHandler):
             self.send_header(name, str(value))
         self.end_headers()
         if self.command == "GET":
-            with suppress(ConnectionError):  # a client that reads only the start
+            with suppress(ConnectionError):  # the client may read only the header
                 self.wfile.write(body)
 
     def log_message(self, *_: object) -> None:
@@ -98,7 +99,7 @@ def _oid(file: Path) -> str:
 
 
 def hub_environment(address: str, home: Path) -> dict[str, str]:
-    """The environment of a program whose hub is at `address`, with an empty cache in `home`."""
+    """Return environment variables that select the Hub at `address` and a cache in `home`."""
     return os.environ | {
         "HF_ENDPOINT": address,
         "HF_HOME": str(home / "hf"),
@@ -110,16 +111,17 @@ def hub_environment(address: str, home: Path) -> dict[str, str]:
 
 @contextmanager
 def hub_at(address: str, home: Path, **variables: str) -> Iterator[None]:
-    """Let the client in this process ask the hub at `address`, with an empty cache in `home`.
+    """Point this process's Hub client at `address`, with an empty cache in `home`.
 
-    The client reads its variables when it is imported, and does not wait between attempts here.
+    The client's constants are reloaded because they are read at import time. Delays between retries
+    are disabled.
     """
     try:
         with pytest.MonkeyPatch.context() as patch:
             for name, value in (hub_environment(address, home) | variables).items():
                 patch.setenv(name, value)
             importlib.reload(constants)
-            close_session()  # the next one reads the variables of a proxy
+            close_session()  # the next session rereads the proxy variables
             patch.setattr(hf_api.api, "endpoint", address)
             for module in (_http, file_download):
                 patch.setattr(module, "time", SimpleNamespace(sleep=lambda _: None))

@@ -1,4 +1,4 @@
-"""Runs the command line in the process of the test."""
+"""Runs the CLI inside the test process."""
 
 import contextlib
 import functools
@@ -12,7 +12,7 @@ from typer import testing
 from demo_t2v.cli import app, print_any_letter
 from helpers.program import assert_one_line
 
-# Building the commands from their functions takes a tenth of a second.
+# Cache the Typer command tree, which takes 0.1 s to build.
 testing._get_command = functools.cache(testing._get_command)
 
 
@@ -20,12 +20,12 @@ class _Runner(testing.CliRunner):
     @contextlib.contextmanager
     def isolation(self, *arguments: Any, **options: Any) -> Iterator[Any]:
         with super().isolation(*arguments, **options) as streams:
-            print_any_letter()  # as the program does first
+            print_any_letter()  # the CLI entry point calls this first
             yield streams
 
 
 def run(folder: Path, *words: object) -> subprocess.CompletedProcess[str]:
-    """Run the program in `folder`; like `program.run`, without a new process."""
+    """Run the CLI in `folder`, like `program.run` but without starting a process."""
     with contextlib.chdir(folder):
         runner, arguments = _Runner(), [str(word) for word in words]
         done = runner.invoke(app, arguments, catch_exceptions=False)
@@ -33,6 +33,6 @@ def run(folder: Path, *words: object) -> subprocess.CompletedProcess[str]:
 
 
 def assert_refused(folder: Path, line: str, *words: object) -> None:
-    """Run the program in `folder`: one line with `line`, exit code 2, no output folder."""
+    """Assert that the CLI exits with code 2, prints a one-line error and writes no output."""
     assert_one_line(run(folder, *words), 2, line)
     assert not (folder / "outputs").exists()

@@ -1,6 +1,6 @@
-"""Counts the bytes of tensors on torch's meta device, within a test.
+"""Measures tensor memory on the meta device within a test.
 
-`scripts/gpu/memory.py` counts whole programs, in processes of their own.
+`scripts/gpu/memory.py` measures complete commands in a separate process.
 """
 
 import weakref
@@ -17,7 +17,7 @@ from torch.utils._pytree import tree_leaves
 
 
 class LiveBytes(TorchDispatchMode):  # type: ignore[no-untyped-call]
-    """Counts the bytes of all storages that were made inside and are still alive."""
+    """Tracks the peak size of the live storages allocated while this mode is active."""
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
@@ -26,10 +26,10 @@ class LiveBytes(TorchDispatchMode):  # type: ignore[no-untyped-call]
         self._total = 0
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        given = self._storages((args, kwargs))
+        inputs = self._storages((args, kwargs))
         out = func(*args, **(kwargs or {}))
         for key, storage in self._storages(out).items():
-            if key not in given and key not in self._live:
+            if key not in inputs and key not in self._live:
                 self._live[key] = storage.nbytes()
                 self._total += storage.nbytes()
                 self.peak = max(self.peak, self._total)
@@ -45,7 +45,7 @@ class LiveBytes(TorchDispatchMode):  # type: ignore[no-untyped-call]
 
 
 class _FusedAttention(torch.autograd.Function):
-    """Shapes of attention and of what its backward pass needs."""
+    """Allocates only what a fused attention kernel returns or saves for the backward pass."""
 
     @staticmethod
     def forward(ctx: Any, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
@@ -60,13 +60,14 @@ class _FusedAttention(torch.autograd.Function):
 
 @contextmanager
 def live_bytes() -> Iterator[LiveBytes]:
-    """Count what is made inside, on the meta device.
+    """Track the peak memory of meta tensors allocated inside the context.
 
-    There attention would be counted with its scores, which fused kernels lack.
+    Attention is patched because the meta implementation materializes the score matrix, which fused
+    kernels do not.
     """
 
     def attention(query: Tensor, key: Tensor, value: Tensor, **_: Any) -> Tensor:
         return _FusedAttention.apply(query, key, value)  # type: ignore[no-any-return, no-untyped-call]
 
-    with patch.object(F, "scaled_dot_product_attention", attention), LiveBytes() as counted:
-        yield counted
+    with patch.object(F, "scaled_dot_product_attention", attention), LiveBytes() as tracker:
+        yield tracker

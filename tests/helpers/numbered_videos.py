@@ -1,4 +1,4 @@
-"""Videos whose frames show their number as black and white stripes."""
+"""Test videos in which each frame encodes its index as black and white stripes."""
 
 from fractions import Fraction
 from pathlib import Path
@@ -11,7 +11,7 @@ BITS = 8
 
 
 def picture(number: int, height: int = 64, width: int = 64) -> NDArray[np.uint8]:
-    """The number's bits as stripes in the central square, lowest first, on red."""
+    """Draw the bits of `number`, lowest first, as stripes in a centered square on red."""
     frame = np.zeros((height, width, 3), dtype=np.uint8)
     frame[:] = (255, 0, 0)
     side = min(height, width)
@@ -22,7 +22,7 @@ def picture(number: int, height: int = 64, width: int = 64) -> NDArray[np.uint8]
 
 
 def numbers(frames: NDArray[np.uint8]) -> list[int]:
-    """The number that each frame of (F, side, side, 3) shows."""
+    """Decode the index shown in each frame of (F, size, size, 3)."""
     middles = [int((bit + 0.5) * frames.shape[2] / BITS) for bit in range(BITS)]
     bits = frames[:, frames.shape[1] // 2, middles].mean(-1) > 128  # (F, BITS)
     return [int(row @ (1 << np.arange(BITS))) for row in bits]
@@ -39,7 +39,7 @@ def write_numbered(
     pixel: Fraction | None = None,
     **options: str,
 ) -> Path:
-    """Write frames 0 to `total` - 1, `rate` a second; returns `file`."""
+    """Write `total` numbered frames at `rate` fps and return `file`."""
     with av.open(str(file), "w", format=format) as container:
         stream = container.add_stream(codec, rate=rate, options=options)
         stream.height, stream.width = size
@@ -57,7 +57,7 @@ def write_numbered(
 
 
 def damage(file: Path, first: int, last: int, intact: float = 0.0, rate: int = 30) -> Path:
-    """Overwrite the compressed frames `first` to `last`, except the fraction `intact` of each."""
+    """Corrupt the packets of frames `first` to `last`, keeping the first `intact` fraction."""
     content = bytearray(file.read_bytes())
     with av.open(str(file)) as container:
         for packet in container.demux(video=0):

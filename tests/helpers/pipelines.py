@@ -1,4 +1,4 @@
-"""Pipelines from a folder or with other parts, and the latents that they give."""
+"""Utilities for loading, modifying and running test pipelines."""
 
 from copy import deepcopy
 from pathlib import Path
@@ -18,19 +18,19 @@ def seeded(*seeds: int) -> list[torch.Generator]:
 
 
 def latents_of(pipeline: DemoPipeline, prompt: Any = "a car falls", **options: Any) -> Tensor:
-    """Latents (B, C, F, h, w) of one call, each sample from a seed of its own."""
+    """Generate latents (B, C, F, h, w), using a separate seed for each sample."""
     count = 1 if isinstance(prompt, str) else len(prompt)
     start = {"generator": seeded(*range(count)), "output_type": "latent"}
     return pipeline(prompt, **{**start, **options}).frames
 
 
 def differ(first: Tensor, second: Tensor) -> bool:
-    """Whether two results differ by more than rounding."""
+    """Return True if two results differ by more than rounding error."""
     return not torch.allclose(first, second, atol=1e-3)
 
 
 def with_effective_motion(pipeline: DemoPipeline) -> DemoPipeline:
-    """A copy whose motion transformers have an effect; new ones are the identity."""
+    """Copy a pipeline and randomize its motion transformers, which start as the identity."""
     torch.manual_seed(0)
     copied = deepcopy(pipeline)
     for name, weight in copied.unet.named_parameters():
@@ -40,14 +40,14 @@ def with_effective_motion(pipeline: DemoPipeline) -> DemoPipeline:
 
 
 def load_saved(folder: Path, **options: Any) -> DemoPipeline:
-    """The saved pipeline, without progress bars."""
+    """Load a saved pipeline with its progress bar disabled."""
     pipeline = DemoPipeline.from_pretrained(folder, **options)
     pipeline.set_progress_bar_config(disable=True)
     return pipeline
 
 
 def changed(pipeline: DemoPipeline, **changes: Any) -> DemoPipeline:
-    """A pipeline of the same components and defaults, except for `changes`."""
+    """Build a pipeline with the same components and defaults, except for `changes`."""
     defaults = {name: pipeline.config[name] for name in DEFAULTS}
     other = DemoPipeline(**{**pipeline.components, **defaults, **changes})
     other.set_progress_bar_config(disable=True)
@@ -55,6 +55,6 @@ def changed(pipeline: DemoPipeline, **changes: Any) -> DemoPipeline:
 
 
 def in_one_step(pipeline: DemoPipeline) -> DemoPipeline:
-    """The same pipeline, which goes from pure noise to latents in one step by default."""
+    """Build a pipeline that denoises from pure noise in a single step by default."""
     scheduler = DDIMScheduler.from_config(pipeline.scheduler.config, timestep_spacing="trailing")
     return changed(pipeline, scheduler=scheduler, num_inference_steps=1)

@@ -1,4 +1,4 @@
-"""Child processes, from Linux's /proc."""
+"""Utilities for starting child processes and inspecting them through /proc on Linux."""
 
 import signal
 import subprocess
@@ -14,12 +14,12 @@ needs_proc = pytest.mark.skipif(
 )
 
 compiles = pytest.mark.xdist_group("compiles DeepSpeed's operators")
-"""For slow tests: they run one after another, else all would wait for the first to compile."""
+"""Serializes slow DeepSpeed tests, which would otherwise all wait for the same compilation."""
 
 
 @contextmanager
 def started(command: Sequence[object], **options: Any) -> Iterator[subprocess.Popen[str]]:
-    """A process, for text, that ends with the block: by SIGTERM, or after 30 s by SIGKILL."""
+    """Start a text-mode process, and on exit send it SIGTERM, then SIGKILL after 30 s."""
     with subprocess.Popen([str(word) for word in command], text=True, **options) as process:
         try:
             yield process
@@ -32,29 +32,29 @@ def started(command: Sequence[object], **options: Any) -> Iterator[subprocess.Po
 
 
 def accept_interrupts() -> None:
-    """For `preexec_fn`: SIGINT, which a parent in the background ignores, ends the process."""
+    """Restore the default SIGINT handler, which background jobs ignore. Use as `preexec_fn`."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
 def children(parent: int) -> list[int]:
-    """Processes that any thread of `parent` has started; none if it has ended."""
+    """List the child processes of all threads of `parent`, or none if it has exited."""
     found: list[int] = []
     for thread in Path(f"/proc/{parent}/task").glob("*/children"):
         try:
             found += map(int, thread.read_text().split())
-        except OSError:  # the thread has ended
+        except OSError:  # the thread has exited
             continue
     return found
 
 
 def descendants(parent: int) -> list[int]:
-    """The children, their children, and so on."""
+    """List the children of `parent` recursively."""
     below = children(parent)
     return below + [pid for child in below for pid in descendants(child)]
 
 
 def command_line(pid: int) -> str:
-    """Words of the command, joined by spaces; empty if the process has ended."""
+    """Return the command line of a process, or an empty string if it has exited."""
     try:
         return Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ")
     except OSError:

@@ -1,4 +1,4 @@
-"""Runs the command line as a process and reads its messages on stderr."""
+"""Runs the CLI in a subprocess and parses its messages on stderr."""
 
 import json
 import os
@@ -10,14 +10,14 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 PYTHON = f"{os.environ['FORK_SERVER']}/python"
-"""Starts in a tenth of a second; `fork_server` says how it differs from `sys.executable`."""
+"""An interpreter that starts in 0.1 s. See `fork_server` for its limitations."""
 COMMAND = (PYTHON, "-m", "demo_t2v")
 ON_GPU = (PYTHON, f"{ROOT}/scripts/gpu/fake_gpu.py")
-"""The program on a pretended GPU."""
-TIMEOUT = 1200  # seconds; only a program that hangs takes longer
+"""Runs the CLI on a simulated GPU."""
+TIMEOUT = 1200  # seconds; only a hung process should reach this
 ENVIRONMENT = os.environ | {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "COLUMNS": "100"}
-# `ninja` is in the interpreter's folder, which need not be on the path. With the one of the system,
-# DeepSpeed would compile again, for minutes.
+# `ninja` is installed next to the interpreter, which may not be on PATH. With the system `ninja`,
+# DeepSpeed would spend minutes recompiling its operators.
 FOLDERS = (os.environ["FORK_SERVER"], str(Path(sys.executable).parent), os.environ["PATH"])
 ENVIRONMENT |= {"PATH": os.pathsep.join(FOLDERS)}
 
@@ -28,7 +28,7 @@ def run(
     limit: Callable[[], None] | None = None,
     command: tuple[str, ...] = COMMAND,
 ) -> subprocess.CompletedProcess[str]:
-    """Run the program in `folder`; `limit` runs in the child and turns coverage off."""
+    """Run the CLI in `folder`. If given, `limit` runs in the child and coverage is disabled."""
     environment = ENVIRONMENT
     if limit is not None:
         command = (sys.executable, "-m", "demo_t2v")
@@ -46,7 +46,7 @@ def run(
 
 
 def messages(stderr: str) -> list[str]:
-    """The lines of text on stderr; of the events of `--json`, only errors and messages."""
+    """Return the stderr lines, converting `--json` errors and messages to plain text."""
     prefixes = {"error": "demo-t2v: ", "message": ""}
     lines = []
     for line in stderr.splitlines():
@@ -68,7 +68,7 @@ def assert_one_line(done: subprocess.CompletedProcess[str], code: int, *parts: s
 
 
 def free_port() -> int:
-    """A port of this machine that the system says is free."""
+    """Ask the OS for a free local port."""
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         return int(listener.getsockname()[1])

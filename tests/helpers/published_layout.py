@@ -1,7 +1,7 @@
-"""Files of the published layout with random weights, in small and in full size.
+"""Random-weight checkpoints in the official file layout, in small and full size.
 
-They have the structure, the precision and the pickled names of the published files. The small size
-reduces all widths and the depth of the towers, and keeps the denoiser's layers.
+The files have the same structure, dtypes and pickled class names as the official ones. The small
+variant narrows all layers and makes the CLIP encoders shallower, but keeps every UNet layer.
 """
 
 import pickle
@@ -32,11 +32,11 @@ NEGATIVE_PROMPT = (
 BASE = ("text2video_pytorch_model.pth", "VQGAN_autoencoder.pth", "open_clip_pytorch_model.bin")
 DEMO = ("demo.pth", "motion_encoder.pth")
 Files = dict[str, dict[str, Tensor]]
-"""The tensors of files, by their names."""
+"""State dicts by file name."""
 
 
 def denoiser(motion: bool, full: bool = False) -> DemoUNet:
-    """The published network, or one with a single head of attention, on the meta device."""
+    """Create the official UNet, or a narrow version of it, on the meta device."""
     small = {"block_out_channels": (64, 128, 256, 256), "num_input_heads": 1}
     small |= {"cross_attention_dim": SMALL["hidden_size"]}
     with torch.device("meta"):
@@ -44,9 +44,9 @@ def denoiser(motion: bool, full: bool = False) -> DemoUNet:
 
 
 def autoencoder_shapes(width: int) -> dict[str, tuple[int, ...]]:
-    """Published names and shapes of an autoencoder whose first level has `width` channels, not 128.
+    """Return the official VAE keys and shapes, scaled to a base width of `width` instead of 128.
 
-    Colours, latents, their moments and 1x1 kernels are not scaled.
+    The dimensions for colors, latents, latent moments and 1x1 kernels are not scaled.
     """
 
     def scaled(shape: tuple[int, ...]) -> tuple[int, ...]:
@@ -60,9 +60,9 @@ def autoencoder_shapes(width: int) -> dict[str, tuple[int, ...]]:
 def values(
     state: dict[str, Tensor], seed: int, dtype: torch.dtype = torch.float32
 ) -> dict[str, Tensor]:
-    """Numbers for tensors of these names and shapes, all of them different; float16 holds them.
+    """Generate distinct random tensors with the given keys and shapes, exact in float16.
 
-    The tensors share memory, and in a file that is made of them.
+    The tensors share storage, both in memory and when saved to a file.
     """
     largest = max(w.numel() for w in state.values())
     rng = torch.Generator().manual_seed(seed)
@@ -76,7 +76,7 @@ def values(
 
 
 def clip(full: bool) -> CLIPModel:
-    """OpenCLIP ViT-H-14, or a small one, on the meta device."""
+    """Create OpenCLIP ViT-H-14, or a small version of it, on the meta device."""
     text, picture = (FULL_TEXT, FULL_PICTURE) if full else (SMALL, SMALL)
     depth = {"num_hidden_layers": 24 if full else 2, "hidden_act": "gelu"}
     deeper = {"num_hidden_layers": 32 if full else 2, "hidden_act": "gelu"}
@@ -92,7 +92,7 @@ def clip(full: bool) -> CLIPModel:
 
 
 def published(file: str, full: bool) -> dict[str, Tensor]:
-    """The tensors of one of the published files: float32 in the base model's, float16 in DEMO's."""
+    """Generate the tensors of an official file: float32 for the base model, float16 for DEMO."""
     if file == "VQGAN_autoencoder.pth":
         shapes = autoencoder_shapes(128 if full else 32).items()
         return values({name: torch.empty(shape, device="meta") for name, shape in shapes}, 2)
@@ -108,7 +108,7 @@ def published(file: str, full: bool) -> dict[str, Tensor]:
 
 
 def write_published(folder: Path, *names: str, full: bool = False) -> Files:
-    """Write some of the published files; returns their tensors."""
+    """Write the named official files and return their tensors."""
     files = {name: published(name, full) for name in names}
     for name, state in files.items():
         write_torch_file(_content(name, state, full), folder / name)
@@ -116,7 +116,7 @@ def write_published(folder: Path, *names: str, full: bool = False) -> Files:
 
 
 def _content(name: str, state: dict[str, Tensor], full: bool) -> Any:
-    """What a file holds. In full size each tensor has its own memory, as in the published one."""
+    """Build a file's contents. At full size, tensors do not share storage, as in the originals."""
     tensors = OrderedDict((key, w.clone() if full else w) for key, w in state.items())
     if name == "VQGAN_autoencoder.pth":
         return lightning_checkpoint(tensors, full)
@@ -124,14 +124,14 @@ def _content(name: str, state: dict[str, Tensor], full: bool) -> Any:
 
 
 def write_torch_file(content: object, file: Path) -> None:
-    """Save as `torch.save`, also a `lightning_checkpoint`."""
+    """Save like `torch.save`, with support for the output of `lightning_checkpoint`."""
     torch.save(content, file, pickle_module=SimpleNamespace(__name__="pickle", Pickler=_Pickler))
 
 
 def lightning_checkpoint(autoencoder: dict[str, Tensor], full: bool = False) -> dict[str, Any]:
-    """The content of `VQGAN_autoencoder.pth`: Stable Diffusion 2.1 as Lightning has saved it.
+    """Mimic `VQGAN_autoencoder.pth`, which is a Lightning checkpoint of Stable Diffusion 2.1.
 
-    The denoiser and the text encoder, which nobody reads here, are a tensor each.
+    The UNet and the text encoder are never read, so each is replaced by a single tensor.
     """
     sizes = (865_910_724, 354_032_640) if full else (4, 8)
     others = ("model.diffusion_model.out.2.weight", "cond_stage_model.model.token_embedding.weight")
@@ -153,17 +153,17 @@ def lightning_checkpoint(autoencoder: dict[str, Tensor], full: bool = False) -> 
 
 
 class _Name(str):
-    """A class or function that is pickled by its name, whether it can be imported or not."""
+    """A class or function that is pickled by name, even if it cannot be imported."""
 
 
 class _Reduced:
-    """An object that is pickled as a call of a `_Name`."""
+    """An object that is pickled as a call to a `_Name`."""
 
     def __init__(self, name: str, *arguments: object, state: object = None) -> None:
         self.reduced = (_Name(name), arguments, state)
 
 
-class _Pickler(pickle._Pickler):  # type: ignore[name-defined]  # the one in Python can be changed
+class _Pickler(pickle._Pickler):  # type: ignore[name-defined]  # pure Python, so it can be patched
     def save(self, obj: object, save_persistent_id: bool = True) -> None:
         if isinstance(obj, _Name):
             module, _, name = obj.rpartition(".")

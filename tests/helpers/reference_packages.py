@@ -1,7 +1,7 @@
-"""Packages that tests compare with, in a folder of their own.
+"""Access to third-party reference implementations, which are installed in a separate folder.
 
-They are used in separate processes alone: transformers fails beside torchvision if torch has no
-CUDA and torchvision has.
+They are imported only in subprocesses, because transformers fails when a CUDA build of torchvision
+is combined with a CPU build of torch.
 """
 
 import subprocess
@@ -15,29 +15,29 @@ import torch
 FOLDER = Path(__file__).parent.parent.parent / ".venv/references"
 
 needs_references = pytest.mark.skipif(
-    not FOLDER.is_dir(), reason=f"there is no {FOLDER}; `make slow` makes it"
+    not FOLDER.is_dir(), reason=f"{FOLDER} does not exist. Run `make slow` to create it."
 )
 
 
 @cache
 def import_references() -> torch.library.Library:
-    """Let this process import them, after the installed ones.
+    """Make the reference packages importable, with lower priority than installed packages.
 
-    The operators last as long as the result, which the cache keeps.
+    The result is cached because the operators stay registered only while it is alive.
     """
     sys.path.append(str(FOLDER))
     operators = torch.library.Library("torchvision", "FRAGMENT")
     try:
         torch.ops.load_library(FOLDER / "torchvision/_C.so")
-    except OSError:  # built for CUDA; the import needs two of its operators
+    except OSError:  # a CUDA build; define the two operators that the import needs
         for name in ("nms", "qnms"):
             operators.define(f"{name}(Tensor dets, Tensor scores, float iou_threshold) -> Tensor")
     return operators
 
 
 def run_with_references(module: str, *arguments: str | Path) -> None:
-    """Run `python -m helpers.MODULE ARGUMENTS`, which writes what it computes into a folder."""
+    """Run `python -m helpers.MODULE ARGUMENTS`, which writes its results to a folder."""
     command = [sys.executable, "-m", f"helpers.{module}", *map(str, arguments)]
-    place = Path(__file__).parent.parent
-    done = subprocess.run(command, cwd=place, capture_output=True, text=True, check=False)
+    tests_dir = Path(__file__).parent.parent
+    done = subprocess.run(command, cwd=tests_dir, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

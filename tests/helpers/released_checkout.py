@@ -1,4 +1,4 @@
-"""A checkout of the paper's release with small random weights."""
+"""A mock checkout of the official repository, with small random weights."""
 
 import json
 from pathlib import Path
@@ -12,7 +12,7 @@ from helpers.published_layout import NEGATIVE_PROMPT as NEGATIVE
 
 
 def write_models(models: Path) -> Files:
-    """`demo/` beside `modelscopet2v/`, as the published README has it; returns their tensors."""
+    """Write `demo/` and `modelscopet2v/` as in the official README, and return their tensors."""
     base, demo = models / "modelscopet2v", models / "demo"
     base.mkdir(parents=True)
     demo.mkdir()
@@ -20,7 +20,7 @@ def write_models(models: Path) -> Files:
 
 
 def write_steps(models: Path, checkpoints: Path, *steps: int) -> None:
-    """Checkpoints in the release's format after these steps, with DEMO's weights."""
+    """Create official-format training checkpoints for `steps` by linking to the DEMO weights."""
     checkpoints.mkdir(parents=True)
     for step in steps:
         for name, end in (("demo", ""), ("motion_encoder", "_motion_encoder")):
@@ -33,7 +33,7 @@ _CLIP = f"{_MODELSCOPE}/open_clip_pytorch_model.bin"
 
 
 def _tower(kind: str, file: str = _CLIP, freeze: bool = True) -> dict[str, Any]:
-    """Settings of one of the networks of OpenCLIP."""
+    """Build the config section for one OpenCLIP encoder."""
     return {"type": kind, "layer": "penultimate", "pretrained": file, "freeze": freeze}
 
 
@@ -222,7 +222,7 @@ def write_configurations(
     training: dict[str, Any] | None = None,
     deepspeed: dict[str, Any] | None = None,
 ) -> tuple[Path, Path]:
-    """The two YAML files where the published code has them, and the JSON files that they name."""
+    """Write the two YAML configs and their DeepSpeed JSON files at the official paths."""
     for name in ("configs", "ds_configs"):
         (folder / name).mkdir(exist_ok=True)
     files = tuple(folder / f"configs/t2v_{task}_deepspeed.yaml" for task in ("inference", "train"))
@@ -243,9 +243,7 @@ PROMPTS = """id,prompt
 
 
 def write_checkout(folder: Path) -> None:
-    """Write weights, a training's output, configurations of small videos and few steps, prompts,
-    and videos with captions.
-    """
+    """Write weights, training output, fast configs, prompts and captioned videos to `folder`."""
     write_models(folder / "models")
     write_steps(folder / "models", folder / RUN / "checkpoints", 2000)
     small = {"max_frames": 2, "resolution": [64, 64], "ddim_timesteps": 2}

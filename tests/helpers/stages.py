@@ -1,4 +1,4 @@
-"""Small configurations of the training stages, and readers of their results."""
+"""Tiny configs for each training stage, and utilities for inspecting the results."""
 
 import json
 from collections.abc import Generator
@@ -19,7 +19,7 @@ from demo_t2v.training.tasks.autoencoder import draw_stills
 from demo_t2v.training.trainer import train
 
 clip.draw_stills = lambda world, seed, numbers, side: draw_stills(world, seed, numbers[:200], side)
-"""A tokenizer learns from fewer captions: 4,000 take seconds to draw."""
+"""Train the tokenizer on fewer captions, since generating all 4,000 takes seconds."""
 SHARED = {"resolution": 32, "num_frames": 4, "log_interval": 1, "save_ckp_interval": 100}
 SHARED |= {"warmup_steps": 1, "threads": 1}
 AUTOENCODER = {
@@ -52,7 +52,7 @@ DENOISER = {
 
 
 def load(folder: Path, stage: dict[str, Any], log_dir: str, *overrides: str) -> Any:
-    """A configuration, written as YAML into `folder` and read back."""
+    """Write a config to `folder` as YAML and load it back."""
     paths = {"log_dir": str(folder / log_dir)}
     if stage["task"] == "denoiser":
         paths |= {
@@ -66,7 +66,7 @@ def load(folder: Path, stage: dict[str, Any], log_dir: str, *overrides: str) -> 
 
 
 def prepared_task(config: Any) -> Any:
-    """The task, after its clips were encoded."""
+    """Encode the clips and create the training task."""
     prepare(config)
     return make_task(config)
 
@@ -76,7 +76,7 @@ def run(config: Any) -> list[dict[str, float]]:
 
 
 def learn(config: Any, most: float = 0.95) -> Any:
-    """The task after its training, which leaves at most this share of the loss of unseen ones."""
+    """Train and return a task, asserting that its held-out loss ratio falls below `most`."""
     task = prepared_task(config)
     unseen = task.batch(range(4000, 4064))
     before = task.loss(unseen)[0].item()
@@ -86,33 +86,33 @@ def learn(config: Any, most: float = 0.95) -> Any:
 
 
 def interrupt(training: Generator[Any]) -> None:
-    """End a training as a second Ctrl-C does: without a checkpoint."""
+    """Abort a training run without a checkpoint, as a second Ctrl-C would."""
     with suppress(KeyboardInterrupt):
         training.throw(KeyboardInterrupt)
 
 
 def assert_resumes(parts: Any, whole: Any) -> None:
-    """Train `parts` with a stop after its third step: as `whole`, which has been trained."""
+    """Assert that `parts`, interrupted after step 3 and resumed, matches the finished `whole`."""
     stopped = train(prepared_task(parts), parts)
     list(islice(stopped, 3))
     interrupt(stopped)
-    assert [place.name for place in (parts.log_dir / "checkpoints").iterdir()] == ["00000002"]
+    assert [path.name for path in (parts.log_dir / "checkpoints").iterdir()] == ["00000002"]
     assert not (parts.log_dir / "final").exists()
-    torch.manual_seed(99)  # whatever was drawn in between
+    torch.manual_seed(99)  # the global RNG state must not matter
     run(parts)
     assert metrics(parts.log_dir) == metrics(whole.log_dir)
     assert_same_weights(parts.log_dir / "final", whole.log_dir / "final")
 
 
 def metrics(folder: Path) -> list[dict[str, float]]:
-    """The lines of the log without figures of time and memory."""
+    """Read the logged metrics, excluding timing and memory."""
     lines = [json.loads(line) for line in (folder / "metrics.jsonl").read_text().splitlines()]
-    pace = {"seconds_per_step", "clips_per_second", "seconds_left", "data_wait", "memory"}
-    return [{k: v for k, v in line.items() if k not in pace} for line in lines]
+    timing = {"seconds_per_step", "clips_per_second", "seconds_left", "data_wait", "memory"}
+    return [{k: v for k, v in line.items() if k not in timing} for line in lines]
 
 
 def weights(folder: Path) -> dict[str, torch.Tensor]:
-    """Every exported tensor below `folder`."""
+    """Load every exported tensor under `folder`."""
     return {
         f"{file.relative_to(folder)}/{name}": tensor
         for file in sorted(folder.rglob("*.safetensors"))

@@ -1,4 +1,4 @@
-"""A folder with a small CLIP of random weights, its tokenizer and its image preprocessing."""
+"""A tiny CLIP model with random weights, plus its tokenizer and image processor."""
 
 from pathlib import Path
 from typing import Any
@@ -13,7 +13,7 @@ SIDE, PATCH, WIDTH, LAYERS, HEADS, SHARED = 32, 8, 32, 2, 2, 16
 
 
 def tiny_clip(tokenizer: Any, hidden_act: str = "quick_gelu") -> CLIPModel:
-    """A CLIP of random weights that reads this tokenizer's tokens."""
+    """Create a CLIP model with random weights for the given tokenizer."""
     tower = {"hidden_size": WIDTH, "intermediate_size": 4 * WIDTH, "num_hidden_layers": LAYERS}
     tower |= {"num_attention_heads": HEADS, "hidden_act": hidden_act}
     text = {"vocab_size": len(tokenizer), "max_position_embeddings": tokenizer.model_max_length}
@@ -26,7 +26,7 @@ def tiny_clip(tokenizer: Any, hidden_act: str = "quick_gelu") -> CLIPModel:
 
 
 def save_clip(folder: Path, model: CLIPModel, tokenizer: Any) -> Path:
-    """Write the CLIP as transformers' repositories have it."""
+    """Save a CLIP model in the layout of a transformers repository."""
     model.save_pretrained(folder)
     tokenizer.save_pretrained(folder)
     size = {"height": SIDE, "width": SIDE}
@@ -35,7 +35,7 @@ def save_clip(folder: Path, model: CLIPModel, tokenizer: Any) -> Path:
 
 
 def write_tiny_clip(folder: Path) -> Path:
-    """A CLIP with the tokenizer of the built-in model."""
+    """Save a tiny CLIP model that uses the `sprites` tokenizer."""
     torch.manual_seed(0)
     tokenizer = CLIPTokenizer.from_pretrained(BUILT_IN["sprites"] / "tokenizer")
     return save_clip(folder, tiny_clip(tokenizer), tokenizer)

@@ -1,4 +1,4 @@
-"""A TorchScript file with the interface of StyleGAN-V's I3D, without its weights."""
+"""A weightless TorchScript stand-in for the I3D model from StyleGAN-V."""
 
 from pathlib import Path
 
@@ -6,7 +6,7 @@ import torch
 
 
 class _Network(torch.nn.Module):
-    """The mean colours of the first two frames, (B, 6), of a video (B, 3, F, H, W) in 0 to 255."""
+    """Maps a video (B, 3, F, H, W) in [0, 255] to its first two frames' mean colors (B, 6)."""
 
     def forward(
         self,

@@ -1,4 +1,4 @@
-"""A small denoiser of random weights, and captions for a small tokenizer."""
+"""A tiny UNet with random weights, and captions for training a tiny tokenizer."""
 
 import torch
 
@@ -17,7 +17,7 @@ CAPTIONS = ["a car moves to the left", "a fish falls", "the pear grows slowly in
 
 
 def shake(module: torch.nn.Module, seed: int) -> None:
-    """Give every weight a random value, the zero-initialised ones too."""
+    """Randomize every parameter, including the zero-initialized ones."""
     generator = torch.Generator().manual_seed(seed)
     with torch.no_grad():
         for weight in module.parameters():
@@ -26,14 +26,14 @@ def shake(module: torch.nn.Module, seed: int) -> None:
 
 
 def tiny_unet(motion: bool = True, **sizes: object) -> DemoUNet:
-    """Two levels, 4 frames of 4x4 latents, every weight random; in eval mode."""
+    """Create a random two-level UNet in eval mode for 4 frames of 4x4 latents."""
     unet = DemoUNet(**{**TINY, "sample_size": 4, "sample_frames": 4, "motion": motion, **sizes})
     shake(unet, seed=1)
     return unet.eval()
 
 
 def without_motion(unet: DemoUNet) -> DemoUNet:
-    """The base network with the weights of `unet`."""
+    """Create a base model with the weights of `unet`, minus the motion transformers."""
     base = DemoUNet.from_config({**unet.config, "motion": False})
     state = unet.state_dict()
     base.load_state_dict({name: state[name] for name in base.state_dict()})

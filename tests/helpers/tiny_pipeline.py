@@ -1,4 +1,4 @@
-"""A whole pipeline of random weights: 4 frames of 32x32 pixels."""
+"""A complete pipeline with random weights that generates 4 frames at 32x32."""
 
 from diffusers import AutoencoderKL, DDIMScheduler
 from transformers import CLIPTextConfig, CLIPTextModel

@@ -1,6 +1,6 @@
-"""A task that trains in milliseconds, for tests of the training loop, also in several processes.
+"""A task that trains in milliseconds, for single- and multi-process tests of the training loop.
 
-As a program: `python tiny_task.py CONFIG.json...` trains and prints the log lines.
+Run `python tiny_task.py CONFIG.json...` to train each config and print its log records.
 """
 
 import json
@@ -22,19 +22,19 @@ from demo_t2v.training.trainer import TrainingStopped, train
 
 
 class TinyConfig(TrainConfig):
-    """Keys of the tiny task: numbers of samples that are not finite, seconds per batch, width."""
+    """Config for `TinyTask`. `poison` lists NaN samples, and `pause` is the delay per batch."""
 
     poison: tuple[int, ...] = ()
     missing: int | None = None
-    """The number of a sample that cannot be read."""
+    """Index of a sample that fails to load."""
     pause: float = 0.0
     width: int = 16
     frozen: bool = False
-    """Whether the first layer is not trained."""
+    """Whether to freeze the first layer."""
 
 
 class TinyTask:
-    """A small network that learns a linear function. Sample n depends only on n."""
+    """A small MLP that learns a linear function. Each sample is determined by its index."""
 
     samples = None
 
@@ -52,7 +52,7 @@ class TinyTask:
 
     def batch(self, numbers: range) -> tuple[Tensor, Tensor]:
         time.sleep(self.config.pause)
-        assert not is_deepspeed_zero3_enabled()  # it would shard networks that the data loads
+        assert not is_deepspeed_zero3_enabled()  # it would shard the data encoders
         if self.config.missing in numbers:
             raise ValueError(f"sample {self.config.missing}: cannot be read")
         draws = [torch.randn(4, generator=torch.Generator().manual_seed(n)) for n in numbers]
@@ -74,17 +74,17 @@ class TinyTask:
 
 
 def run(config: TinyConfig, **options: Any) -> list[dict[str, float]]:
-    """Train; the log lines."""
+    """Train the task and return its log records."""
     return list(train(TinyTask(config), config, **options))
 
 
 def main(files: list[str]) -> None:
-    """Train one configuration after another, each with an engine of its own."""
+    """Train each config in turn, with a fresh engine for each."""
     for file in files:
         settings = TinyConfig.model_validate_json(Path(file).read_text())
         for line in train(TinyTask(settings), settings):
             print(json.dumps({"run": str(settings.log_dir), **line}), flush=True)
-        AcceleratorState._reset_state(reset_partial_state=True)  # it keeps the engine's settings
+        AcceleratorState._reset_state(reset_partial_state=True)  # drop the engine's settings
 
 
 if __name__ == "__main__":

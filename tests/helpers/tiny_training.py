@@ -1,4 +1,4 @@
-"""Trainings of the tiny task: in this process, and in two that torchrun starts."""
+"""Training runs of the tiny task, either in-process or in two processes."""
 
 import json
 import subprocess
@@ -18,35 +18,37 @@ ZERO = {"zero_optimization": {"stage": 2}, "gradient_clipping": "auto"}
 
 
 def config(folder: Path, **settings: Any) -> TinyConfig:
-    """Eight steps with a log line each; the run is in `folder`."""
+    """Configure an eight-step run in `folder` that logs every step."""
     return TinyConfig(log_dir=folder / "run", **{**SHARED, **settings})
 
 
 def checkpointed(folder: Path, **settings: Any) -> TinyConfig:
-    """Six steps of four samples, with a checkpoint after every second step."""
+    """Configure six steps of four samples, with a checkpoint every second step."""
     steps = {"num_steps": 6, "batch_size": 4, "save_ckp_interval": 2, "keep_last": 9}
     return config(folder, **{**steps, **settings})
 
 
-def launch(*wanted: TinyConfig) -> list[list[dict[str, float]]]:
-    """Train all of them, one after another, in the same two processes.
+def launch(*configs: TinyConfig) -> list[list[dict[str, float]]]:
+    """Train each config in turn in the same two processes, and assert success.
 
-    Returns the log lines of each one's run; several may go on with the same run.
+    Returns the log records of each config's run. Several configs can continue the same run.
     """
-    done = start_two(*wanted)
-    workers, _, _ = done.stderr.partition("torch/distributed/run.py")  # torchrun's own traceback
+    done = start_two(*configs)
+    workers, _, _ = done.stderr.partition("torch/distributed/run.py")  # drop torchrun's traceback
     assert done.returncode == 0, workers
     lines = [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
-    return [[line for line in lines if line["run"] == str(each.log_dir)] for each in wanted]
+    return [
+        [line for line in lines if line["run"] == str(run_config.log_dir)] for run_config in configs
+    ]
 
 
-def start_two(*wanted: TinyConfig) -> subprocess.CompletedProcess[str]:
-    """Train one after another in the same two processes, until one fails."""
-    folder = wanted[0].log_dir.parent
+def start_two(*configs: TinyConfig) -> subprocess.CompletedProcess[str]:
+    """Train each config in turn in the same two processes, stopping at the first failure."""
+    folder = configs[0].log_dir.parent
     folder.mkdir(exist_ok=True)
-    files = [folder / f"{number}.json" for number in range(len(wanted))]
-    for each, file in zip(wanted, files, strict=True):
-        file.write_text(each.model_dump_json())
+    files = [folder / f"{number}.json" for number in range(len(configs))]
+    for run_config, file in zip(configs, files, strict=True):
+        file.write_text(run_config.model_dump_json())
     return subprocess.run(
         [*TORCHRUN, str(free_port()), str(WORKER), *map(str, files)],
         env=ENVIRONMENT | {"PYTHONFAULTHANDLER": "1"},
@@ -58,22 +60,22 @@ def start_two(*wanted: TinyConfig) -> subprocess.CompletedProcess[str]:
 
 
 def curve(lines: list[dict[str, float]]) -> dict[float, list[float]]:
-    """Loss and gradient norm by step: the figures that do not depend on a clock."""
+    """Return the loss and gradient norm per step, which do not depend on timing."""
     return {line["step"]: [line.get("loss", 0), line.get("grad_norm", 0)] for line in lines}
 
 
 def zero(folder: Path, **settings: Any) -> Path:
-    """A DeepSpeed JSON of ZeRO stage 2 with these settings."""
+    """Write a DeepSpeed ZeRO stage 2 config with the given overrides."""
     file = folder / "zero.json"
     file.write_text(json.dumps({**ZERO, **settings}))
     return file
 
 
 @contextmanager
-def two_workers(wanted: TinyConfig) -> Iterator[list[subprocess.Popen[str]]]:
-    """Two processes of one training, after its first log line."""
-    file = wanted.log_dir.parent / "run.json"
-    file.write_text(wanted.model_dump_json())
+def two_workers(settings: TinyConfig) -> Iterator[list[subprocess.Popen[str]]]:
+    """Start a two-process run and yield the workers once the first step has been logged."""
+    file = settings.log_dir.parent / "run.json"
+    file.write_text(settings.model_dump_json())
     port = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     with ExitStack() as stack:

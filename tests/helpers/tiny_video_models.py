@@ -1,4 +1,4 @@
-"""Tiny models of diffusers' own classes, with random weights."""
+"""Tiny Wan and LTX-Video components with random weights."""
 
 from typing import Any
 
@@ -22,7 +22,7 @@ from transformers import (
 from demo_t2v.loaders.model_folder import BUILT_IN
 
 
-def _texts() -> dict[str, Any]:
+def _text_components() -> dict[str, Any]:
     tokenizer = CLIPTokenizer.from_pretrained(BUILT_IN["sprites"] / "tokenizer")
     sizes = {"d_model": 16, "d_ff": 16, "d_kv": 8, "num_heads": 2, "num_layers": 1}
     encoder = UMT5EncoderModel(UMT5Config(vocab_size=len(tokenizer), **sizes))
@@ -45,7 +45,7 @@ def wan_transformer(**options: Any) -> WanTransformer3DModel:
 
 
 def wan_components() -> dict[str, Any]:
-    """Of a `WanPipeline`, which makes frames of 16x16 pixels and more; a latent is 4 frames."""
+    """Create `WanPipeline` components with a minimum size of 16x16 and 4x temporal compression."""
     torch.manual_seed(0)
     vae = AutoencoderKLWan(
         base_dim=3,
@@ -56,7 +56,7 @@ def wan_components() -> dict[str, Any]:
         latents_std=[1.0] * 4,
     )
     scheduler = FlowMatchEulerDiscreteScheduler(shift=3.0)
-    return _texts() | {
+    return _text_components() | {
         "vae": vae.eval(),
         "transformer": wan_transformer(),
         "scheduler": scheduler,
@@ -64,11 +64,11 @@ def wan_components() -> dict[str, Any]:
 
 
 def wan_image_components(version: str) -> dict[str, Any]:
-    """Of a `WanImageToVideoPipeline`: Wan "2.1", "2.2" with two transformers, or "TI2V-5B"."""
+    """Create `WanImageToVideoPipeline` components for Wan "2.1", "2.2" or "TI2V-5B"."""
     parts = wan_components()
     if version == "TI2V-5B":
         return parts | {"expand_timesteps": True}
-    # The latents of the picture and a mask of 4 frames stand beside the noisy latents.
+    # The image latents and a four-channel mask are concatenated with the noisy latents.
     if version == "2.2":
         transformers = {
             name: wan_transformer(in_channels=12) for name in ("transformer", "transformer_2")
@@ -84,7 +84,7 @@ def wan_image_components(version: str) -> dict[str, Any]:
 
 
 def ltx_components() -> dict[str, Any]:
-    """Of an `LTXPipeline`, which makes frames of 32x32 pixels and more; a latent is 8 frames."""
+    """Create `LTXPipeline` components with a minimum size of 32x32 and 8x temporal compression."""
     torch.manual_seed(0)
     vae = AutoencoderKLLTXVideo(
         latent_channels=8,
@@ -104,7 +104,7 @@ def ltx_components() -> dict[str, Any]:
         num_layers=2,
     )
     scheduler = FlowMatchEulerDiscreteScheduler()
-    return _texts() | {
+    return _text_components() | {
         "vae": vae.eval(),
         "transformer": transformer.eval(),
         "scheduler": scheduler,

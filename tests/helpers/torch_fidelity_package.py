@@ -1,6 +1,6 @@
-"""FID and logits of InceptionV3, by the program and by the package torch-fidelity.
+"""Computes FID and InceptionV3 logits with both this package and torch-fidelity.
 
-As a program it writes `figures.json` into a folder: ours and theirs by name.
+When run as a script, it writes both results for each metric to `figures.json` in the given folder.
 """
 
 import json
@@ -22,7 +22,7 @@ LAYERS = ["2048", "logits_unbiased"]
 
 
 def random_weights(file: Path) -> None:
-    """Write weights whose features do not vanish."""
+    """Write random weights that are scaled to keep the features from vanishing."""
     from torch_fidelity import feature_extractor_inceptionv3 as module
 
     kind = module.FeatureExtractorInceptionV3
@@ -38,7 +38,7 @@ def random_weights(file: Path) -> None:
 
 
 def from_frames(weights: Path) -> dict[str, tuple[Any, Any]]:
-    """FID of 8 generated and 8 darker real frames, and the logits of the first one."""
+    """Compute the FID of 8 generated and 8 darker real frames, and the logits of one frame."""
     from torch_fidelity import metric_fid
     from torch_fidelity.feature_extractor_inceptionv3 import FeatureExtractorInceptionV3
 

@@ -1,4 +1,4 @@
-"""Small videos of many kinds of container and codec; every frame shows its own number."""
+"""Small test videos in many containers and codecs. Each frame displays its index."""
 
 import io
 import os
@@ -22,7 +22,7 @@ RATE: Final = 25
 TOTAL: Final = 100
 HERTZ: Final = 48000
 STEADY: Final = tuple(1000 * number // RATE for number in range(TOTAL))
-# Half of the frames in a third of the time.
+# Variable frame rate: half of the frames fall in the first third of the duration.
 VARIABLE: Final = tuple(round(1000 * n / 37.5) for n in range(50)) + tuple(
     round(1333 + 1000 * n / 18.75) for n in range(50)
 )
@@ -30,7 +30,7 @@ VARIABLE: Final = tuple(round(1000 * n / 37.5) for n in range(50)) + tuple(
 
 @dataclass(frozen=True)
 class Kind:
-    """How a video is written; times are in milliseconds."""
+    """Specifies how a test video is written. Times are in milliseconds."""
 
     container: str
     codec: str = "libx264"
@@ -38,19 +38,19 @@ class Kind:
     size: tuple[int, int] = (64, 64)
     times: tuple[int, ...] = STEADY
     start: int = 0
-    """Added to all times."""
+    """Offset added to all timestamps."""
     hidden: int = 0
-    """So many first frames lie before 0, where an edit list hides them."""
+    """Number of leading frames with negative timestamps, which an edit list hides."""
     audio: tuple[str, int] | None = None
-    """Its codec, and how long it is."""
+    """Codec and duration of the audio track."""
     encoder: dict[str, str] = field(default_factory=dict)
     muxer: dict[str, str] = field(default_factory=dict)
     pipe: bool = False
-    """The muxer cannot go back to state a length."""
+    """Whether the output is unseekable, so that the muxer cannot record the duration."""
     change: Callable[[Path], None] | None = None
-    """What is done to the file at last."""
+    """A modification applied to the finished file."""
     timed: bool = True
-    """Whether the file says when each frame is shown."""
+    """Whether the file stores presentation timestamps."""
 
 
 GOP: Final = 40
@@ -61,12 +61,12 @@ ENCODERS: Final = {
     "libvpx-vp9": {"g": str(GOP), "cpu-used": "8", "deadline": "realtime"},
     "libsvtav1": {"g": str(GOP), "preset": "12"},
 }
-"""Options of each encoder, to which a kind adds its own."""
+"""Default options for each encoder, extended by `Kind.encoder`."""
 HIDDEN_FRAMES: Final = {"deadline": "good", "auto-alt-ref": "1", "lag-in-frames": "16"}
 
 
 def _end_early(file: Path) -> None:
-    """Have the mp4's edit list end after 95 of the 100 frames."""
+    """Make the MP4 edit list end after 95 of the 100 frames."""
     content = bytearray(file.read_bytes())
     at = content.index(b"elst") + 4
     (count,) = struct.unpack_from(">I", content, at + 4)
@@ -76,14 +76,14 @@ def _end_early(file: Path) -> None:
     file.write_bytes(content)
 
 
-def _cut_off(file: Path) -> None:
-    """Leave the last bytes out, as an interrupted download does."""
+def _truncate(file: Path) -> None:
+    """Truncate the file, as an interrupted download would."""
     content = file.read_bytes()
     file.write_bytes(content[: len(content) * 31 // 32])
 
 
-def _without_beginning(file: Path) -> None:
-    """Begin amid the first pictures, as a recording of a broadcast does."""
+def _drop_start(file: Path) -> None:
+    """Drop the start of the stream, as in a recording that joins a broadcast midway."""
     content = file.read_bytes()
     file.write_bytes(content[188 * (len(content) // 188 // 16) :])
 
@@ -102,7 +102,7 @@ KINDS: Final = {
     "mp4 h264, fragments and audio": Kind(
         "mp4", start=1000, audio=("aac", 6000), muxer={"movflags": "frag_keyframe+delay_moov"}
     ),
-    "mp4 h264, cut off": Kind("mp4", muxer={"movflags": "faststart"}, change=_cut_off),
+    "mp4 h264, cut off": Kind("mp4", muxer={"movflags": "faststart"}, change=_truncate),
     "mp4 hevc": Kind("mp4", "libx265"),
     "mp4 av1": Kind("mp4", "libsvtav1"),
     "mov prores": Kind("mov", "prores_ks", "yuv422p10le"),
@@ -111,7 +111,7 @@ KINDS: Final = {
         "matroska", start=2000, audio=("aac", 7000), muxer={"live": "1"}
     ),
     "mkv h264, piped": Kind("matroska", pipe=True),
-    "mkv h264, cut off": Kind("matroska", change=_cut_off),
+    "mkv h264, cut off": Kind("matroska", change=_truncate),
     "mkv mpeg2, B-frames": Kind("matroska", "mpeg2video", encoder={"bf": "2"}),
     "webm vp8, hidden frames": Kind("webm", "libvpx", encoder=HIDDEN_FRAMES),
     "webm vp9, hidden frames": Kind("webm", "libvpx-vp9", encoder=HIDDEN_FRAMES),
@@ -125,19 +125,17 @@ KINDS: Final = {
         pipe=True,
     ),
     "avi mpeg4, B-frames": Kind("avi", "mpeg4", encoder={"bf": "2"}, audio=("libmp3lame", 4000)),
-    "avi mpeg4, cut off": Kind("avi", "mpeg4", change=_cut_off),
+    "avi mpeg4, cut off": Kind("avi", "mpeg4", change=_truncate),
     "avi mjpeg, piped": Kind("avi", "mjpeg", "yuvj420p", pipe=True),
     "avi h264": Kind("avi", timed=False),
     "ts h264, late video and longer audio": Kind("mpegts", start=3000, audio=("aac", 9000)),
-    "ts h264, cut off": Kind("mpegts", change=_cut_off),
-    "ts h264, without its beginning": Kind(
-        "mpegts", encoder={"g": "15"}, change=_without_beginning
-    ),
+    "ts h264, cut off": Kind("mpegts", change=_truncate),
+    "ts h264, without its beginning": Kind("mpegts", encoder={"g": "15"}, change=_drop_start),
     "ts mpeg2, B-frames": Kind("mpegts", "mpeg2video", encoder={"bf": "2"}),
     "ts hevc": Kind("mpegts", "libx265"),
     "mpg mpeg1": Kind("mpeg", "mpeg1video", encoder={"bf": "2"}, audio=("mp2", 4000)),
     "vob mpeg2": Kind("vob", "mpeg2video", encoder={"bf": "2"}),
-    "flv h264, cut off": Kind("flv", change=_cut_off),
+    "flv h264, cut off": Kind("flv", change=_truncate),
     "flv h264, longer audio, piped": Kind("flv", audio=("aac", 6000), pipe=True),
     "flv flv1, no duration": Kind("flv", "flv", muxer={"flvflags": "no_duration_filesize"}),
     "wmv wmv2": Kind("asf", "wmv2", audio=("libmp3lame", 4000)),
@@ -157,9 +155,9 @@ KINDS: Final = {
 
 
 def write_kind(file: Path, kind: Kind) -> Path:
-    """Write a video of a kind; returns `file`."""
+    """Write a video as specified by `kind` and return `file`."""
     pipe = io.BytesIO()
-    target: Any = _OnlyWrites(pipe.write) if kind.pipe else str(file)
+    target: Any = _UnseekableFile(pipe.write) if kind.pipe else str(file)
     with (
         _unchanged_priority(),
         av.open(target, "w", format=kind.container, options=kind.muxer) as container,
@@ -174,7 +172,7 @@ def write_kind(file: Path, kind: Kind) -> Path:
         if kind.times is VARIABLE:
             stream.codec_context.time_base = stream.time_base = Fraction(1, 1000)
         sound = kind.audio and container.add_stream(kind.audio[0], rate=HERTZ, layout="stereo")
-        packets = _pictures(stream, kind)
+        packets = _encode_frames(stream, kind)
         if sound and kind.audio:
             packets += silence(sound, kind.audio[1])
         for packet in sorted(packets, key=_decoding_time):
@@ -188,7 +186,7 @@ def write_kind(file: Path, kind: Kind) -> Path:
 
 @contextmanager
 def _unchanged_priority() -> Iterator[None]:
-    """Take back the real-time priority that SVT-AV1 gives the process, if it may."""
+    """Restore the scheduling policy, since SVT-AV1 switches to real-time priority if it can."""
     if not hasattr(os, "sched_getscheduler"):
         yield
         return
@@ -201,8 +199,8 @@ def _unchanged_priority() -> Iterator[None]:
 
 
 @dataclass
-class _OnlyWrites:
-    """What a muxer takes for a file that cannot be sought in."""
+class _UnseekableFile:
+    """A file-like object that does not support seeking."""
 
     write: Callable[[bytes], int]
 
@@ -211,7 +209,7 @@ def _decoding_time(packet: av.Packet) -> Fraction:
     return Fraction(packet.pts if packet.dts is None else packet.dts or 0) * packet.time_base
 
 
-def _pictures(stream: av.VideoStream, kind: Kind) -> list[av.Packet]:
+def _encode_frames(stream: av.VideoStream, kind: Kind) -> list[av.Packet]:
     base = Fraction(1, 1000) if kind.times is VARIABLE else Fraction(1, RATE)
     packets, scaler = [], VideoReformatter()
     for number, time in enumerate(kind.times):
@@ -227,7 +225,7 @@ def _pictures(stream: av.VideoStream, kind: Kind) -> list[av.Packet]:
 
 
 def silence(stream: av.AudioStream, milliseconds: int) -> list[av.Packet]:
-    """The packets of so much silence."""
+    """Encode the given duration of silence into packets."""
     context = stream.codec_context
     context.open()
     size, form = context.frame_size or 1024, context.format
@@ -242,7 +240,7 @@ def silence(stream: av.AudioStream, milliseconds: int) -> list[av.Packet]:
 
 
 def write_song(file: Path, container: str, codec: str, video: Path | None = None) -> Path:
-    """Write silence with a cover picture, and the frames of `video` behind it if there is one."""
+    """Write a silent audio file with cover art, followed by the stream of `video` if given."""
     cover = io.BytesIO()
     Image.new("RGB", (64, 64), "red").save(cover, "JPEG")
     with ExitStack() as stack:

@@ -146,7 +146,7 @@ def test_upsampling_small_maps_preserves_their_aspect_ratio() -> None:
 def test_missing_or_mismatched_maps_are_rejected() -> None:
     with pytest.raises(ValueError, match="no attention maps"):
         text_motion([], lucas_kanade, torch.zeros(1, 3, 2, 8, 8))
-    with pytest.raises(ValueError, match="1 clips of 4 frames, but .* 1 clips of 6"):
+    with pytest.raises(ValueError, match=r"1 clips of 4 frames, but .* 1 clips of 6"):
         text_motion([moving_blob(1, 0)], lucas_kanade, torch.zeros(1, 5, 2, 8, 8))
 
 

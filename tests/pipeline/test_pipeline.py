@@ -348,7 +348,7 @@ def test_check_inputs_validates_positional_arguments(
 def test_latent_output_does_not_need_a_vae(pipeline: DemoPipeline) -> None:
     without = changed(pipeline, vae=None)
     assert torch.equal(latents_of(without), latents_of(pipeline))
-    with pytest.raises(ValueError, match="has no VAE. Pass `output_type='latent'`"):
+    with pytest.raises(ValueError, match=r"has no VAE. Pass `output_type='latent'`"):
         without("a car")
 
 
@@ -435,7 +435,7 @@ def test_prompt_embeds_match_text_prompts(pipeline: DemoPipeline, scale: float) 
     embeds = {"prompt_embeds": states, "negative_prompt_embeds": negatives if scale > 1 else None}
     found = without(**embeds, generator=seeded(*range(6)), **options).frames
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-5)
-    with pytest.raises(ValueError, match="has no text encoders. Pass `prompt_embeds`"):
+    with pytest.raises(ValueError, match=r"has no text encoders. Pass `prompt_embeds`"):
         without(PROMPTS)
 
 
