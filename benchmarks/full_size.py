@@ -144,7 +144,7 @@ def main() -> None:
     parser.add_argument("--decode", type=int, default=1, help="frames to decode at a time")
     parser.add_argument("--dtype", default="auto")
     parser.add_argument("--offload", default="none")
-    parser.add_argument("memory budget, such as 8GB", help="such as 8GB")
+    parser.add_argument("--max-memory", help="memory budget, such as 8GB")
     parser.add_argument("--compile", action="store_true", help="compile the UNet blocks")
     parser.add_argument("--out", type=Path, help="also write the results to this JSON file")
     args = parser.parse_args()

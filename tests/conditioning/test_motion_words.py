@@ -155,7 +155,7 @@ NO_WORD = "no complete safetensors file of a motion word"
     [
         ({"vectors": torch.zeros(2, 8), "null_state": torch.ones(8)}, "width 8"),
         ({"null_state": -torch.arange(24.0)}, "was learned with another model"),
-        ({"vectors": torch.zeros(15, 24)}, "15 vectors, more than the 14"),
+        ({"vectors": torch.zeros(15, 24)}, "15 vectors, but a prompt is limited to 14"),
         ({"vectors": torch.zeros(24)}, "vectors of shape"),
         ({"vectors": torch.zeros(1, 8)}, "differ in width"),
         ({"vectors": torch.full((1, 24), torch.nan)}, "not finite"),
@@ -190,7 +190,7 @@ def test_invalid_token_sources_are_rejected(file: Path, pipeline: DemoPipeline) 
     large.write_bytes(bytes(MAX_BYTES + 1))
     pipeline.load_motion_word(file)
     for source, name, message in (
-        ("nowhere", None, "no such motion word; use a file, a folder with"),
+        ("nowhere", None, "No such motion word. Use a file, a folder that contains"),
         (text, None, NO_WORD),
         (large, None, "larger than 200 kB"),
         (file, None, "<hop> is loaded already; give another name"),
@@ -248,15 +248,15 @@ def test_frames_are_sampled_across_the_whole_clip(tmp_path: Path) -> None:
 def test_invalid_clips_are_rejected(tmp_path: Path) -> None:
     folder, file = tmp_path / "frames", tmp_path / "frames/0.png"
     folder.mkdir()
-    with pytest.raises(VideoError, match="is a folder without pictures"):
+    with pytest.raises(VideoError, match="The folder contains no images"):
         read_whole_clip(folder, 4, 64)
     file.write_text("none")
     for source, frames, message in (
-        (folder, 4, "has 1 frames, a clip takes 4"),
-        (folder, 1, r"0\.png is no complete picture"),
-        (file, 1, "is no video that FFmpeg can read"),
-        (write_numbered(tmp_path / "short.mp4", 3), 4, "has 3 frames, a clip takes 4"),
-        (tmp_path / "nowhere.mp4", 4, r"nowhere\.mp4: cannot be read"),
+        (folder, 4, "has 1 frame, but a clip needs 4"),
+        (folder, 1, r"0\.png is truncated or is not a valid image"),
+        (file, 1, "FFmpeg cannot read this file as a video"),
+        (write_numbered(tmp_path / "short.mp4", 3), 4, "has 3 frames, but a clip needs 4"),
+        (tmp_path / "nowhere.mp4", 4, r"Cannot read .*nowhere\.mp4"),
     ):
         with pytest.raises(VideoError, match=message):
             read_whole_clip(source, frames, 64)
@@ -347,7 +347,7 @@ def test_learn_motion_command_writes_a_token_file(
     [
         ("clip.mp4 --name a.b", "name 'a.b'. Use 1 to 64 ASCII letters"),
         ("clip.mp4 " * 9 + "--name hop", "9 clips: give 1 to 8"),
-        ("none.mp4 --name hop", "none.mp4: cannot be read"),
+        ("none.mp4 --name hop", "Cannot read none.mp4"),
         ("clip.mp4 --name hop --content <hop>", "<hop> cannot be used in the content prompt"),
         ("clip.mp4 --name hop --out x/y/z", "give the name of a file"),
     ],

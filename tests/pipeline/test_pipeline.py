@@ -268,8 +268,8 @@ def test_callback_can_replace_latents_and_interrupt(pipeline: DemoPipeline) -> N
         ({"latents": torch.zeros(1, 4, 4, 4, 8)}, "must have shape (1, 4, 4, 4, 4)"),
         ({"output_type": "gif"}, "one of ['np', 'pt', 'pil', 'latent'], but got 'gif'"),
         (
-            {"one of ['latents', 'clean'], but got 'vae'": ["vae"]},
-            "'vae': must be latents or clean",
+            {"callback_on_step_end_tensor_inputs": ["vae"]},
+            "one of ['latents', 'clean'], but got 'vae'",
         ),
         (
             {"timesteps": [9], "num_inference_steps": 1},
@@ -456,7 +456,7 @@ def test_conflicting_prompt_arguments_are_rejected(pipeline: DemoPipeline) -> No
         ({**embeds, "motion_prompt": PROMPTS}, "cannot be combined with `prompt`, `motion_prompt`"),
         ({**embeds, "negative_prompt": "snow"}, "cannot be combined with .* `negative_prompt`"),
         ({"prompt_embeds": states}, "Guidance requires `negative_prompt_embeds`"),
-        ({**embeds, "length 1, but the number of prompts is 2": half}, "1 given for 2 prompts"),
+        ({**embeds, "negative_prompt_embeds": half}, "length 1, but the number of prompts is 2"),
         (
             {"prompt": PROMPTS, "negative_prompt_embeds": negatives},
             "can only be used with `prompt_embeds`",

@@ -95,7 +95,7 @@ def regularization(motion: Tensor, image: Tensor, prompted: Tensor | None = None
     Raises:
         ValueError: If the shapes differ.
     """
-    _check_shapes("motion state", motion, "motion embedding", image)
+    _check_shapes("motion embedding", motion, "image embedding", image)
     if prompted is not None:
         if not prompted.any():
             return motion.new_zeros(())
