@@ -1,7 +1,7 @@
-# The 324 prompts of the sprite score, 216 of trained and 108 of held-out pairs, for models of the
-# sprite world (docs/sprites.md). `demo-t2v evaluate sprites` is a command; the protocol is run by
-# demo-t2v evaluate sprites.yaml --model MODEL
-# The sprite world has 16 frames, 8 a second. Networks are not needed.
+# The 324 sprite score prompts (216 trained and 108 held-out pairs), for models trained on the
+# sprites dataset (docs/sprites.md). Include the extension, since `evaluate sprites` is a command:
+#   demo-t2v evaluate sprites.yaml --model sprites
+# The dataset uses 16 frames at 8 fps. No feature extractors are needed.
 name: sprites
 version: 1
 sprite_score: true

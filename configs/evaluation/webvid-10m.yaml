@@ -1,11 +1,11 @@
-# Generation on the validation set of WebVid-10M, the domain of the training.
-# demo-t2v evaluate webvid-10m --model MODEL prompts=FILE real=FOLDER i3d=FILE inception=FILE
+# In-domain generation on the WebVid-10M validation set.
+#   demo-t2v evaluate webvid-10m --model MODEL prompts=FILE real=FOLDER i3d=FILE inception=FILE
 #
-# Known: results_10M_val.csv has 5,000 videos with one caption each; rename its columns videoid and
-# name to id and prompt. DEMO (arXiv 2410.24219, Table 3) reports FID, FVD and CLIPSIM on it.
-# Unknown: whether DEMO takes all of them, and how it cuts the real clips. Here clips begin at the
-# start, 3 frames a second, as its published training cuts them. With fewer videos, give their
-# captions alone, and num_prompts; the results state the number.
+# Documented: results_10M_val.csv lists 5,000 videos with one caption each. Rename its videoid and
+# name columns to id and prompt. DEMO (arXiv 2410.24219, Table 3) reports FID, FVD and CLIPSIM.
+# Not documented: whether DEMO uses all 5,000 videos, and how it trims the real clips. Our clips start
+# at the first frame and use 3 fps, the rate of the official training code. If you have fewer videos,
+# pass only their captions and set num_prompts. The results record the number.
 name: webvid-10m
 version: 1
 prompts: data/webvid/validation.csv

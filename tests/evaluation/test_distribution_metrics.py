@@ -1,4 +1,4 @@
-"""FID, KID, Inception Score and FVD: known answers, known properties, features on disk."""
+"""Tests for FID, KID, Inception Score and FVD: reference values, properties and caching."""
 
 import json
 import os
@@ -42,7 +42,7 @@ from helpers.tiny_i3d import write_tiny_i3d
 
 
 class Pixels(FeatureNetwork):
-    """A network whose features are the pixels of each frame."""
+    """A feature extractor that returns the raw pixels of each frame."""
 
     name = "pixels"
     sha256 = "0" * 64
@@ -67,7 +67,7 @@ def source(name, fps=8.0, **changes):
 
 
 def rows(videos, prompts=()):
-    """Rows with the features (n, D) of each video, as FID."""
+    """Build measured videos with the given features (n, D) stored under "FID"."""
     file = FeatureFile()
     return [
         MeasuredVideo(
@@ -86,8 +86,8 @@ def gaussian_videos(count, width, seed, scale=1.0, shift=0.0):
     return rng.normal(shift, scale, (count, 1, width))
 
 
-def test_figures_are_those_of_torch_fidelity():
-    """Recorded with its version 0.4.0, in subsets of 30 videos."""
+def test_values_match_recorded_torch_fidelity_results():
+    """Recorded with torch-fidelity 0.4.0 and a subset size of 30."""
     rng = np.random.default_rng(1)
     videos = rows(rng.normal(0, 1, (61, 1, 24))), rows(rng.normal(0, 1.5, (60, 1, 24)))
     for summary, value in (
@@ -98,54 +98,56 @@ def test_figures_are_those_of_torch_fidelity():
         assert summary("FID", *videos).value == pytest.approx(value, rel=1e-5)
 
 
-def test_the_distance_of_singular_covariances():
-    # Rank one, C1 = a a^T and C2 = b b^T: the root of the product has the trace |a . b|.
+def test_frechet_distance_handles_singular_covariances():
+    # For rank-one C1 = a a^T and C2 = b b^T, tr((C1 C2)^(1/2)) = |a . b|.
     a, b, zero = np.array([3.0, 0, 4]), np.array([1.0, 2, 2]), np.zeros(3)
     distance = frechet_distance(zero, np.outer(a, a), zero, np.outer(b, b))
     assert distance == pytest.approx(25 + 9 - 2 * 11, abs=1e-9)
 
 
-def test_the_line_over_one_over_n_meets_zero():
-    # d(N) = 7 + 30 / N at N = 100 and at 90, which is left of 100 without a tenth.
+def test_jackknife_extrapolates_to_infinite_sample_size():
+    # d(N) = 7 + 30 / N, evaluated at N = 100 and at N = 90 (one tenth left out).
     interval, extrapolated = jackknife(7 + 30 / 100, [7 + 30 / 90] * 10)
     assert extrapolated == pytest.approx(7)
     assert interval == pytest.approx((7.3, 7.3))
 
 
-def coverage(figures):
-    """The share of the intervals that hold the expected value."""
-    expected = np.mean([figure.value for figure in figures])
-    return np.mean([figure.interval[0] <= expected <= figure.interval[1] for figure in figures])
+def coverage(estimates):
+    """Return the fraction of intervals that contain the expected value."""
+    expected = np.mean([estimate.value for estimate in estimates])
+    return np.mean(
+        [estimate.interval[0] <= expected <= estimate.interval[1] for estimate in estimates]
+    )
 
 
-def test_95_percent_of_the_intervals_hold_the_expected_distance():
-    """And extrapolations the true one."""
-    figures = [
+def test_frechet_intervals_have_95_percent_coverage():
+    """Also checks that the extrapolation approaches the true distance."""
+    estimates = [
         fid(gaussian_videos(80, 4, seed), gaussian_videos(80, 4, seed + 500, scale=2.0))
         for seed in range(300)
     ]
-    assert 0.93 < coverage(figures) < 0.97
-    expected = np.mean([figure.value for figure in figures])
-    extrapolated = np.mean([figure.extra["extrapolated to infinite N"] for figure in figures])
+    assert 0.93 < coverage(estimates) < 0.97
+    expected = np.mean([estimate.value for estimate in estimates])
+    extrapolated = np.mean([estimate.extra["extrapolated to infinite N"] for estimate in estimates])
     assert abs(extrapolated - 4) < 0.5 * abs(expected - 4)
 
 
-def test_few_videos_are_said():
-    figure = fid(gaussian_videos(9, 16, 1), gaussian_videos(30, 16, 2))
-    assert (figure.count, figure.extra["real videos"], figure.interval) == (9, 30, None)
-    assert "extrapolated to infinite N" not in figure.extra
-    assert "9 generated videos, no more than the 16 features" in figure.notes[0]
-    assert figure.notes[1:] == ["no interval for fewer than 20 videos of different prompts"]
-    # Frames of one video are much alike and do not count.
+def test_small_sample_sizes_are_noted():
+    estimate = fid(gaussian_videos(9, 16, 1), gaussian_videos(30, 16, 2))
+    assert (estimate.count, estimate.extra["real videos"], estimate.interval) == (9, 30, None)
+    assert "extrapolated to infinite N" not in estimate.extra
+    assert "only 9 generated videos for 16 feature dimensions" in estimate.notes[0]
+    assert estimate.notes[1:] == ["a confidence interval requires at least 20 distinct prompts"]
+    # Frames of the same video are correlated, so they do not add to the sample size.
     for count, notes in ((8, 2), (9, 1)):
         several = np.repeat(gaussian_videos(count, 8, 1), 3, axis=1)
         assert len(fid(several, gaussian_videos(30, 8, 2)).notes) == notes
-    with pytest.raises(TooFewVideosError, match="1 real samples: a covariance takes 2 or more"):
+    with pytest.raises(TooFewVideosError, match="at least 2 real samples, but got 1"):
         fid(gaussian_videos(9, 16, 1), gaussian_videos(1, 16, 2))
 
 
-def test_the_kernel_distance_has_no_bias_and_tells_sets_apart():
-    """Although the frames of a video are alike: they make no pair."""
+def test_kernel_distance_is_unbiased_and_separates_distributions():
+    """Correlated frames of the same video are never paired with each other."""
 
     def videos(seed, shift=0.0):
         return np.repeat(gaussian_videos(20, 64, seed, shift=shift), 4, axis=1)
@@ -153,22 +155,22 @@ def test_the_kernel_distance_has_no_bias_and_tells_sets_apart():
     def kid(*sets):
         return kernel_distance("FID", *map(rows, sets))
 
-    figures = [kid(videos(seed), videos(seed + 50)) for seed in range(5)]
-    assert np.mean([figure.value for figure in figures]) == pytest.approx(0, abs=0.1)
-    assert all(figure.interval[0] < 0 < figure.interval[1] for figure in figures)
+    estimates = [kid(videos(seed), videos(seed + 50)) for seed in range(5)]
+    assert np.mean([estimate.value for estimate in estimates]) == pytest.approx(0, abs=0.1)
+    assert all(estimate.interval[0] < 0 < estimate.interval[1] for estimate in estimates)
     far = kid(videos(1), videos(2, shift=1.0))
     assert far.interval[0] > 1
     assert far.extra["videos of a subset"] == 10
-    with pytest.raises(TooFewVideosError, match="3 videos of different prompts: two halves take 4"):
+    with pytest.raises(TooFewVideosError, match="at least 4 distinct prompts, but got 3"):
         kid(videos(1), videos(2)[:3])
 
 
-def test_95_percent_of_the_intervals_hold_the_expected_kernel_distance(monkeypatch):
-    """And they are narrower for more videos."""
-    monkeypatch.setattr(distances, "SUBSETS", 20)  # which takes less time
+def test_kernel_distance_intervals_have_95_percent_coverage(monkeypatch):
+    """Also checks that intervals narrow as the number of videos grows."""
+    monkeypatch.setattr(distances, "SUBSETS", 20)  # speeds up the test
     widths = []
     for count, repeats in ((20, 600), (80, 30)):
-        figures = [
+        estimates = [
             kernel_distance(
                 "FID",
                 rows(gaussian_videos(count, 32, seed)),
@@ -176,34 +178,34 @@ def test_95_percent_of_the_intervals_hold_the_expected_kernel_distance(monkeypat
             )
             for seed in range(repeats)
         ]
-        widths.append(np.mean([np.ptp(figure.interval) for figure in figures]))
+        widths.append(np.mean([np.ptp(estimate.interval) for estimate in estimates]))
         if count == 20:
-            assert 0.93 < coverage(figures) < 0.97
+            assert 0.93 < coverage(estimates) < 0.97
     assert widths[1] < 0.55 * widths[0]  # four times as many videos
 
 
-def test_95_percent_of_the_intervals_hold_the_expected_inception_score():
-    figures = [
+def test_inception_score_intervals_have_95_percent_coverage():
+    estimates = [
         inception_score("FID", rows(gaussian_videos(40, 6, seed, scale=2.0))) for seed in range(400)
     ]
-    assert 0.93 < coverage(figures) < 0.97
+    assert 0.93 < coverage(estimates) < 0.97
 
 
-def test_the_inception_score_of_splits():
+def test_inception_score_is_averaged_over_splits():
     # Each video shows all three classes, so each of the ten splits does.
     videos = [np.eye(3) * 1000] * 20
-    figure = inception_score("FID", rows(videos))
-    assert figure.value == pytest.approx(3)
-    assert figure.interval == pytest.approx((3, 3))
-    assert "6 frames in a split" in figure.notes[0]
-    with pytest.raises(TooFewVideosError, match="9 videos: 10 splits take 10 or more"):
+    estimate = inception_score("FID", rows(videos))
+    assert estimate.value == pytest.approx(3)
+    assert estimate.interval == pytest.approx((3, 3))
+    assert "only 6 frames per split" in estimate.notes[0]
+    with pytest.raises(TooFewVideosError, match="at least 10 videos, but got 9"):
         inception_score("FID", rows(videos[:9]))
     repeated = inception_score("FID", rows(videos, ["a", "b"] * 10))
-    assert (repeated.value, repeated.interval) == (figure.value, None)
+    assert (repeated.value, repeated.interval) == (estimate.value, None)
 
 
 def test_repeats_of_a_prompt_do_not_narrow_intervals():
-    """Two equal videos of each prompt say as much as one."""
+    """Duplicating every video adds no information."""
     videos, real = gaussian_videos(40, 4, 1), gaussian_videos(40, 4, 2, shift=0.5)
     prompts = [str(number) for number in range(40)]
     once = rows(videos, prompts), rows(real)
@@ -226,7 +228,7 @@ def test_metrics_of_one_network_share_its_features():
     assert (fid.figure.value, kid.figure.count) == (pytest.approx(0, abs=1e-9), 4)
 
 
-def test_memory_does_not_grow_with_the_videos():
+def test_memory_does_not_grow_with_the_number_of_videos():
     def peak(videos):
         features = np.random.default_rng(0).normal(size=(16, 64)).astype(np.float32)
         tracemalloc.start()
@@ -234,23 +236,23 @@ def test_memory_does_not_grow_with_the_videos():
         found = [Finding(file.store(features + number)) for number in range(videos)]
         stored = [MeasuredVideo(findings={"FID": finding}) for finding in found]
         frechet("FID", stored, stored)
-        _, most = tracemalloc.get_traced_memory()
+        _, peak_bytes = tracemalloc.get_traced_memory()
         tracemalloc.stop()
-        return most
+        return peak_bytes
 
     peak(1)
-    # 400 videos more have 1.6 MB of features.
+    # The 400 additional videos have 1.6 MB of features.
     assert peak(600) - peak(200) < 0.4e6
 
 
-def test_features_that_are_no_numbers():
+def test_non_finite_features_raise():
     metric = fid_file.METRIC.by(Pixels(scale=np.nan))
-    with pytest.raises(EvaluationError, match="mine: has features that are no finite numbers"):
+    with pytest.raises(EvaluationError, match="features of mine contain NaN or infinite values"):
         measure([metric], [source("mine")], subject="")
 
 
 def test_features_are_computed_once(tmp_path):
-    """A stopped evaluation resumes: it has those of the first three videos."""
+    """Simulates resuming an evaluation that was interrupted after three videos."""
     clips = [clip(str(number), seed=number) for number in range(4)]
     first = Pixels(tmp_path)
     expected = [first.features(one) for one in clips[:3]]
@@ -260,16 +262,16 @@ def test_features_are_computed_once(tmp_path):
     assert (first.calls, again.calls) == (3, 0)
     again.features(clips[3])
     assert again.calls == 1
-    # Other preprocessing, and other frames of the same bytes, are other features.
+    # Different preprocessing, or the same bytes in a different shape, is a cache miss.
     other = Pixels(tmp_path, scale=2.0)
     assert (other.features(clips[0]) == 2 * expected[0]).all()
-    turned = replace(clips[0], frames=clips[0].frames.reshape(1, 4, 2, 3))
-    assert again.features(turned).shape == (1, 24)
+    reshaped = replace(clips[0], frames=clips[0].frames.reshape(1, 4, 2, 3))
+    assert again.features(reshaped).shape == (1, 24)
     assert (other.calls, again.calls) == (1, 2)
 
 
-def test_features_that_earlier_versions_stored_are_found(tmp_path):
-    """By a folder for name, weights and preprocessing, and by the hash of the frames."""
+def test_cache_layout_matches_earlier_releases(tmp_path):
+    """The folder depends on the name, weights and preprocessing, and the file on the frames."""
     network = Pixels(tmp_path)
     network.features(VideoClip("black", np.zeros((1, 2, 2, 3), np.uint8), 8))
     (file,) = tmp_path.rglob("*.npy")
@@ -278,7 +280,7 @@ def test_features_that_earlier_versions_stored_are_found(tmp_path):
     assert file == folder / f"{frames}.npy"
 
 
-def test_a_damaged_file_of_the_cache_is_computed_again(tmp_path):
+def test_corrupt_cache_entry_is_recomputed(tmp_path):
     one = clip("one")
     expected = Pixels(tmp_path).features(one)
     (file,) = tmp_path.rglob("*.npy")
@@ -287,17 +289,17 @@ def test_a_damaged_file_of_the_cache_is_computed_again(tmp_path):
     np.testing.assert_array_equal(np.load(file), expected)
 
 
-def test_fvd_takes_videos_of_one_size_and_says_other_frame_rates():
+def test_fvd_requires_one_size_and_notes_mixed_frame_rates():
     metric = fvd_file.METRIC.by(Pixels())
     assert metric.name == "FVD (pixels)"
     real = [source("real", seed=number) for number in range(3)]
     for changes, size in (({"frames": 3}, "3 frames of 2x2"), ({"size": 4}, "2 frames of 4x4")):
-        problem = f"b: has {size}, real has 2 frames of 2x2; .* takes one size: give --frames"
+        problem = f"same size, but b has {size} and real has 2 frames of 2x2. Pass --frames"
         with pytest.raises(EvaluationError, match=problem):
             measure([metric], [source("b", **changes)], real=real, subject="")
     mine = [source("mine", seed=number, fps=8.0 + number) for number in range(3)]
     (result,) = measure([metric], mine, real=real, subject="").metrics
-    assert "frame rates from 8 to 10 a second" in result.figure.notes
+    assert "frame rates range from 8 to 10 fps" in result.figure.notes
 
 
 @pytest.fixture(scope="module")
@@ -305,35 +307,38 @@ def i3d_file(tmp_path_factory):
     return write_tiny_i3d(tmp_path_factory.mktemp("i3d") / "i3d.pt")
 
 
-def test_i3d_gets_the_video_and_the_arguments_of_stylegan_v(i3d_file):
+def test_i3d_is_called_like_in_stylegan_v(i3d_file):
     network = I3D(i3d_file)
     frames = np.zeros((4, 6, 6, 3), np.uint8)
     frames[1, ..., 2] = 255
     # Channels first, then time; black is -1 and white is 1.
     assert network.extract(frames).tolist() == [[-1, -1, -1, -1, -1, 1]]
     assert len(network.sha256) == 64
-    with pytest.raises(EvaluationError, match=r"one: .*i3d\.pt does not take 1 frames of 6x6"):
+    with pytest.raises(EvaluationError, match=r"one: .*i3d\.pt failed on 1 frames of 6x6"):
         network.features(VideoClip("one", frames[:1], 8))
 
 
-def test_files_that_are_no_network(tmp_path):
+def test_invalid_weight_files_raise(tmp_path):
     (tmp_path / "text.pt").write_text("no network")
     torch.save({"weight": torch.ones(1)}, tmp_path / "weights.pt")
     for name in ("text.pt", "weights.pt"):
-        with pytest.raises(EvaluationError, match=rf"{name}: is no TorchScript file; .*StyleGAN-V"):
+        with pytest.raises(EvaluationError, match=rf"{name} is not a TorchScript file.*StyleGAN-V"):
             I3D(tmp_path / name)
-    for kind, problem in ((I3D, "there is no such TorchScript"), (InceptionV3, "cannot be read")):
-        with pytest.raises(EvaluationError, match=rf"none\.pt: {problem}"):
+    for kind, problem in (
+        (I3D, r"none\.pt: No such TorchScript"),
+        (InceptionV3, r"Cannot read .*none\.pt"),
+    ):
+        with pytest.raises(EvaluationError, match=problem):
             kind(tmp_path / "none.pt")
     torch.save(torch.ones(1), tmp_path / "tensor.pt")
     for name in ("text.pt", "tensor.pt"):
-        with pytest.raises(EvaluationError, match=rf"{name}: holds no weights; .*torch-fidelity"):
+        with pytest.raises(EvaluationError, match=rf"{name} is not a weights file.*torch-fidelity"):
             InceptionV3(tmp_path / name)
 
 
-def test_inception_names_the_package_that_it_needs(tmp_path, monkeypatch):
+def test_inception_error_names_the_missing_package(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "torch_fidelity", None)
-    for zipped in (True, False):  # files of torch before 1.6 are not
+    for zipped in (True, False):  # torch < 1.6 did not zip its files
         weights = {"weight": torch.ones(1)}
         torch.save(weights, tmp_path / "weights.pt", _use_new_zipfile_serialization=zipped)
         with pytest.raises(EvaluationError, match="pip install 'torch-fidelity"):
@@ -345,7 +350,7 @@ WIDTHS = {"hidden_size": 16, "num_attention_heads": 2, "intermediate_size": 16}
 VIDEOMAE = VideoMAEConfig(**SIZES, **WIDTHS)
 
 
-def test_videomae_gives_what_its_classifier_gets(tmp_path):
+def test_videomae_returns_the_classifier_input(tmp_path):
     network = VideoMAEForVideoClassification(VIDEOMAE).eval()
     network.save_pretrained(tmp_path / "classifier")
     frames = np.random.default_rng(0).integers(256, size=(4, 16, 16, 3), dtype=np.uint8)
@@ -364,23 +369,23 @@ def test_videomae_gives_what_its_classifier_gets(tmp_path):
     (tmp_path / "classifier" / "preprocessor_config.json").write_text(json.dumps(settings))
     assert VideoMAE(tmp_path / "classifier").preprocessing["image_std"] == [1, 1, 1]
 
-    with pytest.raises(EvaluationError, match="has 3 frames, VideoMAE takes 4: give --frames 4"):
+    with pytest.raises(EvaluationError, match="requires 4 frames, but got 3. Pass --frames 4"):
         extractor.extract(frames[:3])
 
 
-class Harmful:
-    """Makes a folder when it is unpickled."""
+class MaliciousPickle:
+    """Creates a folder when unpickled."""
 
     def __reduce__(self):
         return os.mkdir, ("made",)
 
 
-def test_videomae_as_it_is_published(tmp_path, monkeypatch):
-    """A `pytorch_model.bin` alone, with old names of the biases; no code of it is run."""
+def test_videomae_loads_the_official_checkpoint_format(tmp_path, monkeypatch):
+    """That is a `pytorch_model.bin` with legacy bias names. Pickled code must not run."""
     monkeypatch.chdir(tmp_path)
     network = VideoMAEForVideoClassification(VIDEOMAE)
     for name, weight in network.named_parameters():
-        if name.endswith("bias"):  # else zero
+        if name.endswith("bias"):  # biases are initialized to zero
             torch.nn.init.normal_(weight)
     network.save_pretrained("now")
     network.config.save_pretrained("published")
@@ -392,14 +397,14 @@ def test_videomae_as_it_is_published(tmp_path, monkeypatch):
     frames = np.random.default_rng(0).integers(256, size=(4, 16, 16, 3), dtype=np.uint8)
     now, published = (VideoMAE(name).extract(frames) for name in ("now", "published"))
     np.testing.assert_array_equal(published, now)
-    torch.save(state | {"a": Harmful()}, "published/pytorch_model.bin")
+    torch.save(state | {"a": MaliciousPickle()}, "published/pytorch_model.bin")
     with pytest.raises(UserError, match=r"^published: its weights are damaged, or name code"):
         VideoMAE("published")
     assert not Path("made").exists()
 
 
 def test_videomae_without_a_classifier_needs_all_its_weights(tmp_path):
-    with pytest.raises(EvaluationError, match="this takes a VideoMAE model of transformers"):
+    with pytest.raises(EvaluationError, match="Expected a transformers VideoMAE model"):
         VideoMAE(tmp_path / "none")
     (tmp_path / "config.json").write_text("no JSON")
     with pytest.raises(UserError, match=r"config\.json: is not the JSON of a model"):
@@ -431,20 +436,20 @@ def test_a_folder_is_measured_with_a_cache(tmp_path, i3d_file):
     write_folder(tmp_path / "real", 20, 2)
 
     def results():
-        words = ["--real", "real", "--i3d", i3d_file, "--videomae", "videomae"]
+        args = ["--real", "real", "--i3d", i3d_file, "--videomae", "videomae"]
         files = ["--feature-cache", "cache", "--out", "r.json"]
-        done = run(tmp_path, "evaluate", "videos", "mine", *words, *files)
+        done = run(tmp_path, "evaluate", "videos", "mine", *args, *files)
         assert (done.returncode, done.stderr) == (0, "")
         return {each.name: each for each in read_results(tmp_path / "r.json").metrics}
 
     first = results()
     assert len(list((tmp_path / "cache").rglob("*.npy"))) == 2 * 41
     for name in ("FVD (I3D)", "FVD (VideoMAE)"):
-        figure = first[name].figure
-        assert figure.count == 21
-        assert figure.interval[0] <= figure.value <= figure.interval[1]
+        estimate = first[name].figure
+        assert estimate.count == 21
+        assert estimate.interval[0] <= estimate.value <= estimate.interval[1]
         assert len(first[name].depends_on["sha256"]) == 64
-    note = "published figures have other weights of I3D, with sha256 bec6519f"
+    note = "published results use different I3D weights (sha256 prefix bec6519f)"
     assert first["FVD (I3D)"].figure.notes[-1].startswith(note)
     for name in ("FID", "KID", "Inception Score"):
         assert first[name].figure is None
@@ -454,10 +459,10 @@ def test_a_folder_is_measured_with_a_cache(tmp_path, i3d_file):
 
 @pytest.mark.slow
 @needs_references
-def test_figures_equal_those_of_torch_fidelity(tmp_path):
-    """From frames, with random weights."""
+def test_values_match_torch_fidelity_end_to_end(tmp_path):
+    """Starts from frames and uses random weights."""
     run_with_references("torch_fidelity_package", tmp_path)
-    figures = json.loads((tmp_path / "figures.json").read_text())
-    assert figures.keys() == {"FID from frames", "logits"}
-    for name, (ours, theirs) in figures.items():
+    estimates = json.loads((tmp_path / "figures.json").read_text())
+    assert estimates.keys() == {"FID from frames", "logits"}
+    for name, (ours, theirs) in estimates.items():
         assert ours == pytest.approx(theirs, rel=1e-4), name

@@ -1,4 +1,4 @@
-"""`demo-t2v evaluate videos`: folders of videos made by anything."""
+"""Tests for `demo-t2v evaluate videos`, which accepts videos from any source."""
 
 import io
 import json
@@ -33,28 +33,27 @@ def write(folder, **videos):
     return folder
 
 
-def test_a_still_and_a_blinking_video(tmp_path):
-    """Brackets in the folder's name are no markup."""
+def test_static_and_blinking_videos(tmp_path):
+    """Brackets in the folder name must not be parsed as markup."""
     write(tmp_path / "clips[old] a[/b]", still=BLACK, blinking=BLINKING)
     done = run(tmp_path, "evaluate", "videos", "clips[old] a[/b]", "--out", "r.json")
     assert (done.returncode, done.stderr) == (0, "")
     assert "clips[old] a[/b]" in done.stdout
     assert "temporal flickering" in done.stdout
-    # Metrics without their file share a line, whose address is whole.
-    missing = (
-        "- FID, KID, Inception Score: --inception FILE: weights-inception-2015-12-05-6726825d.pth"
-    )
-    assert f"{missing} of torch-fidelity (https://github.com/toshas/torch-fidelity/" in done.stdout
+    # Metrics that lack the same weights share one line, and its URL is not wrapped.
+    missing = "- FID, KID, Inception Score: Requires --inception with torch-fidelity's weights-"
+    source = "inception-2015-12-05-6726825d.pth (https://github.com/toshas/torch-fidelity/"
+    assert missing + source in done.stdout
     results = read_results(tmp_path / "r.json")
     assert results.subject == "clips[old] a[/b]"
     rows = {row["name"]: row["temporal flickering"] for row in results.videos}
     assert rows == {"still": 100.0, "blinking": 0.0}
-    (figure,) = [each.figure for each in results.metrics if each.name == "temporal flickering"]
-    assert (figure.value, figure.count) == (50, 2)
+    (estimate,) = [each.figure for each in results.metrics if each.name == "temporal flickering"]
+    assert (estimate.value, estimate.count) == (50, 2)
 
 
-def test_prompts_are_those_given_or_of_the_manifest(tmp_path):
-    """By the name or by the id."""
+def test_prompts_come_from_the_argument_or_the_manifest(tmp_path):
+    """Prompts are matched by file name or by ID."""
     write(tmp_path / "all" / "mine", one=BLACK, two=BLACK)
     entries = {"file": "one", "prompt": "a dog, running"}, {"file": "two", "id": "frog"}
     lines = [json.dumps(entry) for entry in entries]
@@ -70,7 +69,7 @@ def test_prompts_are_those_given_or_of_the_manifest(tmp_path):
 
 
 def test_dots_in_names(tmp_path):
-    """A file has an ending, a folder of frames has none."""
+    """Files have extensions, but folders of frames do not."""
     folder = write(tmp_path / "all", **{"shot": BLACK, "shot.2": BLACK})
     write_video(BLACK, folder / "take.1.mp4", 8, "mp4")
     videos = list_videos(folder, {"shot": "a cat", "shot.2": "a dog", "take.1": "a frog"})
@@ -80,40 +79,40 @@ def test_dots_in_names(tmp_path):
 
 
 @pytest.mark.parametrize("form", [None, Sampling(frames=4, fps=4, resolution=16)])
-def test_frames_in_memory_are_as_those_of_a_file(tmp_path, form):
+def test_in_memory_frames_match_frames_on_disk(tmp_path, sampling):
     (file,) = list_videos(write(tmp_path / "all", one=BLINKING))
     memory = VideoSource("one", BLINKING, "a lamp")
-    clips = [video.read(form) for video in (file, memory)]
+    clips = [video.read(sampling) for video in (file, memory)]
     assert (clips[0].frames == clips[1].frames).all()
     assert clips[0].fps == clips[1].fps
     assert (clips[1].name, clips[1].prompt) == ("one", "a lamp")
-    facts = memory.describe(clips[1])
-    assert facts["sha256"] != VideoSource("two", BLACK).sha256
+    metadata = memory.describe(clips[1])
+    assert metadata["sha256"] != VideoSource("two", BLACK).sha256
 
 
 def test_frames_of_any_png_are_read_in_rgb(tmp_path):
     for mode in ("RGBA", "L", "P"):
         (tmp_path / mode / "one").mkdir(parents=True)
         for number in range(3):
-            picture = Image.new("RGB", (32, 40), "white").convert(mode)
-            picture.save(tmp_path / mode / "one" / f"{number}.png")
+            image = Image.new("RGB", (32, 40), "white").convert(mode)
+            image.save(tmp_path / mode / "one" / f"{number}.png")
         (video,) = list_videos(tmp_path / mode)
         assert (video.read().frames == np.full((3, 40, 32, 3), 255)).all()
 
 
-def test_frames_are_in_the_order_of_their_numbers(tmp_path):
-    """Also with 16 bits a pixel, of which the upper 8 are used."""
+def test_frames_are_sorted_numerically(tmp_path):
+    """Uses 16-bit images, whose upper 8 bits are kept."""
     (tmp_path / "all/one").mkdir(parents=True)
     for number in range(12):
-        picture = np.full((32, 32), number * 5000, np.uint16)
-        Image.fromarray(picture).save(tmp_path / f"all/one/frame{number}.png")
+        image = np.full((32, 32), number * 5000, np.uint16)
+        Image.fromarray(image).save(tmp_path / f"all/one/frame{number}.png")
     (video,) = list_videos(tmp_path / "all")
     expected = [number * 5000 >> 8 for number in range(12)]
-    for form in (None, Sampling(frames=12, fps=8, resolution=32)):
-        assert video.read(form).frames[:, 0, 0, 0].tolist() == expected
+    for sampling in (None, Sampling(frames=12, fps=8, resolution=32)):
+        assert video.read(sampling).frames[:, 0, 0, 0].tolist() == expected
 
 
-def test_a_single_file_is_a_folder_of_one_video(tmp_path):
+def test_single_video_file_is_accepted(tmp_path):
     for name in ("one.mp4", "two.mp4"):
         write_numbered(tmp_path / name, 4, size=(64, 64))
     (video,) = list_videos(tmp_path / "two.mp4")
@@ -121,7 +120,7 @@ def test_a_single_file_is_a_folder_of_one_video(tmp_path):
 
 
 def test_a_rotated_video_is_upright(tmp_path):
-    """The picture's left half is red; a quarter turn brings it to one end."""
+    """The left half of the frame is red, so a 90-degree rotation moves it to one end."""
     write_numbered(tmp_path / "one.mp4", 4, size=(64, 128), rotation=90)
     (video,) = list_videos(tmp_path)
     whole = video.read().frames
@@ -130,8 +129,8 @@ def test_a_rotated_video_is_upright(tmp_path):
     assert np.abs(whole[:, 32:96].astype(int) - clip).mean() < 4
 
 
-@pytest.mark.parametrize("shift", [0, 30], ids=["times begin anew", "times go on"])
-def test_joined_pieces_are_one_video(tmp_path, shift):
+@pytest.mark.parametrize("shift", [0, 30], ids=["timestamps reset", "timestamps continue"])
+def test_concatenated_segments_are_read_as_one_video(tmp_path, shift):
     write_numbered(tmp_path / ".piece", 30, bf="0")
     with (tmp_path / "one.ts").open("wb") as joined:
         for first in (0, shift):
@@ -146,72 +145,73 @@ def test_joined_pieces_are_one_video(tmp_path, shift):
                         target.mux(packet)
             joined.write(piece.getvalue())
     (video,) = list_videos(tmp_path)
-    for form in (None, Sampling(frames=60, fps=30, resolution=64)):
-        assert numbers(video.read(form).frames) == [*range(30), *range(30)]
+    for sampling in (None, Sampling(frames=60, fps=30, resolution=64)):
+        assert numbers(video.read(sampling).frames) == [*range(30), *range(30)]
 
 
-def test_a_video_whose_size_changes_is_one_line(tmp_path):
+def test_video_with_changing_size_raises(tmp_path):
     for name, size in ((".a", (64, 64)), (".b", (32, 32))):
         write_numbered(tmp_path / name, 4, size=size, format="mpeg", codec="mpeg1video")
     joined = (tmp_path / ".a").read_bytes() + (tmp_path / ".b").read_bytes()
     (tmp_path / "one.mpg").write_bytes(joined)
     (video,) = list_videos(tmp_path)
-    with pytest.raises(EvaluationError, match=r"one\.mpg: has frames of different sizes"):
+    with pytest.raises(EvaluationError, match=r"one\.mpg: The frames have different sizes"):
         video.read()
 
 
-def test_frames_of_several_sizes_and_damaged_ones_are_one_line(tmp_path):
+def test_mismatched_or_corrupt_frames_raise(tmp_path):
     folder = tmp_path / "all" / "one"
     folder.mkdir(parents=True)
     for number in range(3):
         Image.new("RGB", (32, 32 + number)).save(folder / f"{number}.png")
     (video,) = list_videos(tmp_path / "all")
-    with pytest.raises(EvaluationError, match="one: has frames of different sizes"):
+    with pytest.raises(EvaluationError, match="one: The frames have different sizes"):
         video.read()
     (folder / "1.png").write_bytes(b"no picture")
-    with pytest.raises(EvaluationError, match=r"one: 1\.png is no complete picture"):
+    with pytest.raises(EvaluationError, match=r"one: 1\.png is truncated or is not a valid"):
         video.read()
 
 
-def test_the_contact_sheet_of_a_grid_is_no_video(tmp_path):
+def test_grid_contact_sheets_are_skipped(tmp_path):
     write(tmp_path / "all", one=BLACK, grid=BLACK)
     assert [video.name for video in list_videos(tmp_path / "all")] == ["grid", "one"]
     (tmp_path / "all" / "manifest.jsonl").write_text('{"file": "one"}\n')
     assert [video.name for video in list_videos(tmp_path / "all")] == ["one"]
-    write_video(BLACK, tmp_path / "all" / "grid-seed-5.mp4", 8, "mp4")  # beside others of that name
+    # a sheet renamed to avoid a collision
+    write_video(BLACK, tmp_path / "all" / "grid-seed-5.mp4", 8, "mp4")
     assert [video.name for video in list_videos(tmp_path / "all")] == ["one"]
 
 
-def test_a_clip_is_cut_from_the_start_and_states_its_frame_rate(tmp_path):
+def test_clip_starts_at_the_first_frame_and_reports_its_frame_rate(tmp_path):
     ramp = np.broadcast_to(np.arange(16, dtype=np.uint8)[:, None, None, None] * 10, (16, 40, 64, 3))
-    (video,) = list_videos(write(tmp_path / "videos", ramp=ramp))  # 8 frames a second
+    (video,) = list_videos(write(tmp_path / "videos", ramp=ramp))  # 8 fps
     clip = video.read(Sampling(frames=4, fps=2, resolution=32))
     assert clip.frames.shape == (4, 32, 32, 3)
     assert clip.frames[:, 0, 0, 0].tolist() == [0, 40, 80, 120]
     for fps, rate in (
         (4, 4),
         (8, 8),
-        (24, 8),  # the video is slower
-        (2, 8 / 3),  # 5 steps of 0.5 s are longer than the video, whose 15 steps make 5 of 3
+        (24, 8),  # limited by the source frame rate
+        (2, 8 / 3),  # the video is too short for 2 fps, so the stride is 15 / 5 = 3 frames
     ):
         clip = video.read(Sampling(frames=6, fps=fps, resolution=32))
         assert clip.fps == pytest.approx(rate)
 
 
 @pytest.mark.parametrize("entry", ['"settings": {"fps": 24}', '"fps": 24, "settings": "a text"'])
-def test_the_manifest_has_the_frame_rate_of_pictures(tmp_path, entry):
+def test_image_folders_use_the_manifest_frame_rate(tmp_path, entry):
     folder = write(tmp_path / "videos", one=BLACK, two=BLACK)
     (folder / "manifest.jsonl").write_text(f'{{"file": "one", {entry}}}\n')
     videos = list_videos(folder)
     assert [video.read().fps for video in videos] == [24, 8]
-    form = Sampling(frames=2, fps=12, resolution=32)
-    assert [video.read(form).fps for video in videos] == [12, 8]
+    sampling = Sampling(frames=2, fps=12, resolution=32)
+    assert [video.read(sampling).fps for video in videos] == [12, 8]
 
 
 LENGTH = Metric("length", lambda clip: float(len(clip.frames)), needs_real=True)
 
 
-def test_real_videos_are_told_apart_by_content(tmp_path):
+def test_real_videos_are_identified_by_content(tmp_path):
     videos = list_videos(write(tmp_path / "videos", one=BLACK))
     folders = {
         "real": {"one": BLACK, "two": BLINKING},
@@ -227,8 +227,8 @@ def test_real_videos_are_told_apart_by_content(tmp_path):
 
 
 @pytest.mark.parametrize("option", [[], ["--real", "real"]])
-def test_a_damaged_file_is_found_before_others_are_measured(tmp_path, monkeypatch, option):
-    """It is the last one, and was copied in part: its header and first frames are whole."""
+def test_corrupt_file_is_detected_before_evaluation_starts(tmp_path, monkeypatch, option):
+    """The last file is truncated, but its header and first frames are intact."""
     noise = np.random.default_rng(0).integers(0, 256, (40, 64, 64, 3), np.uint8)
     write(tmp_path / "videos", fine=BLACK)
     write(tmp_path / "real", fine=BLACK)
@@ -237,10 +237,10 @@ def test_a_damaged_file_is_found_before_others_are_measured(tmp_path, monkeypatc
     file.write_bytes(file.read_bytes()[: file.stat().st_size // 2])
     monkeypatch.setattr(measurement, "measure", lambda *_, **__: pytest.fail("measures"))
     done = run(tmp_path, "evaluate", "videos", "videos", *option)
-    assert_one_line(done, 2, "torn.mp4: is no video that FFmpeg can read")
+    assert_one_line(done, 2, "torn.mp4: FFmpeg cannot read this file as a video")
 
 
-def test_a_short_real_video_without_a_metric_that_compares(tmp_path):
+def test_short_real_video_is_ignored_if_no_metric_uses_it(tmp_path):
     write(tmp_path / "videos", fine=BLACK)
     write(tmp_path / "real", short=BLACK[:3])
     sizes = ("--frames", 4, "--fps", 8, "--resolution", 32)
@@ -248,7 +248,7 @@ def test_a_short_real_video_without_a_metric_that_compares(tmp_path):
     assert done.returncode == 0, done.stderr
 
 
-def test_the_metric_of_the_guide(tmp_path):
+def test_documented_custom_metric_works(tmp_path):
     guide = (ROOT / "docs/evaluation.md").read_text(encoding="utf-8")
     (code,) = re.findall(r"^```python\n(.*?)^```$", guide, re.MULTILINE | re.DOTALL)
     names = {}
@@ -272,15 +272,15 @@ def folders(tmp_path_factory):
 @pytest.mark.parametrize(
     ("words", "problem"),
     [
-        (["none"], "none: is no folder of videos"),
-        (["empty"], "empty: holds no videos (avi, gif, m4v"),
+        (["none"], "none is not a folder of videos"),
+        (["empty"], "empty contains no videos (avi, gif, m4v"),
         (["videos", "--frames", "4"], "frames, fps and resolution: give all three or none"),
-        (["videos", "--real", "empty"], "empty: holds no videos"),
-        (["broken"], "broken/a.mp4: is no video that FFmpeg can read"),
-        (["videos", "--frames", 9, "--fps", 8, "--resolution", 32], "has 8 frames, a clip takes 9"),
-        (["videos", "--fps", "-1", "--frames", 2, "--resolution", 32], "should be positive"),
-        (["single"], "still: has 1 frames; this takes at least 2"),
+        (["videos", "--real", "empty"], "empty contains no videos"),
+        (["broken"], "broken/a.mp4: FFmpeg cannot read this file as a video"),
+        (["videos", "--frames", 9, "--fps", 8, "--resolution", 32], "8 frames, but a clip needs 9"),
+        (["videos", "--fps", "-1", "--frames", 2, "--resolution", 32], "must be positive"),
+        (["single"], "still is too short. Evaluation requires at least 2 frames, but got 1."),
     ],
 )
-def test_bad_input_is_one_line(folders, words, problem):
+def test_bad_input_prints_a_one_line_error(folders, words, problem):
     assert_one_line(run(folders, "evaluate", "videos", *words), 2, problem)

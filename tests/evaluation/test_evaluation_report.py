@@ -1,4 +1,4 @@
-"""`demo-t2v evaluate report`: results side by side, in Markdown, LaTeX and one page."""
+"""Tests for `demo-t2v evaluate report` and its Markdown, LaTeX and HTML output."""
 
 import base64
 import io
@@ -26,12 +26,12 @@ from helpers.browser import chromium, needs_chromium
 from helpers.in_process import run
 from helpers.program import ROOT, assert_one_line
 
-SLY = "a|b*c*_d_ <script>alert(1)</script> & \\100%"
+SPECIAL_CHARS = "a|b*c*_d_ <script>alert(1)</script> & \\100%"
 DARK_PAGE = "rgb(20, 23, 27)"
 
 
 def results(subject="mine", values=(1.0, 2.0, 4.0), changed=None, metrics=(), **fields):
-    """Results of videos with a value of `blur` each; `changed` changes every video's row."""
+    """Build results with one `blur` value per video. `changed` overrides fields in every row."""
     rows = [
         {"name": f"{number}.mp4", "prompt": f"prompt {number}", "sha256": "", "frames": 16,
          "height": 32, "width": 32, "fps": 8.0, "blur": value, **(changed or {})}
@@ -39,8 +39,8 @@ def results(subject="mine", values=(1.0, 2.0, 4.0), changed=None, metrics=(), **
     ]  # fmt: skip
     mean = Estimate(float(np.mean(values)), (0.5, 5.5), len(values))
     blur = MetricResult("blur", mean, {"kernel": 3}, better="lower")
-    given = {"real": "", "settings": {}, "versions": {"python": "3.11"}} | fields
-    return Results(subject, metrics=[blur, *metrics], videos=rows, **given)
+    defaults = {"real": "", "settings": {}, "versions": {"python": "3.11"}} | fields
+    return Results(subject, metrics=[blur, *metrics], videos=rows, **defaults)
 
 
 def fid(sha256="ab", name="FID"):
@@ -48,7 +48,7 @@ def fid(sha256="ab", name="FID"):
 
 
 def score(name, right, role="model", share=1.0):
-    """The sprite scores of a subject, with a video for each place of `right`."""
+    """Build a subject's sprite scores, with one video per entry of `right`."""
     videos = [
         VideoScore(str(number), f"prompt {number}", number > 2, "a dog", "left", "sky", "a dog",
                    "left" if hit else "right", "sky", share, 0.5)
@@ -58,7 +58,7 @@ def score(name, right, role="model", share=1.0):
 
 
 def report(tmp_path, *files, **contents):
-    """Save the contents as JSON files, by name, and run the command on them and on `files`."""
+    """Save each keyword argument as a JSON file and run the report on them and on `files`."""
     for name, content in contents.items():
         save = save_report if isinstance(content, Report) else save_results
         save(content, tmp_path / f"{name}.json")
@@ -67,7 +67,7 @@ def report(tmp_path, *files, **contents):
 
 
 def tables(markdown):
-    """The tables of a Markdown text as rows of texts."""
+    """Parse the tables in a Markdown document into rows of strings."""
     page = MarkdownIt("gfm-like", {"linkify": False}).render(markdown)
     return [
         [
@@ -79,22 +79,26 @@ def tables(markdown):
 
 
 def attributes(page, name):
-    """The values of an attribute in a page, in their order."""
+    """Return all values of an HTML attribute, in document order."""
     return [unescape(value) for value in re.findall(rf'\b{name}="([^"]*)"', page)]
 
 
 @pytest.fixture(scope="module")
 def measured(tmp_path_factory):
-    """Two folders of videos with manifests, measured, and the page of both."""
+    """Two evaluated video folders with manifests, and the report that compares them."""
     folder = tmp_path_factory.mktemp("measured")
     rng = np.random.default_rng(0)
-    for model, spread in (("calm", 20), (f"wild {SLY.replace('/', '')}", 200)):
+    for model, spread in (("calm", 20), (f"wild {SPECIAL_CHARS.replace('/', '')}", 200)):
         (folder / model).mkdir()
         with (folder / model / "manifest.jsonl").open("w") as manifest:
             for number in range(3):
                 frames = rng.integers(0, spread, (8, 32, 32, 3), dtype=np.uint8)
                 write_video(frames, folder / model / f"{number}-x", 8, "png")
-                entry = {"file": f"{number}-x", "prompt": f"{SLY} {number}", "seed": 7 + number}
+                entry = {
+                    "file": f"{number}-x",
+                    "prompt": f"{SPECIAL_CHARS} {number}",
+                    "seed": 7 + number,
+                }
                 manifest.write(json.dumps(entry | {"model_hash": model[0] * 3}) + "\n")
         out = f"{model[:4]}.json"
         assert run(folder, "evaluate", "videos", model, "--out", out).returncode == 0
@@ -104,7 +108,7 @@ def measured(tmp_path_factory):
     return folder
 
 
-def test_results_state_seeds_fingerprint_and_folder(measured):
+def test_results_record_seeds_fingerprint_and_folder(measured):
     found = json.loads((measured / "calm.json").read_text())
     assert [row["seed"] for row in found["videos"]] == [7, 8, 9]
     assert found["settings"]["fingerprint"] == "ccc"
@@ -114,7 +118,7 @@ def test_results_state_seeds_fingerprint_and_folder(measured):
     assert better["warp error (Lucas-Kanade)"] == "lower"
 
 
-def test_markdown_has_the_figures_the_tests_and_the_quoted_rows(tmp_path):
+def test_markdown_contains_metrics_tests_and_quoted_results(tmp_path):
     one = results(settings={"protocol": "msr-vtt"}, metrics=[fid()])
     other = results("other", (2.0, 4.0, 7.0), settings={"protocol": "msr-vtt"}, metrics=[fid()])
     done = report(tmp_path, a=one, b=other)
@@ -128,15 +132,15 @@ def test_markdown_has_the_figures_the_tests_and_the_quoted_rows(tmp_path):
         ["FVD (I3D)", "", "-", "-", "557", "422"],
     ]
     (head, row) = tests
-    assert head == ["metric", "models", "difference", "videos", "test", "p", "differ"]
-    # Differences -1, -2, -3: two of eight flips are as extreme.
-    expected = ["blur", "mine minus other", "-2", "3", "sign flips", "0.25", "not shown"]
-    assert row == expected  # without an interval, since no difference of 3 videos can be shown
+    assert head == ["metric", "models", "difference", "videos", "test", "p", "significant"]
+    # For differences -1, -2 and -3, two of the eight sign patterns are as extreme.
+    expected = ["blur", "mine minus other", "-2", "3", "sign flips", "0.25", "no"]
+    assert row == expected  # no interval, because 3 videos can never reach significance
     assert "arXiv 2410.24219, Table 1" in done.stdout
-    assert "FID: no paired test, which takes values of two videos or more" in done.stdout
+    assert "FID: no paired test, which requires per-video values" in done.stdout
 
 
-def test_clear_differences_are_said_and_adjusted_for_all_tests(tmp_path):
+def test_significant_differences_are_reported_with_holm_correction(tmp_path):
     values = np.linspace(1, 2, 12)
     three = {
         name: results(name, (values + shift).tolist())
@@ -147,13 +151,14 @@ def test_clear_differences_are_said_and_adjusted_for_all_tests(tmp_path):
     # All differences have one sign: p = 2 / 2^12, times 3 tests.
     assert [row[1] for row in rows] == ["a minus b", "a minus c", "b minus c"]
     assert {(row[5], row[6]) for row in rows} == {("0.0015", "yes")}
-    assert rows[0][2] == "-1"  # all are equal, so that they have no interval
+    assert rows[0][2] == "-1"  # identical differences have no interval
 
 
 def test_sprite_scores_are_tested_by_mcnemar_and_share_their_real_clips(tmp_path):
     good, bad = score("good", [1] * 12), score("bad", [1] * 4 + [0] * 8)
     clips = score("sprite world", [1] * 12, "real clips")
-    elsewhere = score("sprite world", [1] * 12, "real clips", share=1 - 1e-9)  # other last digits
+    # differs only in the last digits
+    elsewhere = score("sprite world", [1] * 12, "real clips", share=1 - 1e-9)
     reports = {"a": Report(0, [good, clips]), "b": Report(0, [bad, elsewhere])}
     done = report(tmp_path, **reports, c=results(), d=results("x"))
     assert (done.returncode, done.stderr) == (0, "")
@@ -171,14 +176,14 @@ def test_sprite_scores_are_tested_by_mcnemar_and_share_their_real_clips(tmp_path
     ]
     rows = {row[0]: row for row in tests[1:]}
     assert {row[1] for row in tests[1:]} == {"good minus bad"}
-    # 8 of 8: p = 2 / 2^8, the smallest but one of 5 tests (blur, and 4 of the score), times 5.
+    # 8 of 8 gives p = 2 / 2^8, and Holm multiplies it by 5 tests (blur and four scores).
     assert rows["motion right, all pairs (%)"][4:] == ["McNemar, exact", "0.039", "yes"]
 
 
-def test_markdown_shows_names_as_they_are(measured):
+def test_markdown_escapes_names(measured):
     text = (measured / "page" / "report.md").read_text()
     head = tables(text)[0][0]
-    assert head[3] == " ".join(f"wild {SLY.replace('/', '')}".split())
+    assert head[3] == " ".join(f"wild {SPECIAL_CHARS.replace('/', '')}".split())
     assert "<" not in text.replace("\\<", "")
 
 
@@ -189,7 +194,7 @@ def test_latex_is_escaped_and_has_booktabs(measured):
     )
     text = (measured / "page" / "report.tex").read_text()
     assert r"\textbackslash{}100\%" in text
-    assert re.search(r"calm minus wild .* & \$-\$\d", text)  # a minus sign is no hyphen
+    assert re.search(r"calm minus wild .* & \$-\$\d", text)  # a real minus sign, not a hyphen
     bare = re.sub(r"\\[\\{}&%#_$]", "", text)
     assert bare.count("{") == bare.count("}")
     for tabular in re.findall(r"\\begin\{tabular\}(.*?)\\end\{tabular\}", text, re.DOTALL):
@@ -200,7 +205,7 @@ def test_latex_is_escaped_and_has_booktabs(measured):
         assert all(rule in tabular for rule in (r"\toprule", r"\midrule", r"\bottomrule"))
 
 
-def test_the_page_stands_alone(measured):
+def test_html_report_is_self_contained(measured):
     page = (measured / "page" / "report.html").read_text()
     opened, closed = (Counter(re.findall(rf"<{slash}(\w+)", page)) for slash in ("", "/"))
     assert opened - closed == {name: opened[name] for name in ("meta", "img", "line", "circle")}
@@ -212,34 +217,34 @@ def test_the_page_stands_alone(measured):
         kind, _, content = source.partition(",")
         assert kind == "data:image/webp;base64"
         assert Image.open(io.BytesIO(base64.b64decode(content))).size == (6 * 96 + 5 * 2, 96)
-    assert opened["svg"] == 4  # flickering, and three metrics of flow
-    for text in (f"{' '.join(SLY.split())} 0", "ccc", "Do the models differ?"):
+    assert opened["svg"] == 4  # flickering and three flow metrics
+    for text in (f"{' '.join(SPECIAL_CHARS.split())} 0", "ccc", "Significance tests"):
         assert escape(text) in page
 
 
 @needs_chromium
-def test_the_page_in_a_browser(measured):
+def test_html_report_renders_in_a_browser(measured):
     address = (measured / "page" / "report.html").as_uri()
-    colours = {}
+    colors = {}
     with chromium() as browser:
         for scheme, width in (("light", 1200), ("dark", 390)):
             screen = {"color_scheme": scheme, "viewport": {"width": width, "height": 900}}
             page = browser.new_page(java_script_enabled=False, **screen)
-            requests, complaints = [], []
+            requests, console_messages = [], []
             page.on("request", lambda request, seen=requests: seen.append(request.url))
-            page.on("console", lambda message, seen=complaints: seen.append(message.text))
+            page.on("console", lambda message, seen=console_messages: seen.append(message.text))
             page.goto(address)
             style = "e => getComputedStyle(e).backgroundColor"
-            colours[scheme] = page.locator("body").evaluate(style)
+            colors[scheme] = page.locator("body").evaluate(style)
             assert page.evaluate("document.documentElement.scrollWidth") <= width
             assert page.evaluate("[...document.images].every(i => i.naturalWidth > 0)")
             assert [url for url in requests if not url.startswith("data:")] == [address]
-            assert complaints == []
-    assert colours == {"light": "rgb(255, 255, 255)", "dark": DARK_PAGE}
+            assert console_messages == []
+    assert colors == {"light": "rgb(255, 255, 255)", "dark": DARK_PAGE}
 
 
-def test_frames_of_videos_that_are_as_they_were(tmp_path):
-    """In names that are no UTF-8 the page has question marks; the results keep them."""
+def test_only_unchanged_videos_are_shown(tmp_path):
+    """Non-UTF-8 names become question marks in the HTML but are preserved in the results."""
     folder, name = os.fsdecode(b"\xe9t\xe9"), os.fsdecode(b"caf\xe9")
     (tmp_path / folder).mkdir()
     for number, video in enumerate(("a", "b", name)):
@@ -249,21 +254,21 @@ def test_frames_of_videos_that_are_as_they_were(tmp_path):
         frame.rename(frame.with_suffix(".PNG"))
     done = run(tmp_path, "evaluate", "videos", tmp_path / folder, "--out", "v.json")
     assert done.returncode == 0, done.stderr
-    assert str(tmp_path) not in (tmp_path / "v.json").read_text()  # others may get it
+    assert str(tmp_path) not in (tmp_path / "v.json").read_text()  # result files get shared
     assert [row["name"] for row in read_results(tmp_path / "v.json").videos] == ["a", "b", name]
     (tmp_path / folder / "a").rename(tmp_path / "gone")
     Image.new("RGB", (32, 32), "white").save(next((tmp_path / folder / "b").iterdir()))
     done = report(tmp_path, "v.json", "--out", "out")
     assert done.returncode == 0, done.stderr
     page = (tmp_path / "out" / "report.html").read_text()
-    assert attributes(page, "alt") == ["Frames by ?t?: caf?"]
-    assert "?t?: frames of 2 of 3 videos are not shown; ?t?/a is missing" in page
-    assert_one_line(done, 0, "frames of 2 of 3 videos are not shown", "/a is missing")
+    assert attributes(page, "alt") == ["Frames from ?t?: caf?"]
+    assert "?t?: Cannot show 2 of 3 sample videos: ?t?/a is missing" in page
+    assert_one_line(done, 0, "Cannot show 2 of 3 sample videos", "/a is missing")
     assert "?t?" in report(tmp_path, "v.json").stdout
 
 
-def test_a_gif_has_the_frame_rate_of_the_same_video(tmp_path):
-    """Its delays are whole hundredths of a second."""
+def test_gif_frame_rate_rounding_is_tolerated(tmp_path):
+    """GIF frame delays are rounded to hundredths of a second."""
     gif, other = ({"name": f"x.{ending}"} for ending in ("gif", "mp4"))
     for one, rates, code in (
         (gif, (100 / 12, 8.0), 0),
@@ -277,21 +282,21 @@ def test_a_gif_has_the_frame_rate_of_the_same_video(tmp_path):
         assert report(tmp_path, a=pair[0], b=pair[1]).returncode == code
 
 
-def test_which_videos_are_paired(tmp_path):
-    """Those of one prompt in their order; without prompts, those of one name."""
+def test_videos_are_paired_by_prompt_or_name(tmp_path):
+    """Videos with the same prompt are paired in order. Without prompts, names are used."""
     one = results(values=(1.0, 2.0, 10.0), changed={"prompt": "same"})
     other = results("other", (2.0, 4.0, 13.0), changed={"prompt": "same"})
     row = tables(report(tmp_path, a=one, b=other).stdout)[1][1]
-    assert (row[2], row[5]) == ("-2", "1")  # 1, 2 and 3, of a single prompt
+    assert (row[2], row[5]) == ("-2", "1")  # differences of 1, 2 and 3, all from one prompt
     one, other = (results(name, changed={"prompt": ""}) for name in "xy")
     assert len(tables(report(tmp_path, a=one, b=other).stdout)) == 2
     renamed = [dict(row, name=f"other-{row['name']}") for row in other.videos]
     done = report(tmp_path, a=one, b=replace(other, videos=renamed))
     assert len(tables(done.stdout)) == 1
-    assert "blur: no paired test, which takes values of two videos or more" in done.stdout
+    assert "blur: no paired test, which requires per-video values" in done.stdout
 
 
-def test_figures_are_quoted_on_request(tmp_path):
+def test_published_results_are_quoted_on_request(tmp_path):
     done = report(tmp_path, "--quote", "webvid-10m", a=results())
     assert "DEMO (quoted)" in tables(done.stdout)[0][0]
     assert "quoted" not in report(tmp_path, a=results()).stdout
@@ -304,18 +309,18 @@ def test_an_axis_has_a_few_round_ticks():
 
 
 def test_results_without_sizes_and_files(tmp_path):
-    """Those that another program measured."""
+    """Results from other tools may lack these fields."""
     rows = [{"name": f"{n}.mp4", "prompt": f"p {n}", "blur": float(n)} for n in range(3)]
     one = replace(results(), videos=rows)
     done = report(tmp_path, "--out", "out", a=one, b=replace(one, subject="b"))
     assert (done.returncode, done.stderr) == (0, "")
     page = (tmp_path / "out" / "report.html").read_text()
     assert "<img" not in page
-    assert "Frames" not in page
+    assert "Sample frames" not in page
 
 
-def test_figures_of_the_same_videos_are_one_column(tmp_path):
-    """Such as those of `evaluate videos` and of VBench, which orders the videos otherwise."""
+def test_results_for_the_same_videos_share_a_column(tmp_path):
+    """For example, `evaluate videos` and VBench, which lists the videos in a different order."""
     hashes = [{"sha256": str(number)} for number in range(3)]
     one = results("mine", metrics=[MetricResult("beauty", None, {}, "needs VBench")])
     rows = [row | sha256 for row, sha256 in zip(one.videos, hashes, strict=True)]
@@ -328,12 +333,12 @@ def test_figures_of_the_same_videos_are_one_column(tmp_path):
     assert tables(done.stdout)[0][0] == ["metric", "videos", "mine", "x"]
     assert tables(done.stdout)[0][2] == ["beauty", "3", "5", "5"]
     assert "needs VBench" not in done.stdout
-    copy = replace(files["a"], subject="copy")  # measured by the same metrics
+    copy = replace(files["a"], subject="copy")  # same metrics, so the columns are not merged
     assert tables(report(tmp_path, a=files["a"], b=copy).stdout)[0][0][2:] == ["mine", "copy"]
 
 
-def test_files_of_earlier_versions_are_in_one_report(tmp_path):
-    """The first version had sprite scores alone."""
+def test_files_from_earlier_releases_can_be_combined(tmp_path):
+    """The first release only wrote sprite scores."""
     files = ["f7b7a1d/stored/videos.json", "67ecf2a/stored/scores.json"]
     with tarfile.open(ROOT / "tests/data/released/stored.tar.xz") as packed:
         packed.extractall(tmp_path, [packed.getmember(name) for name in files], filter="data")
@@ -343,62 +348,71 @@ def test_files_of_earlier_versions_are_in_one_report(tmp_path):
     assert heads == [["outputs"], ["sprites", "sprite world"]]
 
 
-def test_a_kernel_distance_of_earlier_versions_is_comparable(tmp_path):
-    """Its value is the same; only its interval was another one."""
+def test_kid_from_earlier_releases_is_comparable(tmp_path):
+    """The value is unchanged. Only the interval method was different."""
     earlier = KERNEL | {"interval": "95 % of the subsets"}
     kid = (MetricResult("KID", Estimate(0.1, None, 9), each) for each in (earlier, KERNEL))
     done = report(tmp_path, a=results("a", metrics=[next(kid)]), b=results("b", metrics=[*kid]))
     assert done.returncode == 0, done.stderr
 
 
-def test_results_of_one_name_have_their_files_names(tmp_path):
+def test_duplicate_subjects_are_labeled_with_their_file_names(tmp_path):
     one, other = (results(changed={"sha256": sha256}) for sha256 in "xy")
     done = report(tmp_path, a=one, b=other)
     assert tables(done.stdout)[0][0][2:] == ["mine (a.json)", "mine (b.json)"]
 
 
-def test_a_folder_that_was_trained_further_is_two_models(tmp_path):
-    """Measured with different packages, too."""
+def test_retrained_model_in_the_same_folder_gets_a_separate_column(tmp_path):
+    """The package versions differ too."""
     before = results(settings={"fingerprint": "a23456789"})
     after = results(settings={"fingerprint": "b23456789"}, versions={"python": "3.12"})
     done = report(tmp_path, a=before, b=after)
     assert done.returncode == 0, done.stderr
-    for text in ("mine (a2345678)", "mine (b2345678)", "different versions of packages"):
+    for text in ("mine (a2345678)", "mine (b2345678)", "different package versions"):
         assert text in done.stdout
 
 
 @pytest.mark.parametrize(
     ("other", "problem"),
     [
-        (results("b", changed={"frames": 8}), "frames 8 and 16; give both the same --frames"),
-        (results("b", changed={"fps": 12.5}), "fps 12.5 and 8; give both"),
-        (results("b", changed={"width": 64}), "width 64 and 32; give both"),
-        (results("b", (1.0, 2.0)), "number of videos 2 and 3; measure videos of the same"),
+        (results("b", changed={"frames": 8}), "frames (8 vs. 16). Use the same --frames"),
+        (results("b", changed={"fps": 12.5}), "fps (12.5 vs. 8). Use the same"),
+        (results("b", changed={"width": 64}), "width (64 vs. 32). Use the same"),
+        (results("b", (1.0, 2.0)), "number of videos (2 vs. 3). Use the same prompts"),
         (
             results("b", changed={"prompt": "x"}),
-            "prompts x and prompt 0; measure videos of the same",
+            "prompts (x vs. prompt 0). Use the same prompts",
         ),
-        (results("b", settings={"protocol": "q"}), "protocol q and p; measure both by one"),
+        (
+            results("b", settings={"protocol": "q"}),
+            "protocol (q vs. p). Evaluate both with the same",
+        ),
         (
             results("b", real="r2", real_sha256="cd"),
-            "real videos cd and ab; give both the same --real",
+            "real videos (cd vs. ab). Use the same --real",
         ),
-        (results("b", metrics=[fid("cd")]), "FID, sha256 cd and ab; measure both with the same"),
-        (results("b", metrics=[fid(name="FVD (x)")]), "FVD by x and y; measure both with the same"),
-        (results("mine"), "b.json: measures mine, as a.json does; give one of the two"),
+        (
+            results("b", metrics=[fid("cd")]),
+            "FID, sha256 (cd vs. ab). Use the same feature extractor",
+        ),
+        (
+            results("b", metrics=[fid(name="FVD (x)")]),
+            "FVD by (x vs. y). Use the same feature extractor",
+        ),
+        (results("mine"), "b.json and a.json both contain results for mine. Pass only one"),
     ],
 )
-def test_results_that_were_measured_differently_are_refused(tmp_path, other, problem):
+def test_incomparable_results_are_rejected(tmp_path, other, problem):
     extra = [fid(), fid(name="FVD (y)")]
     one = results(settings={"protocol": "p"}, real="r1", real_sha256="ab", metrics=extra)
-    assert_one_line(report(tmp_path, a=one, b=other), 2, "demo-t2v: b.json: ", problem)
+    assert_one_line(report(tmp_path, a=one, b=other), 2, "demo-t2v: b.json ", problem)
 
 
-def test_any_two_results_must_be_alike(tmp_path):
-    """Also two that both agree with a third, which lacks what they differ in."""
+def test_comparability_is_checked_for_every_pair(tmp_path):
+    """Two results can conflict even if both match a third that lacks the conflicting metric."""
     one, two = (results(name, metrics=[fid(name)]) for name in ("x", "y"))
     done = report(tmp_path, first=results("none"), one=one, two=two)
-    problem = "two.json: was measured differently from one.json: FID, sha256 y and x"
+    problem = "two.json is not comparable with one.json: Mismatch in FID, sha256 (y vs. x)"
     assert_one_line(done, 2, problem)
 
 
@@ -430,34 +444,40 @@ def files(tmp_path_factory):
     [
         (["none.json"], "none.json: cannot be read (No such file or directory)"),
         (["text.json"], 'text.json, line 3: is not valid JSON at `"metr`; the quote of this text'),
-        (["other.json"], "other.json: holds no results of `demo-t2v evaluate`"),
-        (["part.json"], "part.json: holds no complete results"),
-        (["newer.json"], "newer.json: was written by a newer version of demo-t2v, in format 99"),
-        (["newer-score.json"], "score.json: was written by a newer version of demo-t2v"),
-        (["prompt.json"], "prompt.json: a video has the prompt null"),
-        (["fps.json"], 'fps.json: a video has the fps "8"'),
-        (["blur.json"], "blur.json: a video has the blur [1]"),
+        (["other.json"], "other.json is not a `demo-t2v evaluate` result file"),
+        (["part.json"], "part.json contains incomplete or invalid results"),
+        (["newer.json"], "newer.json was written by a newer version of demo-t2v (format 99"),
+        (["newer-score.json"], "score.json was written by a newer version of demo-t2v"),
+        (["prompt.json"], "prompt.json has an invalid `prompt` value for a video: null"),
+        (["fps.json"], 'fps.json has an invalid `fps` value for a video: "8"'),
+        (["blur.json"], "blur.json has an invalid `blur` value for a video: [1]"),
         (["score9.json"], "score9.json: has version 9 of the sprite score"),
-        (["fine.json", "fine.json"], "fine.json: is given twice"),
-        (["fine.json", "--quote", "imagenet"], "--quote imagenet: there are figures of msr-vtt"),
-        (["score.json", "--quote", "vbench"], "--quote vbench: there are no results"),
+        (["fine.json", "fine.json"], "fine.json was passed more than once"),
+        (["fine.json", "--quote", "imagenet"], "--quote imagenet. Choose one of: msr-vtt"),
+        (
+            ["score.json", "--quote", "vbench"],
+            "--quote vbench needs at least one file with video metrics",
+        ),
         (
             ["score.json", "more.json"],
-            "number of videos 2 and 3; measure videos of the same prompts",
+            "number of videos (2 vs. 3). Use the same prompts",
         ),
-        (["score.json", "again.json"], "again.json: measures good, as score.json does"),
-        (["fine.json", "--out", "text.json"], "text.json: a file is in the way of this folder"),
+        (["score.json", "again.json"], "again.json and score.json both contain results for good"),
+        (
+            ["fine.json", "--out", "text.json"],
+            "text.json: Cannot create this folder because a file exists",
+        ),
     ],
 )
-def test_bad_input_is_one_line(files, words, problem):
-    """An earlier report stays."""
-    out = [] if "--out" in words else ["--out", "earlier"]
-    assert_one_line(report(files, *words, *out), 2, problem)
+def test_bad_input_prints_a_one_line_error(files, args, problem):
+    """An existing report must be left untouched."""
+    out = [] if "--out" in args else ["--out", "earlier"]
+    assert_one_line(report(files, *args, *out), 2, problem)
     assert [file.read_text() for file in (files / "earlier").iterdir()] == ["earlier"]
 
 
-def test_results_and_videos_move_together(tmp_path, monkeypatch):
-    """Version 1 had the folder absolute, or relative to the working directory."""
+def test_results_and_videos_can_be_moved_together(tmp_path, monkeypatch):
+    """Format version 1 stored the folder as absolute or relative to the working directory."""
     (tmp_path / "a/videos").mkdir(parents=True)
     (tmp_path / "link").symlink_to("a")
     monkeypatch.chdir(tmp_path)

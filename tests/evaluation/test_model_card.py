@@ -1,4 +1,4 @@
-"""`demo-t2v card`: a model's card in the hub's format."""
+"""Tests for `demo-t2v card`, which writes Hugging Face model cards."""
 
 import json
 import shutil
@@ -23,26 +23,26 @@ from demo_t2v.visualization.grids import CAPTION, GAP, SIDE
 from helpers import in_process
 from helpers.program import assert_one_line
 
-SLY = (
+SPECIAL_CHARS = (
     'a car | <script>alert("1")</script> **falls** ![x](http://example.org/y.png) www.example `now`'
 )
 
 
 def scored(held_out: bool) -> VideoScore:
-    """A video in which nothing is recognized."""
+    """Build the score of a video in which nothing was recognized."""
     requested = ("a car falls", held_out, "car", "falls", "in the sky")
     return VideoScore("a", *requested, None, None, "at night", share=0.0, deviation=None)
 
 
 @pytest.fixture(scope="module")
 def workspace(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Path:
-    """A folder with a model, videos that it made, its scores and a training configuration."""
+    """A folder with a model, its generated videos, its scores and a training config."""
     folder = tmp_path_factory.mktemp("card")
     shutil.copytree(tiny_folder, folder / "model")
-    prompts = ({"prompt": text} for text in ("a fish falls, in the snow", SLY))
+    prompts = ({"prompt": text} for text in ("a fish falls, in the snow", SPECIAL_CHARS))
     (folder / "two.jsonl").write_text("\n".join(map(json.dumps, prompts)))
-    words = ("--prompts", "two.jsonl", "--model", "model", "--steps", "1", "--device", "cpu")
-    done = in_process.run(folder, "generate", *words, "--format", "png", "--out", "png")
+    args = ("--prompts", "two.jsonl", "--model", "model", "--steps", "1", "--device", "cpu")
+    done = in_process.run(folder, "generate", *args, "--format", "png", "--out", "png")
     assert done.returncode == 0, done.stderr
     manifest = shutil.copytree(folder / "png", folder / "others") / "manifest.jsonl"
     manifest.write_text(manifest.read_text().replace('"model_hash": "', '"model_hash": "0'))
@@ -57,9 +57,9 @@ def workspace(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Pa
     return folder
 
 
-def written(workspace: Path, *words: object) -> tuple[dict[str, Any], str]:
-    """The front matter and the text of the card that these options give."""
-    done = in_process.run(workspace, "card", "model", "--overwrite", *words)
+def written(workspace: Path, *args: object) -> tuple[dict[str, Any], str]:
+    """Write a card with the given options and return its front matter and text."""
+    done = in_process.run(workspace, "card", "model", "--overwrite", *args)
     assert done.returncode == 0, done.stderr
     assert done.stdout.splitlines()[0] == "model/README.md"
     card = ModelCard.load(workspace / "model" / "README.md")
@@ -67,16 +67,16 @@ def written(workspace: Path, *words: object) -> tuple[dict[str, Any], str]:
     return metadata, card.text
 
 
-def test_a_card_of_a_folder_alone(workspace: Path) -> None:
-    """Its components are those of `info`."""
+def test_card_without_options(workspace: Path) -> None:
+    """The listed components must match `demo-t2v info`."""
     metadata, text = written(workspace)
     assert metadata == {
         "library_name": "diffusers",
         "pipeline_tag": "text-to-video",
         "tags": ["text-to-video", "diffusers", "demo-t2v"],
     }
-    assert [line for line in text.splitlines() if line.startswith("#")] == ["# model", "## Use"]
-    assert "4 frames of 32x32 pixels in 3 steps with guidance 3." in text
+    assert [line for line in text.splitlines() if line.startswith("#")] == ["# model", "## Usage"]
+    assert "4 frames of 32x32 pixels in 3 steps with guidance scale 3." in text
     report = in_process.run(workspace, "info", "--model", "model", "--device", "cpu", "--json")
     for part in json.loads(report.stdout)["parts"]:
         assert f"| `{part['name']}` | {part['class']} | {part['parameters']:,} | " in text
@@ -91,14 +91,14 @@ def test_a_card_with_all_options(workspace: Path) -> None:
     )  # fmt: skip
     assert (metadata["license"], metadata["base_model"]) == ("cc-by-nc-4.0", "org/base")
     headings = [line.lstrip("# ") for line in text.splitlines() if line.startswith("#")]
-    assert headings == ["fish", "Samples", "Use", "Training", "Score", "Licence"]
+    assert headings == ["fish", "Samples", "Usage", "Training", "Evaluation", "License"]
     for part in (
         "--model somebody/fish",
         "Ten *home* videos.",
         "    num_steps: 7",
         "    train_dataset:\n    - type: webvid\n",
         "| this model | trained pairs | 3 | 0.0% (0% to 56%) |",
-        "| its base | held-out pairs | 2 |",
+        "| base model | held-out pairs | 2 |",
     ):
         assert part in text
     for part in ("somebody/runs", "c.csv", "real clips"):
@@ -117,18 +117,18 @@ def test_samples_and_escaped_prompts(workspace: Path) -> None:
     assert "](samples.png)" in text
     assert "| 1 | a fish falls, in the snow | " in text
     page = MarkdownIt("gfm-like", {"linkify": False}).render(text)
-    assert f"<td>{escape(SLY)}</td>" in page
-    for address in ("http://example", "www.example"):  # which would be links
+    assert f"<td>{escape(SPECIAL_CHARS)}</td>" in page
+    for address in ("http://example", "www.example"):  # these would become links
         assert address not in text
 
 
-def test_a_report_is_read_as_it_was_saved(workspace: Path, tmp_path: Path) -> None:
+def test_score_report_round_trips(workspace: Path, tmp_path: Path) -> None:
     report = read_report(workspace / "score.json")
     save_report(report, tmp_path / "again.json")
     assert (tmp_path / "again.json").read_bytes() == (workspace / "score.json").read_bytes()
 
 
-def test_the_built_in_models(tmp_path: Path) -> None:
+def test_cards_for_built_in_models(tmp_path: Path) -> None:
     folder = Path(shutil.copytree(BUILT_IN["sprites-base"], tmp_path / "base"))
     index = folder / "model_index.json"
     defaults = {"negative_prompt": "ugly, <b>static"}
@@ -136,12 +136,21 @@ def test_the_built_in_models(tmp_path: Path) -> None:
     done = in_process.run(tmp_path, "card", "base")
     assert (done.returncode, done.stdout) == (0, "base/README.md\n"), done.stderr
     text = (folder / "README.md").read_text()
-    assert "the base network of DEMO" in text
-    said = "in 8 steps with guidance 2.5 at noise levels of 0.3 to 1 and the negative prompt "
-    assert f"{said}“ugly, \\<b\\>static”." in text
-    assert_one_line(in_process.run(tmp_path, "card", "base"), 2, "README.md: exists")
+    assert "a base model for DEMO" in text
+    expected = (
+        "in 8 steps with guidance scale 2.5 at noise levels from 0.3 to 1 and the negative prompt "
+    )
+    assert f"{expected}“ugly, \\<b\\>static”." in text
+    assert_one_line(in_process.run(tmp_path, "card", "base"), 2, "README.md already exists")
     done = in_process.run(tmp_path, "card", BUILT_IN["sprites-fast"])
-    assert_one_line(done, 2, "fast: holds only an adapter; a card needs the complete model")
+    assert_one_line(done, 2, "fast contains only a LoRA, but a model card needs a full model")
+
+
+def test_scores_are_attributed_to_the_dataset_of_the_model(workspace: Path, tmp_path: Path) -> None:
+    shutil.copytree(BUILT_IN["toys"], tmp_path / "model", copy_function=shutil.copyfile)
+    metadata, _ = written(tmp_path, "--scores", workspace / "score.json")
+    results = metadata["model-index"][0]["results"]
+    assert {result["dataset"]["type"] for result in results} == {"demo-t2v-toys"}
 
 
 @pytest.mark.parametrize(
@@ -150,14 +159,14 @@ def test_the_built_in_models(tmp_path: Path) -> None:
         (("nowhere",), ["nowhere/model_index.json: is missing"]),
         (("model", "--scores", "two.jsonl"), ["two.jsonl, line 2: is not valid JSON"]),
         (("model", "--scores", "none.json"), ["none.json: cannot be read"]),
-        (("model", "--samples", "model"), ["model: has no manifest.jsonl"]),
-        (("model", "--samples", "others"), ["others: has no video that model made"]),
+        (("model", "--samples", "model"), ["model has no manifest.jsonl"]),
+        (("model", "--samples", "others"), ["others contains no videos generated by model"]),
         (("model", "--config", "two.jsonl"), ["two.jsonl"]),
-        (("model", "--license", "My Own"), ["--license My Own"]),
-        (("model", "--repo", "fish"), ["--repo fish", "org/name"]),
-        (("model", "--data", " "), ["--data: is empty"]),
+        (("model", "--license", "My Own"), ["--license must be", "'My Own'"]),
+        (("model", "--repo", "fish"), ["--repo must be", "'fish'", "org/name"]),
+        (("model", "--data", " "), ["--data is empty"]),
     ],
 )
-def test_bad_input(workspace: Path, words: tuple[str, ...], parts: list[str]) -> None:
-    done = in_process.run(workspace, "card", *words, "--overwrite")
+def test_bad_input(workspace: Path, args: tuple[str, ...], parts: list[str]) -> None:
+    done = in_process.run(workspace, "card", *args, "--overwrite")
     assert_one_line(done, 2, *parts)

@@ -1,4 +1,4 @@
-"""Evaluation protocols: `demo-t2v evaluate PROTOCOL`."""
+"""Tests for benchmark configs and `demo-t2v evaluate PROTOCOL`."""
 
 import contextlib
 import shutil
@@ -64,8 +64,8 @@ EVALUATE = ("evaluate", "tiny.yaml", *MODEL, "batch_size=1")
 
 
 @pytest.fixture(scope="module")
-def place(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Path:
-    """Protocols, prompts, three real videos, a model, and a network for FVD."""
+def workspace(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Path:
+    """A folder with benchmark configs, prompts, three real videos, a model and an I3D file."""
     folder = tmp_path_factory.mktemp("protocol")
     for name, text in FILES.items():
         (folder / name).write_text(text)
@@ -80,18 +80,18 @@ def place(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Path:
 
 
 @pytest.fixture(scope="module")
-def results_file(place: Path) -> Path:
-    """The results of the protocol."""
-    done = in_process.run(place, *EVALUATE, "i3d=i3d.pt")
+def results_file(workspace: Path) -> Path:
+    """Run the benchmark and return its result file."""
+    done = in_process.run(workspace, *EVALUATE, "i3d=i3d.pt")
     assert done.returncode == 0, done.stderr
-    return place / done.stdout.splitlines()[-1]
+    return workspace / done.stdout.splitlines()[-1]
 
 
-def test_the_results_state_what_they_depend_on(place: Path, results_file: Path) -> None:
+def test_results_record_their_settings(workspace: Path, results_file: Path) -> None:
     results = read_results(results_file)
     fingerprint = results.settings["fingerprint"]
     name = f"model-num-inference-steps-1-{fingerprint[:8]}.json"
-    assert results_file == place / "outputs" / "tiny" / name
+    assert results_file == workspace / "outputs" / "tiny" / name
     expected = {"protocol": "tiny", "protocol_version": 3, "protocol_changes": {}, "model": "model"}
     expected |= {"frames": 4, "fps": 8, "seed": 7, "repeats": 2, "prompts": 2, "real_videos": 3}
     expected |= {"resolution": 32, "resizing": RESIZING}
@@ -109,13 +109,16 @@ def test_the_results_state_what_they_depend_on(place: Path, results_file: Path) 
     assert fvd.figure is not None
     assert fvd.figure.count == 4
     assert fvd.depends_on["extractor"] == "I3D"
-    assert "--inception FILE: weights-inception" in figures["FID"].not_computed
+    assert (
+        "Requires --inception with torch-fidelity's weights-inception"
+        in figures["FID"].not_computed
+    )
     manifest = read_manifest(results_file.with_suffix(""))
     assert {entry["model_hash"] for entry in manifest.values()} == {fingerprint}
 
 
-def test_a_stopped_evaluation_resumes(place: Path, results_file: Path) -> None:
-    """Only what is missing is made: the results, one video, and the features of another one."""
+def test_interrupted_evaluation_resumes(workspace: Path, results_file: Path) -> None:
+    """Only the missing parts are recreated: the results, one video and one video's features."""
     text = results_file.read_text()
     results_file.unlink()
     next(results_file.with_suffix("").glob("*.mp4")).unlink()
@@ -124,52 +127,52 @@ def test_a_stopped_evaluation_resumes(place: Path, results_file: Path) -> None:
     features[0].unlink()
     kept = [*features[1:], *results_file.with_suffix("").glob("*.mp4")]
     times = {file: file.stat().st_mtime_ns for file in kept}
-    done = in_process.run(place, *EVALUATE, "i3d=i3d.pt")
+    done = in_process.run(workspace, *EVALUATE, "i3d=i3d.pt")
     assert done.returncode == 0, done.stderr
     assert results_file.read_text() == text
     assert times == {file: file.stat().st_mtime_ns for file in times}
 
 
-def test_a_video_that_is_gone_is_named(place: Path, results_file: Path, tmp_path: Path) -> None:
+def test_missing_video_is_named_in_the_error(
+    workspace: Path, results_file: Path, tmp_path: Path
+) -> None:
     shutil.copytree(results_file.parent, tmp_path / "out")
-    with contextlib.chdir(place):
+    with contextlib.chdir(workspace):
         run = prepare(tmp_path / "out", "steps=1")
     assert not run.work.missing
     gone = next((tmp_path / "out").rglob("b-a-pear-grows-1.mp4"))
     gone.unlink()
-    with pytest.raises(EvaluationError, match=f"{gone}: cannot be read"):
+    with pytest.raises(EvaluationError, match=f"Cannot read {gone}"):
         run.measure()
 
 
-def test_several_processes_make_the_videos_and_the_first_measures(
-    place: Path, results_file: Path
-) -> None:
-    """Each has a video; the changes of the protocol are stated."""
+def test_all_ranks_generate_and_rank_0_evaluates(workspace: Path, results_file: Path) -> None:
+    """Each rank generates one video, and the results record the overridden settings."""
     launch = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
     changes = ("repeats=1", "resolution=null", "real=none", "--out", "two")
     words = [program.PYTHON, *launch, "-m", "demo_t2v", *EVALUATE, *changes]
     limits = {"env": program.ENVIRONMENT, "timeout": program.TIMEOUT}
-    done = subprocess.run(words, cwd=place, capture_output=True, text=True, **limits)
+    done = subprocess.run(words, cwd=workspace, capture_output=True, text=True, **limits)
     assert done.returncode == 0, done.stderr
-    (file,) = (place / "two").glob("*.json")
+    (file,) = (workspace / "two").glob("*.json")
     assert file.stem == f"{results_file.stem}-repeats-1-resolution-none"
-    assert done.stdout.count(str(file.relative_to(place))) == 1
+    assert done.stdout.count(str(file.relative_to(workspace))) == 1
     results = read_results(file)
     assert results.settings["protocol_changes"] == {"repeats": 1, "resolution": None}
     alone = [row["sha256"] for row in read_results(results_file).videos]
-    assert [row["sha256"] for row in results.videos] == alone[::2]  # the first of each prompt
+    assert [row["sha256"] for row in results.videos] == alone[::2]  # the first video of each prompt
 
 
 def prepare(folder: Path, *overrides: str, protocol: str = "tiny") -> ProtocolRun:
-    """The run of a protocol by the model in the working directory."""
+    """Prepare a benchmark run for the model in the working directory."""
     settings = load_protocol(find_protocol(f"{protocol}.yaml"))
     return ProtocolRun.prepare(settings, {}, folder, ["model=model", *overrides])
 
 
-def test_each_model_with_its_options_has_a_folder(
-    place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_each_model_and_option_set_gets_a_separate_folder(
+    workspace: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.chdir(place)
+    monkeypatch.chdir(workspace)
     runs = [
         prepare(tmp_path),
         prepare(tmp_path, "num_inference_steps=1", "motion_strength=0"),
@@ -184,10 +187,10 @@ def test_each_model_with_its_options_has_a_folder(
     assert len({run.work.folder.path for run in runs}) == 3
 
 
-def test_a_model_without_a_motion_branch_takes_the_rest_of_each_row(
-    place: Path, tiny_pipeline: DemoPipeline, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_model_without_a_motion_branch_ignores_only_the_motion_column(
+    workspace: Path, tiny_pipeline: DemoPipeline, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.chdir(place)
+    monkeypatch.chdir(workspace)
     parts = {**tiny_pipeline.components, "motion_encoder": None, "unet": tiny_unet(motion=False)}
     DemoPipeline(**parts).save_pretrained(tmp_path / "base")
     header = "id,prompt,motion,seed,negative_prompt\n"
@@ -202,26 +205,26 @@ def test_a_model_without_a_motion_branch_takes_the_rest_of_each_row(
     assert not first.motion
     assert (first.negative_prompt, first.seed) == ("rain", video_seed(5, "a", 0))
     assert (second.negative_prompt, second.seed) == (None, video_seed(7, "b", 0))
-    # Results of other seeds are those of other prompts.
+    # Per-row seeds are part of the prompt hash.
     assert prompts_hash(runs[0].prompts) != prompts_hash(runs[1].prompts)
 
 
-def test_results_replace_no_others(
-    place: Path, results_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_saving_does_not_overwrite_different_results(
+    workspace: Path, results_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.chdir(place)
+    monkeypatch.chdir(workspace)
     results = read_results(results_file)
     run = prepare(tmp_path, "num_inference_steps=1")
     other_prompts = {**results.settings, "prompts_sha256": "0123456789"}
     without_fvd = [each for each in results.metrics if each.name != "FVD (I3D)"]
-    for ending, change in (
+    for suffix, change in (
         ("", {}),
         ("-prompts-01234567", {"settings": other_prompts}),
         ("-real-abcdefab", {"real_sha256": "abcdefabcdef"}),
         ("-without-fvd-i3d", {"metrics": without_fvd}),
     ):
         saved = run.save(replace(results, **change))
-        assert saved == tmp_path / f"{results_file.stem}{ending}.json"
+        assert saved == tmp_path / f"{results_file.stem}{suffix}.json"
     earlier = tmp_path / results_file.name
     assert read_results(earlier) == results
     for unreadable in ('{"format": 99, "metrics": []}', '{"format": 1, "metr'):
@@ -233,44 +236,44 @@ def test_results_replace_no_others(
 @pytest.mark.parametrize(
     ("words", "parts"),
     [
-        ("none.yaml", ["none.yaml is no command (", "no file, and no protocol (", "msr-vtt"]),
-        ("protocol nonsense", ["nonsense: is no file, and no protocol: evalcrafter, msr-vtt"]),
-        ("videos none", ["none: is no folder of videos"]),  # the command, not the file
-        ("msr-vtt", ["data/msr-vtt/prompts.csv: there is no such file", "prompts=FILE"]),
-        ("ucf-101", ["data/ucf-101/videos: is no folder of real videos", "real=none"]),
-        ("tiny.yaml max_frames=3", ["max_frames: a protocol sets this by keys of its own"]),
-        ("tiny.yaml num_prompts=3", ["prompts.csv: has 2 prompts, tiny has 3"]),
-        ("tiny.yaml prompts=none.csv", ["none.csv: there is no such file of prompts"]),
-        ("tiny.yaml real=empty", ["empty: holds no videos"]),
-        ("tiny.yaml resolution=null", ["real: real videos are cut", "give resolution"]),
-        ("tiny.yaml sprite_score=true", ["sprite_score: has prompts of its own"]),
-        ("tiny.yaml i3d=text --out new", ["text: is no TorchScript file"]),
+        ("none.yaml", ["none.yaml is not a command (", "or a built-in benchmark (", "msr-vtt"]),
+        ("protocol nonsense", ["nonsense is neither a file nor a built-in benchmark (evalcrafter"]),
+        ("videos none", ["none is not a folder of videos"]),  # the command, not the file
+        ("msr-vtt", ["data/msr-vtt/prompts.csv does not exist", "prompts=FILE"]),
+        ("ucf-101", ["data/ucf-101/videos is not a folder of real videos", "real=none"]),
+        ("tiny.yaml max_frames=3", ["`max_frames` is controlled by the benchmark config"]),
+        ("tiny.yaml num_prompts=3", ["prompts.csv has 2 prompts", "tiny expects 3"]),
+        ("tiny.yaml prompts=none.csv", ["The prompt file none.csv does not exist"]),
+        ("tiny.yaml real=empty", ["empty contains no videos"]),
+        ("tiny.yaml resolution=null", ["Real videos must be resized", "Set `resolution`"]),
+        ("tiny.yaml sprite_score=true", ["`sprite_score` uses built-in prompts"]),
+        ("tiny.yaml i3d=text --out new", ["text is not a TorchScript file"]),
         ("tiny.yaml num_frames=6 i3d=i3d.pt --out new", ["real/0.mp4", "has 5 frames"]),
-        ("sprites.yaml --frames 4", ["has 4 frames; this takes at least 8"]),
-        ("up.yaml", ["up.yaml: name: should have only a-z, 0-9, dots and dashes"]),
-        ("without.yaml", ["without: has no prompts; write prompts=FILE"]),
+        ("sprites.yaml --frames 4", ["at least 8 frames, but got 4"]),
+        ("up.yaml", ["up.yaml: name: must contain only a-z, 0-9, dots and dashes"]),
+        ("without.yaml", ["without has no prompts. Pass prompts=FILE"]),
     ],
 )
 @pytest.mark.usefixtures("results_file")
-def test_bad_input_is_one_line(place: Path, words: str, parts: list[str]) -> None:
-    """Nothing is made."""
-    before = set(place.rglob("*.*"))
+def test_bad_input_prints_a_one_line_error(workspace: Path, words: str, parts: list[str]) -> None:
+    """No files may be created."""
+    before = set(workspace.rglob("*.*"))
     model = () if words == "videos none" else MODEL
-    done = in_process.run(place, "evaluate", *words.split(), *model)
+    done = in_process.run(workspace, "evaluate", *words.split(), *model)
     program.assert_one_line(done, 2, *parts)
-    assert set(place.rglob("*.*")) == before
+    assert set(workspace.rglob("*.*")) == before
 
 
-def test_the_hub_is_asked_once() -> None:
+def test_hub_is_queried_only_once() -> None:
     with patch("huggingface_hub.HfApi.model_info", side_effect=OSError("no route")) as asked:
         _, missing = make_metrics(Networks(clip="org/clip"), with_real=False)
     problems = {each.name: each.not_computed for each in missing}
     for name in ("CLIPSIM", "CLIP temporal consistency"):
-        assert "the hub does not give it (no route)" in problems[name]
+        assert "could not be downloaded from the Hub (no route)" in problems[name]
     asked.assert_called_once()
 
 
-def test_the_protocols_that_ship() -> None:
+def test_built_in_benchmarks() -> None:
     found = {name: load_protocol(file) for name, file in shipped_protocols().items()}
     for name, protocol in found.items():
         assert protocol.name == name
@@ -290,14 +293,14 @@ def test_the_protocols_that_ship() -> None:
     assert ("WalkingWithDog", "walking with dog") in ucf
 
 
-def test_overrides_of_the_protocol_and_of_the_model() -> None:
-    own, generation = split_overrides(["seed=1", "batch_size=2", "fps=3", "ddim_timesteps=4"])
-    assert (own, generation) == (["seed=1", "fps=3"], ["batch_size=2", "ddim_timesteps=4"])
-    with pytest.raises(ConfigError, match="a protocol sets this"):
+def test_overrides_are_split_between_benchmark_and_generation() -> None:
+    benchmark, generation = split_overrides(["seed=1", "batch_size=2", "fps=3", "ddim_timesteps=4"])
+    assert (benchmark, generation) == (["seed=1", "fps=3"], ["batch_size=2", "ddim_timesteps=4"])
+    with pytest.raises(ConfigError, match="is controlled by the benchmark config"):
         split_overrides(["infer_dataset.csv_path=x"])
 
 
-def test_the_sprite_score_is_the_share_of_right_videos() -> None:
+def test_sprite_score_is_the_percentage_of_correct_videos() -> None:
     prompts = list_prompts()
     trained, held_out = prompts[0], prompts[-1]
     metric, videos = sprite_score(prompts), []
@@ -311,21 +314,21 @@ def test_the_sprite_score_is_the_share_of_right_videos() -> None:
         frames = render(prompt.thing, prompt.background, path, 32)
         videos.append(VideoSource(prompt.id, frames, prompt.prompt))
         assert measure([metric], videos, subject="").videos[-1]["sprite score"] == value
-    figure = measure([metric], videos, subject="").metrics[0].figure
-    assert figure
-    assert figure.value == pytest.approx(200 / 3)
-    assert figure.interval == pytest.approx((20.8, 93.9), abs=0.05)  # Wilson's of 2 of 3
-    assert figure.extra["both, trained"] == 50
-    assert figure.extra["content, trained"] == 100
-    assert figure.extra["motion, held out"] == 100
+    estimate = measure([metric], videos, subject="").metrics[0].figure
+    assert estimate
+    assert estimate.value == pytest.approx(200 / 3)
+    assert estimate.interval == pytest.approx((20.8, 93.9), abs=0.05)  # Wilson interval for 2 of 3
+    assert estimate.extra["both, trained"] == 50
+    assert estimate.extra["content, trained"] == 100
+    assert estimate.extra["motion, held out"] == 100
     with pytest.raises(EvaluationError, match="is no prompt of the sprite score"):
         metric.function(VideoClip("x", np.zeros((16, 64, 64, 3), np.uint8), 8, "a dog"))
 
 
-def test_prompts_of_the_sprite_protocol_have_seeds_of_their_own(
-    place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_sprite_benchmark_uses_per_prompt_seeds(
+    workspace: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.chdir(place)
+    monkeypatch.chdir(workspace)
     jobs = prepare(tmp_path, protocol="sprites").work.jobs
     assert [(job.prompt, job.seed) for job in jobs] == [
         (prompt.prompt, prompt.seed) for prompt in list_prompts()

@@ -1,4 +1,4 @@
-"""Metrics by published networks, on photographs: what the hub gives, with its real weights."""
+"""Tests that run the metrics on photographs with real pretrained weights from the Hub."""
 
 from pathlib import Path
 
@@ -18,24 +18,24 @@ from helpers.reference_packages import FOLDER, needs_references
 pytestmark = [pytest.mark.slow, needs_references]
 
 
-def needs(repository: str) -> str:
-    """The repository's name; the test is skipped where the hub does not give it."""
+def require_repository(repository: str) -> str:
+    """Return the repository ID, or skip the test if it cannot be downloaded."""
     try:
         hf_hub_download(repository, "config.json")
-    except Exception as error:  # the client passes on whatever its network library raises
+    except Exception as error:  # the client re-raises any error from its HTTP library
         pytest.skip(f"{repository} cannot be downloaded: {error}")
     return repository
 
 
 def pan(photograph: str) -> NDArray[np.uint8]:
-    """A video (8, 256, 256, 3) that moves to the right over a photograph of scikit-image."""
+    """Build a video (8, 256, 256, 3) that pans right across a scikit-image photograph."""
     with Image.open(Path(FOLDER, "skimage", "data", photograph)) as image:
         wide = np.array(image.convert("RGB").resize((480, 256)))
     return np.stack([wide[:, 32 * number :][:, :256] for number in range(8)])
 
 
-def test_frames_in_their_order_are_more_consistent() -> None:
-    network, frames = Dino(needs("facebook/dinov2-small")), pan("chelsea.png")
+def test_ordered_frames_are_more_consistent_than_shuffled_ones() -> None:
+    network, frames = Dino(require_repository("facebook/dinov2-small")), pan("chelsea.png")
     shuffled = frames[[0, 5, 2, 7, 1, 6, 3, 4]]
     ordered, other = (
         subject_consistency(VideoClip("cat", each, 8), network) for each in (frames, shuffled)
@@ -44,12 +44,12 @@ def test_frames_in_their_order_are_more_consistent() -> None:
 
 
 @pytest.mark.parametrize("name", ["google/siglip-base-patch16-224", "openai/clip-vit-base-patch32"])
-def test_the_right_caption_is_more_similar(name: str) -> None:
-    network = ClipEmbedder(needs(name))
+def test_matching_caption_scores_higher(name: str) -> None:
+    network = ClipEmbedder(require_repository(name))
     captions = {"chelsea.png": "a photo of a cat", "coffee.png": "a photo of a cup of coffee"}
-    for photograph, right in captions.items():
+    for photograph, expected in captions.items():
         found = {
             caption: clipsim(VideoClip(photograph, pan(photograph), 8, caption), network)
             for caption in captions.values()
         }
-        assert max(found, key=lambda caption: found[caption] or 0) == right
+        assert max(found, key=lambda caption: found[caption] or 0) == expected

@@ -1,4 +1,4 @@
-"""`demo-t2v evaluate sensitivity`: distances of encoder states by part of speech."""
+"""Tests for `demo-t2v evaluate sensitivity`."""
 
 import json
 import math
@@ -14,6 +14,7 @@ from demo_t2v.evaluation.charts import COLOURS, GROUP, bar_chart
 from demo_t2v.evaluation.sensitivity import mean_distances, measure_sensitivity
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.word_lists import WORD_LISTS, WordLists, read_word_lists
+from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 from demo_t2v.synthetic.sprites.renderer import BACKGROUNDS, MOTIONS, SPEEDS, THINGS
 from helpers.in_process import run
 
@@ -25,7 +26,7 @@ LISTS = WordLists(
 
 
 class OneHot:
-    """Encoders that see one word each: the state of another word is at right angles."""
+    """Encoders that each see one part of speech and map its words to orthogonal vectors."""
 
     name, fingerprint = "one-hot", ""
 
@@ -39,7 +40,7 @@ class OneHot:
 
 
 def test_distances_of_known_vectors():
-    """Pairs at 90, 180 and 90 degrees; the lengths are 1, 2 and 1."""
+    """The pairs are 90, 180 and 90 degrees apart, and the norms are 1, 2 and 1."""
     states = torch.tensor([[1.0, 0.0], [0.0, 2.0], [-1.0, 0.0]]).double()
     found = mean_distances(states)
     assert found["cosine"] == pytest.approx((1 + 2 + 1) / 3)
@@ -69,28 +70,41 @@ def test_each_encoder_is_sensitive_to_what_it_sees():
         ("motion", "verb", "motion"),
     ]
     noun, _, verb, motion_verb = found
-    assert noun.cosine == Estimate(1, None, 3, notes=["no interval: all prompts have one value"])
+    assert noun.cosine == Estimate(
+        1, None, 3, notes=["no confidence interval because all prompts have the same value"]
+    )
     assert noun.relative_l2.value == pytest.approx(math.sqrt(2))
     assert verb.cosine.value == pytest.approx(0)
     assert motion_verb.cosine.value == pytest.approx(1)
 
 
-def test_the_lists_that_ship():
+def test_built_in_word_lists():
     for name in WORD_LISTS:
         lists = read_word_lists(name)
         for part, words in lists.parts.items():
             (group,) = lists.draw_groups(part, 1)
             assert len(set(group)) == len(set(words)) == len(words)
-    lists = read_word_lists("sprites")  # models of the sprite world know no other words
-    wordings = [wording for own in MOTIONS.values() for wording in own]
+    lists = read_word_lists("sprites")  # the sprites models know only their caption words
+    wordings = [wording for phrases in MOTIONS.values() for wording in phrases]
     known = set(" ".join([*THINGS, *BACKGROUNDS, *SPEEDS, *wordings, "a and"]).split())
     for part in lists.parts:
         for group in lists.draw_groups(part, 4):
             assert set(" ".join(group).split()) <= known
 
 
+@pytest.mark.parametrize(
+    ("args", "model", "words"),
+    [((), DEFAULT_MODEL, "toys"), (("--model", "sprites"), "sprites", "sprites")],
+)
+def test_default_words_match_the_model(tmp_path: Path, args, model, words):
+    done = run(tmp_path, "evaluate", "sensitivity", *args, "--groups", 2, "--out", "s.json")
+    assert (done.returncode, done.stderr) == (0, "")
+    tree = json.loads((tmp_path / "s.json").read_text())
+    assert ([*tree["fingerprints"]], tree["words"]) == ([model], words)
+
+
 def test_a_model_and_a_clip_from_the_command_line(tiny_folder: Path, tmp_path: Path):
-    """The content encoder as a CLIP of its own has the same sensitivities."""
+    """Loading the content encoder as a standalone CLIP gives the same sensitivities."""
     encoder = CLIPTextModel.from_pretrained(tiny_folder / "content_encoder")
     encoder.save_pretrained(tmp_path / "clip")
     (tmp_path / "clip" / "tokenizer").symlink_to(tiny_folder / "tokenizer")
@@ -116,12 +130,12 @@ def test_a_model_and_a_clip_from_the_command_line(tiny_folder: Path, tmp_path: P
     assert Image.open(tmp_path / "new" / "s.png").format == "PNG"
 
 
-def test_a_bar_is_as_high_as_its_value():
-    figures = [Estimate(0.1, (0.05, 0.2), 9), Estimate(0.05, None, 9), Estimate(0.0, None, 9)]
-    picture = np.asarray(bar_chart(["a", "b\n(motion)", "c"], {"one": figures}, "title"))
-    colour = [int(COLOURS[0][start : start + 2], 16) for start in (1, 3, 5)]
-    bars = (picture == colour).all(-1)[60:]  # below the legend
-    one, two, three = (bars[:, 80 + GROUP * place : 80 + GROUP * (place + 1)] for place in range(3))
+def test_bar_height_is_proportional_to_its_value():
+    estimates = [Estimate(0.1, (0.05, 0.2), 9), Estimate(0.05, None, 9), Estimate(0.0, None, 9)]
+    image = np.asarray(bar_chart(["a", "b\n(motion)", "c"], {"one": estimates}, "title"))
+    color = [int(COLOURS[0][start : start + 2], 16) for start in (1, 3, 5)]
+    bars = (image == color).all(-1)[60:]  # below the legend
+    one, two, three = (bars[:, 80 + GROUP * index : 80 + GROUP * (index + 1)] for index in range(3))
     heights = [group[:, GROUP // 5].sum() for group in (one, two)]
     assert heights[0] == pytest.approx(2 * heights[1], abs=3)
     assert not three[:-1].sum(0).max() > 2
@@ -133,11 +147,16 @@ NOUNS, VERBS = {"noun": ("car", "bus")}, {"verb": ("falls", "grows")}
 @pytest.mark.parametrize(
     ("template", "content", "motion", "problem"),
     [
-        ("a {noun} {verb} {adverb}", NOUNS, VERBS, "names 'adverb', which has no words"),
-        ("a {noun} {verb}", {"noun": ("car", "car")}, VERBS, "'noun' has 1 different words; it n"),
-        ("a {noun}", NOUNS, VERBS, "no template names 'verb'"),
-        ("a {noun", NOUNS, VERBS, "is no template; write {noun} for a word"),
-        ("a {noun}", NOUNS, NOUNS, "'noun' is both content and motion"),
+        ("a {noun} {verb} {adverb}", NOUNS, VERBS, "uses 'adverb', which has no word list"),
+        (
+            "a {noun} {verb}",
+            {"noun": ("car", "car")},
+            VERBS,
+            "'noun' needs at least 2 distinct words",
+        ),
+        ("a {noun}", NOUNS, VERBS, "No template uses 'verb'"),
+        ("a {noun", NOUNS, VERBS, "Write placeholders as {noun}"),
+        ("a {noun}", NOUNS, NOUNS, "'noun' is listed under both content and motion"),
     ],
 )
 def test_bad_word_lists(template, content, motion, problem):

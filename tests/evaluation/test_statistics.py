@@ -1,4 +1,4 @@
-"""Intervals and paired tests: hand-computed values, coverage in simulations, repeats of prompts."""
+"""Tests for intervals and paired tests: known values, simulated coverage and clustering."""
 
 import math
 from itertools import product
@@ -27,21 +27,22 @@ from demo_t2v.evaluation.statistics import (
 )
 
 
-def test_mcnemar_is_the_binomial_test_of_the_videos_that_differ():
+def test_mcnemar_is_a_binomial_test_on_discordant_pairs():
     assert mcnemar(8, 2) == pytest.approx(2 * (1 + 10 + 45) / 1024)  # 2 P(at most 2 of 10 heads)
     assert mcnemar(0, 6) == pytest.approx(2 / 64)
     assert mcnemar(3, 3) == mcnemar(0, 0) == 1
 
 
-def test_right_and_wrong_videos_are_tested_by_mcnemar():
+def test_binary_values_use_mcnemar():
     first = [100] * 8 + [0] * 2 + [100] * 5 + [0] * 5
     second = [0] * 8 + [100] * 2 + [100] * 5 + [0] * 5
     test = paired_test(first, second)
     assert (test.method, test.count, test.difference) == (MCNEMAR, 20, 30)
     assert test.p == mcnemar(8, 2)
-    # Agresti & Min: 6 / 22 -+ 1.96 sqrt((11 / 22 - (6 / 22)^2) / 22), from 0.011; but p is 0.11.
+    # Agresti & Min give 6/22 +- 1.96 sqrt((11/22 - (6/22)^2) / 22), which starts at 0.011. The
+    # interval is extended to 0 because p is 0.11.
     assert test.interval == (0, pytest.approx(54.534, abs=0.01))
-    # Models that are right in the same videos may differ a little: 1.96 sqrt((1 / 20) / 20).
+    # Models that agree on every video could still differ by 1.96 sqrt((1 / 20) / 20).
     test = paired_test([1] * 17 + [0], [1] * 17 + [0])
     assert (test.method, test.difference, test.p) == (MCNEMAR, 0, 1)
     assert test.interval == pytest.approx((-0.098, 0.098), abs=0.0001)
@@ -54,10 +55,10 @@ def test_right_and_wrong_videos_are_tested_by_mcnemar():
         ([1, 2, 3, 0, 0], 2 / 8),  # a zero has no sign
         ([3, 1, -1], 6 / 8),  # sums 5 3 3 1 -1 -3 -3 -5, observed 3
         ([0, 0], 1),
-        ([0.1, 0.2, 0.3, -0.6], 1),  # the sum is 0 but for rounding
+        ([0.1, 0.2, 0.3, -0.6], 1),  # the sum is 0 up to rounding
     ],
 )
-def test_all_signs_are_flipped_where_there_are_few(differences, p):
+def test_sign_flip_test_is_exact_for_small_samples(differences, p):
     assert sign_flips(np.array(differences, float)) == pytest.approx(p)
 
 
@@ -69,7 +70,7 @@ def test_random_flips_agree_with_all_flips():
     assert sign_flips(differences) == sign_flips(differences)
 
 
-def test_what_videos_share_does_not_count():
+def test_pairing_removes_shared_variance():
     rng = np.random.default_rng(1)
     video = rng.normal(5, 10, 200)
     one, other = video + rng.normal(1, 1, 200), video + rng.normal(0, 1, 200)
@@ -83,28 +84,28 @@ def test_what_videos_share_does_not_count():
     assert back.interval == pytest.approx((-high, -low), abs=0.05)
 
 
-def test_one_pair_and_equal_pairs_show_nothing():
+def test_single_or_identical_pairs_are_not_significant():
     for one, other in (([1.5], [0.5]), ([100] * 9, [100] * 9)):
         test = paired_test(one, other)
         assert (test.p, test.interval) == (1, None)
 
 
 def test_holm_multiplies_the_smallest_p_by_the_number_of_tests():
-    # Sorted 0.01 0.03 0.04, times 3 2 1: 0.03 0.06 0.04, which may not fall.
+    # Sorted: 0.01 0.03 0.04. Times 3 2 1: 0.03 0.06 0.04, then made non-decreasing.
     assert holm([0.01, 0.04, 0.03]) == pytest.approx([0.03, 0.06, 0.06])
     assert holm([0.9, 0.8]) == [1, 1]
     assert holm([]) == []
 
 
-def test_the_interval_of_a_mean_holds_it_and_narrows():
+def test_mean_interval_matches_the_t_interval():
     values = np.random.default_rng(1).normal(5, 1, 400)
     low, high = mean_interval(values)
     assert high - low == pytest.approx(2 * 1.966 * values.std(ddof=1) / 20, rel=1e-3)
-    # Their mean is 2 and their standard error 1 / sqrt(3); t has the quantile 4.3027.
+    # The mean is 2, the standard error is 1 / sqrt(3), and the t quantile is 4.3027.
     assert mean_interval(np.array([1.0, 2, 3])) == pytest.approx((-0.4841, 4.4841), abs=1e-4)
 
 
-def test_quantiles_of_student_s_t_are_those_of_its_tables() -> None:
+def test_student_quantiles_match_published_tables() -> None:
     table = {1: 12.7062, 2: 4.3027, 3: 3.1824, 4: 2.7764, 9: 2.2622, 30: 2.0423, 1000: 1.9623}
     for degrees, quantile in table.items():
         assert student_quantile(degrees) == pytest.approx(quantile, abs=5e-5)
@@ -113,40 +114,40 @@ def test_quantiles_of_student_s_t_are_those_of_its_tables() -> None:
 @pytest.mark.parametrize(
     ("values", "prompts", "note"),
     [
-        ([3], [], "no interval for one video"),
-        ([3, 4], ["a", "a"], "no interval for one prompt"),
-        ([0.1, 0.1, 0.1], [], "no interval: all prompts have one value"),
+        ([3], [], "no confidence interval because there is only one video"),
+        ([3, 4], ["a", "a"], "no confidence interval because there is only one prompt"),
+        ([0.1, 0.1, 0.1], [], "no confidence interval because all prompts have the same value"),
     ],
 )
-def test_a_mean_without_an_interval_says_why(values, prompts, note) -> None:
-    figure = estimate_mean(np.array(values, float), prompts)
-    assert (figure.interval, figure.notes) == (None, [note])
+def test_missing_interval_is_explained_in_a_note(values, prompts, note) -> None:
+    estimate = estimate_mean(np.array(values, float), prompts)
+    assert (estimate.interval, estimate.notes) == (None, [note])
 
 
-def test_values_that_are_no_numbers_do_not_count() -> None:
+def test_non_finite_values_are_excluded() -> None:
     values = (1.0, math.nan, 3.0, math.inf)
     videos = [
         *(MeasuredVideo(findings={"blur": Finding(value)}) for value in values),
         MeasuredVideo(),
     ]
-    figure = mean("blur", videos)
-    assert (figure.value, figure.count) == (2, 2)
-    assert figure.notes == [
-        "1 videos have no prompt",
-        "2 videos do not count: their value is not a number",
+    estimate = mean("blur", videos)
+    assert (estimate.value, estimate.count) == (2, 2)
+    assert estimate.notes == [
+        "skipped 1 video without a prompt",
+        "skipped 2 videos with a non-finite value",
     ]
-    with pytest.raises(TooFewVideosError, match="the value of no video is a number"):
+    with pytest.raises(TooFewVideosError, match="No video has a finite value"):
         mean("blur", videos[1:2])
 
 
 def coverage(intervals, truth: float) -> float:
-    """The share of the intervals that hold the true value."""
+    """Return the fraction of intervals that contain the true value."""
     return np.mean([low <= truth <= high for low, high in intervals])
 
 
 @pytest.mark.parametrize("prompts", [2, 5, 10, 40])
-def test_95_percent_of_the_intervals_hold_the_mean(prompts: int) -> None:
-    """Videos of a prompt are alike; prompts have one video each, or one to four."""
+def test_mean_intervals_have_95_percent_coverage(prompts: int) -> None:
+    """Covers one video per prompt, and one to four correlated videos per prompt."""
     rng = np.random.default_rng(1)
     one_each = [mean_interval(rng.normal(3, 1, prompts)) for _ in range(4000)]
     several = []
@@ -159,8 +160,8 @@ def test_95_percent_of_the_intervals_hold_the_mean(prompts: int) -> None:
 
 
 @pytest.mark.parametrize("prompts", [6, 9, 20])
-def test_95_percent_of_the_intervals_hold_the_difference(prompts: int) -> None:
-    """And they hold 0 where the test shows no difference."""
+def test_difference_intervals_have_95_percent_coverage(prompts: int) -> None:
+    """Intervals must also contain 0 exactly when the test is not significant."""
     rng = np.random.default_rng(2)
     tests = [
         paired_test(rng.normal(0.5, 1, prompts), rng.normal(0, 1, prompts)) for _ in range(400)
@@ -171,8 +172,8 @@ def test_95_percent_of_the_intervals_hold_the_difference(prompts: int) -> None:
         assert (low <= 0 <= high) == (test.p >= 0.05)
 
 
-def test_95_percent_of_the_intervals_hold_the_difference_of_two_shares() -> None:
-    """Of 50 videos, or of 25 prompts whose videos are alike."""
+def test_proportion_difference_intervals_have_95_percent_coverage() -> None:
+    """Covers 50 independent videos, and 25 prompts with correlated videos."""
     rng = np.random.default_rng(3)
     for prompts, videos in ((50, 1), (25, 4)):
         owners = [*map(str, np.repeat(np.arange(prompts), videos))]
@@ -184,7 +185,7 @@ def test_95_percent_of_the_intervals_hold_the_difference_of_two_shares() -> None
         assert 0.93 < coverage(intervals, 2 / 3 - 1 / 2) < 0.97
 
 
-def test_intervals_of_shares_hold_0_where_mcnemar_s_test_shows_no_difference() -> None:
+def test_proportion_intervals_agree_with_mcnemar() -> None:
     for more, less, same in product(range(1, 16), range(16), (1, 30, 500)):
         one = np.repeat([1, 0, 1], (more, less, same))
         test = paired_test(one, np.repeat([0, 1, 1], (more, less, same)))
@@ -192,15 +193,15 @@ def test_intervals_of_shares_hold_0_where_mcnemar_s_test_shows_no_difference() -
         assert (low <= 0 <= high) == (test.p >= 0.05)
 
 
-def test_few_prompts_have_no_interval_of_the_difference() -> None:
-    """No difference of five prompts has a p below 0.05."""
+def test_too_few_prompts_give_no_difference_interval() -> None:
+    """Five prompts can never reach p < 0.05."""
     differences = np.array([1, 2, 3, 4, 5.5, 7])
     for count, interval in ((3, None), (5, None), (6, (1, 7))):
         test = paired_test(differences[:count], np.zeros(count))
         assert (test.interval, test.p) == (interval, 2 / 2**count)
 
 
-def test_intervals_of_several_tests_are_adjusted_as_their_p_is() -> None:
+def test_intervals_are_adjusted_along_with_p_values() -> None:
     rng = np.random.default_rng(4)
     zeros, names = np.zeros(12), [*map(str, range(12))]
     pairs = [(rng.normal(0.7, 1, 12), zeros, names) for _ in range(8)]
@@ -213,11 +214,11 @@ def test_intervals_of_several_tests_are_adjusted_as_their_p_is() -> None:
         assert low <= one.interval[0] < one.interval[1] <= high
         assert (low <= 0 <= high) == (test.p >= 0.05)
         contradictions += one.interval[0] > 0 and test.p >= 0.05
-    assert contradictions  # without the adjustment
+    assert contradictions  # unadjusted intervals would contradict the adjusted p-values
 
 
-def test_cells_that_share_their_content_say_less_than_independent_videos() -> None:
-    """A grid of 8 contents and 4 motions, where a content is right with all motions or none."""
+def test_clustering_restores_coverage_for_correlated_grid_cells() -> None:
+    """In an 8x4 grid of contents and motions, each content is correct for all motions or none."""
     rng = np.random.default_rng(5)
     contents = [*map(str, np.repeat(np.arange(8), 4))]
     grids = [np.repeat(rng.random(8) < 0.6, 4) for _ in range(1000)]
@@ -226,43 +227,43 @@ def test_cells_that_share_their_content_say_less_than_independent_videos() -> No
     assert independent < 0.8 < 0.93 < clustered
 
 
-def test_equal_videos_of_a_prompt_count_as_one() -> None:
-    """Their number changes neither intervals nor tests."""
+def test_identical_videos_of_a_prompt_count_as_one() -> None:
+    """Duplicates change neither intervals nor tests."""
     rng = np.random.default_rng(5)
     prompts = [f"prompt {number}" for number in range(20)]
     one, other = rng.normal(1, 1, 20), rng.normal(0, 1, 20)
-    right, wrong = one > 0.5, other > 0.5
+    correct_a, correct_b = one > 0.5, other > 0.5
 
     def repeated(values):
         return np.repeat(values, 5)
 
-    def shown(test):
+    def summarize(test):
         return test.difference, *test.interval, test.p, test.method
 
     texts = repeated(prompts).tolist()
     assert mean_interval(repeated(one), texts) == pytest.approx(mean_interval(one))
-    expected = Proportion.of(right).interval
-    assert Proportion.of(repeated(right), texts).interval == pytest.approx(expected)
+    expected = Proportion.of(correct_a).interval
+    assert Proportion.of(repeated(correct_a), texts).interval == pytest.approx(expected)
     assert Proportion.of([True] * 100, texts).interval == pytest.approx(Proportion(20, 20).interval)
-    for first, second in ((one, other), (100 * right, 100 * wrong)):
+    for first, second in ((one, other), (100 * correct_a, 100 * correct_b)):
         test = paired_test(repeated(first), repeated(second), texts)
-        assert shown(test) == (*map(pytest.approx, shown(paired_test(first, second))),)
+        assert summarize(test) == (*map(pytest.approx, summarize(paired_test(first, second))),)
         assert test.count == 100
 
 
-def test_figures_of_rows_take_the_repeats_of_a_prompt_together() -> None:
+def test_summaries_cluster_videos_by_prompt() -> None:
     values = [0, 100, 100, 0, 100, 100, 100, 0, 0, 100]
     once = [
         MeasuredVideo(prompt=str(number), findings={"moves": Finding(value)})
         for number, value in enumerate(values)
     ]
     for summary in (mean, percentage):
-        figure, repeated = summary("moves", once), summary("moves", once * 5)
-        assert (repeated.value, repeated.count) == (figure.value, 50)
-        assert repeated.interval == pytest.approx(figure.interval)
+        estimate, repeated = summary("moves", once), summary("moves", once * 5)
+        assert (repeated.value, repeated.count) == (estimate.value, 50)
+        assert repeated.interval == pytest.approx(estimate.interval)
 
 
-def test_different_videos_of_a_prompt_count_nearly_as_those_of_many_prompts() -> None:
+def test_uncorrelated_videos_of_a_prompt_count_as_nearly_independent() -> None:
     rng = np.random.default_rng(6)
     values, prompts = rng.normal(size=1000), [str(number // 5) for number in range(1000)]
     intervals = [
@@ -273,7 +274,7 @@ def test_different_videos_of_a_prompt_count_nearly_as_those_of_many_prompts() ->
         assert np.ptp(clustered) == pytest.approx(np.ptp(independent), rel=0.1)
 
 
-def test_videos_without_a_prompt_or_with_prompts_of_their_own_are_independent() -> None:
+def test_videos_with_empty_or_unique_prompts_are_independent() -> None:
     values = np.random.default_rng(7).normal(size=30)
     for prompts in ([""] * 30, [*map(str, range(30))]):
         assert mean_interval(values, prompts) == mean_interval(values)

@@ -1,6 +1,6 @@
-"""The bridge to VBench: names, export, commands and import.
+"""Tests for the VBench integration: file names, export, commands and import.
 
-The files are those of VBench 0.1.5: `{prompt}-{index}.mp4`, `VBench_full_info.json`, and
+The file formats follow VBench 0.1.5: `{prompt}-{index}.mp4`, `VBench_full_info.json`, and
 `*_eval_results.json` with `{dimension: [value, [{video_path, video_results}, ...]]}`.
 """
 
@@ -37,7 +37,7 @@ def write_clip(file: Path, frames: int = 2, level: int = 0) -> Path:
 
 @pytest.fixture(scope="module")
 def clip(tmp_path_factory):
-    """The smallest video that VBench can measure."""
+    """The smallest video that VBench can evaluate."""
     return write_clip(tmp_path_factory.mktemp("clip") / "clip.mp4")
 
 
@@ -45,8 +45,8 @@ def vbench(folder: Path, *words: object) -> subprocess.CompletedProcess[str]:
     return run(folder, "evaluate", "vbench", *words)
 
 
-def generate(folder: Path, clip: Path, *samples: tuple[str, int], **facts: object) -> Path:
-    """A folder as `demo-t2v generate` makes it, of videos with these prompts and seeds."""
+def generate(folder: Path, clip: Path, *samples: tuple[str, int], **fields: object) -> Path:
+    """Create a `demo-t2v generate` output folder with the given (prompt, seed) videos."""
     folder.mkdir()
     content = clip.read_bytes()
     lines = []
@@ -55,13 +55,13 @@ def generate(folder: Path, clip: Path, *samples: tuple[str, int], **facts: objec
         (folder / file).write_bytes(content)
         entry = {"id": str(number), "prompt": prompt, "repeat": 0, "seed": seed, "file": file}
         entry |= {"sha256": hashlib.sha256(content).hexdigest(), "model": "mine"}
-        lines.append(json.dumps(entry | {"model_hash": "f", "settings": {"fps": 8}} | facts))
+        lines.append(json.dumps(entry | {"model_hash": "f", "settings": {"fps": 8}} | fields))
     (folder / "manifest.jsonl").write_text("\n".join(lines) + "\n")
     return folder
 
 
 def read_name(name: str) -> tuple[str, int]:
-    """Prompt and index as VBench reads them from a name."""
+    """Parse the prompt and index from a file name as VBench does."""
     prompt, index = re.fullmatch(r"(.*)-(\d+)", Path(name).stem, re.DOTALL).groups()
     return prompt, int(index)
 
@@ -72,7 +72,7 @@ def write_scores(file: Path, **dimensions: object) -> Path:
 
 
 def score(value: float, **videos: object) -> list[object]:
-    """A dimension's part of *_eval_results.json."""
+    """Build one dimension's entry of an *_eval_results.json file."""
     return [
         value,
         [{"video_path": f"videos/{k}.mp4", "video_results": v} for k, v in videos.items()],
@@ -82,14 +82,14 @@ def score(value: float, **videos: object) -> list[object]:
 @given(st.text(alphabet=st.characters(codec="utf-8", exclude_categories=["Cc"],
                                       exclude_characters='<>:"/\\|?*'), max_size=60),
        st.integers(0, 10**6))  # fmt: skip
-def test_a_prompt_that_fits_is_the_name(prompt, index):
+def test_valid_prompt_is_used_as_the_file_name(prompt, index):
     assert video_name(prompt, index) == f"{prompt}-{index}.mp4"
     assert read_name(video_name(prompt, index)) == (prompt, index)
 
 
 @given(st.text(st.characters(), max_size=400), st.text(st.characters(), max_size=400))
-def test_each_name_is_one_that_file_systems_hold(one, other):
-    """Lone surrogates too, which a manifest can have."""
+def test_names_are_unique_and_valid_on_all_file_systems(one, other):
+    """Includes lone surrogates, which can occur in a manifest."""
     names = {video_name(one, 0), video_name(other, 0)}
     assert len(names) == len({one, other})
     for name in names:
@@ -120,23 +120,23 @@ def test_videos_are_numbered_by_seed_and_keep_their_bytes(tmp_path, clip):
     )
 
 
-def test_a_file_system_without_links_has_copies(tmp_path, clip, monkeypatch):
+def test_export_copies_files_if_hard_links_are_unsupported(tmp_path, clip, monkeypatch):
     monkeypatch.setattr(os, "link", Mock(side_effect=PermissionError))
     export_videos(generate(tmp_path / "mine", clip, ("a", 1)), tmp_path / "vb")
     assert (tmp_path / "vb" / "videos" / "a-0.mp4").read_bytes() == clip.read_bytes()
 
 
-def test_two_videos_of_one_name_are_one_line(tmp_path, clip, monkeypatch):
-    """As on a file system that does not distinguish capitals."""
+def test_name_collision_prints_a_one_line_error(tmp_path, clip, monkeypatch):
+    """Simulates a case-insensitive file system."""
     lower = "demo_t2v.evaluation.vbench.video_name"
     monkeypatch.setattr(lower, lambda prompt, index: f"{prompt.lower()}-{index}.mp4")
     generate(tmp_path / "mine", clip, ("a dog", 1), ("A dog", 1))
     done = vbench(tmp_path, "export", "mine", "--out", "vb")
-    assert_one_line(done, 2, "mine/1.mp4: another video has its name for VBench, 'a dog-0.mp4'")
+    assert_one_line(done, 2, "mine/1.mp4: Another video already has the VBench name 'a dog-0.mp4'")
 
 
-def test_the_commands_of_prompts_of_ones_own(tmp_path, clip):
-    """They run in an activated environment, where `deactivate` would end that one too."""
+def test_commands_for_custom_prompts(tmp_path, clip):
+    """The script runs inside an active environment, which `deactivate` would also leave."""
     generate(tmp_path / "mine", clip, ("a dog", 0))
     out = tmp_path / "my 'folder'"
     script = vbench(tmp_path, "export", "mine", "--out", out).stdout
@@ -145,8 +145,8 @@ def test_the_commands_of_prompts_of_ones_own(tmp_path, clip):
     assert not any("detectron2" in line for line in lines)
     measured = [line for line in lines if line.startswith("vbench evaluate")]
     assert [shlex.split(line)[5] for line in measured] == list(CUSTOM)
-    ending = " --mode custom_input --prompt_file prompts.json"
-    assert all(line.endswith(ending) for line in measured)
+    suffix = " --mode custom_input --prompt_file prompts.json"
+    assert all(line.endswith(suffix) for line in measured)
     assert lines[-1].startswith("demo-t2v evaluate vbench import evaluation_results/*")
 
     programs = tmp_path / "programs"
@@ -157,15 +157,15 @@ def test_the_commands_of_prompts_of_ones_own(tmp_path, clip):
     (tmp_path / "vbench-env/bin").mkdir(parents=True)
     (tmp_path / "vbench-env/bin/activate").write_text("export VIRTUAL_ENV=vbench PATH=$PATH:\n")
     environment = {"PATH": f"{programs}:{os.environ['PATH']}", "VIRTUAL_ENV": "ours"}
-    said = subprocess.check_output(
+    output = subprocess.check_output(
         ["bash"], input=script, cwd=tmp_path, env=os.environ | environment, text=True
     ).splitlines()
-    assert said[:3] == [f"python3.11 in {tmp_path} ours", *[f"pip in {tmp_path} vbench"] * 2]
-    assert set(said[3:-1]) == {f"vbench in {out} vbench"}
-    assert said[-1] == f"demo-t2v in {out} ours"
+    assert output[:3] == [f"python3.11 in {tmp_path} ours", *[f"pip in {tmp_path} vbench"] * 2]
+    assert set(output[3:-1]) == {f"vbench in {out} vbench"}
+    assert output[-1] == f"demo-t2v in {out} ours"
 
 
-def test_a_program_of_an_earlier_version_exports(tmp_path, clip):
+def test_legacy_import_paths_can_export(tmp_path, clip):
     from demo_t2v.evaluation.vbench.commands import vbench_commands
     from demo_t2v.evaluation.vbench.suite import PromptSuite
 
@@ -180,11 +180,11 @@ def test_a_program_of_an_earlier_version_exports(tmp_path, clip):
 
 
 @pytest.mark.parametrize("module", ["vbench", "vbench.scores"])
-def test_a_program_of_an_earlier_version_imports_results(module):
+def test_legacy_import_paths_can_import_results(module):
     assert importlib.import_module(f"demo_t2v.evaluation.{module}").import_scores is import_scores
 
 
-def test_what_vbench_lacks_is_said(tmp_path, clip):
+def test_incomplete_coverage_is_reported(tmp_path, clip):
     five = [("a red bird", seed) for seed in range(6)]
     generate(tmp_path / "mine", clip, *five, ("a red dog", 0), ("still", 1), ("mine", 1))
     dimensions = {"a red bird": ["color"], "a red dog": ["color"], "still": ["temporal_flickering"]}
@@ -194,12 +194,11 @@ def test_what_vbench_lacks_is_said(tmp_path, clip):
     done = vbench(tmp_path, "export", "mine", "--out", "vb", "--full-info", "info.json")
     assert done.returncode == 0
     assert done.stderr.splitlines() == [
-        "demo-t2v: no videos for object_class, scene",
-        "demo-t2v: temporal_flickering: fewer than 25 videos for 1 of 1 prompts, "
-        "the first is 'still'",
-        "demo-t2v: color: fewer than 5 videos for 1 of 2 prompts, the first is 'a red dog'",
-        "demo-t2v: not measured: 1 videos beyond the first ones of their prompts",
-        "demo-t2v: not measured: 1 prompts that are not VBench's, the first is 'mine'",
+        "demo-t2v: No videos for object_class, scene.",
+        "demo-t2v: temporal_flickering: 1 of 1 prompts have fewer than 25 videos (first: 'still').",
+        "demo-t2v: color: 1 of 2 prompts have fewer than 5 videos (first: 'a red dog').",
+        "demo-t2v: VBench will ignore 1 video(s) beyond its per-prompt limit.",
+        "demo-t2v: VBench will ignore 1 non-standard prompt(s) (first: 'mine').",
     ]
     lines = done.stdout.splitlines()
     assert [line for line in lines if line.startswith("vbench")] == [
@@ -218,7 +217,7 @@ def test_what_vbench_lacks_is_said(tmp_path, clip):
     assert metric.depends_on["prompts"] == "VBench's"
 
 
-def test_results_of_vbench_become_ours(tmp_path, clip):
+def test_vbench_results_are_imported(tmp_path, clip):
     generate(tmp_path / "mine", clip, ("a dog", 4), ("a dog", 2), (LONG, 1))
     vbench(tmp_path, "export", "mine", "--out", "vb")
     (long,) = [n for n in os.listdir(tmp_path / "vb" / "videos") if n.startswith("a dog a")]
@@ -258,26 +257,26 @@ def test_results_of_vbench_become_ours(tmp_path, clip):
     assert metrics["VBench subject consistency"].better == "higher"
     figure = metrics["VBench subject consistency"].figure
     assert (figure.value, figure.interval) == (0.93, None)
-    assert "not the mean of the videos, 0.92" in figure.notes[0]
+    assert "differs from the per-video mean of 0.92" in figure.notes[0]
     assert figure.notes[1] == "1 of 3 videos have no value"
 
 
-def test_the_videos_that_vbench_selects_are_not_missing(tmp_path, clip):
-    """Its filter leaves still ones for the dimension of flickering."""
+def test_videos_dropped_by_the_static_filter_are_not_reported_missing(tmp_path, clip):
+    """VBench evaluates temporal flickering only on static videos."""
     generate(tmp_path / "mine", clip, ("a dog", 0), ("a cat", 0), ("a cow", 0))
     vbench(tmp_path, "export", "mine", "--out", "vb")
     still = {"a dog-0": 0.9, "a cat-0": 0.7}
     write_scores(tmp_path / "x.json", temporal_flickering=score(0.8, **still))
     vbench(tmp_path, "import", "x.json", "--export", "vb", "--out", "r.json")
     (metric,) = read_results(tmp_path / "r.json").metrics
-    assert metric.figure.notes == ["still videos have 1"]
+    assert metric.figure.notes == ["static videos score 1"]
 
 
-def test_results_of_two_models_have_the_same_videos(tmp_path):
-    """Other videos have no colour, or stand still and are measured under other numbers."""
+def test_imports_of_two_models_are_comparable(tmp_path):
+    """VBench skips different videos for each model and renumbers the static ones."""
     for model, value, level in (("one", "a-0", 0), ("two", "b-0", 99)):
-        own = write_clip(tmp_path / "own.mp4", level=level)
-        generate(tmp_path / model, own, ("a", 0), ("b", 0))
+        video_file = write_clip(tmp_path / "own.mp4", level=level)
+        generate(tmp_path / model, video_file, ("a", 0), ("b", 0))
         vbench(tmp_path, "export", model, "--out", f"{model}-vb")
         still = {"video_path": f"filtered_videos/{value}.mp4", "video_results": 0.9}
         scores = {"color": score(0.5, **{value: 0.5}), "temporal_flickering": [0.9, [still]]}
@@ -291,7 +290,7 @@ def test_results_of_two_models_have_the_same_videos(tmp_path):
     assert [(row["prompt"], row.get("VBench color")) for row in rows] == [("a", 0.5), ("b", None)]
 
 
-def test_results_without_the_export_have_the_prompts_of_the_names(tmp_path):
+def test_prompts_come_from_file_names_without_an_export(tmp_path):
     names = ("a dog-3-10", "a dog-3-9", "a cat")
     scores = {"color": score(0.5, **dict.fromkeys(names, 0.5))}
     scores["temporal_flickering"] = score(float("nan"), **dict.fromkeys(names, float("nan")))
@@ -305,14 +304,16 @@ def test_results_without_the_export_have_the_prompts_of_the_names(tmp_path):
     ]
     flickering, color = found.metrics
     assert flickering.figure is None
-    assert flickering.not_computed == "VBench's value is not a number"
+    assert flickering.not_computed == "VBench returned a non-finite value."
     assert color.depends_on["version"] == "not stated"
     assert color.figure.interval is None
-    assert color.figure.notes[1:] == ["no interval: all prompts have one value"]
+    assert color.figure.notes[1:] == [
+        "no confidence interval because all prompts have the same value"
+    ]
 
 
 def edit_manifest(old: str, new: str):
-    """Replaces the last `old`."""
+    """Return a function that replaces the last occurrence of `old` in a folder's manifest."""
 
     def edit(folder: Path) -> None:
         manifest = folder / "manifest.jsonl"
@@ -324,19 +325,22 @@ def edit_manifest(old: str, new: str):
 @pytest.mark.parametrize(
     ("spoil", "problem"),
     [
-        (lambda mine: (mine / "manifest.jsonl").unlink(), "manifest.jsonl: is missing or empty"),
+        (lambda mine: (mine / "manifest.jsonl").unlink(), "manifest.jsonl is missing or empty"),
         (lambda mine: (mine / "1.mp4").unlink(), "mine/1.mp4: "),
-        (lambda mine: (mine / "0.mp4").write_text("no video"), "0.mp4: is no video that FFmpeg"),
-        (lambda mine: write_clip(mine / "0.mp4", level=255), "mine/0.mp4: is not the video that"),
-        (lambda mine: write_clip(mine / "0.mp4", frames=1), "0.mp4: has 1 frames; this takes at"),
-        (edit_manifest('"b"', '"a"'), "mine: 0.mp4 and 1.mp4 have one prompt and seed"),
+        (lambda mine: (mine / "0.mp4").write_text("no video"), "0.mp4: FFmpeg cannot read"),
+        (
+            lambda mine: write_clip(mine / "0.mp4", level=255),
+            "mine/0.mp4 does not match its checksum",
+        ),
+        (lambda mine: write_clip(mine / "0.mp4", frames=1), "0.mp4 is too short"),
+        (edit_manifest('"b"', '"a"'), "mine: 0.mp4 and 1.mp4 have the same prompt and seed"),
         (edit_manifest('"f"', '"g"'), "manifest.jsonl: 0.mp4 and 1.mp4 differ in model_hash"),
-        (edit_manifest('"seed": 1', '"seed": "one"'), "has no prompt and seed for 1.mp4"),
-        (edit_manifest("0.mp4", "0.gif"), "0.gif: VBench reads mp4; generate with --format mp4"),
-        (lambda mine: (mine.parent / "vb").mkdir(), "vb: already exists; give the name of a new"),
+        (edit_manifest('"seed": 1', '"seed": "one"'), "has no valid prompt and seed for 1.mp4"),
+        (edit_manifest("0.mp4", "0.gif"), "0.gif. Generate with --format mp4"),
+        (lambda mine: (mine.parent / "vb").mkdir(), "vb already exists. Choose a new folder name."),
     ],
 )
-def test_bad_folders_are_one_line(tmp_path, clip, spoil, problem):
+def test_bad_folder_prints_a_one_line_error(tmp_path, clip, spoil, problem):
     spoil(generate(tmp_path / "mine", clip, ("a", 1), ("b", 1)))
     done = vbench(tmp_path, "export", "mine", "--out", "vb")
     assert_one_line(done, 2, problem)
@@ -345,7 +349,7 @@ def test_bad_folders_are_one_line(tmp_path, clip, spoil, problem):
 
 @pytest.fixture(scope="module")
 def exported(tmp_path_factory, clip):
-    """A folder with videos, their export, and VBench's values of a dimension."""
+    """A folder with videos, their export, and VBench scores for one dimension."""
     folder = tmp_path_factory.mktemp("exported")
     generate(folder / "mine", clip, ("a", 1))
     vbench(folder, "export", "mine", "--out", "vb")
@@ -361,26 +365,34 @@ IMPORT = "import y.json x.json --export vb"
 @pytest.mark.parametrize(
     ("words", "content", "problem"),
     [
-        (EXPORT, "{}", "x.json: is no VBench_full_info.json"),
-        (EXPORT, "no JSON", "x.json, line 1: is not valid JSON at `no JSON`"),
-        (EXPORT, '[{"prompt_en": "a", "dimension": ["beauty"]}]', "'beauty' is no dimension of"),
-        (EXPORT, '[{"prompt_en": "c", "dimension": ["color"]}]', "mine: has none of VBench's pro"),
-        (IMPORT, "no JSON", "x.json, line 1: is not valid JSON at `no JSON`"),
-        (IMPORT, "[]", "x.json: is no *_eval_results.json of VBench"),
-        (IMPORT, "{}", "x.json: is no *_eval_results.json of VBench"),
-        (IMPORT, '{"i2v_subject": [1, []]}', "'i2v_subject' is no dimension of VBench 0.1.5"),
-        (IMPORT, '{"color": 0.5}', "x.json: color is not VBench's [value, [videos]]"),
-        (IMPORT, {"color": [1, [{"video_path": "a"}]]}, "x.json: color is not VBench's [value, [v"),
+        (EXPORT, "{}", "x.json is not a valid VBench_full_info.json"),
+        (EXPORT, "no JSON", "x.json, line 1: Invalid JSON at `no JSON`"),
+        (EXPORT, '[{"prompt_en": "a", "dimension": ["beauty"]}]', "'beauty' is not a VBench"),
+        (EXPORT, '[{"prompt_en": "c", "dimension": ["color"]}]', "mine contains none of VBench's"),
+        (IMPORT, "no JSON", "x.json, line 1: Invalid JSON at `no JSON`"),
+        (IMPORT, "[]", "x.json is not a VBench *_eval_results.json file"),
+        (IMPORT, "{}", "x.json is not a VBench *_eval_results.json file"),
+        (IMPORT, '{"i2v_subject": [1, []]}', "'i2v_subject' is not a VBench 0.1.5 dimension"),
+        (IMPORT, '{"color": 0.5}', "x.json: color does not have VBench's [value, [videos]] format"),
+        (
+            IMPORT,
+            {"color": [1, [{"video_path": "a"}]]},
+            "x.json: color does not have VBench's [value, [videos]] format",
+        ),
         (IMPORT, '{"color": [0.5, []]}', "x.json: color has no videos"),
         (IMPORT, {"color": [1, 2 * score(1, a=1)[1]]}, "color has two values for 'videos/a.mp4'"),
-        (IMPORT, {"scene": score(1, a=1)}, "x.json: has scene, as y.json has; give one"),
-        (IMPORT, {"color": score(1, a=1)}, "videos/a.mp4: is no video of export.json"),
+        (IMPORT, {"scene": score(1, a=1)}, "x.json and y.json both contain scene"),
+        (IMPORT, {"color": score(1, a=1)}, "videos/a.mp4 is not listed in export.json"),
         ("import none.json", "", "none.json: cannot be read (No such file or directory)"),
         ("import y.json --export none", "", "none/export.json: cannot be read"),
-        ("import y.json --export .", "", "export.json: is not of `demo-t2v evaluate vbench exp"),
+        (
+            "import y.json --export .",
+            "",
+            "export.json was not written by `demo-t2v evaluate vbench export`",
+        ),
     ],
 )
-def test_bad_files_are_one_line(exported, words, content, problem):
+def test_bad_file_prints_a_one_line_error(exported, words, content, problem):
     text = content if isinstance(content, str) else json.dumps(content)
     (exported / "x.json").write_text(text)
     assert_one_line(vbench(exported, *words.split()), 2, problem)

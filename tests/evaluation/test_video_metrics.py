@@ -1,4 +1,4 @@
-"""Metrics of single videos against known answers."""
+"""Tests for per-video metrics against known values."""
 
 import math
 import shutil
@@ -53,7 +53,7 @@ from helpers.tiny_clip import SIDE, write_tiny_clip
 
 
 def moving_texture(step: int, frames: int = 4, side: int = 64, seed: int = 0) -> np.ndarray:
-    """Frames (F, side, side, 3) of a random texture that moves right by `step` pixels a frame."""
+    """Build frames (F, side, side, 3) of a random texture moving right `step` pixels per frame."""
     rng = np.random.default_rng(seed)
     width = side + step * (frames - 1)
     wide = np.zeros((side, width))
@@ -67,7 +67,7 @@ def moving_texture(step: int, frames: int = 4, side: int = 64, seed: int = 0) ->
 
 
 def uniform_flow(x: float) -> FlowEstimator:
-    """An estimator by which every pixel moves right by `x` pixels."""
+    """Return an estimator that reports a uniform flow of `x` pixels to the right."""
 
     def estimator(first: torch.Tensor, second: torch.Tensor) -> torch.Tensor:
         flow = torch.zeros(len(second), 2, *first.shape[2:])
@@ -96,8 +96,8 @@ def embedder(clip_folder: Path) -> ClipEmbedder:
     return ClipEmbedder(str(clip_folder))
 
 
-def figure(metric: Metric, *clips: VideoClip) -> Estimate:
-    """The figure of a metric over clips in memory."""
+def estimate(metric: Metric, *clips: VideoClip) -> Estimate:
+    """Compute a metric's estimate over in-memory clips."""
     videos = [VideoSource(each.name, each.frames, each.prompt, fps=each.fps) for each in clips]
     (result,) = measure([metric], videos, subject="").metrics
     assert result.figure, result.not_computed
@@ -108,11 +108,11 @@ def test_the_flow_score_of_a_translation_is_its_step(flow):
     metric = flow_score_file.METRIC.by(flow)
     assert metric.name == "flow score (Lucas-Kanade)"
     for step in (1, 3):
-        found = figure(metric, clip(moving_texture(step)))
+        found = estimate(metric, clip(moving_texture(step)))
         assert found.value == pytest.approx(step, rel=0.05)
         assert found.extra["sides a second"] == pytest.approx(step * 8 / 64, rel=0.05)
-        assert found.notes == ["no interval for one video"]
-    found = figure(metric, clip(moving_texture(step)), clip(moving_texture(step), fps=16))
+        assert found.notes == ["no confidence interval because there is only one video"]
+    found = estimate(metric, clip(moving_texture(step)), clip(moving_texture(step), fps=16))
     assert found.extra["sides a second"] == pytest.approx(step * 12 / 64, rel=0.05)
     assert "different sizes or frame rates" in found.notes[-1]
 
@@ -123,13 +123,13 @@ def test_a_still_video_has_no_flow_no_motion_and_no_warp_error(flow):
     assert warp_error(still, flow)["error"] == 0
 
 
-def test_flow_is_estimated_once_for_all_metrics_and_in_parts():
+def test_flow_is_estimated_once_in_batches():
     estimator = Mock(side_effect=uniform_flow(1))
     flow = VideoFlow("uniform", estimator)
     video = clip(np.zeros((5, 512, 256, 3), np.uint8))
     for metric in (flow_score, dynamic_degree, warp_error):
         metric(video, flow)
-    # Forward and backward, two pairs of 2^17 pixels at once.
+    # Forward and backward passes, in batches of two pairs of 2^17 pixels.
     assert [len(call.args[0]) for call in estimator.call_args_list] == [2, 2, 2, 2]
 
 
@@ -140,21 +140,21 @@ def test_flow_is_estimated_once_for_all_metrics_and_in_parts():
         (1.6, 16, 8, 100),
         (1.6, 16, 4, 0),  # twice the time between frames, twice the threshold
         (3.1, 16, 4, 100),
-        (1.6, 16, 24, 100),  # each third frame is compared
-        # Shorter than an eighth of a second: the first and the last frame are 5 of the usual 6
-        # frames apart, for 1.25 pixels.
+        (1.6, 16, 24, 100),  # every third frame is compared
+        # In a clip shorter than 1/8 s, the first and last frame are 5 frames apart instead of the
+        # usual 6, so the threshold is 1.25 pixels.
         (1.2, 6, 50, 0),
         (1.3, 6, 50, 100),
     ],
 )
-def test_the_threshold_of_the_dynamic_degree(pixels, frames, fps, value):
+def test_dynamic_degree_threshold(pixels, frames, fps, value):
     video = clip(np.zeros((frames, 64, 64, 3), np.uint8), fps)
     assert dynamic_degree(video, VideoFlow("uniform", uniform_flow(pixels))) == value
 
 
 def test_a_video_moves_if_a_quarter_of_its_pairs_do():
     def estimator(first: torch.Tensor, second: torch.Tensor) -> torch.Tensor:
-        """The flow is the difference in grey levels."""
+        """Report the difference in gray level as the flow."""
         step = (second - first).mean(dim=(1, 2, 3)) * 127.5
         return step.view(-1, 1, 1, 1).expand(-1, 2, *first.shape[2:])
 
@@ -164,19 +164,18 @@ def test_a_video_moves_if_a_quarter_of_its_pairs_do():
 
     flow = VideoFlow("levels", estimator)
     assert [dynamic_degree(video(pairs), flow) for pairs in (3, 4)] == [0, 100]
-    found = figure(dynamic_degree_file.METRIC.by(flow), video(3), video(4))
+    found = estimate(dynamic_degree_file.METRIC.by(flow), video(3), video(4))
     assert (found.value, found.interval) == (50, pytest.approx((9.45, 90.55), abs=0.01))
 
 
-def test_the_warp_error(flow):
-    """It is small for a translation and large for shuffled frames."""
+def test_warp_error_is_small_for_translation_and_large_for_shuffled_frames(flow):
     texture = moving_texture(2, frames=8)
     moving = warp_error(clip(texture), flow)["error"]
     assert moving < 1e-4
     assert warp_error(clip(texture[[3, 7, 0, 5, 1, 6, 2, 4]]), flow)["error"] > 20 * moving
     frames = np.zeros((2, 16, 16, 3), np.uint8)
     frames[1] = 51  # 0.2
-    # Pixels that move by 20 leave the frame: none is visible, and all count.
+    # With a flow of 20, every pixel leaves the frame, so all pixels are counted.
     for pixels, visible in ((0, 1), (20, 0)):
         found = warp_error(clip(frames), VideoFlow("uniform", uniform_flow(pixels)))
         assert found == {"error": pytest.approx(0.04), "visible": visible}
@@ -187,7 +186,7 @@ def test_visible_pixels():
     forward[:, 0] = 2
     inside = torch.arange(8).expand(8, 8) <= 5  # the last two columns leave the frame
     assert torch.equal(visible_pixels(forward, -forward)[0], inside)
-    assert not visible_pixels(forward, forward).any()  # the flow back does not return
+    assert not visible_pixels(forward, forward).any()  # fails the forward-backward check
     still = torch.zeros(1, 2, 8, 8)
     half = still.clone()
     half[:, 0, :, :4] = 1  # a boundary between columns 3 and 4
@@ -202,21 +201,21 @@ def test_clipsim_is_the_mean_cosine_of_frames_and_prompt(clip_folder, embedder):
     prompt = "a car moves to the left"
     model = CLIPModel.from_pretrained(clip_folder)
     ids = CLIPTokenizer.from_pretrained(clip_folder)(prompt, return_tensors="pt").input_ids
-    # The frames have CLIP's size; its mean and deviation of colours are published constants.
+    # The frames already have CLIP's input size, so only its normalization applies.
     mean = torch.tensor([0.48145466, 0.4578275, 0.40821073])
-    deviation = torch.tensor([0.26862954, 0.26130258, 0.27577711])
-    pixels = ((torch.from_numpy(frames) / 255 - mean) / deviation).movedim(-1, 1)
+    std = torch.tensor([0.26862954, 0.26130258, 0.27577711])
+    pixels = ((torch.from_numpy(frames) / 255 - mean) / std).movedim(-1, 1)
     output = model(input_ids=ids, pixel_values=pixels)
     expected = F.cosine_similarity(output.image_embeds, output.text_embeds)
     found = clipsim(clip(frames, prompt=prompt), embedder)
     assert found == pytest.approx(expected.mean().item(), 1e-5)
-    neighbours = F.cosine_similarity(output.image_embeds[1:], output.image_embeds[:-1])
+    neighbors = F.cosine_similarity(output.image_embeds[1:], output.image_embeds[:-1])
     found = clip_consistency(clip(frames), embedder)
-    assert found == pytest.approx(neighbours.mean().item(), 1e-5)
+    assert found == pytest.approx(neighbors.mean().item(), 1e-5)
 
 
 def write_tiny_siglip(folder: Path) -> Path:
-    """A SigLIP of random weights, whose tokenizer is made of a few captions."""
+    """Save a randomly initialized SigLIP with a tokenizer trained on a few captions."""
     folder.mkdir()
     (folder / "texts").write_text("a car moves to the left\na key falls\n" * 10)
     SentencePieceTrainer.train(
@@ -237,12 +236,12 @@ def write_tiny_siglip(folder: Path) -> Path:
 
 
 @torch.no_grad()
-def test_clipsim_takes_siglip(tmp_path):
+def test_clipsim_supports_siglip(tmp_path):
     torch.manual_seed(0)
     folder = write_tiny_siglip(tmp_path / "siglip")
     frames = np.random.default_rng(0).integers(0, 256, (3, SIDE, SIDE, 3), np.uint8)
     model = SiglipModel.from_pretrained(folder).eval()
-    # Texts are as long as in its training, and the rest is padding.
+    # Prompts are padded to the length used in training.
     tokenizer = SiglipTokenizer.from_pretrained(folder)
     ids = tokenizer("a key falls", padding="max_length", return_tensors="pt").input_ids
     pixels = torch.from_numpy(frames).movedim(-1, 1) / 127.5 - 1
@@ -252,7 +251,7 @@ def test_clipsim_takes_siglip(tmp_path):
     assert found == pytest.approx(expected, abs=1e-5)
 
 
-def test_subject_consistency_compares_with_the_frame_before_and_the_first(tmp_path):
+def test_subject_consistency_uses_the_previous_and_first_frame(tmp_path):
     sizes = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
     Dinov2Model(Dinov2Config(**sizes, image_size=32, patch_size=8)).save_pretrained(tmp_path)
     BitImageProcessorPil(size={"shortest_edge": 32}, do_center_crop=False).save_pretrained(tmp_path)
@@ -265,8 +264,8 @@ def test_subject_consistency_compares_with_the_frame_before_and_the_first(tmp_pa
     assert subject_consistency(clip(frames[:1].repeat(4, 0)), network) == pytest.approx(1, abs=1e-6)
 
 
-def test_a_summary_may_read_videos_as_results_have_them():
-    """By the names of their values. Results leave out numbers that are not finite."""
+def test_summary_can_access_videos_by_result_key():
+    """Non-finite numbers are omitted from the results."""
 
     def largest(metric, videos, _):
         assert [row["fps"] for row in videos] == [8, 8, 8]
@@ -280,25 +279,29 @@ def test_a_summary_may_read_videos_as_results_have_them():
         [metric], [VideoSource(name, moving_texture(1)) for name in "abc"], subject=""
     )
     assert results.figures["size"] == Estimate(2, None, 2, notes=[])
-    facts = {"name", "prompt", "sha256", "frames", "height", "width", "fps"}
-    assert [{*row} - facts for row in results.videos] == [{"size", "size, twice"}, set(), {"size"}]
+    metadata_keys = {"name", "prompt", "sha256", "frames", "height", "width", "fps"}
+    assert [{*row} - metadata_keys for row in results.videos] == [
+        {"size", "size, twice"},
+        set(),
+        {"size"},
+    ]
 
 
-def test_opposite_frames_count_as_different_ones():
-    """Of 1, -1, -1 the cosines are -1, 1 with the frame before and -1, -1 with the first."""
+def test_negative_similarities_are_clamped():
+    """For 1, -1, -1, the cosines are -1, 1 to the previous frame and -1, -1 to the first."""
     network = SimpleNamespace(frames=lambda _: torch.tensor([[1.0], [-1.0], [-1.0]]))
     assert subject_consistency(clip(moving_texture(1)), network) == pytest.approx(1 / 4)
 
 
-def test_embeddings_of_still_videos_and_of_any_shape(embedder):
+def test_embeddings_of_static_and_non_square_videos(embedder):
     assert clip_consistency(clip(moving_texture(0)), embedder) == pytest.approx(1, abs=1e-6)
-    # The short side is scaled and the centre cropped: the sides do not count.
+    # Frames are center-cropped, so the padding has no effect.
     middle = moving_texture(1, side=SIDE)
     wide = np.pad(middle, ((0, 0), (0, 0), (30, 30), (0, 0)))
     assert torch.equal(embedder.frames(clip(wide)), embedder.frames(clip(middle)))
 
 
-def test_the_flow_of_a_network_is_computed_once(tmp_path):
+def test_flow_features_are_cached(tmp_path):
     estimator = Mock(side_effect=uniform_flow(1.3))
     video = clip(moving_texture(1))
     plain = flow_score(video, VideoFlow("uniform", estimator))
@@ -309,7 +312,7 @@ def test_the_flow_of_a_network_is_computed_once(tmp_path):
         assert estimator.call_count == forward_and_backward
 
 
-def test_the_hashes_are_those_of_all_shards(tmp_path, clip_folder):
+def test_hashes_cover_all_weight_shards(tmp_path, clip_folder):
     shutil.copytree(clip_folder, tmp_path, dirs_exist_ok=True)
     (tmp_path / "model.safetensors").unlink()
     CLIPModel.from_pretrained(clip_folder).save_pretrained(tmp_path, max_shard_size="50KB")
@@ -321,13 +324,16 @@ def test_the_hashes_are_those_of_all_shards(tmp_path, clip_folder):
 def test_clipsim_counts_videos_with_a_prompt(embedder):
     metric, videos = clipsim_file.METRIC.by(embedder), [VideoSource("one", moving_texture(1))]
     (result,) = measure([metric], videos, subject="").metrics
-    assert "needs prompts: no video has one" in result.not_computed
-    found = figure(metric, clip(moving_texture(1)), clip(moving_texture(1), prompt="a key"))
-    notes = ["1 videos have no prompt", "no interval for one video"]
+    assert "Requires prompts, but no video has one" in result.not_computed
+    found = estimate(metric, clip(moving_texture(1)), clip(moving_texture(1), prompt="a key"))
+    notes = [
+        "skipped 1 video without a prompt",
+        "no confidence interval because there is only one video",
+    ]
     assert (found.count, found.notes) == (1, notes)
 
 
-def test_the_command_names_variant_and_weights(tmp_path, clip_folder):
+def test_results_name_the_variant_and_weights(tmp_path, clip_folder):
     (tmp_path / "videos").mkdir()
     write_video(moving_texture(1), tmp_path / "videos" / "one", 8, "png")
     (tmp_path / "prompts.csv").write_text("id,prompt\none,a key moves to the left\n")
@@ -344,13 +350,13 @@ def test_the_command_names_variant_and_weights(tmp_path, clip_folder):
     assert metrics["flow score (Lucas-Kanade)"].figure.value == pytest.approx(1, rel=0.05)
     raft = metrics["flow score (RAFT)"]
     assert raft.figure is None
-    assert "raft_large_C_T_V1-22a6c225.pth by --raft" in raft.not_computed
+    assert "raft_large_C_T_V1-22a6c225.pth with --raft" in raft.not_computed
     clipsim = measured()["CLIPSIM"]
     assert clipsim.figure is None
     assert "openai/clip-vit-base-patch32" in clipsim.not_computed
 
 
-def test_a_repository_of_the_hub(tmp_path, clip_folder):
+def test_clip_loads_from_the_hub(tmp_path, clip_folder):
     shutil.copytree(clip_folder, tmp_path / "hub/org/clip")
     handler = type("Hub", (FolderHub,), {"folder": tmp_path / "hub", "sent": []})
     with serve(handler) as address, hub_at(address, tmp_path):
@@ -362,9 +368,9 @@ def test_a_repository_of_the_hub(tmp_path, clip_folder):
 
 
 @pytest.mark.parametrize(("size", "width"), [("small", 32), ("large", 64)])
-def test_raft_s_weights_select_the_network(tmp_path, monkeypatch, size, width):
+def test_raft_variant_is_inferred_from_the_weights(tmp_path, monkeypatch, size, width):
     class Network(nn.Module):
-        """In RAFT's place: its first layer has RAFT's name and width, and its flow is 2 pixels."""
+        """A RAFT stub with the same first-layer name and width that returns a 2-pixel flow."""
 
         def __init__(self, weights):
             super().__init__()
@@ -394,11 +400,11 @@ def test_raft_s_weights_select_the_network(tmp_path, monkeypatch, size, width):
         (["--clip", "empty"], "--clip empty: "),
         (["--clip", "no-tokenizer"], "has no tokenizer.json"),
         (["--clip", "no-preprocessing"], "--clip no-preprocessing: "),
-        (["--raft", "none.pth"], "--raft none.pth: cannot be read"),
-        (["--raft", "text.pth"], "--raft text.pth: does not hold this RAFT network's weights"),
+        (["--raft", "none.pth"], "--raft: none.pth"),
+        (["--raft", "text.pth"], "--raft: text.pth"),
     ],
 )
-def test_wrong_weights_are_one_line(tmp_path, clip_folder, words, problem):
+def test_invalid_weights_print_a_one_line_error(tmp_path, clip_folder, words, problem):
     write_video(moving_texture(1), tmp_path / "one", 8, "png")
     (tmp_path / "empty").mkdir()
     (tmp_path / "text.pth").write_text("no weights at all")

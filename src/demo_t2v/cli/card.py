@@ -1,4 +1,4 @@
-"""The command `demo-t2v card`: writes a model's card."""
+"""The `demo-t2v card` command, which writes a Hugging Face model card."""
 
 from __future__ import annotations
 
@@ -9,33 +9,39 @@ import typer
 
 
 def card(
-    folder: Annotated[Path, typer.Argument(help="Model folder with model_index.json.")],
+    folder: Annotated[Path, typer.Argument(help="Model folder (contains model_index.json).")],
     repo: Annotated[
-        str | None, typer.Option(metavar="ORG/NAME", help="Repository on the hub.")
+        str | None, typer.Option(metavar="ORG/NAME", help="Hub repository ID of the model.")
     ] = None,
     license: Annotated[  # noqa: A002
-        str | None, typer.Option(metavar="NAME", help="License name of the hub, such as mit.")
+        str | None, typer.Option(metavar="NAME", help="Hub license identifier, such as mit.")
     ] = None,
     base_model: Annotated[
-        str | None, typer.Option(metavar="ORG/NAME", help="Model that the training started from.")
+        str | None, typer.Option(metavar="ORG/NAME", help="Hub repository ID of the base model.")
     ] = None,
     data: Annotated[
-        str | None, typer.Option(metavar="TEXT", help="Training data, as Markdown.")
+        str | None,
+        typer.Option(metavar="TEXT", help="Description of the training data, in Markdown."),
     ] = None,
     config: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Training configuration, YAML.")
+        Path | None, typer.Option(metavar="FILE", help="Training config (YAML).")
     ] = None,
     scores: Annotated[
-        Path | None, typer.Option(metavar="FILE.json", help="Report of `evaluate sprites --out`.")
+        Path | None,
+        typer.Option(metavar="FILE.json", help="Scores from `evaluate synthetic --out`."),
     ] = None,
     samples: Annotated[
-        Path | None, typer.Option(metavar="DIR", help="Output folder of `generate`.")
+        Path | None,
+        typer.Option(metavar="DIR", help="Output folder of `generate` with sample videos."),
     ] = None,
-    overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace a card.")] = False,
+    overwrite: Annotated[
+        bool, typer.Option("--overwrite", help="Overwrite an existing card.")
+    ] = False,
 ) -> None:
-    """Write a model's card, FOLDER/README.md, and print the files.
+    """Write a Hugging Face model card to FOLDER/README.md.
 
-    Contents come from the model's files and these options; sections without contents are left out.
+    The card is built from the model's files and the options below, and empty sections are omitted.
+    Prints the paths of the written files.
     """
     from demo_t2v.evaluation.model_card import CardInfo, write_card
 

@@ -1,4 +1,4 @@
-"""`demo-t2v evaluate PROTOCOL`: makes and measures the videos of a benchmark."""
+"""The `demo-t2v evaluate PROTOCOL` command, which runs a benchmark."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ _OPTIONS: Final = schema_options(EvaluationProtocol)
 
 
 class ProtocolGroup(TyperGroup):
-    """Commands, and protocols: a name that is no command is that of a protocol."""
+    """A command group that treats unknown command names as benchmark configs."""
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """The command of the first argument, or `protocol` with all arguments."""
+        """Dispatch to the named command, falling back to `protocol` with all arguments."""
         name = args[0]
         if self.get_command(ctx, name) is None and not name.startswith("-"):
             try:
@@ -39,8 +39,8 @@ class ProtocolGroup(TyperGroup):
             except EvaluationError:
                 commands = ", ".join(sorted(self.commands))
                 ctx.fail(
-                    f"{name} is no command ({commands}), no file, and no protocol "
-                    f"({', '.join(shipped_protocols())})"
+                    f"{name} is not a command ({commands}), a file, or a built-in benchmark "
+                    f"({', '.join(shipped_protocols())})."
                 )
             args = [_COMMAND, *args]
         return super().resolve_command(ctx, args)
@@ -51,12 +51,14 @@ class ProtocolGroup(TyperGroup):
     more=_OPTIONS,
 )
 def protocol(
-    source: Annotated[str, typer.Argument(metavar="PROTOCOL", help="YAML file, or its name.")],
+    source: Annotated[
+        str, typer.Argument(metavar="PROTOCOL", help="Benchmark name or YAML config file.")
+    ],
     overrides: Annotated[
         list[str] | None,
         typer.Argument(
             metavar="[KEY=VALUE]...",
-            help="Any key of the protocol or of the configuration of generate.",
+            help="Overrides for any benchmark or generation setting.",
             show_default=False,
         ),
     ] = None,
@@ -66,20 +68,22 @@ def protocol(
         typer.Option(
             metavar="DIR",
             show_default="outputs/PROTOCOL",
-            help="Folder of videos, features, results.",
+            help="Output folder for videos, features and results.",
         ),
     ] = None,
     overwrite: Overwrite = False,
     **options: Any,
 ) -> None:
-    """Make the videos of a protocol that are missing, and measure all of them.
+    """Run a benchmark: generate any missing videos, then compute the metrics.
 
-    `demo-t2v evaluate PROTOCOL` is the same. A stopped evaluation resumes.
+    `demo-t2v evaluate PROTOCOL` is a shorthand for this command. Interrupted runs resume.
     """
     file = find_protocol(source)
-    own, generation = split_overrides(overrides or [])
-    keys, given = EvaluationProtocol.model_fields, given_options(options, _OPTIONS)
-    settings = load_protocol(file, own, {k: v for k, v in given.items() if k in keys})
+    benchmark_overrides, generation = split_overrides(overrides or [])
+    keys, flags = EvaluationProtocol.model_fields, given_options(options, _OPTIONS)
+    settings = load_protocol(
+        file, benchmark_overrides, {k: v for k, v in flags.items() if k in keys}
+    )
     from demo_t2v.evaluation.protocol_run import ProtocolRun
     from demo_t2v.evaluation.results import results_table
 
@@ -88,7 +92,7 @@ def protocol(
         settings.changes(file),
         out or Path("outputs") / settings.name,
         generation,
-        {k: v for k, v in given.items() if k not in keys},
+        {k: v for k, v in flags.items() if k not in keys},
         overwrite,
     )
     is_main = run.work.coordinator.is_main
@@ -99,7 +103,7 @@ def protocol(
     if not is_main:
         return
     if problem := run.work.summary().problem:
-        raise Stopped(f"{problem}; nothing is measured")
+        raise Stopped(f"{problem.rstrip('.')}. No metrics were computed.")
     with progress("videos", len(run.work.jobs) + len(run.real)) as bar:
         results = run.measure(bar.advance)
     file_written = run.save(results)

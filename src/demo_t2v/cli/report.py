@@ -1,4 +1,4 @@
-"""The command `demo-t2v evaluate report`: results side by side."""
+"""The `demo-t2v evaluate report` command, which compares results side by side."""
 
 from __future__ import annotations
 
@@ -13,24 +13,26 @@ from demo_t2v.core.atomic_io import atomic_write, make_folder
 def report(
     files: Annotated[
         list[Path],
-        typer.Argument(metavar="FILE.json...", help="What the other commands wrote to --out."),
+        typer.Argument(
+            metavar="FILE.json...", help="Result files from the other evaluate commands."
+        ),
     ],
     out: Annotated[
         Path | None,
         typer.Option(
-            metavar="FOLDER", help="Folder for report.html, report.tex and report.md to write."
+            metavar="FOLDER", help="Output folder for report.html, report.tex and report.md."
         ),
     ] = None,
     quote: Annotated[
         str | None,
         typer.Option(
             metavar="BENCHMARK",
-            show_default="the results' protocol",
-            help="Quote the paper's figures of msr-vtt, webvid-10m or vbench.",
+            show_default="the benchmark of the results",
+            help="Include the paper's results for msr-vtt, webvid-10m or vbench.",
         ),
     ] = None,
 ) -> None:
-    """Compare models: tables, paired tests, and a page with plots and frames."""
+    """Compare models with tables, paired tests, plots and sample frames."""
     from demo_t2v.evaluation.report.rendering import find_samples, render_report
     from demo_t2v.evaluation.report.sections import make_sections
 
@@ -40,12 +42,12 @@ def report(
     if out is None:
         typer.echo(render_report("md", sections), nl=False)
         return
-    strips, missing = find_samples([each for section in sections for each in section.columns])
+    strips, missing = find_samples([column for section in sections for column in section.columns])
     for text in missing:
         typer.echo(f"demo-t2v: {text}", err=True)
     texts = {
-        f"report.{ending}": render_report(ending, sections, strips, missing)
-        for ending in ("html", "tex", "md")
+        f"report.{extension}": render_report(extension, sections, strips, missing)
+        for extension in ("html", "tex", "md")
     }
     for name, text in texts.items():
         with atomic_write(out / name) as partial:

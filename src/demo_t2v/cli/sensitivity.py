@@ -1,4 +1,4 @@
-"""The command `demo-t2v evaluate sensitivity`: the pilot study of DEMO."""
+"""The `demo-t2v evaluate sensitivity` command, which reproduces DEMO's pilot study."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from rich.table import Table
 from demo_t2v.cli.options import check_picture
 from demo_t2v.cli.terminal import print_tables, progress
 from demo_t2v.core.atomic_io import atomic_write, check_writable
-from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL
 
 if TYPE_CHECKING:
     from demo_t2v.evaluation.sensitivity import Sensitivity
@@ -24,36 +24,40 @@ def sensitivity(
         list[str] | None,
         typer.Option(
             metavar="NAME|FOLDER|HUB_ID",
-            show_default="sprites",
-            help="A model, whose text encoders are measured. Repeatable.",
+            show_default=DEFAULT_MODEL,
+            help="Model whose text encoders to evaluate. Can be repeated.",
         ),
     ] = None,
     clip: Annotated[
         list[str] | None,
-        typer.Option(metavar="FOLDER|HUB_ID", help="A CLIP of transformers. Repeatable."),
+        typer.Option(
+            metavar="FOLDER|HUB_ID", help="CLIP model in transformers format. Can be repeated."
+        ),
     ] = None,
     words: Annotated[
         str | None,
         typer.Option(
-            metavar="english|sprites|FILE.yaml",
-            show_default="sprites for the built-in models, else english",
-            help="Templates and words.",
+            metavar="NAME|FILE.yaml",
+            show_default="matches the built-in model, otherwise english",
+            help="Word lists: english, toys, sprites or a YAML file.",
         ),
     ] = None,
-    groups: Annotated[int, typer.Option(min=2, help="Groups of each part of speech.")] = 32,
-    seed: Annotated[int, typer.Option(min=0, help="Seed of the groups' words.")] = 0,
-    out: Annotated[Path | None, typer.Option(metavar="FILE.json", help="Report to write.")] = None,
-    plot: Annotated[Path | None, typer.Option(metavar="FILE.png", help="Chart to write.")] = None,
+    groups: Annotated[int, typer.Option(min=2, help="Prompt groups per part of speech.")] = 32,
+    seed: Annotated[int, typer.Option(min=0, help="Seed for sampling the words.")] = 0,
+    out: Annotated[
+        Path | None, typer.Option(metavar="FILE.json", help="Save the results as JSON.")
+    ] = None,
+    plot: Annotated[Path | None, typer.Option(metavar="FILE.png", help="Save a bar chart.")] = None,
 ) -> None:
-    """Measure how much text encoders change with nouns, verbs and other parts of speech."""
+    """Measure how sensitive text encoders are to nouns, verbs and other parts of speech."""
     from demo_t2v.evaluation.word_lists import read_word_lists
 
     if plot is not None:
         check_picture("--plot", plot)
     if out is not None:
         check_writable(out)
-    models = list(model or ([] if clip else ["sprites"]))
-    name = words or ("sprites" if set(models) & BUILT_IN.keys() else "english")
+    models = list(model or ([] if clip else [DEFAULT_MODEL]))
+    name = words or _default_words(models)
     lists = read_word_lists(name)
 
     from demo_t2v.evaluation.charts import bar_chart
@@ -63,36 +67,46 @@ def sensitivity(
         save_sensitivities,
     )
 
-    encoders = [Encoders.of_model(each) for each in models]
-    encoders += [Encoders.of_clip(each) for each in clip or ()]
+    encoders = [Encoders.of_model(item) for item in models]
+    encoders += [Encoders.of_clip(item) for item in clip or ()]
     with progress("groups", len(encoders) * len(lists.parts) * groups) as bar:
-        found = measure_sensitivity(encoders, lists, groups=groups, seed=seed, on_group=bar.advance)
+        results = measure_sensitivity(
+            encoders, lists, groups=groups, seed=seed, on_group=bar.advance
+        )
     if out is not None:
-        save_sensitivities(found, encoders, name, lists, seed, out)
+        save_sensitivities(results, encoders, name, lists, seed, out)
     by_encoder: dict[str, list[Sensitivity]] = {}
-    for each in found:
-        by_encoder.setdefault(each.encoder, []).append(each)
+    for item in results:
+        by_encoder.setdefault(item.encoder, []).append(item)
     if plot is not None:
-        parts = [f"{each.part}\n({each.describes})" for each in by_encoder[found[0].encoder]]
-        series = {encoder: [each.cosine for each in own] for encoder, own in by_encoder.items()}
-        title = "1 - cosine between [eot] states, by the part that differs"
+        parts = [f"{item.part}\n({item.describes})" for item in by_encoder[results[0].encoder]]
+        series = {encoder: [item.cosine for item in rows] for encoder, rows in by_encoder.items()}
+        title = "Cosine distance between [eot] embeddings by part of speech"
         with atomic_write(plot) as partial:
             bar_chart(parts, series, title).save(partial, "PNG", optimize=True)
     print_tables(_table(name, by_encoder))
 
 
+def _default_words(models: Sequence[str]) -> str:
+    """Return the word lists for the first built-in model's dataset, or else `english`."""
+    from demo_t2v.synthetic.dataset import find_model_dataset  # keeps numpy out of --help
+
+    datasets = (find_model_dataset(BUILT_IN[model]) for model in models if model in BUILT_IN)
+    return next((dataset.name for dataset in datasets if dataset), "english")
+
+
 def _table(words: str, by_encoder: Mapping[str, Sequence[Sensitivity]]) -> Table:
     table = Table("encoder", "part of speech", "1 - cosine", "relative L2")
-    table.title = f"Sensitivity, with 95 % intervals; words: {words}"
+    table.title = f"Sensitivity with 95% confidence intervals (words: {words})"
     for encoder, sensitivities in by_encoder.items():
-        for number, each in enumerate(sensitivities):
-            figures = map(_shown, (each.cosine, each.relative_l2))
-            table.add_row("" if number else encoder, f"{each.part} ({each.describes})", *figures)
+        for number, item in enumerate(sensitivities):
+            cells = map(_format_estimate, (item.cosine, item.relative_l2))
+            table.add_row("" if number else encoder, f"{item.part} ({item.describes})", *cells)
     return table
 
 
-def _shown(figure: Estimate) -> str:
-    if figure.interval is None:  # of one group, or of equal values
-        return f"{figure.value:.2g}"
-    low, high = figure.interval
-    return f"{figure.value:.2g} ({low:.2g} to {high:.2g})"
+def _format_estimate(estimate: Estimate) -> str:
+    if estimate.interval is None:  # a single group, or identical values
+        return f"{estimate.value:.2g}"
+    low, high = estimate.interval
+    return f"{estimate.value:.2g} ({low:.2g} to {high:.2g})"

@@ -1,4 +1,4 @@
-"""The commands `demo-t2v evaluate vbench export` and `import`."""
+"""The `demo-t2v evaluate vbench export` and `import` commands."""
 
 from __future__ import annotations
 
@@ -11,25 +11,27 @@ from demo_t2v.cli.terminal import print_tables, progress
 from demo_t2v.core.atomic_io import check_writable
 
 vbench = typer.Typer(
-    no_args_is_help=True, help="Measure videos with VBench, in an environment of its own."
+    no_args_is_help=True, help="Evaluate videos with VBench, which runs in a separate environment."
 )
 
 
 @vbench.command("export")
 def export_(
     folder: Annotated[
-        Path, typer.Argument(metavar="FOLDER", help="Videos and manifest of `demo-t2v generate`.")
+        Path, typer.Argument(metavar="FOLDER", help="Output folder of `demo-t2v generate`.")
     ],
-    out: Annotated[Path, typer.Option(metavar="VBENCH_FOLDER", help="New folder for VBench.")],
+    out: Annotated[
+        Path, typer.Option(metavar="VBENCH_FOLDER", help="Export folder. Must not exist yet.")
+    ],
     full_info: Annotated[
         Path | None,
         typer.Option(
             metavar="FILE.json",
-            help="VBench_full_info.json, for its standard prompts (default: prompts of your own).",
+            help="Path to VBench_full_info.json, if the videos use VBench's standard prompts.",
         ),
     ] = None,
 ) -> None:
-    """Name videos as VBench does, and print the commands that measure them."""
+    """Export videos under VBench's file names and print the commands to evaluate them."""
     from demo_t2v.evaluation.vbench import (
         PromptSuite,
         coverage_notes,
@@ -48,19 +50,23 @@ def export_(
 @vbench.command("import")
 def import_(
     files: Annotated[
-        list[Path], typer.Argument(metavar="FILES", help="VBench's *_eval_results.json.")
+        list[Path], typer.Argument(metavar="FILES", help="VBench's *_eval_results.json files.")
     ],
-    out: Annotated[Path | None, typer.Option(metavar="FILE.json", help="Results to write.")] = None,
+    out: Annotated[
+        Path | None, typer.Option(metavar="FILE.json", help="Save the results as JSON.")
+    ] = None,
     export: Annotated[
         Path | None,
-        typer.Option(metavar="VBENCH_FOLDER", help="The exported folder: prompts, seeds, sizes."),
+        typer.Option(
+            metavar="VBENCH_FOLDER", help="Export folder, used to look up prompts, seeds and sizes."
+        ),
     ] = None,
     vbench_version: Annotated[
         str | None,
-        typer.Option(metavar="VERSION", help="Version of VBench, which its files do not state."),
+        typer.Option(metavar="VERSION", help="VBench version to record in the results."),
     ] = None,
 ) -> None:
-    """Turn results of VBench into results of `demo-t2v evaluate`."""
+    """Convert VBench results to the `demo-t2v evaluate` format."""
     from demo_t2v.evaluation.results import results_table, save_results
     from demo_t2v.evaluation.vbench import read_export
     from demo_t2v.evaluation.vbench_results import import_scores

@@ -1,4 +1,4 @@
-"""Settings and prompts of a command line, and the videos that they ask for."""
+"""Parse the prompt and settings of a `generate` command and generate its videos."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def read_settings(
     prompt: str | None,
     options: Mapping[str, Any],
 ) -> InferenceConfig:
-    """The settings of a file or an earlier prompt, with what the command's arguments change."""
+    """Apply command-line arguments on top of a config file or the previous prompt's settings."""
     text, overrides = _split(words, prompt)
     flags = given_options(options) | ({} if text is None else {"prompt": text})
     settings: InferenceConfig = load(InferenceConfig, earlier, overrides, flags)
@@ -58,11 +58,12 @@ def make_videos(
     loaded: dict[str, Runner] | None = None,
     label: str = "",
 ) -> Workload:
-    """Make the missing videos, and print a report.
+    """Generate any missing videos and print a summary.
 
-    `loaded` is as for `Workload.prepare`. `label` is for the names of the files, behind the ids.
+    `loaded` caches runners as in `Workload.prepare`. `label` is appended to the ID in each file
+    name.
     """
-    with progress("reading the prompts", None, quiet):  # a file may have a hundred thousand
+    with progress("reading the prompts", None, quiet):  # prompt files can have 100,000 rows
         jobs = _jobs(settings)
         if label:
             jobs = [replace(job, id=f"{job.id}-{label}") for job in jobs]
@@ -73,7 +74,7 @@ def make_videos(
 
 
 def is_override(word: str) -> bool:
-    """Whether a word is `key=value`, and no prompt as `E=mc2 on a board`."""
+    """Distinguish a `key=value` override from a prompt such as `E=mc2 on a board`."""
     key, equals, _ = word.partition("=")
     if not equals or not _KEY.fullmatch(key) or key == "prompt":
         return False
@@ -81,47 +82,61 @@ def is_override(word: str) -> bool:
 
 
 def _split(words: list[str], prompt: str | None) -> tuple[str | None, list[str]]:
-    """The prompt, if there is one, and the overrides. `prompt` is that of `--prompt`."""
+    """Split arguments into the prompt, if any, and overrides. `prompt` comes from `--prompt`."""
     overrides = [word for word in words if is_override(word)]
     prompts = [word.removeprefix("prompt=") for word in words if word not in overrides]
     prompts += [] if prompt is None else [prompt]
-    for word in prompts:  # as word processors write them
+    for word in prompts:  # catch punctuation substituted by word processors
         if option := _LONG_DASH.fullmatch(word):
-            raise UserError(f"{word}: begins with a long dash; write --{option[1]}")
+            raise UserError(
+                f"{word} starts with a long dash. Use two hyphens instead: --{option[1]}"
+            )
         if len(prompts) > 1 and word[:1] in _CURLY_QUOTES:
-            raise UserError(f'{word}: begins with a curly quote; write straight ones, as in "frog"')
+            raise UserError(f'{word} starts with a curly quote. Use straight quotes, as in "frog".')
     if len(prompts) > 1:
-        right = "put the prompt in quotes, as one"
+        hint = "Put the whole prompt in quotes."
         if all(" " in word for word in prompts):
-            right = "write several prompts into a file, one a line, for --prompts FILE.txt"
-        raise UserError(f"{quoted(prompts[0])} and {quoted(prompts[1])}: {right}")
+            hint = (
+                "To use several prompts, write one per line in a file and pass --prompts FILE.txt."
+            )
+        raise UserError(
+            f"Expected one prompt, but got {quoted(prompts[0])} and {quoted(prompts[1])}. {hint}"
+        )
     return (prompts[0] if prompts else None), overrides
 
 
-def _check_no_file(text: str) -> None:
-    """Raise UserError for a prompt that is the name of a file."""
-    ending = Path(text).suffix.lower()
-    option = _FILE_OPTIONS.get(ending)
-    is_file = os.path.isfile(text)  # noqa: PTH113 - of a text, which may be too long for a path
-    if ending and is_file:
+def _reject_file_name(text: str) -> None:
+    """Raise UserError if the prompt looks like a file name."""
+    extension = Path(text).suffix.lower()
+    option = _FILE_OPTIONS.get(extension)
+    is_file = os.path.isfile(text)  # noqa: PTH113 - the text may be too long for a Path
+    if extension and is_file:
         command = f"demo-t2v generate {option} {shlex.quote(text)}"
-        right = f"write `{command}`" if option else "write what the video shows"
-        raise UserError(f"{text}: is a file, not a prompt; {right}")
+        hint = f"Run `{command}` instead." if option else "Describe the video in words instead."
+        raise UserError(f"{text} is a file, not a prompt. {hint}")
     if option and not re.search(r"\s", text):
-        raise UserError(f"{text}: is no prompt, and there is no such file; see {option} FILE")
+        raise UserError(
+            f"{text} looks like a file name, but no such file exists. To pass a file, use "
+            f"{option} FILE."
+        )
 
 
 def _jobs(config: InferenceConfig) -> list[Job]:
     text, source = config.prompt, config.infer_dataset
     if text is not None:
         if source.csv_path is not None:
-            raise UserError(f"prompt and prompts {source.csv_path} are both given: keep one")
-        _check_no_file(text)
+            raise UserError(
+                f"Both a prompt and the prompt file {source.csv_path} were given. Pass only one."
+            )
+        _reject_file_name(text)
         prompts: Sequence[tuple[str, ...]] = [("1", check_prompt(text))]
     elif source.csv_path is not None:
-        from demo_t2v.inference.prompt_files import read_prompts  # reads tables of many kinds
+        # slow import, only needed for files
+        from demo_t2v.inference.prompt_files import read_prompts
 
         prompts = read_prompts(source.csv_path)
     else:
-        raise UserError("no prompt: give one in quotes, or --prompts FILE.csv, or --config FILE")
+        raise UserError(
+            "No prompt given. Pass one in quotes, or use --prompts FILE.csv or --config FILE."
+        )
     return make_jobs(prompts, source.repeat_times, config.seed, config)

@@ -1,4 +1,4 @@
-"""The metrics that `demo-t2v evaluate` computes, and the networks that they need."""
+"""Registry of the metrics that `demo-t2v evaluate` computes and the models they need."""
 
 from __future__ import annotations
 
@@ -33,14 +33,15 @@ _FLOW = (flow_score.METRIC, dynamic_degree.METRIC, warp_error.METRIC)
 
 
 def make_metrics(networks: Networks, with_real: bool) -> tuple[list[Metric], list[MetricResult]]:
-    """The metrics that can be computed here, and the reasons why others cannot.
+    """Build the available metrics, and list the unavailable ones with a reason.
 
-    Metrics that compare with real videos need `with_real`. A network that the hub does not give is
-    missing, too. Raises EvaluationError for a network that cannot be used.
+    A metric is unavailable if its weights were not specified or cannot be downloaded, or if it
+    needs real videos and `with_real` is False. Raises EvaluationError if the specified weights are
+    invalid.
     """
     metrics: list[Metric] = []
     missing: list[MetricResult] = []
-    for variant, load, group in _by_network(networks):
+    for variant, load, group in _metric_groups(networks):
         try:
             network = load()
         except (MissingWeightsError, ConnectionError) as error:
@@ -48,19 +49,19 @@ def make_metrics(networks: Networks, with_real: bool) -> tuple[list[Metric], lis
             missing += [MetricResult(name, None, {}, str(error)) for name in names]
             continue
         for metric in group:
-            by_network = metric.by(network) if network else metric
+            bound = metric.by(network) if network else metric
             if metric.needs_real and not with_real:
-                reason = "compares with real videos: name their folder by --real"
-                missing.append(MetricResult(by_network.name, None, {}, reason))
+                reason = "Requires real videos. Pass their folder with --real."
+                missing.append(MetricResult(bound.name, None, {}, reason))
             else:
-                metrics.append(by_network)
+                metrics.append(bound)
     return metrics, missing
 
 
-def _by_network(
+def _metric_groups(
     networks: Networks,
 ) -> Iterator[tuple[str, Callable[[], FeatureNetwork | None], Sequence[Metric]]]:
-    """What loads a network, the metrics that take it, and what a missing one is called there."""
+    """Yield (variant name used if unavailable, model loader, metrics that use the model)."""
     cache = networks.feature_cache
     yield "", lambda: ClipEmbedder(networks.clip, cache), (clipsim.METRIC, clip_consistency.METRIC)
     yield "", lambda: Dino(networks.dino, cache), (subject_consistency.METRIC,)

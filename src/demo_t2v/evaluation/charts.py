@@ -1,4 +1,4 @@
-"""Charts of figures with intervals."""
+"""Bar charts with confidence intervals."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.visualization.grids import label_font
 
 COLOURS: Final = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9")
-"""Colours that colour-blind readers tell apart (Okabe and Ito, 2008), in turn."""
+"""Colorblind-safe palette (Okabe and Ito, 2008)."""
 GROUP: Final = 160
-"""Width of the bars of a group, and of the space between groups, in pixels."""
-_PLOT: Final = 320  # height of the bars in pixels
+"""Width of one bar group, including spacing, in pixels."""
+_PLOT: Final = 320  # plot height in pixels
 _LEFT, _RIGHT, _ROW, _TICK = 80, 20, 24, 6  # pixels
 
 
 def bar_chart(
     groups: Sequence[str], series: Mapping[str, Sequence[Estimate | None]], title: str
 ) -> Image.Image:
-    """A group of bars for each name in `groups`, with a bar of each series and its 95 % interval.
+    """Draw a grouped bar chart with one bar per series and 95% confidence intervals.
 
-    None is no bar. A name may have two lines. The axis begins at 0, so figures must not be
-    negative.
+    None entries are left blank. Group names may span two lines. The axis starts at 0, so values
+    must be non-negative.
     """
-    bars = [figure for figures in series.values() for figure in figures if figure]
+    bars = [estimate for estimates in series.values() for estimate in estimates if estimate]
     top = max(end for bar in bars for end in (bar.value, *(bar.interval or ()))) or 1.0
     head = (1 + len(series)) * _ROW + _ROW // 2
     size = (_LEFT + GROUP * len(groups) + _RIGHT, head + _PLOT + 7 * _ROW // 2)
-    picture = Image.new("RGB", size, "white")
-    draw, font = ImageDraw.Draw(picture), label_font()
+    image = Image.new("RGB", size, "white")
+    draw, font = ImageDraw.Draw(image), label_font()
     base, right = head + _PLOT, size[0] - _RIGHT
 
     def height(value: float) -> float:
@@ -44,17 +44,17 @@ def bar_chart(
         draw.line([(_LEFT, line), (right, line)], "#dddddd")
         draw.text((_LEFT - _TICK, line), f"{tick:g}"[:7], "black", font, anchor="rm")
     width = GROUP * 0.8 / len(series)
-    for number, (name, figures) in enumerate(series.items()):
-        colour, row = COLOURS[number % len(COLOURS)], (1.5 + number) * _ROW
-        draw.rectangle([_LEFT, row - 7, _LEFT + 14, row + 7], colour)
+    for number, (name, estimates) in enumerate(series.items()):
+        color, row = COLOURS[number % len(COLOURS)], (1.5 + number) * _ROW
+        draw.rectangle([_LEFT, row - 7, _LEFT + 14, row + 7], color)
         draw.text((_LEFT + 22, row), name, "black", font, anchor="lm")
-        for index, figure in enumerate(figures):
-            if not figure:
+        for index, estimate in enumerate(estimates):
+            if not estimate:
                 continue
             left = _LEFT + GROUP * (index + 0.1) + number * width
-            draw.rectangle([left, height(figure.value), left + width - 3, base], colour)
-            if figure.interval:
-                low, high = (height(max(0.0, end)) for end in figure.interval)
+            draw.rectangle([left, height(estimate.value), left + width - 3, base], color)
+            if estimate.interval:
+                low, high = (height(max(0.0, end)) for end in estimate.interval)
                 middle = left + width / 2 - 1.5
                 draw.line([(middle, low), (middle, high)], "black", 2)
                 for end in (low, high):
@@ -64,11 +64,11 @@ def bar_chart(
         for number, text in enumerate(name.split("\n")):
             draw.text((middle, base + (number + 0.8) * _ROW), text, "black", font, anchor="mm")
     draw.line([(_LEFT, base), (right, base)], "black", 2)
-    return picture
+    return image
 
 
 def ticks(low: float, high: float) -> list[float]:
-    """2 to 6 values between the two, whose distance is 1, 2 or 5 times a power of ten."""
+    """Return 2 to 6 ticks between `low` and `high`, spaced by 1, 2 or 5 times a power of ten."""
     power = 10.0 ** math.floor(math.log10((high - low) / 5))
-    step = power * next((each for each in (1, 2, 5) if 5 * each * power >= high - low), 10)
+    step = power * next((factor for factor in (1, 2, 5) if 5 * factor * power >= high - low), 10)
     return [step * count for count in range(math.ceil(low / step), math.floor(high / step) + 1)]

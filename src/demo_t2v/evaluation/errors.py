@@ -1,4 +1,4 @@
-"""The errors of this package."""
+"""Evaluation exceptions and helpers that add context to them."""
 
 from __future__ import annotations
 
@@ -12,25 +12,25 @@ from demo_t2v.core.errors import UserError
 
 
 class TooFewVideosError(EvaluationError):
-    """A statistic that needs more videos than there are."""
+    """Raised when there are too few videos to compute a statistic."""
 
 
 class MissingWeightsError(EvaluationError):
-    """A metric whose weights are not here; the message names the file and where it comes from."""
+    """Raised when a metric's weights were not specified. The message says where to get them."""
 
 
 @contextmanager
 def reading(path: Path) -> Iterator[None]:
-    """Turn an OSError of the block into an EvaluationError: `path` cannot be read."""
+    """Convert any OSError in the block to an EvaluationError that names `path`."""
     try:
         yield
     except OSError as error:
-        raise EvaluationError(f"{path}: cannot be read ({reason(error, path)})") from None
+        raise EvaluationError(f"Cannot read {path}: {reason(error, path)}.") from None
 
 
 @contextmanager
 def prefix_errors(name: str) -> Iterator[None]:
-    """Put `name` before the message of a UserError of the block."""
+    """Re-raise any UserError in the block as an EvaluationError prefixed with `name`."""
     try:
         yield
     except UserError as error:

@@ -1,4 +1,4 @@
-"""A measured video: what is known of it, and what metrics find in it."""
+"""Per-video metadata and metric outputs."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from demo_t2v.evaluation.stored_features import StoredFeatures
 
 @dataclass(frozen=True)
 class Finding:
-    """What a metric finds in one video."""
+    """The output of one metric for one video."""
 
     value: Any
-    """The metric's own value: a number, or features."""
+    """The primary output: a scalar or features."""
     further: Mapping[str, Any] = field(default_factory=dict)
-    """Numbers and texts beside it, by name."""
+    """Additional named numbers or strings."""
 
 
 @dataclass(frozen=True, eq=False)
 class MeasuredVideo(Mapping[str, Any]):
-    """One video, with the findings of all metrics.
+    """A video's metadata together with the outputs of all metrics.
 
-    As a mapping it has the keys of results' JSON: a fact by its name, a metric's value by that of
-    the metric, and a further one as `METRIC, NAME`.
+    It is also a mapping with the same keys as a video entry in a result file: metadata by field
+    name, primary outputs by metric name, and additional outputs as `METRIC, NAME`.
     """
 
     name: str = ""
@@ -38,7 +38,7 @@ class MeasuredVideo(Mapping[str, Any]):
     fps: float = 0.0
     seed: int | None = None
     findings: Mapping[str, Finding] = field(default_factory=dict)
-    """By metric; one that needs a prompt finds nothing in a video without one."""
+    """Outputs by metric name. Metrics that need a prompt are absent if the video has none."""
 
     @cached_property
     def _values(self) -> dict[str, Any]:
@@ -60,7 +60,7 @@ class MeasuredVideo(Mapping[str, Any]):
         return len(self._values)
 
     def as_json(self) -> dict[str, Any]:
-        """The values that JSON can have: no features, and no numbers that are not finite."""
+        """Return the JSON-serializable values, omitting features and non-finite numbers."""
         return {
             key: value
             for key, value in self.items()

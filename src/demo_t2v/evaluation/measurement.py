@@ -1,4 +1,4 @@
-"""Measures videos: each is read once, for all metrics."""
+"""Run a set of metrics over videos, decoding each video only once."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from demo_t2v.evaluation.stored_features import FeatureFile
 from demo_t2v.evaluation.videos import VideoClip, VideoSource, check_frames
 
 _Task = tuple[VideoSource, Sequence[Metric]]
-"""A video and the metrics that measure it."""
+"""A video and the metrics to compute for it."""
 
 
 def measure(
@@ -38,12 +38,29 @@ def measure(
     processes: int = 1,
     on_video: Callable[[], None] | None = None,
 ) -> Results:
-    """All metrics on `videos`, compared with `real` where a metric needs it.
+    """Compute all metrics on `videos`.
 
-    One video is in memory at a time, so `videos` may be made while they are measured. Several
-    `processes` take files, and metrics without a network. `not_computed` are metrics that could not
-    be made. Raises EvaluationError for a video that cannot be read or measured; `check_videos`
-    finds it before.
+    Only one video is in memory at a time, so `videos` may be generated lazily.
+
+    Args:
+        metrics: The metrics to compute.
+        videos: The videos to evaluate.
+        subject: Name of the evaluated model or folder.
+        real: Reference videos for metrics such as FID and FVD.
+        real_subject: Name of the reference set.
+        sampling: How to trim and resize the videos. If None, they are used unchanged.
+        settings: Settings to record in the results.
+        not_computed: Unavailable metrics to list in the results.
+        processes: Number of worker processes. More than one requires videos on disk and metrics
+            that use no model.
+        on_video: Progress callback, called after each video.
+
+    Returns:
+        The summary of each metric and the per-video values.
+
+    Raises:
+        EvaluationError: If a video cannot be read or evaluated. Call `check_videos` first to fail
+            early.
     """
     compared = [metric for metric in metrics if metric.needs_real]
     real = real if compared else ()
@@ -62,14 +79,14 @@ def measure(
         first, size = first or video.label, size or _size(row)
         if one_size and _size(row) != size:
             raise EvaluationError(
-                f"{video.label}: has {_size(row)}, {first} has {size}; {one_size} takes one size: "
-                "give --frames, --fps, --resolution"
+                f"{one_size} requires videos of the same size, but {video.label} has "
+                f"{_size(row)} and {first} has {size}. Pass --frames, --fps and --resolution."
             )
         findings = {
-            metric: Finding(features.store(found.value))
-            if isinstance(found.value, np.ndarray)
-            else found
-            for metric, found in row.findings.items()
+            metric: Finding(features.store(output.value))
+            if isinstance(output.value, np.ndarray)
+            else output
+            for metric, output in row.findings.items()
         }
         rows.append(replace(row, findings=findings))
         folder = video.folder
@@ -94,9 +111,9 @@ def check_videos(
     sampling: Sampling | None = None,
     on_video: Callable[[], None] | None = None,
 ) -> None:
-    """Read all videos, which takes little of the time of measuring them.
+    """Decode every video up front and raise EvaluationError if one is corrupt or too short.
 
-    So one that is damaged or too short is found before others are measured. Raises EvaluationError.
+    Decoding is much faster than evaluation, so this catches bad files before time is wasted.
     """
     for video in videos:
         _read(video, metrics, sampling)
@@ -105,26 +122,28 @@ def check_videos(
 
 
 def _measure_video(task: _Task, sampling: Sampling | None) -> tuple[VideoSource, MeasuredVideo]:
-    """The video, with what is known of it and what the metrics find in it."""
+    """Run the metrics on one video and return the video with its results."""
     video, metrics = task
     clip = _read(video, metrics, sampling)
     findings = {}
     for metric in metrics:
-        found = metric.function(clip)
-        if isinstance(found, Mapping):
-            (_, value), *further = found.items()
+        output = metric.function(clip)
+        if isinstance(output, Mapping):
+            (_, value), *further = output.items()
             findings[metric.name] = Finding(value, dict(further))
-        elif isinstance(found, np.ndarray):
-            if not np.isfinite(found).all():
-                raise EvaluationError(f"{clip.name}: has features that are no finite numbers")
-            findings[metric.name] = Finding(found)
-        elif found is not None:
-            findings[metric.name] = Finding(float(found))
+        elif isinstance(output, np.ndarray):
+            if not np.isfinite(output).all():
+                raise EvaluationError(
+                    f"The features of {clip.name} contain NaN or infinite values."
+                )
+            findings[metric.name] = Finding(output)
+        elif output is not None:
+            findings[metric.name] = Finding(float(output))
     return video, replace(video.describe(clip), findings=findings)
 
 
 def _read(video: VideoSource, metrics: Sequence[Metric], sampling: Sampling | None) -> VideoClip:
-    """The clip that the metrics measure. Raises EvaluationError for one that is too short."""
+    """Read the clip to evaluate. Raises EvaluationError if it is too short for a metric."""
     clip = video.read(sampling)
     check_frames(clip, max((metric.min_frames for metric in metrics), default=1))
     return clip
@@ -137,14 +156,14 @@ def _size(row: MeasuredVideo) -> str:
 def _summarize(
     metric: Metric, videos: Sequence[MeasuredVideo], real: Sequence[MeasuredVideo]
 ) -> MetricResult:
-    """The figure of a metric, or why there is none."""
-    figure, problem = None, ""
+    """Aggregate a metric over all videos, or record why that is not possible."""
+    estimate, problem = None, ""
     try:
-        figure = metric.summary(metric.name, videos, real)
-        figure = replace(figure, notes=[*figure.notes, *metric.notes])
+        estimate = metric.summary(metric.name, videos, real)
+        estimate = replace(estimate, notes=[*estimate.notes, *metric.notes])
     except TooFewVideosError as error:
         problem = str(error)
-    return MetricResult(metric.name, figure, metric.depends_on, problem, metric.better)
+    return MetricResult(metric.name, estimate, metric.depends_on, problem, metric.better)
 
 
 def _combined_hash(videos: Sequence[VideoSource]) -> str:

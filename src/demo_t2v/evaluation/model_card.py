@@ -1,7 +1,7 @@
-"""Writes a model's card: README.md with front matter, in the format of the Hugging Face hub.
+"""Generate a Hugging Face model card (README.md with YAML front matter).
 
-Its contents come from the model's files and the given CardInfo; sections without contents are left
-out. `assets/report/model_card.md` has its text.
+The content comes from the model's files and a `CardInfo`, and empty sections are omitted. The
+template is `assets/report/model_card.md`.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from demo_t2v.model_zoo.fingerprint import fingerprint
 from demo_t2v.model_zoo.memory import read_networks
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.model_zoo.resolve import HUB_ID
+from demo_t2v.synthetic.dataset import find_model_dataset
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.visualization.grids import contact_sheet
 
@@ -36,49 +37,59 @@ MAX_SAMPLES: Final = 8
 
 @dataclass(frozen=True)
 class CardInfo:
-    """What the model's files do not contain; None for unknown."""
+    """Optional model card details that cannot be read from the model's files."""
 
     repo: str | None = None
-    """Repository on the hub, as org/name."""
+    """Hub repository ID, as org/name."""
     license: str | None = None
-    """The hub's short name of the license, such as `mit` or `cc-by-nc-4.0`."""
+    """Hub license identifier, such as `mit` or `cc-by-nc-4.0`."""
     base_model: str | None = None
-    """Repository of the model that the training started from."""
+    """Hub repository ID of the base model."""
     data: str | None = None
-    """Description of the training data, as Markdown."""
+    """Description of the training data, in Markdown."""
     recipe: Path | None = None
-    """Configuration of the training, a YAML file."""
+    """The YAML training config."""
     scores: Path | None = None
-    """Report of `demo-t2v evaluate sprites --out`."""
+    """Score file written by `demo-t2v evaluate synthetic --out`."""
     samples: Path | None = None
     """Output folder of `demo-t2v generate`."""
 
 
 def write_card(folder: Path, info: CardInfo, overwrite: bool = False) -> list[Path]:
-    """Write the card of the model in `folder` and a picture of its samples; returns the files.
+    """Write a model card, and a contact sheet of any samples, into a model folder.
 
-    Raises EvaluationError, config.ConfigError, model_folder.ModelError, data.video.VideoError,
-    OSError.
+    Args:
+        folder: The model folder.
+        info: Details to include in the card.
+        overwrite: Replace existing files.
+
+    Returns:
+        The paths of the written files.
+
+    Raises:
+        UserError: If the model, config, scores or samples are invalid, or a file already exists.
+        OSError: If a file cannot be written.
     """
     model = ModelInfo.read(str(folder), folder, demo_only=True)
     if model.base:
         raise EvaluationError(
-            f"{folder}: holds only an adapter; a card needs the complete model, as "
-            "DemoPipeline.from_pretrained(FOLDER).save_pretrained(NEW) writes it"
+            f"{folder} contains only a LoRA, but a model card needs a full model. Create one "
+            "with DemoPipeline.from_pretrained(FOLDER).save_pretrained(NEW)."
         )
     files = [folder / CARD, *([folder / SAMPLES] if info.samples else [])]
     for file in files:
         if file.exists() and not overwrite:
-            raise EvaluationError(f"{file}: exists; give --overwrite to replace it")
-    _check(info)
+            raise EvaluationError(f"{file} already exists. Pass --overwrite to replace it.")
+    _validate(info)
     report = read_report(info.scores) if info.scores else None
     samples = _find_samples(folder, info.samples) if info.samples else []
     networks = read_networks(folder)
     recipe = load(AnyTrainConfig, info.recipe) if info.recipe else None
+    dataset = find_model_dataset(folder) if report else None
     text = render(
         "model_card.md",
         {"yaml": lambda tree: yaml.safe_dump(tree, sort_keys=False, allow_unicode=True)},
-        metadata=front_matter(info, report),
+        metadata=front_matter(info, report, dataset.name if dataset else "sprites"),
         name=(info.repo or folder.resolve().name).rpartition("/")[2],
         info=info,
         defaults=model.defaults,
@@ -102,19 +113,19 @@ def write_card(folder: Path, info: CardInfo, overwrite: bool = False) -> list[Pa
     return files
 
 
-def front_matter(info: CardInfo, report: Report | None) -> str:
-    """The card's metadata as YAML; the results are those of the model in `report`."""
+def front_matter(info: CardInfo, report: Report | None, dataset: str = "sprites") -> str:
+    """Build the card's YAML metadata, including the model's scores on the synthetic `dataset`."""
     results = [
         EvalResult(
             task_type="text-to-video",
-            dataset_type="demo-t2v-sprites",
-            dataset_name="DEMO-T2V sprites",
+            dataset_type=f"demo-t2v-{dataset}",
+            dataset_name=f"DEMO-T2V {dataset}",
             dataset_split=pairs,
             metric_type="accuracy",
             metric_name=f"{name} right",
-            metric_value=right[name].right / right[name].count,
+            metric_value=accuracy[name].right / accuracy[name].count,
         )
-        for model, pairs, right in _scores(report)
+        for model, pairs, accuracy in _scores(report)
         if model == "this model"
         for name in ("motion", "content")
     ]
@@ -131,8 +142,8 @@ def front_matter(info: CardInfo, report: Report | None) -> str:
 
 
 def _scores(report: Report | None) -> list[tuple[str, str, Mapping[str, Proportion]]]:
-    """Model, kind of pairs and accuracies, where there are videos."""
-    names = {"model": "this model", "base": "its base"}
+    """List (model, split, accuracies) for every split that has videos."""
+    names = {"model": "this model", "base": "base model"}
     return [
         (names[subject.role], f"{kind} pairs", accuracies(videos))
         for subject in (report.subjects if report else ())
@@ -142,22 +153,26 @@ def _scores(report: Report | None) -> list[tuple[str, str, Mapping[str, Proporti
     ]
 
 
-def _check(info: CardInfo) -> None:
+def _validate(info: CardInfo) -> None:
     for name, value in (("--repo", info.repo), ("--base-model", info.base_model)):
         if value is not None and not HUB_ID.fullmatch(value):
-            raise EvaluationError(f"{name} {value}: should be a repository on the hub, as org/name")
+            raise EvaluationError(
+                f"{name} must be a Hub repository ID (org/name), but got {value!r}."
+            )
     if info.license is not None and not re.fullmatch(r"[a-z0-9][a-z0-9.+-]*", info.license):
-        raise EvaluationError(f"--license {info.license}: should be a name of the hub, such as mit")
+        raise EvaluationError(
+            f"--license must be a Hub license identifier such as mit, but got {info.license!r}."
+        )
     if info.data is not None and not info.data.strip():
-        raise EvaluationError("--data: is empty; describe the training data, or leave it out")
+        raise EvaluationError("--data is empty. Describe the training data or remove the option.")
 
 
 def _find_samples(folder: Path, outputs: Path) -> list[dict[str, Any]]:
-    """Manifest entries of the first videos that this model made, all with the same settings."""
+    """Select this model's first manifest entries that share the same generation settings."""
     manifest = read_manifest(outputs)
     if not manifest:
         raise EvaluationError(
-            f"{outputs}: has no manifest.jsonl; name an output folder of `demo-t2v generate`"
+            f"{outputs} has no manifest.jsonl. Pass an output folder of `demo-t2v generate`."
         )
     model = fingerprint(folder)
     entries = [
@@ -168,13 +183,13 @@ def _find_samples(folder: Path, outputs: Path) -> list[dict[str, Any]]:
         and (outputs / file).exists()
     ]
     if not entries:
-        raise EvaluationError(f"{outputs}: has no video that {folder} made without an adapter")
+        raise EvaluationError(f"{outputs} contains no videos generated by {folder} without a LoRA.")
     settings = entries[0]["settings"]
     return [entry for entry in entries if entry["settings"] == settings][:MAX_SAMPLES]
 
 
 def _without_paths(settings: Any) -> Any:
-    """Settings as YAML has them, without those that are paths."""
+    """Convert settings to plain YAML types and drop all file paths."""
     if isinstance(settings, tuple):
         return [_without_paths(value) for value in settings]
     if isinstance(settings, dict):

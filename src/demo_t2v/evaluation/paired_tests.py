@@ -1,6 +1,6 @@
-"""Tests of two models whose videos have the same prompts, and intervals of their difference.
+"""Paired significance tests and confidence intervals for two models run on the same prompts.
 
-Videos of one prompt are alike, so the tests compare prompts, each with all of its videos.
+Videos from the same prompt are correlated, so the prompt is the unit of analysis.
 """
 
 from __future__ import annotations
@@ -19,18 +19,18 @@ from demo_t2v.evaluation.statistics import ALPHA, Values, sum_by_prompt
 MCNEMAR: Final = "McNemar, exact"
 SIGN_FLIPS: Final = "sign flips"
 FLIPS: Final = 10_000
-"""Random flips; all 2^n are made where there are fewer."""
-_CHUNK: Final = 500  # flips in memory
+"""Number of random sign flips. All 2^n flips are enumerated if there are fewer."""
+_CHUNK: Final = 500  # flips per batch
 PairedValues = tuple[Sequence[float], Sequence[float], Sequence[str]]
-"""Values of two models, (N,) and (N,), and the prompts of their videos."""
+"""Per-video values (N,) of two models, and the prompt of each video."""
 
 
 @dataclass(frozen=True)
 class PairedTest:
-    """The mean difference of `count` pairs, the first value minus the second one.
+    """Result of a paired test on the mean difference (first minus second) of `count` pairs.
 
-    `p` is two-sided. `interval` holds 95 %, and 0 unless p is below 0.05; None where there are too
-    few prompts for a p below 0.05, or all differences are equal.
+    `p` is two-sided. `interval` is a 95% confidence interval that excludes 0 exactly when p < 0.05.
+    It is None if all differences are equal or there are too few prompts to reach p < 0.05.
     """
 
     difference: float
@@ -43,75 +43,75 @@ class PairedTest:
 def paired_test(
     first: Sequence[float], second: Sequence[float], prompts: Sequence[str] = ()
 ) -> PairedTest:
-    """The test of values (N,) and (N,), N at least 1, whose places belong together.
+    """Test whether two non-empty sequences of paired values (N,) have the same mean.
 
-    It is the permutation test that flips the signs of the prompts' differences (Fisher, 1935), of
-    the mean. It needs no distribution: if the models do not differ, each difference is as likely
-    with either sign. The interval has the differences that the test does not refute.
+    The default is a permutation test that flips the signs of the per-prompt differences (Fisher,
+    1935). It is distribution-free, because under the null hypothesis both signs are equally likely.
+    The confidence interval is obtained by inverting the test.
 
-    Values that are 0 and 1, or 0 and 100, say that a video is wrong or right. Where all videos of a
-    prompt agree, and prompts have as many, the test is McNemar's exact one (1947). The interval is
-    that of Agresti & Min (2005), which adds half a prompt to each cell of the table; where it and
-    the test disagree about 0, it ends there.
+    Values in {0, 1} or {0, 100} are treated as incorrect/correct labels. If all prompts have the
+    same number of videos and each prompt's videos agree, McNemar's exact test (1947) is used
+    instead. Its interval follows Agresti & Min (2005), which adds 0.5 to each cell of the table,
+    and is clipped or extended to 0 if it disagrees with the test.
     """
     test, interval = _compare(first, second, prompts)
     return replace(test, interval=interval(ALPHA))
 
 
 def paired_tests(pairs: Sequence[PairedValues]) -> list[PairedTest]:
-    """The `paired_test` of each of the pairs, adjusted for their number (`holm`).
+    """Run `paired_test` on each pair and apply the Holm correction for multiple comparisons.
 
-    An interval is as much wider as its p is higher, so that it holds 0 unless p is below 0.05.
+    Intervals are widened to match the adjusted p-values, so they exclude 0 only if p < 0.05.
     """
-    found = [_compare(*pair) for pair in pairs]
-    adjusted = holm([test.p for test, _ in found])
+    comparisons = [_compare(*pair) for pair in pairs]
+    adjusted = holm([test.p for test, _ in comparisons])
     return [
         replace(test, p=p, interval=interval(ALPHA * test.p / p))
-        for (test, interval), p in zip(found, adjusted, strict=True)
+        for (test, interval), p in zip(comparisons, adjusted, strict=True)
     ]
 
 
 def _compare(
     first: Sequence[float], second: Sequence[float], prompts: Sequence[str]
 ) -> tuple[PairedTest, Callable[[float], tuple[float, float] | None]]:
-    """The test without its interval, and what gives the interval that holds 1 - alpha."""
-    one, other = np.array(first, dtype=np.float64), np.array(second, dtype=np.float64)
-    test = PairedTest(float((one - other).mean()), None, 1.0, len(one), MCNEMAR)
-    sums, counts = sum_by_prompt(one - other, prompts)
-    by_prompt = [sum_by_prompt(values, prompts)[0] / counts for values in (one, other)]
-    found = np.unique(np.concatenate(by_prompt)).tolist()
-    if found in ([0, 1], [0, 100]) and not np.ptp(counts):
+    """Return the test result and a function that computes its (1 - alpha) interval."""
+    values_a, values_b = np.array(first, dtype=np.float64), np.array(second, dtype=np.float64)
+    test = PairedTest(float((values_a - values_b).mean()), None, 1.0, len(values_a), MCNEMAR)
+    sums, counts = sum_by_prompt(values_a - values_b, prompts)
+    by_prompt = [sum_by_prompt(values, prompts)[0] / counts for values in (values_a, values_b)]
+    levels = np.unique(np.concatenate(by_prompt)).tolist()
+    if levels in ([0, 1], [0, 100]) and not np.ptp(counts):
         cells = int((sums > 0).sum()), int((sums < 0).sum())
         test = replace(test, p=mcnemar(*cells))
-        return test, partial(_interval_of_shares, test, found[1], *cells, len(sums))
+        return test, partial(_proportion_interval, test, levels[1], *cells, len(sums))
     flipped = _flip(np.stack([sums, counts], axis=1))
-    test = replace(test, p=_share_of_extremes(sums, flipped[:, 0]), method=SIGN_FLIPS)
-    return test, partial(_unrefuted, sums, counts, flipped)
+    test = replace(test, p=_p_value(sums, flipped[:, 0]), method=SIGN_FLIPS)
+    return test, partial(_invert_test, sums, counts, flipped)
 
 
 def mcnemar(only_first: int, only_second: int) -> float:
-    """The two-sided exact p of McNemar's test, from what one model alone has right."""
-    total, less = only_first + only_second, min(only_first, only_second)
-    term, tail = comb(total, less), 0
-    for number in range(less, -1, -1):  # each term from the one before; they become smaller
+    """Compute McNemar's exact two-sided p-value from the two discordant counts."""
+    total, smaller = only_first + only_second, min(only_first, only_second)
+    term, tail = comb(total, smaller), 0
+    for number in range(smaller, -1, -1):  # the terms decrease, and each follows from the last
         tail += term
         term = term * number // (total - number + 1)
-        if term << 64 < tail:  # the rest is less than a float's last digit
+        if term << 64 < tail:  # the remainder is below float precision
             break
     return min(1.0, float(2 * tail / 2**total))
 
 
 def sign_flips(differences: Values) -> float:
-    """The two-sided p of the mean of `differences` (N,) under flips of their signs.
+    """Compute the two-sided p-value of a sign-flip test on the mean of `differences` (N,).
 
-    All flips are made where there are at most FLIPS. Otherwise FLIPS random ones are, the same in
-    each call, and the differences themselves count as one more (Phipson & Smyth, 2010).
+    The test is exact if there are at most FLIPS sign patterns. Otherwise it uses FLIPS random
+    patterns from a fixed seed and counts the observed data as one more (Phipson & Smyth, 2010).
     """
-    return _share_of_extremes(differences, _flip(differences[:, None])[:, 0])
+    return _p_value(differences, _flip(differences[:, None])[:, 0])
 
 
 def _flip(columns: Values) -> Values:
-    """The sums of columns (N, K) under each flip of the signs of the rows, (flips, K)."""
+    """Sum `columns` (N, K) under each pattern of row signs, giving (flips, K)."""
     count = len(columns)
     if 2**count <= FLIPS:
         bits = np.arange(2**count)[:, None] >> np.arange(count) & 1
@@ -121,42 +121,43 @@ def _flip(columns: Values) -> Values:
     return np.concatenate([(chunk * 2 - 1) @ columns for chunk in chunks])
 
 
-def _share_of_extremes(differences: Values, flipped: Values) -> float:
-    """The p of `sign_flips`, from the sums (flips,) under all flips."""
-    rounding = 1e-9 * np.abs(differences).sum()  # by which equal sums may differ
+def _p_value(differences: Values, flipped: Values) -> float:
+    """Compute the p-value from the sums (flips,) under all sign patterns."""
+    rounding = 1e-9 * np.abs(differences).sum()  # tolerance for comparing sums
     extreme = (np.abs(flipped) >= abs(differences.sum()) - rounding).sum()
     random = 2 ** len(differences) > FLIPS
     return float((extreme + random) / (len(flipped) + random))
 
 
-def _unrefuted(
+def _invert_test(
     sums: Values, counts: Values, flipped: Values, alpha: float
 ) -> tuple[float, float] | None:
-    """The mean differences whose p by `sign_flips` is at least `alpha`, from those of prompts.
+    """Invert the sign-flip test: find the mean differences whose p-value is at least `alpha`.
 
-    `flipped` (flips, 2) has the sums and the numbers of videos under all flips. Their signs part
-    the prompts into two groups. For a mean below the observed one, a flip is extreme if one of the
-    groups has at most this mean. (Hartigan, "Using subsample values as typical values", 1969.)
+    `flipped` (flips, 2) holds the signed sums and video counts. Each sign pattern splits the
+    prompts into two groups. For a hypothesized mean below the observed one, a pattern is extreme if
+    either group's mean is at most that value (Hartigan, "Using subsample values as typical values",
+    1969).
     """
     whole = np.array([sums.sum(), counts.sum()])
     totals, sizes = np.moveaxis(np.stack([whole + flipped, whole - flipped]), -1, 0) / 2
-    totals[np.abs(totals) <= 1e-9 * np.abs(sums).sum()] = 0  # but for rounding
+    totals[np.abs(totals) <= 1e-9 * np.abs(sums).sum()] = 0  # remove rounding error
     means = totals / np.maximum(sizes, 1)
     lowest = np.sort(np.where(sizes > 0, means, -inf).min(axis=0))
     highest = np.sort(np.where(sizes > 0, means, inf).max(axis=0))
     random = 2 ** len(sums) > FLIPS
-    least = ceil(alpha * (len(flipped) + random)) - random  # extreme flips of a p of `alpha`
-    if least < 1:
+    needed = ceil(alpha * (len(flipped) + random)) - random  # extreme flips needed for p >= alpha
+    if needed < 1:
         return None
-    ends = float(lowest[least - 1]), float(highest[-least])
+    ends = float(lowest[needed - 1]), float(highest[-needed])
     is_known = isfinite(ends[0]) and not isclose(*ends)
     return ends if is_known else None
 
 
 def holm(p_values: Sequence[float]) -> list[float]:
-    """The p values of several tests, adjusted: at most 5 % risk of any false one below 0.05.
+    """Adjust p-values to control the family-wise error rate.
 
-    (Holm, "A simple sequentially rejective multiple test procedure", 1979.)
+    See Holm, "A simple sequentially rejective multiple test procedure", 1979.
     """
     values = np.array(p_values)
     order = np.argsort(values, kind="stable")
@@ -166,18 +167,18 @@ def holm(p_values: Sequence[float]) -> list[float]:
     return [float(value) for value in adjusted]
 
 
-def _interval_of_shares(
-    test: PairedTest, right: float, only_first: int, only_second: int, count: int, alpha: float
+def _proportion_interval(
+    test: PairedTest, scale: float, only_first: int, only_second: int, count: int, alpha: float
 ) -> tuple[float, float]:
-    """The interval of McNemar's `test`, for values of 0 and `right`.
+    """Compute the Agresti-Min interval for a McNemar test on values of 0 and `scale`.
 
-    It is that of Agresti & Min, and ends at 0 where it and the test disagree about it.
+    If the interval and the test disagree about significance, the interval ends at 0.
     """
     total = count + 2
-    centre = (only_first - only_second) / total
-    error = sqrt(((only_first + only_second + 1) / total - centre**2) / total)
+    center = (only_first - only_second) / total
+    error = sqrt(((only_first + only_second + 1) / total - center**2) / total)
     width = NormalDist().inv_cdf(1 - alpha / 2) * error
-    low, high = right * max(-1.0, centre - width), right * min(1.0, centre + width)
+    low, high = scale * max(-1.0, center - width), scale * min(1.0, center + width)
     if (low <= 0 <= high) == (test.p >= alpha):
         return low, high
     return (0.0, high) if test.difference > 0 else (low, 0.0)

@@ -1,4 +1,4 @@
-"""Work on videos in several processes."""
+"""Parallel map over worker processes."""
 
 from __future__ import annotations
 
@@ -10,23 +10,23 @@ from multiprocessing import get_context
 from typing import Final, TypeVar
 
 MIN_ITEMS_PER_PROCESS: Final = 16
-"""At least so many items for each process that is started."""
+"""Minimum number of items that justifies starting another process."""
 
 T = TypeVar("T")
 R = TypeVar("R")
 
 
 def map_in_processes(function: Callable[[T], R], items: Sequence[T], processes: int) -> Iterator[R]:
-    """The results in the order of the items."""
+    """Apply `function` to the items in parallel and yield the results in order."""
     processes = min(processes, len(items) // MIN_ITEMS_PER_PROCESS)
     if processes < 2:
         yield from map(function, items)
         return
-    # For the new processes: several threads in each are slower than one.
+    # Workers run faster with a single BLAS thread each.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     pool = ProcessPoolExecutor(processes, get_context("spawn"))
     try:
-        # The new processes inherit the mask: Ctrl-C ends this one, which ends them.
+        # Workers inherit the signal mask, so Ctrl-C reaches only the parent, which stops them.
         before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         try:
             results = pool.map(function, items)

@@ -1,4 +1,4 @@
-"""Evaluation protocols: YAML files with everything that the figures of a benchmark depend on."""
+"""Benchmark configs ("protocols"): YAML files with every setting that affects the results."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from demo_t2v.config.yaml_text import OptionalPath, PathOrName, none_if_off
 from demo_t2v.evaluation.errors import EvaluationError
 
 FIXED: Final = frozenset(("infer_dataset", "out", "seed", "num_frames", "fps", "format"))
-"""Options of `InferenceConfig` that a protocol sets."""
+"""`InferenceConfig` options that are controlled by the benchmark config."""
 _PACKAGE: Final = Path(__file__).parents[1]
 _Count = Annotated[int, Field(ge=1)]
 _OptionalName = Annotated[PathOrName | None, BeforeValidator(none_if_off)]
@@ -22,121 +22,143 @@ _OptionalName = Annotated[PathOrName | None, BeforeValidator(none_if_off)]
 
 def _check_name(name: str) -> str:
     if not re.fullmatch(r"[a-z0-9][a-z0-9.-]*", name):
-        raise ValueError(f"should have only a-z, 0-9, dots and dashes, not {name[:40]!r}")
+        raise ValueError(f"must contain only a-z, 0-9, dots and dashes, but got {name[:40]!r}")
     return name
 
 
 class Benchmark(StrictConfig):
-    """What a benchmark fixes: prompts, videos and real videos."""
+    """The prompts, generation settings and reference videos that define a benchmark."""
 
     name: Annotated[str, AfterValidator(_check_name)]
-    """Name in results and folders: a-z, 0-9, dots and dashes."""
+    """Benchmark name, used in results and folder names. May contain a-z, 0-9, dots and dashes."""
     version: _Count
-    """Number that grows when the protocol changes. Figures of two versions are not comparable."""
+    """Version number. Increment it on every change, since results are not comparable across
+    versions.
+    """
     prompts: Annotated[
-        OptionalPath, Option("File of prompts, as for generate.", metavar="FILE")
+        OptionalPath, Option("Prompt file, in any format that generate accepts.", metavar="FILE")
     ] = None
     num_prompts: _Count | None = None
-    """Number of prompts of the benchmark; a file with another number is refused."""
+    """Expected number of prompts. A prompt file of a different length is rejected."""
     max_prompts: Annotated[
-        _Count | None, Option("Prompts of a trial: the first ones (default: all).")
+        _Count | None, Option("Use only the first N prompts, for a quick trial (default: all).")
     ] = None
     sprite_score: bool = False
-    """Whether the prompts are those of the sprite world, and the sprite score is computed."""
-    repeats: Annotated[_Count, Option("Videos for each prompt, each with a seed of its own.")] = 1
+    """Use the built-in prompts of the sprites dataset and compute the sprite score."""
+    repeats: Annotated[_Count, Option("Videos per prompt, each with a different seed.")] = 1
     seed: Annotated[
-        int, Field(ge=0, lt=2**63), Option("Seed. Each video's own seed comes from it.")
+        int, Field(ge=0, lt=2**63), Option("Base seed from which each video's seed is derived.")
     ] = 0
     num_frames: Annotated[
         Annotated[int, Field(ge=1, le=256)] | None,
-        Option("Frames of each video (default: MODEL's).", "frames"),
+        Option("Frames per video (default: set by the model).", "frames"),
     ] = None
     fps: Annotated[
         int,
         Field(ge=1, le=120),
-        Option("Frames a second of the videos, and of the clips of real videos."),
+        Option("Frame rate of generated videos and of clips sampled from real videos."),
     ] = 8
     resolution: Annotated[
         Annotated[int, Field(ge=8, le=8192)] | None,
-        Option("Side in pixels to which all videos are scaled (default: they stay as they are)."),
+        Option("Resize and crop all videos to this size in pixels (default: no resizing)."),
     ] = None
     real: Annotated[
         OptionalPath,
-        Option("Folder of real videos; their first frames count.", metavar="FOLDER"),
+        Option(
+            "Folder of real reference videos. Clips start at the first frame.", metavar="FOLDER"
+        ),
     ] = None
 
 
 class Networks(StrictConfig):
-    """The networks of the metrics, and how they are used. None: the network is not here."""
+    """Feature extractors for the metrics. Metrics whose extractor is None are skipped."""
 
     clip: Annotated[
-        _OptionalName, Option("CLIP for CLIPSIM and consistency.", metavar="FOLDER|HUB_ID")
+        _OptionalName,
+        Option("CLIP model for CLIPSIM and temporal consistency.", metavar="FOLDER|HUB_ID"),
     ] = None
     dino: Annotated[
-        _OptionalName, Option("DINOv2 for subject consistency.", metavar="FOLDER|HUB_ID")
+        _OptionalName, Option("DINOv2 model for subject consistency.", metavar="FOLDER|HUB_ID")
     ] = None
-    raft: Annotated[OptionalPath, Option("RAFT's weights from torchvision.", metavar="FILE")] = None
+    raft: Annotated[
+        OptionalPath, Option("torchvision RAFT weights for the flow metrics.", metavar="FILE")
+    ] = None
     inception: Annotated[
         OptionalPath,
-        Option("Weights for FID, KID, Inception Score (torch-fidelity).", metavar="FILE"),
+        Option(
+            "torch-fidelity InceptionV3 weights for FID, KID and Inception Score.", metavar="FILE"
+        ),
     ] = None
     i3d: Annotated[
         OptionalPath,
-        Option("TorchScript file for FVD. Loading it runs its code.", metavar="FILE|HUB_ID"),
+        Option(
+            "I3D TorchScript file for FVD. Loading it executes its code.", metavar="FILE|HUB_ID"
+        ),
     ] = None
     videomae: Annotated[
         _OptionalName, Option("VideoMAE model for FVD.", metavar="FOLDER|HUB_ID")
     ] = None
     image_frames: Annotated[
-        _Count | None, Option("Frames of each video for FID, KID, Inception Score (default: all).")
+        _Count | None,
+        Option("Frames per video used for FID, KID and Inception Score (default: all)."),
     ] = None
     feature_cache: Annotated[
         OptionalPath,
-        Option("Features that are computed once (of a protocol: OUT/features).", metavar="FOLDER"),
+        Option(
+            "Folder for cached features (benchmarks default to OUT/features).", metavar="FOLDER"
+        ),
     ] = None
 
 
 class EvaluationProtocol(Networks, Benchmark):
-    """A benchmark, and the networks that measure it."""
+    """A benchmark config: the benchmark definition plus its feature extractors."""
 
     def changes(self, file: Path) -> dict[str, Any]:
-        """The keys whose values differ from the file's, without paths and names of networks.
+        """Return the settings that differ from the config in `file`, ignoring paths and models.
 
-        Raises ConfigError for a file that is no protocol.
+        Raises ConfigError if the file is not a valid benchmark config.
         """
         written: EvaluationProtocol = load(EvaluationProtocol, file)
         compared = Benchmark.model_fields.keys() - {"prompts", "real"} | {"image_frames"}
-        own, other = (each.model_dump(mode="json", include=compared) for each in (self, written))
-        return {key: value for key, value in own.items() if value != other[key]}
+        current, original = (
+            config.model_dump(mode="json", include=compared) for config in (self, written)
+        )
+        return {key: value for key, value in current.items() if value != original[key]}
 
 
 def shipped_protocols() -> dict[str, Path]:
-    """The protocols of `configs/evaluation/` by name; an installed package has a copy of it."""
+    """Map the names of the built-in benchmarks to their files.
+
+    They live in `configs/evaluation/`, and installed packages bundle a copy.
+    """
     copy = _PACKAGE / "assets" / "evaluation"
     folder = copy if copy.is_dir() else _PACKAGE.parents[1] / "configs" / "evaluation"
     return {file.stem: file for file in sorted(folder.glob("*.yaml"))}
 
 
 def find_protocol(source: str) -> Path:
-    """The file of a path, or of a shipped protocol with or without its ending.
+    """Resolve a path, or a built-in benchmark name with or without `.yaml`, to a config file.
 
-    Raises EvaluationError.
+    Raises EvaluationError if there is no match.
     """
     if Path(source).is_file():
         return Path(source)
     shipped = shipped_protocols()
     found = shipped.get(source.removesuffix(".yaml"))
     if found is None:
-        raise EvaluationError(f"{source}: is no file, and no protocol: {', '.join(shipped)}")
+        raise EvaluationError(
+            f"{source} is neither a file nor a built-in benchmark ({', '.join(shipped)})."
+        )
     return found
 
 
 def load_protocol(
     file: Path, overrides: Iterable[str] = (), options: Mapping[str, Any] | None = None
 ) -> EvaluationProtocol:
-    """Read a protocol; `overrides` and `options` are those of `config.load`.
+    """Load a benchmark config, applying `overrides` and `options` as `config.load` does.
 
-    Prompts that are not in the working directory may be beside the file. Raises ConfigError.
+    The prompt file is looked up in the working directory first, then next to the config. Raises
+    ConfigError if the config is invalid.
     """
     protocol: EvaluationProtocol = load(EvaluationProtocol, file, overrides, options)
     prompts = protocol.prompts
@@ -146,20 +168,23 @@ def load_protocol(
 
 
 def split_overrides(overrides: Iterable[str]) -> tuple[list[str], list[str]]:
-    """The overrides of a protocol, and those of `InferenceConfig`.
+    """Split overrides into benchmark overrides and `InferenceConfig` overrides.
 
-    Raises ConfigError for an option that the protocol sets.
+    Raises ConfigError for generation options that the benchmark controls.
     """
-    own: list[str] = []
+    benchmark: list[str] = []
     generation: list[str] = []
     for override in overrides:
         key = override.partition("=")[0].strip().partition(".")[0]
         (name, *_), _ = canonical_keys({key: [None, None]}, InferenceConfig)
         if name not in InferenceConfig.model_fields or key in EvaluationProtocol.model_fields:
-            own.append(override)
+            benchmark.append(override)
         elif name in FIXED:
             keys = ", ".join(EvaluationProtocol.model_fields)
-            raise ConfigError(f"{key}: a protocol sets this by keys of its own: {keys}")
+            raise ConfigError(
+                f"`{key}` is controlled by the benchmark config. Use one of its keys instead: "
+                f"{keys}"
+            )
         else:
             generation.append(override)
-    return own, generation
+    return benchmark, generation

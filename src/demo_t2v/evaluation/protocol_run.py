@@ -1,4 +1,4 @@
-"""A protocol for one model: makes the videos that are missing, and measures all of them."""
+"""Run a benchmark on one model: generate any missing videos, then evaluate all of them."""
 
 from __future__ import annotations
 
@@ -33,23 +33,23 @@ from demo_t2v.inference.workload import Workload
 from demo_t2v.model_zoo.resolve import resolve
 
 RESIZING: Final = "short side scaled by area averaging, centre cropped"
-"""How `Sampling` changes the size, for results."""
+"""Description of the resizing method, as recorded in result files."""
 _NAME_LENGTH: Final = 40
 
 
 @dataclass(frozen=True)
 class ProtocolRun:
-    """The videos of a protocol by one model."""
+    """One run of a benchmark with a given model and generation settings."""
 
     protocol: EvaluationProtocol
     changes: Mapping[str, Any]
-    """The keys of the protocol that differ from its file."""
+    """Benchmark settings that were overridden."""
     subject: str
-    """The model, and the options of its videos that are not its own."""
+    """The model name, followed by any non-default generation options."""
     prompts: Sequence[PromptRow]
     real: Sequence[VideoSource]
     work: Workload
-    """The videos are in a folder of the model; features and results are beside it."""
+    """The generation workload. Features and results are stored next to its output folder."""
 
     @classmethod
     def prepare(
@@ -61,34 +61,35 @@ class ProtocolRun:
         options: Mapping[str, Any] | None = None,
         overwrite: bool = False,
     ) -> Self:
-        """Read prompts and names of real videos, find the model, and what is missing.
+        """Load the prompts, list the real videos, resolve the model and plan the generation.
 
-        `overrides` and `options` are those of `InferenceConfig`. Each model with its options has a
-        folder of its own in `folder`. Raises EvaluationError, and what `Workload.prepare` raises.
+        `overrides` and `options` apply to `InferenceConfig`. Each combination of model and options
+        gets a separate subfolder of `folder`. Raises EvaluationError, or any error from
+        `Workload.prepare`.
         """
         prompts = read_protocol_prompts(protocol)
         real = _list_real(protocol)
         fixed = {key: getattr(protocol, key) for key in ("seed", "num_frames", "fps")}
-        given = {**(options or {}), **fixed}
-        config: InferenceConfig = load(InferenceConfig, None, overrides, given)
+        merged = {**(options or {}), **fixed}
+        config: InferenceConfig = load(InferenceConfig, None, overrides, merged)
         model = resolve(config.model, device=config.device, dtype=config.dtype)
-        usual: InferenceConfig = load(InferenceConfig, None, (), fixed)
-        subject = _subject(*map(model.complete, (config, usual)))
+        defaults: InferenceConfig = load(InferenceConfig, None, (), fixed)
+        subject = _subject(*map(model.complete, (config, defaults)))
         videos = folder / f"{slug(subject, _NAME_LENGTH)}-{model.fingerprint[:8]}"
         config = config.model_copy(update={"out": str(videos)})
         rows = prompts if model.has_motion else [row.without_motion for row in prompts]
         if rows != prompts:
-            log_once("motion_prompt: has no effect with this model")
+            log_once("Ignoring the motion prompts because this model has no motion branch.")
         jobs = make_jobs(rows, protocol.repeats, protocol.seed, config)
         work = Workload.prepare(config, jobs, overwrite)
         return cls(protocol, changes, subject, prompts, real, work)
 
     def save(self, results: Results) -> Path:
-        """Write the results beside the folder of the videos, and return the file.
+        """Save the results next to the video folder and return the file's path.
 
-        Its name has that of the folder and the changes of the protocol. An earlier file there stays
-        if it cannot be read, is of other prompts or other real videos, or has figures that these
-        lack; the name of this one then says what differs. Raises OSError.
+        The file is named after the folder and any benchmark overrides. An existing file is kept if
+        it is unreadable, used different prompts or real videos, or has metrics that the new results
+        lack. In that case the new file name gets a suffix that describes the difference.
         """
         videos = self.work.folder.path
         file = videos.with_name(f"{videos.name}.json")
@@ -102,17 +103,17 @@ class ProtocolRun:
 
     @property
     def sampling(self) -> Sampling | None:
-        """How videos are cut and scaled before they are measured."""
+        """How videos are trimmed and resized before evaluation."""
         protocol = self.protocol
         if protocol.resolution is None:
             return None
         return Sampling(self.work.config.num_frames, float(protocol.fps), protocol.resolution)
 
     def check(self, on_video: Callable[[], None] | None = None) -> None:
-        """Find before videos are made what would stop the measurement.
+        """Check that evaluation will succeed before spending time on generation.
 
-        Loads all networks, measures a black video with them, frees them, and reads all real videos.
-        Raises EvaluationError for a video or a shape that is of no use.
+        This runs every metric on a black video, frees the models, and decodes all real videos.
+        Raises EvaluationError if a video or the output shape is unusable.
         """
         config, side, first = self.work.config, self.protocol.resolution, self.work.jobs[0]
         black = np.zeros((config.num_frames, side or config.height, side or config.width, 3), "u1")
@@ -122,9 +123,9 @@ class ProtocolRun:
         check_videos((), self.real, self.sampling, on_video)
 
     def measure(self, on_video: Callable[[], None] | None = None) -> Results:
-        """All metrics on the videos, which must be there. Raises EvaluationError.
+        """Compute all metrics on the generated videos. Raises EvaluationError on failure.
 
-        One video is in memory at a time. Features that an earlier measurement computed are read.
+        Only one video is in memory at a time, and cached features are reused.
         """
         free_memory()
         folder = self.work.folder
@@ -156,11 +157,11 @@ class ProtocolRun:
         return metrics, missing
 
     def _settings(self, videos: Iterable[VideoSource]) -> dict[str, Any]:
-        """What the figures depend on beside the metrics' own, as JSON values."""
+        """Collect the JSON-serializable benchmark and generation settings for the results."""
         protocol, folder = self.protocol, self.work.folder
         manifest = read_manifest(folder.path)
-        made = [manifest[video.name] for video in videos]
-        dtypes = sorted({entry["settings"]["dtype"] for entry in made})
+        entries = [manifest[video.name] for video in videos]
+        dtypes = sorted({entry["settings"]["dtype"] for entry in entries})
         return {
             "protocol": protocol.name,
             "protocol_version": protocol.version,
@@ -176,61 +177,62 @@ class ProtocolRun:
             "real_videos": len(self.real),
             "model": self.work.model.name,
             "fingerprint": self.work.model.fingerprint,
-            "devices": sorted({entry["device"] for entry in made}),
+            "devices": sorted({entry["device"] for entry in entries}),
             "generation": {**folder.settings, "dtype": ", ".join(dtypes)},
         }
 
 
 def prompts_hash(rows: Iterable[PromptRow]) -> str:
-    """The SHA-256 of the rows' texts, and of the seeds and negative prompts that some have."""
+    """Compute the SHA-256 of the prompts, including any per-row seeds and negative prompts."""
     trees: list[object] = []
     for row in rows:
-        own = {key: value for key, value in vars(row).items() if value is not None}
-        trees.append([*row, own] if own else row)
+        extras = {key: value for key, value in vars(row).items() if value is not None}
+        trees.append([*row, extras] if extras else row)
     return hashlib.sha256(json.dumps(trees, ensure_ascii=False).encode()).hexdigest()
 
 
 def read_protocol_prompts(protocol: EvaluationProtocol) -> Sequence[PromptRow]:
-    """The prompts of a protocol. Raises UserError.
+    """Load a benchmark's prompts. Raises UserError if they are missing or invalid.
 
-    Those of the sprite world depend on the protocol's seed.
+    With `sprite_score`, the prompts are generated from the benchmark's seed.
     """
     if protocol.sprite_score:
         if protocol.prompts is not None:
-            raise EvaluationError("sprite_score: has prompts of its own; leave out prompts")
+            raise EvaluationError("`sprite_score` uses built-in prompts. Remove the `prompts` key.")
         prompts = [
             PromptRow((prompt.id, prompt.prompt)) for prompt in list_prompts(seed=protocol.seed)
         ]
     elif protocol.prompts is None:
-        raise EvaluationError(f"{protocol.name}: has no prompts; write prompts=FILE")
+        raise EvaluationError(f"The benchmark {protocol.name} has no prompts. Pass prompts=FILE.")
     elif not protocol.prompts.is_file():
         raise EvaluationError(
-            f"{protocol.prompts}: there is no such file of prompts; write prompts=FILE"
+            f"The prompt file {protocol.prompts} does not exist. Pass prompts=FILE."
         )
     else:
         prompts = read_prompts(protocol.prompts)
     if protocol.num_prompts not in (None, len(prompts)):
         raise EvaluationError(
-            f"{protocol.prompts}: has {len(prompts)} prompts, {protocol.name} has "
-            f"{protocol.num_prompts}; write num_prompts={len(prompts)} for another list"
+            f"{protocol.prompts} has {len(prompts)} prompts, but the benchmark {protocol.name} "
+            f"expects {protocol.num_prompts}. Pass num_prompts={len(prompts)} to use this file "
+            "anyway."
         )
     return prompts[: protocol.max_prompts]
 
 
 def _subject(config: InferenceConfig, default: InferenceConfig) -> str:
-    """The model's name, and the options of its videos that differ from `default`."""
-    own, other = video_settings(config), video_settings(default)
-    given = [f"{key}={value}" for key, value in own.items() if value != other.get(key)]
-    return ", ".join([config.model, *given])
+    """Format the model name and the generation options that differ from `default`."""
+    actual, expected = video_settings(config), video_settings(default)
+    changed = [f"{key}={value}" for key, value in actual.items() if value != expected.get(key)]
+    return ", ".join([config.model, *changed])
 
 
 def _difference(results: Results, file: Path) -> str:
-    """What sets results apart from those of a file that they must not replace, or nothing."""
+    """Describe why `results` must not overwrite `file`, or return "" if overwriting is safe."""
     if not file.exists():
         return ""
     try:
         earlier = read_results(file)
-    except EvaluationError:  # damaged, or of a newer version
+    except EvaluationError:  # corrupt, or written by a newer version
         return f"format {results.format}"
     prompts = results.settings["prompts_sha256"]
     if prompts != earlier.settings.get("prompts_sha256"):
@@ -242,14 +244,16 @@ def _difference(results: Results, file: Path) -> str:
 
 
 def _list_real(protocol: EvaluationProtocol) -> list[VideoSource]:
-    """The real videos. Raises EvaluationError."""
+    """List the benchmark's real videos. Raises EvaluationError if they are misconfigured."""
     if protocol.real is None:
         return []
     if protocol.resolution is None:
-        raise EvaluationError("real: real videos are cut and scaled to one size; give resolution")
+        raise EvaluationError(
+            "Real videos must be resized to a common size. Set `resolution` when using `real`."
+        )
     if not protocol.real.is_dir():
         raise EvaluationError(
-            f"{protocol.real}: is no folder of real videos; write real=FOLDER, or real=none to "
-            "measure without"
+            f"{protocol.real} is not a folder of real videos. Pass real=FOLDER, or real=none to "
+            "skip the metrics that need them."
         )
     return list_videos(protocol.real)

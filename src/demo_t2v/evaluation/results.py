@@ -1,4 +1,4 @@
-"""Results of a measurement as JSON: each figure with everything that it depends on."""
+"""Evaluation results and their JSON format, which records every setting behind each metric."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from demo_t2v.evaluation.metrics.metric import Better
 from demo_t2v.evaluation.statistics import Estimate
 
 FORMAT: Final = 2
-"""Version of the JSON. In version 1 `folder` is absolute, or relative to the working directory."""
+"""JSON format version. In version 1, `folder` is absolute or relative to the working directory."""
 _TEXTS: Final = ("name", "prompt", "sha256")
 _NUMBERS: Final = ("frames", "height", "width", "fps")
 _PACKAGES: Final = (
@@ -36,49 +36,49 @@ _PACKAGES: Final = (
 
 @dataclass(frozen=True)
 class MetricResult:
-    """A metric's figure, or why it was not computed."""
+    """A metric's aggregate value, or the reason why it was not computed."""
 
     name: str
     figure: Estimate | None
     depends_on: Mapping[str, Any]
     not_computed: str = ""
     better: Better = ""
-    """Which values are better; empty where neither is."""
+    """The direction in which the metric improves, or "" if neither direction is better."""
 
 
 @dataclass(frozen=True)
 class Results:
-    """One set of videos, measured."""
+    """The evaluation results for one set of videos."""
 
     subject: str
-    """What was measured: a folder or a model."""
+    """Name of the evaluated model or folder."""
     real: str
-    """The folder of real videos; empty without one."""
+    """Folder of real videos, or "" if none was used."""
     settings: Mapping[str, Any]
-    """What the videos depend on: frames, fps, resolution, seeds, the model's fingerprint."""
+    """Generation settings, such as frames, fps, resolution, seeds and the model fingerprint."""
     metrics: Sequence[MetricResult]
     videos: Sequence[Mapping[str, Any]]
-    """A row for each video: its name, prompt and size, and its own values by metric."""
+    """One entry per video with its name, prompt, size and metric values."""
     versions: Mapping[str, str]
     folder: str = ""
-    """The folder of the videos, absolute; their names are paths in it.
+    """Absolute path of the folder that the video names are relative to.
 
-    JSON has it relative to the file, so that both can move together.
+    It is stored relative to the JSON file so that the two can be moved together.
     """
     real_sha256: str = ""
-    """Hash of the real videos' sorted hashes; empty without real videos."""
+    """Hash of the sorted hashes of the real videos, or "" if none were used."""
     notes: Sequence[str] = ()
-    """What a reader of all figures must know, one sentence each."""
+    """Caveats that apply to all metrics, one sentence each."""
     format: int = FORMAT
 
     @property
     def figures(self) -> dict[str, Estimate]:
-        """The figures by metric."""
+        """The estimates of all computed metrics, by name."""
         return {each.name: each.figure for each in self.metrics if each.figure is not None}
 
 
 def package_versions() -> dict[str, str]:
-    """Versions of Python and of the installed packages that figures can depend on."""
+    """Return the versions of Python and of the installed packages that can affect results."""
     found = {"python": platform.python_version()}
     for name in _PACKAGES:
         with suppress(PackageNotFoundError):
@@ -87,21 +87,21 @@ def package_versions() -> dict[str, str]:
 
 
 def name_folder(folder: Path) -> str:
-    """A folder's name in results: as given, but no absolute path, which says whose it is."""
+    """Return a folder's display name, shortening absolute paths, which may reveal a username."""
     return (folder.is_absolute() and folder.name) or str(folder)
 
 
 def write_json(tree: Any, file: Path) -> None:
-    """Write a tree of JSON values, atomically. Raises OSError, and ValueError for infinity.
+    """Write JSON atomically. Raises OSError, or ValueError for non-finite numbers.
 
-    It is ASCII: the name of a file may be no UTF-8, which the escapes keep.
+    The output is ASCII so that escapes can preserve file names that are not valid UTF-8.
     """
     with atomic_write(file) as partial:
         partial.write_text(json.dumps(tree, indent=1, allow_nan=False) + "\n", encoding="ascii")
 
 
 def read_json(file: Path) -> Any:
-    """The value in a JSON file as people save it. Raises EvaluationError."""
+    """Read a JSON file, tolerating hand-edited formatting. Raises EvaluationError on failure."""
     try:
         return text_files.read_json(file)
     except UserError as error:
@@ -109,40 +109,42 @@ def read_json(file: Path) -> Any:
 
 
 def check_format(file: Path, version: Any) -> None:
-    """Raise EvaluationError for a file in a newer format than FORMAT."""
+    """Raise EvaluationError if the file's format version is newer than FORMAT."""
     if isinstance(version, int) and version > FORMAT:
         raise EvaluationError(
-            f"{file}: was written by a newer version of demo-t2v, in format {version}, and this "
-            f"one reads up to {FORMAT}; update it"
+            f"{file} was written by a newer version of demo-t2v (format {version}, but this "
+            f"version supports up to {FORMAT}). Upgrade demo-t2v to read it."
         )
 
 
 def save_results(results: Results, file: Path) -> None:
-    """Write the results as JSON, atomically. Raises OSError."""
+    """Write the results to a JSON file atomically. Raises OSError on failure."""
     tree = asdict(results)
     if results.folder:
-        parent, name = os.path.split(results.folder)  # the folder may be a link
+        parent, name = os.path.split(results.folder)  # the folder itself may be a symlink
         tree["folder"] = os.path.relpath(Path(parent).resolve() / name, file.parent.resolve())
     write_json(tree, file)
 
 
 def read_results(file: Path) -> Results:
-    """Read what `save_results` wrote, in any version. Raises EvaluationError."""
+    """Read a file written by any version of `save_results`. Raises EvaluationError if invalid."""
     tree = read_json(file)
     if not isinstance(tree, dict) or not {"format", "metrics"} <= tree.keys():
-        raise EvaluationError(f"{file}: holds no results of `demo-t2v evaluate`")
+        raise EvaluationError(f"{file} is not a `demo-t2v evaluate` result file.")
     check_format(file, tree["format"])
     try:
         results = TypeAdapter(Results).validate_python(tree)
     except ValueError:
         results = None
     if results is None or not results.videos:
-        raise EvaluationError(f"{file}: holds no complete results")
+        raise EvaluationError(f"{file} contains incomplete or invalid results.")
     kinds = dict.fromkeys(_TEXTS, str) | dict.fromkeys((*_NUMBERS, *results.figures), (int, float))
     for row in results.videos:
         for key in kinds.keys() & row.keys():
             if not isinstance(row[key], kinds[key]):
-                raise EvaluationError(f"{file}: a video has the {key} {json.dumps(row[key])}")
+                raise EvaluationError(
+                    f"{file} has an invalid `{key}` value for a video: {json.dumps(row[key])}"
+                )
     if results.folder:
         start = file.resolve().parent if results.format > 1 else Path()
         results = replace(results, folder=os.path.abspath(start / results.folder))  # noqa: PTH100
@@ -150,7 +152,7 @@ def read_results(file: Path) -> Results:
 
 
 def by_metric(texts: Iterable[tuple[str, str]]) -> list[str]:
-    """Each text of (metric, text) once, behind all metrics that have it: `FID, KID: text`."""
+    """Group (metric, text) pairs by text and format each group as `FID, KID: text`."""
     found: dict[str, dict[str, None]] = {}
     for metric, text in texts:
         found.setdefault(text, {})[metric] = None
@@ -158,20 +160,22 @@ def by_metric(texts: Iterable[tuple[str, str]]) -> list[str]:
 
 
 def results_table(results: Results) -> Group:
-    """A row for each metric: its value with the 95 % interval, the number of videos, and notes.
+    """Build a console table with each metric's value, 95% interval, video count and notes.
 
-    Below, a line for each reason why metrics were not computed.
+    Metrics that were not computed are listed below the table, grouped by reason.
     """
-    table = Table("metric", "value", "95 %", "videos", "notes", title=results.subject)
-    for name, figure in results.figures.items():
-        interval = "{:.4g} to {:.4g}".format(*figure.interval) if figure.interval else ""
-        notes = [*(f"{key} {value:.4g}" for key, value in figure.extra.items()), *figure.notes]
-        table.add_row(name, f"{figure.value:.4g}", interval, str(figure.count), "; ".join(notes))
+    table = Table("metric", "value", "95% CI", "videos", "notes", title=results.subject)
+    for name, estimate in results.figures.items():
+        interval = "{:.4g} to {:.4g}".format(*estimate.interval) if estimate.interval else ""
+        notes = [*(f"{key} {value:.4g}" for key, value in estimate.extra.items()), *estimate.notes]
+        table.add_row(
+            name, f"{estimate.value:.4g}", interval, str(estimate.count), "; ".join(notes)
+        )
     missing = by_metric(
         (each.name, each.not_computed) for each in results.metrics if not each.figure
     )
     if not missing:
         return Group(table)
-    lines = "\n- ".join(["not computed:", *missing])
-    # Without line breaks, so that addresses can be copied.
+    lines = "\n- ".join(["Not computed:", *missing])
+    # Disable wrapping so that URLs can be copied.
     return Group(table, Text(lines, overflow="ignore", no_wrap=True))

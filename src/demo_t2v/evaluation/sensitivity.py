@@ -1,9 +1,9 @@
-"""How much a text encoder's state changes with each part of speech: DEMO's pilot study.
+"""Sensitivity of text encoders to each part of speech, following DEMO's pilot study.
 
-The prompts of a group differ in the word of one part of speech. The sensitivity to this part is the
-distance between the states of two prompts, averaged over the pairs of a group and over groups
-(arXiv 2410.24219, Figure 1). A state is that of the [eot] token in the last but one layer after the
-final layer norm, which conditions the denoiser.
+The prompts in a group differ in a single word of one part of speech. Sensitivity is the distance
+between two prompt embeddings, averaged over all pairs in a group and over all groups (arXiv
+2410.24219, Figure 1). The embedding is the [eot] hidden state of the penultimate layer after the
+final layer norm, which is the layer that conditions the denoiser.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from demo_t2v.training.data.features import load_tokenizer
 
 @dataclass(frozen=True)
 class Encoders:
-    """The text encoders of a model, or that of a CLIP."""
+    """The text encoders of a DEMO model, or the text encoder of a CLIP model."""
 
     name: str
     fingerprint: str
@@ -46,17 +46,17 @@ class Encoders:
 
     @classmethod
     def of_model(cls, name: str) -> Self:
-        """Content and motion encoder of a model. Raises model_folder.ModelError."""
+        """Load a DEMO model's content and motion encoders. Raises ModelError on failure."""
         model = resolve(name, demo_only=True)
         pipeline = model.load("cpu", "float32", without=DENOISING)
         return cls(name, model.fingerprint, pipeline.text_conditioner())
 
     @classmethod
     def of_clip(cls, name: str) -> Self:
-        """The text encoder of a CLIP in transformers' layout, a folder or a hub repository.
+        """Load the text encoder of a transformers CLIP model from a folder or Hub repository.
 
-        The tokenizer is in the folder, or in `tokenizer` below it. Raises ModelError, ConfigError,
-        ConnectionError.
+        The tokenizer must be in the same folder or in its `tokenizer` subfolder. Raises ModelError,
+        ConfigError or ConnectionError on failure.
         """
         folder = resolve_component(name, *TEXT_ENCODER)
         silence_library_logs()
@@ -67,29 +67,29 @@ class Encoders:
 
     @torch.no_grad()
     def states(self, prompts: Sequence[str]) -> dict[str, Tensor]:
-        """The [eot] states (B, D) of B prompts in float64, by the encoder's name."""
+        """Return the float64 [eot] embeddings (B, D) of the prompts, keyed by encoder name."""
         states = self.conditioner(prompts)
-        at = torch.arange(len(prompts)), states.eot_index.cpu()
+        eot = torch.arange(len(prompts)), states.eot_index.cpu()
         if states.motion is None:
-            return {self.name: states.content.double()[at]}
+            return {self.name: states.content.double()[eot]}
         return {
-            f"{self.name}: content encoder": states.content.double()[at],
-            f"{self.name}: motion encoder": states.motion.double()[at],
+            f"{self.name}: content encoder": states.content.double()[eot],
+            f"{self.name}: motion encoder": states.motion.double()[eot],
         }
 
 
 @dataclass(frozen=True)
 class Sensitivity:
-    """The sensitivity of one encoder to one part of speech, over groups."""
+    """The sensitivity of one encoder to one part of speech, averaged over prompt groups."""
 
     encoder: str
     part: str
     describes: str
-    """`content` or `motion`."""
+    """What the part of speech describes: `content` or `motion`."""
     cosine: Estimate
-    """1 - cosine of the angle between two states."""
+    """Cosine distance (1 - cosine similarity) between two embeddings."""
     relative_l2: Estimate
-    """Length of the difference of two states, divided by their mean length."""
+    """L2 distance between two embeddings, divided by their mean norm."""
 
 
 def measure_sensitivity(
@@ -100,12 +100,12 @@ def measure_sensitivity(
     seed: int = 0,
     on_group: Callable[[], None] | None = None,
 ) -> list[Sensitivity]:
-    """The sensitivity of all encoders to all parts of speech.
+    """Measure the sensitivity of every encoder to every part of speech.
 
-    The encoders read the same groups, over which intervals are. `on_group` is called after each
-    group of each model.
+    All encoders see the same prompt groups, and confidence intervals are computed over the groups.
+    `on_group` is called after each group for each model.
     """
-    found = []
+    results = []
     for model in encoders:
         for part in lists.parts:
             distances: dict[str, list[dict[str, float]]] = {}
@@ -120,8 +120,8 @@ def measure_sensitivity(
                     estimate_mean(np.array([row[key] for row in rows]))
                     for key in ("cosine", "relative_l2")
                 )
-                found.append(Sensitivity(name, part, describes, cosine, relative_l2))
-    return found
+                results.append(Sensitivity(name, part, describes, cosine, relative_l2))
+    return results
 
 
 def save_sensitivities(
@@ -132,24 +132,24 @@ def save_sensitivities(
     seed: int,
     file: Path,
 ) -> None:
-    """Write sensitivities and all that they depend on as JSON, atomically. Raises OSError.
+    """Write the sensitivities and their settings to a JSON file atomically.
 
-    `words` is the name or the file of `lists`.
+    `words` is the name or path of `lists`. Raises OSError if the file cannot be written.
     """
     tree = {
         "words": words,
         "word_lists": lists.model_dump(),
         "seed": seed,
-        "fingerprints": {each.name: each.fingerprint for each in encoders},
+        "fingerprints": {item.name: item.fingerprint for item in encoders},
         "state": "[eot], last but one layer after the final layer norm",
-        "sensitivities": [asdict(each) for each in found],
+        "sensitivities": [asdict(item) for item in found],
         "versions": package_versions(),
     }
     write_json(tree, file)
 
 
 def mean_distances(states: Tensor) -> dict[str, float]:
-    """Means over the pairs of states (P, D), P > 1, of the distances of `Sensitivity`."""
+    """Average both `Sensitivity` distances over all pairs of embeddings (P, D), with P > 1."""
     first, second = (states[rows] for rows in torch.triu_indices(len(states), len(states), 1))
     lengths = (first.norm(dim=1) + second.norm(dim=1)) / 2
     return {

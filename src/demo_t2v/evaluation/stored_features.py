@@ -1,4 +1,4 @@
-"""Features of videos on disk, so that the memory does not grow with the number of videos."""
+"""Disk-backed feature storage that keeps memory use independent of the number of videos."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from numpy.typing import NDArray
 
 @dataclass(frozen=True, slots=True)
 class StoredFeatures:
-    """The feature vectors of a video in a file."""
+    """A reference to one video's feature vectors in a file."""
 
     file: BinaryIO
     start: int
-    """Their first byte."""
+    """Byte offset of the vectors."""
     shape: tuple[int, int]
-    """(N, D)."""
+    """Shape (N, D) of the vectors."""
     dtype: np.dtype[Any]
 
     def read(self) -> NDArray[np.float64]:
-        """The vectors (N, D)."""
+        """Read the vectors (N, D) as float64."""
         self.file.seek(self.start)
         count, width = self.shape
         content = self.file.read(count * width * self.dtype.itemsize)
@@ -30,14 +30,14 @@ class StoredFeatures:
 
 
 class FeatureFile:
-    """A temporary file without a name."""
+    """An anonymous temporary file that stores feature vectors."""
 
     def __init__(self) -> None:
         self._file = tempfile.TemporaryFile()  # noqa: SIM115 (lives as long as its features)
         self._last: tuple[NDArray[Any], StoredFeatures] | None = None
 
     def store(self, features: NDArray[Any]) -> StoredFeatures:
-        """Write vectors (N, D); those of the last call are there already."""
+        """Append vectors (N, D), reusing the previous entry if the same array is passed again."""
         if self._last is None or self._last[0] is not features:
             start = self._file.seek(0, 2)
             self._file.write(np.ascontiguousarray(features).tobytes())

@@ -1,4 +1,4 @@
-"""The texts of reports and model cards, as Jinja templates in `assets/report`."""
+"""Render the Jinja templates in `assets/report`, used for reports and model cards."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ _FOLDER: Final = Path(__file__).parents[1] / "assets" / "report"
 
 
 def render(template: str, filters: Mapping[str, Callable[..., str]], **values: Any) -> str:
-    """The text of a template, which has the filter `markdown`, and `filters` of its own.
+    """Render a template with the `markdown` filter and any additional `filters`.
 
-    Values are escaped in HTML alone.
+    Values are auto-escaped only in HTML templates.
     """
     environment = Environment(
         loader=FileSystemLoader(_FOLDER),
@@ -29,5 +29,5 @@ def render(template: str, filters: Mapping[str, Callable[..., str]], **values: A
 
 
 def escape_markdown(text: str) -> str:
-    """Text on one line that Markdown, and HTML in it, shows as it is."""
+    """Collapse text onto one line and escape it for Markdown and inline HTML."""
     return re.sub(r"([\\`*_\[\]<>|~#&!$])", r"\\\1", " ".join(text.split()))

@@ -1,7 +1,7 @@
-"""Videos for VBench (arXiv 2311.17982), and the commands that measure them.
+"""Export videos for VBench (arXiv 2311.17982) and generate the commands that evaluate them.
 
-VBench runs in an environment of its own. Its videos are called `{prompt}-{index}.mp4`. It reads the
-prompt from the name, unless a file of prompts by name is given (`get_prompt_from_filename` and
+VBench runs in a separate environment and expects videos named `{prompt}-{index}.mp4`. It reads the
+prompt from the file name unless it is given a prompt file (see `get_prompt_from_filename` and
 `--prompt_file` in Vchitect/VBench).
 """
 
@@ -29,7 +29,7 @@ from demo_t2v.evaluation.videos import VideoSource, check_frames
 from demo_t2v.inference.manifest import MANIFEST, read_manifest
 
 VERSION: Final = "0.1.5"
-"""The version of VBench whose names and files these are."""
+"""The VBench version whose names and file formats we follow."""
 FLICKERING: Final = "temporal_flickering"
 DIMENSIONS: Final = (
     *("subject_consistency", "background_consistency", FLICKERING, "motion_smoothness"),
@@ -41,30 +41,32 @@ CUSTOM: Final = (
     *("subject_consistency", "background_consistency", "motion_smoothness", "dynamic_degree"),
     *("aesthetic_quality", "imaging_quality"),
 )
-"""Dimensions that VBench measures for other prompts than its own."""
+"""Dimensions that VBench supports for custom prompts."""
 DETECTRON: Final = frozenset(("object_class", "multiple_objects", "color", "spatial_relationship"))
 """Dimensions that need detectron2, which VBench does not install."""
 VIDEOS: Final = "videos"
-"""Folder of the videos; it holds nothing else, since VBench takes the ending of any file in it."""
+"""Video subfolder. It must contain nothing else, since VBench infers the extension from any file.
+"""
 PROMPTS: Final = "prompts.json"
-"""The prompts by the names of the videos, for `vbench evaluate --prompt_file`."""
+"""Mapping from video names to prompts, for `vbench evaluate --prompt_file`."""
 EXPORT: Final = "export.json"
-"""What the videos are, for the import of the results."""
-_FORBIDDEN: Final = re.compile('[\x00-\x1f\x7f<>:"/\\\\|?*\ud800-\udfff]')  # on some file system
+"""Video metadata, used when the results are imported."""
+# invalid on some file systems
+_FORBIDDEN: Final = re.compile('[\x00-\x1f\x7f<>:"/\\\\|?*\ud800-\udfff]')
 
 
 @dataclass(frozen=True)
 class Coverage:
-    """How much of a dimension's prompts there is."""
+    """How completely the exported videos cover one dimension's prompts."""
 
     prompts: int
-    """Prompts of the dimension."""
+    """Number of prompts in the dimension."""
     incomplete: int
-    """Those with too few videos."""
+    """Number of prompts with too few videos."""
     first: str
-    """The first one of them, or ""."""
+    """The first prompt with too few videos, or "" if there is none."""
     videos: int
-    """Videos that VBench measures."""
+    """Number of videos that VBench will evaluate."""
 
 
 @dataclass(frozen=True)
@@ -75,15 +77,15 @@ class _Entry:
 
 @dataclass(frozen=True)
 class PromptSuite:
-    """The prompts of each dimension: the content of VBench's `VBench_full_info.json`."""
+    """The prompts of each dimension, as listed in VBench's `VBench_full_info.json`."""
 
     prompts: Mapping[str, Sequence[str]]
 
     @classmethod
     def read(cls, file: Path) -> Self:
-        """Read the file. Raises EvaluationError."""
+        """Parse `VBench_full_info.json`. Raises EvaluationError if the file is invalid."""
         prompts: dict[str, list[str]] = {}
-        problem = f"{file}: is no VBench_full_info.json"
+        problem = f"{file} is not a valid VBench_full_info.json file."
         for entry in parse_tree(list[_Entry], read_json(file), problem):
             for dimension in entry.dimension:
                 check_dimension(dimension, file)
@@ -91,62 +93,62 @@ class PromptSuite:
         return cls(prompts)
 
     def samples(self, prompt: str) -> int:
-        """How many videos of a prompt VBench measures: 0 for one that is not VBench's."""
-        every = (samples(name) for name, prompts in self.prompts.items() if prompt in prompts)
-        return max(every, default=0)
+        """Return how many videos VBench evaluates for a prompt, or 0 if it is not in the suite."""
+        limits = (samples(name) for name, prompts in self.prompts.items() if prompt in prompts)
+        return max(limits, default=0)
 
     def coverage(self, videos: Counter[str]) -> dict[str, Coverage]:
-        """The coverage of each dimension by this number of videos of each prompt."""
+        """Compute each dimension's coverage, given the number of videos per prompt."""
         found = {}
         for dimension in filter(self.prompts.__contains__, DIMENSIONS):
-            prompts, least = self.prompts[dimension], samples(dimension)
-            missing = [prompt for prompt in prompts if videos[prompt] < least]
-            measured = sum(min(videos[prompt], least) for prompt in prompts)
+            prompts, required = self.prompts[dimension], samples(dimension)
+            missing = [prompt for prompt in prompts if videos[prompt] < required]
+            measured = sum(min(videos[prompt], required) for prompt in prompts)
             found[dimension] = Coverage(len(prompts), len(missing), [*missing, ""][0], measured)
         return found
 
 
 @dataclass(frozen=True)
 class Export:
-    """The videos of one model with one set of settings, as VBench measures them."""
+    """A set of videos from one model and one configuration, exported for VBench."""
 
     folder: str
-    """The folder of the videos before, absolute."""
+    """Absolute path of the source folder."""
     model: str
     model_hash: str
     settings: Mapping[str, Any]
     videos: Sequence[Mapping[str, Any]]
-    """A row for each video as in results, with its name for VBench as `file` and its `index`."""
+    """One entry per video, as in result files, plus its VBench `file` name and `index`."""
     coverage: Mapping[str, Coverage]
-    """Of VBench's standard prompts, by dimension; empty for other prompts."""
+    """Coverage of VBench's standard prompts by dimension. Empty for custom prompts."""
 
 
 def samples(dimension: str) -> int:
-    """How many videos of a prompt VBench takes: the first 5; 25 before its filter of static ones.
+    """Return the number of videos per prompt that VBench uses for a dimension.
 
-    (`prompts/README.md` of Vchitect/VBench.)
+    Temporal flickering needs 25 because its static filter discards some. See `prompts/README.md` in
+    Vchitect/VBench.
     """
     return 25 if dimension == FLICKERING else 5
 
 
 def video_name(prompt: str, index: int) -> str:
-    """The name of the video with this number of this prompt.
+    """Build the VBench file name for a prompt and sample index.
 
-    A prompt that cannot be part of a name is cut to 255 bytes, with "_" for characters that
-    cannot be in one, and a hash keeps different prompts apart. No prompt of VBench's own list
-    needs that.
+    If the prompt is not a valid file name, invalid characters become "_", the name is truncated to
+    255 bytes, and a hash keeps it unique. None of VBench's standard prompts needs this.
     """
-    ending = f"-{index}.mp4"
+    suffix = f"-{index}.mp4"
     stem = _FORBIDDEN.sub("_", prompt)
-    room = 255 - len(ending)  # bytes, on common file systems
-    if stem != prompt or len(stem.encode()) > room:
-        mark = "~" + hashlib.sha256(prompt.encode("utf-8", "surrogatepass")).hexdigest()[:12]
-        stem = stem.encode()[: room - len(mark)].decode("utf-8", "ignore") + mark
-    return stem + ending
+    max_bytes = 255 - len(suffix)  # byte limit of common file systems
+    if stem != prompt or len(stem.encode()) > max_bytes:
+        digest = "~" + hashlib.sha256(prompt.encode("utf-8", "surrogatepass")).hexdigest()[:12]
+        stem = stem.encode()[: max_bytes - len(digest)].decode("utf-8", "ignore") + digest
+    return stem + suffix
 
 
 def split_name(name: str) -> tuple[str, int]:
-    """The prompt that VBench reads from a video's name, and its number; -1 without one."""
+    """Parse a video name into (prompt, index) as VBench does. The index is -1 if absent."""
     stem = PurePosixPath(name).stem
     prompt, dash, index = stem.rpartition("-")
     return (prompt, int(index)) if dash and index.isdecimal() else (stem, -1)
@@ -158,18 +160,21 @@ def export_videos(
     suite: PromptSuite | None = None,
     on_video: Callable[[], None] | None = None,
 ) -> Export:
-    """Link or copy the videos of `folder` into the new folder `out`.
+    """Hard-link or copy the videos in `folder` to the new folder `out` under VBench names.
 
-    The videos of a prompt are numbered in the order of their seeds. Raises EvaluationError for a
-    folder without a manifest, for videos of several models or settings, for two of one prompt and
-    seed, and for a video that is not there or does not decode; UserError if `out` exists.
+    The videos of each prompt are numbered in seed order.
+
+    Raises:
+        EvaluationError: If the manifest is missing, mixes models or settings, or repeats a prompt
+            and seed, or if a video is missing or cannot be decoded.
+        UserError: If `out` already exists.
     """
     entries = _read_entries(folder)
     coverage = suite.coverage(Counter(entry["prompt"] for _, entry in entries)) if suite else {}
-    if suite and not any(each.videos for each in coverage.values()):
+    if suite and not any(stats.videos for stats in coverage.values()):
         raise EvaluationError(
-            f"{folder}: has none of VBench's prompts; without --full-info they are measured as "
-            "prompts of your own"
+            f"{folder} contains none of VBench's standard prompts. Remove --full-info to "
+            "evaluate them as custom prompts."
         )
     with atomic_write(out, new_folder=True) as partial:
         (partial / VIDEOS).mkdir()
@@ -182,39 +187,41 @@ def export_videos(
         model, model_hash = (str(first.get(key, "")) for key in ("model", "model_hash"))
         settings = first.get("settings") or {}
         export = Export(str(folder.absolute()), model, model_hash, settings, videos, coverage)
-        # In ASCII: VBench reads in the encoding of the locale.
+        # Written as ASCII because VBench reads with the locale's encoding.
         write_json({row["file"]: row["prompt"] for row in videos}, partial / PROMPTS)
         write_json(asdict(export), partial / EXPORT)
     return export
 
 
 def _read_entries(folder: Path) -> list[tuple[int, dict[str, Any]]]:
-    """The manifest of a folder: the videos of each prompt, numbered in the order of their seeds.
+    """Read the manifest as (index, entry) pairs, numbering each prompt's videos by seed.
 
-    Raises EvaluationError for videos that VBench cannot measure as those of one model.
+    Raises EvaluationError if the videos cannot be evaluated as the output of a single model.
     """
     manifest = folder / MANIFEST
     with reading(manifest):
         entries = list(read_manifest(folder).values())
     if not entries:
-        raise EvaluationError(f"{manifest}: is missing or empty; `demo-t2v generate` writes it")
+        raise EvaluationError(
+            f"{manifest} is missing or empty. Pass an output folder of `demo-t2v generate`."
+        )
     first = entries[0]
     by_prompt: dict[str, dict[int, dict[str, Any]]] = {}
     for entry in entries:
         name, prompt, seed = (entry.get(key) for key in ("file", "prompt", "seed"))
         if not isinstance(prompt, str) or not isinstance(seed, int):
-            raise EvaluationError(f"{manifest}: has no prompt and seed for {name}")
+            raise EvaluationError(f"{manifest} has no valid prompt and seed for {name}.")
         for key in ("model_hash", "settings"):
             if entry.get(key) != first.get(key):
                 raise EvaluationError(
-                    f"{manifest}: {first['file']} and {name} differ in {key}; "
-                    "export videos of one model with one set of settings"
+                    f"{manifest}: {first['file']} and {name} differ in {key}. All exported "
+                    "videos must use the same model and settings."
                 )
         other = by_prompt.setdefault(prompt, {}).setdefault(seed, entry)
         if other is not entry:
             raise EvaluationError(
-                f"{folder}: {other['file']} and {name} have one prompt and seed; VBench "
-                "takes videos of different seeds"
+                f"{folder}: {other['file']} and {name} have the same prompt and seed. VBench "
+                "requires a different seed for each video."
             )
     return [
         (index, by_seed[seed])
@@ -224,19 +231,21 @@ def _read_entries(folder: Path) -> list[tuple[int, dict[str, Any]]]:
 
 
 def _export(folder: Path, entry: Mapping[str, Any], index: int, target: Path) -> dict[str, Any]:
-    """Decode a video, and link or copy it into the folder `target`. Raises EvaluationError."""
+    """Validate a video and link or copy it into `target`. Raises EvaluationError on failure."""
     name, prompt = entry["file"], entry["prompt"]
     path, exported = folder / name, target / video_name(prompt, index)
     if path.suffix.lower() != ".mp4":
-        raise EvaluationError(f"{path}: VBench reads mp4; generate with --format mp4")
+        raise EvaluationError(
+            f"VBench requires MP4 files, but got {path}. Generate with --format mp4."
+        )
     video = VideoSource(name, path, prompt, seed=entry["seed"])
     clip = video.read()
     check_frames(clip, 2)
     if entry.get("sha256") not in (None, video.sha256):
-        raise EvaluationError(f"{path}: is not the video that {MANIFEST} describes")
-    if exported.exists():  # on a file system that does not distinguish capitals
+        raise EvaluationError(f"{path} does not match its checksum in {MANIFEST}.")
+    if exported.exists():  # possible on case-insensitive file systems
         raise EvaluationError(
-            f"{path}: another video has its name for VBench, {quoted(exported.name)}"
+            f"{path}: Another video already has the VBench name {quoted(exported.name)}."
         )
     try:
         os.link(path.resolve(), exported)
@@ -246,44 +255,45 @@ def _export(folder: Path, entry: Mapping[str, Any], index: int, target: Path) ->
 
 
 def read_export(folder: Path) -> Export:
-    """What `export_videos` wrote in `folder`. Raises EvaluationError."""
+    """Read the metadata written by `export_videos`. Raises EvaluationError if it is invalid."""
     file = folder / EXPORT
-    problem = f"{file}: is not of `demo-t2v evaluate vbench export`"
+    problem = f"{file} was not written by `demo-t2v evaluate vbench export`."
     export: Export = parse_tree(Export, read_json(file), problem)
     return export
 
 
 def coverage_notes(export: Export, suite: PromptSuite) -> list[str]:
-    """What VBench's list has and the export lacks, and the reverse; a sentence each."""
-    empty = [dimension for dimension, each in export.coverage.items() if not each.videos]
-    notes = [f"no videos for {', '.join(empty)}"] if empty else []
+    """List warnings about standard prompts that lack videos and videos that VBench will ignore."""
+    empty = [dimension for dimension, stats in export.coverage.items() if not stats.videos]
+    notes = [f"No videos for {', '.join(empty)}."] if empty else []
     notes += [
-        f"{dimension}: fewer than {samples(dimension)} videos for {each.incomplete} of "
-        f"{each.prompts} prompts, the first is {quoted(each.first)}"
-        for dimension, each in export.coverage.items()
-        if each.videos and each.incomplete
+        f"{dimension}: {stats.incomplete} of {stats.prompts} prompts have "
+        f"fewer than {samples(dimension)} videos (first: {quoted(stats.first)})."
+        for dimension, stats in export.coverage.items()
+        if stats.videos and stats.incomplete
     ]
     counts = Counter(row["prompt"] for row in export.videos)
     measured = {prompt: suite.samples(prompt) for prompt in counts}
-    if more := sum(max(0, counts[prompt] - most) for prompt, most in measured.items() if most):
-        notes.append(f"not measured: {more} videos beyond the first ones of their prompts")
-    if others := [prompt for prompt, most in measured.items() if not most]:
+    if surplus := sum(
+        max(0, counts[prompt] - limit) for prompt, limit in measured.items() if limit
+    ):
+        notes.append(f"VBench will ignore {surplus} video(s) beyond its per-prompt limit.")
+    if others := [prompt for prompt, limit in measured.items() if not limit]:
         notes.append(
-            f"not measured: {len(others)} prompts that are not VBench's, the first is "
-            f"{quoted(others[0])}"
+            f"VBench will ignore {len(others)} non-standard prompt(s) (first: {quoted(others[0])})."
         )
     return notes
 
 
 def vbench_commands(export: Export, out: Path) -> list[str]:
-    """The lines of a shell script that measures the folder `out` and imports the results.
+    """Return the lines of a shell script that evaluates `out` and imports the results.
 
-    They are those of VBench's README, with its version pinned. VBench runs inside `out`, because it
-    passes paths to a second shell without quoting them. It measures each dimension by itself, so
-    that one that fails does not stop the others. VBench's environment is active in a subshell only,
-    so that `demo-t2v` is on the path afterwards.
+    The commands follow VBench's README, with the version pinned. VBench runs inside `out` because
+    it passes unquoted paths to another shell. Each dimension runs separately so that one failure
+    does not stop the rest. The VBench environment is activated in a subshell, which keeps
+    `demo-t2v` on the PATH afterward.
     """
-    dimensions = [name for name, each in export.coverage.items() if each.videos] or [*CUSTOM]
+    dimensions = [name for name, stats in export.coverage.items() if stats.videos] or [*CUSTOM]
     return render(
         "vbench.sh",
         {},
@@ -297,7 +307,7 @@ def vbench_commands(export: Export, out: Path) -> list[str]:
 
 
 def parse_tree(kind: Any, tree: Any, problem: str) -> Any:
-    """The tree of a JSON file as `kind`. Raises EvaluationError, which says `problem`."""
+    """Validate parsed JSON as type `kind`, raising EvaluationError(`problem`) on failure."""
     try:
         return TypeAdapter(kind).validate_python(tree)
     except ValueError:
@@ -305,9 +315,10 @@ def parse_tree(kind: Any, tree: Any, problem: str) -> Any:
 
 
 def check_dimension(name: str, file: Path) -> None:
-    """Raise EvaluationError for a name that is not in DIMENSIONS."""
+    """Raise EvaluationError if `name` is not a VBench dimension."""
     if name not in DIMENSIONS:
         names = ", ".join(DIMENSIONS)
         raise EvaluationError(
-            f"{file}: {quoted(name):.60} is no dimension of VBench {VERSION}, which has {names}"
+            f"{file}: {quoted(name):.60} is not a VBench {VERSION} dimension. Expected one of: "
+            f"{names}"
         )

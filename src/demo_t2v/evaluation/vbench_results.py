@@ -1,4 +1,4 @@
-"""Results of VBench (arXiv 2311.17982) as those of `demo-t2v evaluate`."""
+"""Convert VBench (arXiv 2311.17982) output to the `demo-t2v evaluate` result format."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ from demo_t2v.evaluation.vbench import (
 )
 
 NOTES: Final = {
-    "color": "videos without the object do not count",
-    "dynamic_degree": "share of the videos that move",
-    FLICKERING: "still videos have 1",
-    "imaging_quality": "values of single videos are divided by 100, as in VBench's mean",
+    "color": "videos in which the object is not detected are excluded",
+    "dynamic_degree": "fraction of videos with significant motion",
+    FLICKERING: "static videos score 1",
+    "imaging_quality": "per-video values are divided by 100, as in VBench's mean",
 }
-"""What a reader of a dimension must know."""
+"""Caveats for interpreting each dimension."""
 
 
 @dataclass(frozen=True)
@@ -43,40 +43,43 @@ class _VideoValue:
 
 @dataclass(frozen=True)
 class DimensionScore:
-    """A dimension's value, and those of its videos."""
+    """A dimension's overall score and its per-video scores."""
 
     value: float
     videos: Mapping[str, float]
-    """By folder and name: VBench's filter of still videos gives other videos the same names."""
+    """Keyed by folder and file name, because VBench's static filter reuses names for other videos.
+    """
 
 
 def read_scores(files: Iterable[Path]) -> dict[str, DimensionScore]:
-    """Read files `*_eval_results.json`: `{dimension: [value, [video, ...]]}`.
+    """Read `*_eval_results.json` files of the form `{dimension: [value, [video, ...]]}`.
 
-    Raises EvaluationError for another file, an unknown dimension or one that two files have, and a
-    dimension without videos or with a video twice.
+    Raises EvaluationError if a file has the wrong format, or if a dimension is unknown, appears in
+    two files, has no videos, or lists a video twice.
     """
     scores: dict[str, DimensionScore] = {}
     sources: dict[str, Path] = {}
     for file in files:
         tree = read_json(file)
         if not isinstance(tree, dict) or not tree:
-            raise EvaluationError(f"{file}: is no *_eval_results.json of VBench")
+            raise EvaluationError(f"{file} is not a VBench *_eval_results.json file.")
         for dimension, content in tree.items():
             check_dimension(dimension, file)
             if (other := sources.setdefault(dimension, file)) is not file:
-                raise EvaluationError(f"{file}: has {dimension}, as {other} has; give one of them")
-            problem = f"{file}: {dimension} is not VBench's [value, [videos]]"
-            value, found = parse_tree(tuple[float, list[_VideoValue]], content, problem)
-            if not found:
-                raise EvaluationError(f"{file}: {dimension} has no videos")
+                raise EvaluationError(
+                    f"{file} and {other} both contain {dimension}. Pass only one of them."
+                )
+            problem = f"{file}: {dimension} does not have VBench's [value, [videos]] format."
+            value, entries = parse_tree(tuple[float, list[_VideoValue]], content, problem)
+            if not entries:
+                raise EvaluationError(f"{file}: {dimension} has no videos.")
             scale = 0.01 if dimension == "imaging_quality" else 1
             videos: dict[str, float] = {}
-            for each in found:
-                name = "/".join(PurePosixPath(each.video_path).parts[-2:])
+            for entry in entries:
+                name = "/".join(PurePosixPath(entry.video_path).parts[-2:])
                 if name in videos:
-                    raise EvaluationError(f"{file}: {dimension} has two values for {quoted(name)}")
-                videos[name] = each.video_results * scale
+                    raise EvaluationError(f"{file}: {dimension} has two values for {quoted(name)}.")
+                videos[name] = entry.video_results * scale
             scores[dimension] = DimensionScore(value, videos)
     return scores
 
@@ -84,11 +87,11 @@ def read_scores(files: Iterable[Path]) -> dict[str, DimensionScore]:
 def import_scores(
     files: Sequence[Path], export: Export | None = None, vbench_version: str | None = None
 ) -> Results:
-    """The results in VBench's files, with rows of the videos of `export`.
+    """Convert VBench result files to `Results`, with one row for each video in `export`.
 
-    VBench's filter gives still videos other numbers, so with `export` their values are in no row.
-    The files do not state VBench's version; `vbench_version` does. Raises EvaluationError for files
-    that `read_scores` refuses, and for a video that is not of `export`.
+    VBench's static filter renumbers videos, so their scores cannot be matched to `export` and
+    appear in no row. The files do not record the VBench version, so pass it as `vbench_version`.
+    Raises EvaluationError if `read_scores` rejects a file or a video is not part of `export`.
     """
     scores = read_scores(files)
     rows = _rows(scores, export)
@@ -99,7 +102,7 @@ def import_scores(
             if video in rows and math.isfinite(value):
                 rows[video][metric.name] = value
             elif video not in rows and video.startswith(f"{VIDEOS}/"):
-                raise EvaluationError(f"{video}: is no video of {EXPORT}")
+                raise EvaluationError(f"{video} is not listed in {EXPORT}.")
     versions = {"demo-t2v": version("demo-t2v")}
     if vbench_version:
         versions["vbench"] = vbench_version
@@ -107,17 +110,19 @@ def import_scores(
     measured = in_order, [*rows.values()], versions
     if export is None:
         return Results(str(files[0]), "", {}, *measured)
-    made_by = {"model": export.model, "fingerprint": export.model_hash}
-    settings = {**made_by, "generation": export.settings}
+    provenance = {"model": export.model, "fingerprint": export.model_hash}
+    settings = {**provenance, "generation": export.settings}
     return Results(name_folder(Path(export.folder)), "", settings, *measured, folder=export.folder)
 
 
 def _rows(scores: Mapping[str, DimensionScore], export: Export | None) -> dict[str, dict[str, Any]]:
-    """What is known of each video, by folder and name; videos of a prompt are in their order."""
+    """Build the metadata row of each video, keyed by folder and name and ordered per prompt."""
     if export:
-        own = ("file", "index")
+        export_only = ("file", "index")
         return {
-            f"{VIDEOS}/{video['file']}": {key: video[key] for key in video if key not in own}
+            f"{VIDEOS}/{video['file']}": {
+                key: video[key] for key in video if key not in export_only
+            }
             for video in export.videos
         }
     names = {name for score in scores.values() for name in score.videos}
@@ -136,14 +141,17 @@ def _metric(
         "prompts": "not stated" if not export else "VBench's" if export.coverage else "custom",
     }
     if not math.isfinite(score.value):
-        return MetricResult(name, None, depends_on, "VBench's value is not a number")
+        return MetricResult(name, None, depends_on, "VBench returned a non-finite value.")
     values = np.array([*score.videos.values()])
     prompts = [split_name(video)[0] for video in score.videos]
     notes = [NOTES[dimension]] if dimension in NOTES else []
     interval = None
     if not math.isclose(mean := float(values.mean()), score.value, rel_tol=0, abs_tol=1e-6):
-        notes.append(f"VBench's value is not the mean of the videos, {mean:.4g}: no interval")
-    elif dimension in ("dynamic_degree", "human_action"):  # a video has 1 or 0
+        notes.append(
+            "no confidence interval because VBench's value differs from the per-video mean of "
+            f"{mean:.4g}"
+        )
+    elif dimension in ("dynamic_degree", "human_action"):  # binary per-video values
         interval = Proportion.of([bool(value) for value in values], prompts).interval
     else:
         estimate = estimate_mean(values, prompts)
@@ -152,8 +160,9 @@ def _metric(
     if coverage and coverage.incomplete:
         notes.append(f"too few videos for {coverage.incomplete} of {coverage.prompts} prompts")
     videos = coverage.videos if coverage else len(export.videos) if export else 0
-    if len(values) < videos and dimension != FLICKERING:  # its videos are selected
+    # the static filter drops videos on purpose
+    if len(values) < videos and dimension != FLICKERING:
         notes.append(f"{videos - len(values)} of {videos} videos have no value")
-    figure = Estimate(score.value, interval, len(values), notes=notes)
+    result = Estimate(score.value, interval, len(values), notes=notes)
     is_neutral = dimension == "dynamic_degree"
-    return MetricResult(name, figure, depends_on, better="" if is_neutral else "higher")
+    return MetricResult(name, result, depends_on, better="" if is_neutral else "higher")

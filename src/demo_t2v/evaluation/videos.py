@@ -1,4 +1,4 @@
-"""The videos to measure: names, prompts, hashes and frames."""
+"""Find and load the videos to evaluate, with their prompts and hashes."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from demo_t2v.inference.grid import is_sheet
 from demo_t2v.inference.manifest import read_manifest, settings_of
 
 PICTURE_FPS: Final = 8.0
-"""Frames a second of a folder of pictures without a manifest: the default of `generate`."""
+"""Frame rate assumed for image folders without a manifest. Matches the `generate` default."""
 
 
 @dataclass(frozen=True, eq=False)
 class VideoClip:
-    """One video to measure. Messages call it `name`; `prompt` is empty where it is not known.
+    """A decoded video. `name` is used in messages, and `prompt` is empty if unknown.
 
-    Clips are equal if they are one object, so that a cache can have them as keys.
+    Clips compare by identity so that they can serve as cache keys.
     """
 
     name: str
@@ -40,42 +40,42 @@ class VideoClip:
 
 @dataclass(frozen=True, eq=False)
 class VideoSource:
-    """A video to measure: a file, a folder of PNG frames, or frames in memory."""
+    """A video to evaluate: a file, a folder of PNG frames, or an array of frames."""
 
     name: str
     source: Path | Frames
     prompt: str = ""
     id: str = ""
-    """Its id in the manifest of `demo-t2v generate`, or else its name without the ending."""
+    """ID from the `demo-t2v generate` manifest, or else the file name without its extension."""
     seed: int | None = None
-    """Its seed in the manifest."""
+    """Seed recorded in the manifest."""
     model: str = ""
-    """The hash in the manifest of the model that made it."""
+    """Model hash recorded in the manifest."""
     fps: float = PICTURE_FPS
-    """Frames a second of pictures and of frames in memory; other files state their own."""
+    """Frame rate for image folders and arrays. Video files carry their own frame rate."""
 
     @property
     def label(self) -> str:
-        """Its path, or the name of frames in memory, for messages."""
+        """The name used in messages: the path, or `name` for in-memory frames."""
         return str(self.source) if isinstance(self.source, Path) else self.name
 
     @property
     def folder(self) -> Path | None:
-        """The folder that `name` is a path in; None for frames in memory."""
+        """The folder that `name` is relative to, or None for in-memory frames."""
         path = self.source
         return path.parents[self.name.count("/")] if isinstance(path, Path) else None
 
     @cached_property
     def sha256(self) -> str:
-        """The hash of its content. Raises OSError."""
+        """The SHA-256 of the video's content. Raises OSError if the file is unreadable."""
         if isinstance(self.source, Path):
             return digest(self.source, "*.[pP][nN][gG]")
         return hashlib.sha256(np.ascontiguousarray(self.source).data).hexdigest()
 
     def read(self, sampling: Sampling | None = None) -> VideoClip:
-        """A clip from its start; None: all frames as they are.
+        """Decode a clip from the start of the video, or the whole video if `sampling` is None.
 
-        Raises EvaluationError for a video that does not decode or is too short.
+        Raises EvaluationError if the video cannot be decoded or is too short.
         """
         try:
             frames, fps = read_clip(self.source, sampling, Fraction(self.fps))
@@ -84,33 +84,39 @@ class VideoSource:
         return VideoClip(self.label, frames, fps, self.prompt)
 
     def describe(self, clip: VideoClip) -> MeasuredVideo:
-        """What results state of the video, and of the clip that was read."""
+        """Build the result metadata for this video and the clip that was read from it."""
         frames, height, width, _ = clip.frames.shape
-        facts = self.name, self.prompt, self.sha256
-        return MeasuredVideo(*facts, frames, height, width, clip.fps, self.seed)
+        metadata = self.name, self.prompt, self.sha256
+        return MeasuredVideo(*metadata, frames, height, width, clip.fps, self.seed)
 
 
 def one_model(videos: Iterable[VideoSource]) -> str:
-    """The hash of the model that made all videos; empty if several did, or if it is not known."""
+    """Return the hash of the model that generated all the videos, or "" if mixed or unknown."""
     models = {video.model for video in videos}
     return models.pop() if len(models) == 1 else ""
 
 
 def check_frames(clip: VideoClip, least: int) -> None:
-    """Raise EvaluationError for a video of fewer than `least` frames."""
+    """Raise EvaluationError if the clip has fewer than `least` frames."""
     if len(clip.frames) < least:
         raise EvaluationError(
-            f"{clip.name}: has {len(clip.frames)} frames; this takes at least {least}"
+            f"{clip.name} is too short. Evaluation requires at least {least} frames, but got "
+            f"{len(clip.frames)}."
         )
 
 
 def list_videos(folder: Path, prompts: Mapping[str, str] | None = None) -> list[VideoSource]:
-    """The videos of a folder and of folders in it, in the order of their names.
+    """List the videos in a folder recursively, sorted by name.
 
-    `folder` may be a single video file. A folder that holds PNG files is a video. The contact sheet
-    of a grid is none. Prompts are those of `prompts`, by the file's name without its ending or by
-    the id in the manifest that `demo-t2v generate` writes, or else those of the manifest. Raises
-    EvaluationError for a folder without videos, and for one that cannot be read.
+    A subfolder of PNG files counts as one video. Grid contact sheets are skipped.
+
+    Args:
+        folder: The folder to search, or a single video file.
+        prompts: Prompts keyed by file name (without extension) or by manifest ID. Videos that are
+            not listed use the prompt from the `demo-t2v generate` manifest.
+
+    Raises:
+        EvaluationError: If the folder is unreadable or contains no videos.
     """
     with reading(folder):
         return _list(folder, prompts or {})
@@ -122,10 +128,10 @@ def _list(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
     elif kind(folder) == "video" and folder.is_file():
         files, folder = [folder], folder.parent
     else:
-        raise EvaluationError(f"{folder}: is no folder of videos")
+        raise EvaluationError(f"{folder} is not a folder of videos.")
     found = {file for file in files if kind(file) == "video" and file.is_file()}
     stills = {file for file in files if file.suffix.lower() == ".png" and file.parent != folder}
-    stills -= found  # an animated one is a video of its own
+    stills -= found  # an animated PNG is a separate video
     others = {*files} - found - stills
     log_unused(folder, sorted(file for file in others if not is_sheet(file.name)))
     manifests: dict[Path, dict[str, dict[str, Any]]] = {}
@@ -145,6 +151,6 @@ def _list(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
         model = entry.get("model_hash", "")
         videos.append(VideoSource(name, path, prompt, key, seed, model, fps))
     if not videos:
-        kinds = ", ".join(sorted(ending[1:] for ending in VIDEOS))
-        raise EvaluationError(f"{folder}: holds no videos ({kinds}, or folders of png)")
+        kinds = ", ".join(sorted(extension[1:] for extension in VIDEOS))
+        raise EvaluationError(f"{folder} contains no videos ({kinds}, or folders of PNG frames).")
     return videos

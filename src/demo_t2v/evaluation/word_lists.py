@@ -1,4 +1,4 @@
-"""Prompts that differ in one part of speech, from templates and lists of words."""
+"""Build groups of prompts that differ in one part of speech, from templates and word lists."""
 
 from __future__ import annotations
 
@@ -14,52 +14,53 @@ from demo_t2v.config import load
 from demo_t2v.config.loader import StrictConfig
 
 _FOLDER: Final = Path(__file__).parent.parent / "assets" / "words"
-WORD_LISTS: Final[Mapping[str, Path]] = {
-    "english": _FOLDER / "english.yaml",
-    "sprites": _FOLDER / "sprites.yaml",
-}
-"""The lists that ship: for any encoder, and for models of the sprite world."""
+WORD_LISTS: Final[Mapping[str, Path]] = {file.stem: file for file in sorted(_FOLDER.glob("*.yaml"))}
+"""The built-in word lists: `english` for any encoder, and one for each synthetic dataset."""
 
 
 class WordLists(StrictConfig):
-    """Templates, and the words of each part of speech, which the templates name in braces."""
+    """Prompt templates with `{part}` placeholders, and the words for each part of speech."""
 
     templates: tuple[str, ...]
     content: dict[str, tuple[str, ...]]
-    """Words of each part of speech that describes content."""
+    """Words for each part of speech that describes content."""
     motion: dict[str, tuple[str, ...]]
-    """Words of each part of speech that describes motion."""
+    """Words for each part of speech that describes motion."""
 
     @property
     def parts(self) -> dict[str, tuple[str, ...]]:
-        """Words of each part of speech, those of content first."""
+        """The words for all parts of speech, with the content parts first."""
         return {**self.content, **self.motion}
 
     @model_validator(mode="after")
     def _check(self) -> Self:
         used: set[str] = set()
         for template in self.templates:
-            names = _names(template)
+            names = _placeholders(template)
             if unknown := sorted(names - self.parts.keys()):
-                raise ValueError(f"{template!r} names {unknown[0]!r}, which has no words")
+                raise ValueError(
+                    f"The template {template!r} uses {unknown[0]!r}, which has no word list."
+                )
             used |= names
         for part, words in self.parts.items():
             if part not in used:
-                raise ValueError(f"no template names {part!r}")
+                raise ValueError(f"No template uses {part!r}.")
             if len(set(words)) < 2:
-                raise ValueError(f"{part!r} has {len(set(words))} different words; it needs 2")
+                raise ValueError(
+                    f"{part!r} needs at least 2 distinct words, but has {len(set(words))}."
+                )
         if shared := sorted(self.content.keys() & self.motion.keys()):
-            raise ValueError(f"{shared[0]!r} is both content and motion")
+            raise ValueError(f"{shared[0]!r} is listed under both content and motion.")
         return self
 
     def draw_groups(self, part: str, count: int, seed: int = 0) -> list[list[str]]:
-        """`count` groups of prompts that differ in the word of `part` alone.
+        """Sample `count` groups of prompts that differ only in the word for `part`.
 
-        The other words are drawn at random; templates with the part take turns. Groups depend on
-        the seed, the lists and the part.
+        The other words are chosen at random, and the templates that contain `part` are used in
+        rotation. The result is determined by the seed, the word lists and `part`.
         """
         rng = np.random.default_rng([seed, *part.encode()])
-        templates = [template for template in self.templates if part in _names(template)]
+        templates = [template for template in self.templates if part in _placeholders(template)]
         groups = []
         for number in range(count):
             others = {name: str(rng.choice(words)) for name, words in self.parts.items()}
@@ -69,13 +70,15 @@ class WordLists(StrictConfig):
 
 
 def read_word_lists(name: str) -> WordLists:
-    """The lists of a name in `WORD_LISTS` or of a YAML file. Raises config.ConfigError."""
+    """Load built-in word lists by name, or a YAML file by path. Raises ConfigError if invalid."""
     lists: WordLists = load(WordLists, WORD_LISTS.get(name, Path(name)))
     return lists
 
 
-def _names(template: str) -> set[str]:
+def _placeholders(template: str) -> set[str]:
     try:
         return {name for _, name, _, _ in Formatter().parse(template) if name is not None}
     except ValueError:
-        raise ValueError(f"{template!r} is no template; write {{noun}} for a word") from None
+        raise ValueError(
+            f"Invalid template {template!r}. Write placeholders as {{noun}}."
+        ) from None

@@ -1,4 +1,4 @@
-# VBench needs CUDA, and Python 3.11 or older.
+# VBench requires CUDA and Python 3.11 or older.
 python3.11 -m venv vbench-env
 (
 source vbench-env/bin/activate

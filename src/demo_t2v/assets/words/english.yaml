@@ -1,4 +1,4 @@
-# The template of the pilot study in arXiv 2410.24219 (Figure 1), with words like those it shows.
+# The template from the pilot study in arXiv 2410.24219 (Figure 1), with similar words.
 templates:
   - "A {adjective} {noun} {verb} {adverb} {preposition} the {place}."
 content:

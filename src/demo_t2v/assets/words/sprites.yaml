@@ -1,4 +1,4 @@
-# Captions of the sprite world.
+# Words and templates from the captions of the sprites dataset.
 templates:
   - "a {noun} {verb} {adverb} {place}"
   - "a {noun} moves {direction} {adverb} {place}"

@@ -1,4 +1,4 @@
-"""CLIP temporal consistency: how alike neighbouring frames are (EvalCrafter, arXiv 2310.11440)."""
+"""CLIP temporal consistency: similarity of adjacent frames (EvalCrafter, arXiv 2310.11440)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from demo_t2v.evaluation.videos import VideoClip
 
 
 def clip_consistency(clip: VideoClip, network: ClipEmbedder) -> float:
-    """Mean cosine between the embeddings of neighbouring frames, in [-1, 1]."""
+    """Compute the mean cosine similarity between the embeddings of adjacent frames."""
     frames = network.frames(clip)
     return float((frames[:-1] * frames[1:]).sum(dim=1).mean())
 
@@ -17,6 +17,6 @@ METRIC = Metric(
     "CLIP temporal consistency",
     clip_consistency,
     "higher",
-    notes=("still videos have 1",),
+    notes=("static videos score 1",),
     min_frames=2,
 )

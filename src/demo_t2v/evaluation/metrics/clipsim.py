@@ -1,4 +1,4 @@
-"""CLIPSIM: how well the frames fit the prompt (GODIVA, arXiv 2104.14806)."""
+"""CLIPSIM: how well the frames match the prompt (GODIVA, arXiv 2104.14806)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from demo_t2v.evaluation.videos import VideoClip
 
 
 def clipsim(clip: VideoClip, network: ClipEmbedder) -> float | None:
-    """Mean cosine between the embeddings of each frame and of the prompt, in [-1, 1]."""
+    """Compute the mean cosine similarity between each frame and the prompt."""
     if not clip.prompt:
         return None
     return float((network.frames(clip) @ network.prompt(clip.prompt)).mean())

@@ -1,4 +1,7 @@
-"""Dynamic degree: how many videos move (VBench, arXiv 2311.17982). It is VBench's by RAFT large."""
+"""Dynamic degree: the percentage of videos with significant motion (VBench, arXiv 2311.17982).
+
+VBench's definition uses RAFT large as the flow estimator.
+"""
 
 from __future__ import annotations
 
@@ -11,30 +14,31 @@ from demo_t2v.evaluation.statistics import percentage
 from demo_t2v.evaluation.videos import VideoClip
 
 FPS: Final = 8
-"""Frames a second to which faster videos are thinned out."""
+"""Videos with a higher frame rate are subsampled to this rate."""
 THRESHOLD: Final = 6 / 256
-"""Flow of a pair that moves, in fractions of the frame's shorter side, at FPS."""
+"""Flow above which a frame pair counts as moving, relative to the shorter side, at FPS."""
 MOVING_PAIRS: Final = 4 / 16
-"""Pairs that must move, as a share of the frames."""
+"""Required number of moving pairs, as a fraction of the frame count."""
 
 
 def dynamic_degree(clip: VideoClip, network: VideoFlow) -> float:
-    """100 for a video that moves, or 0.
+    """Return 100 if the video is dynamic and 0 otherwise.
 
-    Each n-th frame is taken, with n the frame rate divided by FPS, rounded, and at least 1. A pair
-    of these moves if the largest 5 % of its flow have a mean above THRESHOLD; in a video of fewer
-    than FPS frames a second the threshold grows with the time between them. A video moves if
-    MOVING_PAIRS do, at least one. A video of at most n frames has one pair, the first and the last
-    frame; the threshold falls with the time between them.
+    Every n-th frame is used, where n = max(1, round(fps / FPS)). A pair of these frames is moving
+    if the mean of its largest 5% of flow magnitudes exceeds THRESHOLD. The video is dynamic if at
+    least MOVING_PAIRS of the pairs (and at least one) are moving.
+
+    Below FPS, the threshold grows with the frame interval. A video with at most n frames uses only
+    its first and last frame, and the threshold shrinks with the time between them.
     """
-    wanted = max(1, round(clip.fps / FPS))
-    interval = min(wanted, len(clip.frames) - 1)
-    # Without an interval the clip is the one that the other metrics of this flow measure.
-    thinned = clip if interval == 1 else replace(clip, frames=clip.frames[::interval])
-    flow = network.statistics(thinned).largest
+    target_interval = max(1, round(clip.fps / FPS))
+    interval = min(target_interval, len(clip.frames) - 1)
+    # Reuse the same clip object if possible, so that its flow is shared with the other metrics.
+    subsampled = clip if interval == 1 else replace(clip, frames=clip.frames[::interval])
+    flow = network.statistics(subsampled).largest
     threshold = THRESHOLD * min(clip.frames.shape[1:3]) * max(1, FPS / clip.fps)
-    threshold *= interval / wanted
-    needed = max(1, round(MOVING_PAIRS * len(thinned.frames)))
+    threshold *= interval / target_interval
+    needed = max(1, round(MOVING_PAIRS * len(subsampled.frames)))
     return 100.0 * bool((flow > threshold).sum() >= needed)
 
 

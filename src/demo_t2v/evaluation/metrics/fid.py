@@ -1,6 +1,6 @@
-"""FID: how far the frames of two sets of videos are from each other (arXiv 1706.08500).
+"""Frechet Inception Distance between generated and real frames (arXiv 1706.08500).
 
-The features are the 2,048 of InceptionV3's last pooling. Each frame is a sample.
+Each frame is one sample, represented by the 2,048 features of InceptionV3's final pooling layer.
 """
 
 from __future__ import annotations

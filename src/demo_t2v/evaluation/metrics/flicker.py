@@ -1,6 +1,6 @@
-"""Temporal flickering: how much neighbouring frames differ (VBench, arXiv 2311.17982).
+"""Temporal flickering: how much adjacent frames differ (VBench, arXiv 2311.17982).
 
-It rewards still videos: read it beside the dynamic degree.
+This metric rewards static videos, so read it together with the dynamic degree.
 """
 
 from __future__ import annotations
@@ -12,10 +12,9 @@ from demo_t2v.evaluation.videos import VideoClip
 
 
 def temporal_flickering(clip: VideoClip) -> float:
-    """100 for a still video, 0 for one that changes between black and white.
+    """Compute 100 * (255 - d) / 255, where d is the mean absolute frame-to-frame difference.
 
-    It is (255 - d) / 255 in percent, with d the mean absolute difference between a frame and the
-    next one.
+    A static video scores 100, and one that alternates between black and white scores 0.
     """
     difference = np.abs(np.diff(clip.frames.astype(np.int16), axis=0)).mean()
     return float(100 * (255 - difference) / 255)
@@ -25,6 +24,6 @@ METRIC = Metric(
     "temporal flickering",
     temporal_flickering,
     "higher",
-    notes=("still videos have 100",),
+    notes=("static videos score 100",),
     min_frames=2,
 )

@@ -1,4 +1,4 @@
-"""Flow score: how fast things move (arXiv 2310.11440). It is EvalCrafter's if RAFT estimates."""
+"""Flow score: mean optical flow magnitude (arXiv 2310.11440). EvalCrafter computes it with RAFT."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from demo_t2v.evaluation.videos import VideoClip
 
 
 def flow_score(clip: VideoClip, network: VideoFlow) -> dict[str, float]:
-    """Mean length of the flow over pixels and pairs of frames, in pixels.
+    """Compute the mean flow magnitude over all pixels and frame pairs.
 
-    It depends on size and frame rate. `sides a second` does not: the flow in fractions of the
-    frame's shorter side, times the frames a second.
+    `pixels` depends on the resolution and frame rate. `sides a second` is independent of both: it
+    is the flow divided by the frame's shorter side and multiplied by the frame rate.
     """
     pixels = float(network.statistics(clip).mean.mean())
     return {"pixels": pixels, "sides a second": pixels * _scale(clip.fps, *clip.frames.shape[1:3])}
@@ -25,17 +25,17 @@ def flow_score(clip: VideoClip, network: VideoFlow) -> dict[str, float]:
 def summarize(
     metric: str, videos: Sequence[MeasuredVideo], _real: Sequence[MeasuredVideo]
 ) -> Estimate:
-    """The mean, with a note if sizes or frame rates differ."""
-    figure = mean(metric, videos)
+    """Average the scores, adding a note if resolutions or frame rates differ."""
+    estimate = mean(metric, videos)
     scales = {round(_scale(row.fps, row.height, row.width), 6) for row in videos}
     if len(scales) == 1:
-        return figure
-    note = "the videos have different sizes or frame rates: compare sides a second"
-    return replace(figure, notes=[*figure.notes, note])
+        return estimate
+    note = "the videos have different sizes or frame rates, so compare `sides a second` instead"
+    return replace(estimate, notes=[*estimate.notes, note])
 
 
 def _scale(fps: float, height: int, width: int) -> float:
-    """Sides a second of a flow of one pixel a frame."""
+    """Return the factor that converts pixels per frame to frame sides per second."""
     return fps / min(height, width)
 
 

@@ -1,7 +1,7 @@
-"""FVD: how far two sets of videos are from each other (arXiv 1812.01717).
+"""Frechet Video Distance between generated and real videos (arXiv 1812.01717).
 
-Each video is a sample. The features are those of I3D, or of VideoMAE, which depends less on the
-content of single frames (arXiv 2404.12391).
+Each video is one sample. Features come from I3D or from VideoMAE, which is less biased toward
+per-frame content (arXiv 2404.12391).
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from demo_t2v.evaluation.statistics import Estimate
 def summarize(
     metric: str, videos: Sequence[MeasuredVideo], real: Sequence[MeasuredVideo]
 ) -> Estimate:
-    """The Frechet distance, with a note if frame rates differ."""
-    figure = frechet(metric, videos, real)
+    """Compute the Frechet distance, adding a note if frame rates differ."""
+    estimate = frechet(metric, videos, real)
     rates = {round(row.fps, 3) for row in (*videos, *real)}
     if len(rates) == 1:
-        return figure
-    note = f"frame rates from {min(rates):g} to {max(rates):g} a second"
-    return replace(figure, notes=[*figure.notes, note])
+        return estimate
+    note = f"frame rates range from {min(rates):g} to {max(rates):g} fps"
+    return replace(estimate, notes=[*estimate.notes, note])
 
 
 METRIC = Metric("FVD", features, "lower", summarize, FRECHET, needs_real=True, needs_one_size=True)

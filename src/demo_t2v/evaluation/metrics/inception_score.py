@@ -1,6 +1,6 @@
-"""Inception Score: how clear and how different the frames are (arXiv 1606.03498).
+"""Inception Score: how recognizable and diverse the frames are (arXiv 1606.03498).
 
-Published scores of UCF-101 use another network, C3D: they are not comparable.
+Published UCF-101 scores use C3D instead of InceptionV3 and are not comparable.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from demo_t2v.evaluation.videos import VideoClip
 
 
 def logits(clip: VideoClip, network: InceptionV3) -> NDArray[np.float64]:
-    """InceptionV3's logits (F, 1008) of each frame, without the bias."""
+    """Compute InceptionV3's logits (F, 1008) for each frame, without the bias term."""
     return network.logits(network.features(clip).astype(np.float64))
 
 

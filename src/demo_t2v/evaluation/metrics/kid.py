@@ -1,6 +1,6 @@
-"""KID: the kernel distance between the frames of two sets of videos (arXiv 1801.01401).
+"""Kernel Inception Distance between generated and real frames (arXiv 1801.01401).
 
-The features are those of FID. Unlike it, the value has no bias where there are few videos.
+KID uses the same features as FID, but it is unbiased for small sample sizes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a metric is: a function of one video, and what makes a figure of its values."""
+"""The `Metric` interface: a per-video function plus a way to aggregate its values."""
 
 from __future__ import annotations
 
@@ -14,39 +14,39 @@ if TYPE_CHECKING:
     from demo_t2v.evaluation.networks.network import FeatureNetwork
 
 Better = Literal["higher", "lower", ""]
-"""Which values of a metric are better; empty where neither is."""
+"""The direction in which a metric improves, or "" if neither direction is better."""
 
 
 @dataclass(frozen=True)
 class Metric:
-    """A function of one video, and what its results state."""
+    """A per-video metric, its aggregation, and the metadata recorded with its results."""
 
     name: str
-    """The name in tables, such as `FVD (I3D)`."""
+    """Display name, such as `FVD (I3D)`."""
     function: Callable[..., Any]
-    """What it gives for a `VideoClip`, with the network behind it if the metric has one.
+    """Function of a `VideoClip` and, if the metric uses one, a `network`.
 
-    It is a value; or several by name, the metric's own first, others may be texts; or features
-    (N, D) for `summary`; or None for a video without a prompt that it needs. Raises EvaluationError
-    for a video that it cannot measure.
+    It returns a scalar, a dict whose first entry is the primary value (others may be strings),
+    features (N, D) for `summary`, or None if a required prompt is missing. It raises
+    EvaluationError if the video cannot be evaluated.
     """
     better: Better = ""
-    """Which values are better."""
+    """The direction in which the metric improves."""
     summary: Callable[[str, Sequence[MeasuredVideo], Sequence[MeasuredVideo]], Estimate] = mean
-    """The figure, from the name and the rows of the generated and the real videos."""
+    """Aggregation function, called with the metric name, generated videos and real videos."""
     depends_on: Mapping[str, Any] = field(default_factory=dict)
-    """Everything that the figure depends on beside the videos, as JSON values."""
+    """JSON-serializable settings that affect the result."""
     notes: Sequence[str] = ()
-    """What a reader of the figure must know, one sentence each."""
+    """Caveats for interpreting the result, one sentence each."""
     needs_real: bool = False
-    """Whether it compares with real videos."""
+    """True if the metric compares against real videos."""
     needs_one_size: bool = False
-    """Whether all videos must have one size and one length."""
+    """True if all videos must have the same size and length."""
     min_frames: int = 1
-    """The fewest frames of a video that it can measure."""
+    """Minimum number of frames per video."""
 
     def by(self, network: FeatureNetwork) -> Self:
-        """The metric by a network, which its name and its results state."""
+        """Bind the metric to a feature extractor, which is added to its name and settings."""
         return replace(
             self,
             name=variant_name(self.name, network.variant),
@@ -57,5 +57,5 @@ class Metric:
 
 
 def variant_name(metric: str, variant: str) -> str:
-    """The name of a metric by a network."""
+    """Append the extractor variant, if any, to a metric name."""
     return f"{metric} ({variant})" if variant else metric

@@ -1,6 +1,6 @@
-"""Subject consistency: whether a thing keeps its look (VBench, arXiv 2311.17982).
+"""Subject consistency: how stable the subject's appearance is (VBench, arXiv 2311.17982).
 
-VBench has the features of DINO ViT-B/16; here they are those of DINOv2, so that values differ.
+VBench uses DINO ViT-B/16 features. We use DINOv2, so the values are not directly comparable.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from demo_t2v.evaluation.videos import VideoClip
 
 
 def subject_consistency(clip: VideoClip, network: Dino) -> float:
-    """Mean cosine of each frame after the first with the one before and with the first, in [0, 1].
+    """Average each frame's cosine similarity to the previous frame and to the first frame.
 
-    Cosines below 0 count as 0.
+    Negative similarities are clamped to 0, so the result is in [0, 1].
     """
     frames = network.frames(clip)
     before, first = (frames[1:] * frames[:-1]).sum(dim=1), frames[1:] @ frames[0]
@@ -24,6 +24,6 @@ METRIC = Metric(
     "subject consistency",
     subject_consistency,
     "higher",
-    notes=("still videos have 1",),
+    notes=("static videos score 1",),
     min_frames=2,
 )

@@ -1,4 +1,4 @@
-"""Warp error: how much things change while they move (arXiv 1808.00449)."""
+"""Warp error: frame differences that motion does not explain (arXiv 1808.00449)."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from demo_t2v.evaluation.videos import VideoClip
 
 
 def warp_error(clip: VideoClip, network: VideoFlow) -> dict[str, float]:
-    """Mean squared difference between a frame and the next one, moved back by the flow.
+    """Compute the MSE between each frame and the next frame warped back by the optical flow.
 
-    Colours are in [0, 1]. Pixels count that both frames show; of a pair that shares no pixel all
-    count. `visible` is the share of these pixels. 0 is perfect.
+    Colors are in [0, 1], and 0 is a perfect score. Only pixels visible in both frames count, or all
+    pixels if none is visible. `visible` reports the fraction of such pixels.
     """
     flow = network.statistics(clip)
     return {"error": float(flow.warp_error.mean()), "visible": float(flow.visible.mean())}
 
 
-METRIC = Metric("warp error", warp_error, "lower", notes=("still videos have 0",), min_frames=2)
+METRIC = Metric("warp error", warp_error, "lower", notes=("static videos score 0",), min_frames=2)

@@ -1,4 +1,4 @@
-"""CLIP and SigLIP, which embed images and texts in one space."""
+"""CLIP and SigLIP, which embed images and text in a shared space."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from demo_t2v.training.data.features import load_tokenizer
 
 
 class ClipEmbedder(ImageNetwork):
-    """A CLIP (arXiv 2103.00020) or SigLIP (arXiv 2303.15343) of transformers."""
+    """Wraps a transformers CLIP (arXiv 2103.00020) or SigLIP (arXiv 2303.15343) model."""
 
     option = "--clip"
     kinds: Mapping[str, Any] = {"clip": CLIPModel, "siglip": SiglipModel}
@@ -32,12 +32,12 @@ class ClipEmbedder(ImageNetwork):
 
     @torch.no_grad()
     def prompt(self, prompt: str) -> Tensor:
-        """The embedding (D,) of a text, cut to the network's length; its norm is 1."""
-        # SigLIP reads a text from its last place, so it was trained with texts of one length.
+        """Return the unit-norm embedding (D,) of a prompt, truncated to the context length."""
+        # SigLIP pools the last token position, so it expects the fixed length used in training.
         padding = "max_length" if isinstance(self.model, SiglipModel) else False
         length = self.model.config.text_config.max_position_embeddings
         ids = self.tokenizer(
             prompt, max_length=length, truncation=True, padding=padding, return_tensors="pt"
         ).input_ids
-        found = self.model.get_text_features(input_ids=ids.to(self.model.device)).pooler_output
-        return F.normalize(found, dim=-1)[0].cpu()
+        embedding = self.model.get_text_features(input_ids=ids.to(self.model.device)).pooler_output
+        return F.normalize(embedding, dim=-1)[0].cpu()

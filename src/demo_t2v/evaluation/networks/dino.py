@@ -1,4 +1,4 @@
-"""DINOv2, whose features tell things apart without labels."""
+"""DINOv2, a self-supervised image feature extractor."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from demo_t2v.evaluation.networks.network import ImageNetwork
 
 
 class Dino(ImageNetwork):
-    """The state of DINOv2's class token for each frame (arXiv 2304.07193)."""
+    """Extracts DINOv2's class token embedding for each frame (arXiv 2304.07193)."""
 
     option = "--dino"
     kinds: Mapping[str, Any] = {"dinov2": Dinov2Model}

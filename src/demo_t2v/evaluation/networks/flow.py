@@ -1,4 +1,4 @@
-"""Optical flow between neighbouring frames, by RAFT or by Lucas and Kanade's method."""
+"""Optical flow between adjacent frames, estimated with RAFT or Lucas-Kanade."""
 
 from __future__ import annotations
 
@@ -23,30 +23,30 @@ from demo_t2v.evaluation.videos import VideoClip
 from demo_t2v.losses.optical_flow import FlowEstimator, Raft, lucas_kanade, warp
 
 LARGEST: Final = 0.05
-"""Share of the pixels that `FlowStatistics.largest` is a mean of."""
+"""Fraction of pixels that `FlowStatistics.largest` averages over."""
 _CHUNK: Final = 1 << 18
-"""Pixels of the frames that are estimated at once, which bounds the memory."""
+"""Maximum number of pixels per batch, to bound memory use."""
 
 
 @dataclass(frozen=True)
 class FlowStatistics:
-    """Each pair of neighbouring frames of a video of F frames: arrays (F-1,)."""
+    """Flow statistics for each pair of adjacent frames, as arrays of shape (F - 1,)."""
 
     mean: NDArray[np.float64]
-    """Mean length of the flow, in pixels."""
+    """Mean flow magnitude in pixels."""
     largest: NDArray[np.float64]
-    """Mean length of the LARGEST share of the flow, in pixels."""
+    """Mean magnitude of the top LARGEST fraction of flow vectors, in pixels."""
     warp_error: NDArray[np.float64]
-    """Mean squared difference, colours in [0, 1], between a frame and the next one warped to it.
+    """MSE between a frame and the next frame warped onto it, with colors in [0, 1].
 
-    It counts the visible pixels, or all where none is visible.
+    Only visible pixels count, or all pixels if none is visible.
     """
     visible: NDArray[np.float64]
-    """Share of visible pixels."""
+    """Fraction of visible pixels."""
 
 
 class VideoFlow(FeatureNetwork):
-    """The flow of videos by one estimator, as a few numbers for each pair of frames."""
+    """Estimates optical flow and reduces it to a few statistics per frame pair."""
 
     preprocessing: Mapping[str, Any] = {
         "range": "[-1, 1]",
@@ -60,7 +60,7 @@ class VideoFlow(FeatureNetwork):
         depends_on: Mapping[str, Any] | None = None,
         feature_cache: Path | None = None,
     ) -> None:
-        """`name` is the estimator's name in results, `depends_on` what they state beside it."""
+        """Wrap an estimator. `name` and `depends_on` are recorded in the results."""
         self.name = name
         self._depends_on = {"estimator": name, **(depends_on or {})}
         self.sha256 = str(self._depends_on.get("sha256", ""))
@@ -69,24 +69,25 @@ class VideoFlow(FeatureNetwork):
 
     @classmethod
     def lucas_kanade(cls) -> Self:
-        """By the estimator that has no weights."""
+        """Create a Lucas-Kanade estimator, which needs no weights."""
         return cls("Lucas-Kanade", lucas_kanade)
 
     @classmethod
     def raft(cls, weights: Path | None, feature_cache: Path | None = None) -> Self:
-        """By RAFT with a file of torchvision's weights.
+        """Create a RAFT estimator from a torchvision weights file.
 
-        Raises MissingWeightsError for None, EvaluationError for a file without RAFT's weights.
+        Raises MissingWeightsError if `weights` is None, or EvaluationError if the file does not
+        contain RAFT weights.
         """
         if weights is None:
             raise MissingWeightsError(
-                "needs RAFT's weights: name torchvision's raft_large_C_T_V1-22a6c225.pth by --raft "
-                "(from https://download.pytorch.org/models/)"
+                "Requires RAFT weights. Pass torchvision's raft_large_C_T_V1-22a6c225.pth with "
+                "--raft (from https://download.pytorch.org/models/)."
             )
         try:
             raft = Raft(weights)
         except ValueError as error:
-            raise EvaluationError(f"--raft {error}") from None
+            raise EvaluationError(f"--raft: {error}") from None
         depends_on = {"weights": weights.name, "sha256": digest(weights)}
         flow = cls(f"RAFT {'large' if raft.large else 'small'}", raft, depends_on, feature_cache)
         if raft.large:
@@ -98,12 +99,12 @@ class VideoFlow(FeatureNetwork):
         return self._depends_on
 
     def statistics(self, clip: VideoClip) -> FlowStatistics:
-        """The statistics of a clip's pairs."""
+        """Return the flow statistics for each frame pair of a clip."""
         return FlowStatistics(*self.features(clip).astype(np.float64))
 
     @torch.no_grad()
     def extract(self, frames: Frames) -> Features:
-        """Frames (F, H, W, 3) -> the fields of `FlowStatistics` (4, F-1)."""
+        """Compute the `FlowStatistics` fields (4, F - 1) from frames (F, H, W, 3)."""
         parts = []
         for first, second in _pairs(frames):
             forward, backward = self._estimator(first, second), self._estimator(second, first)
@@ -112,20 +113,22 @@ class VideoFlow(FeatureNetwork):
             error = ((warp(second, forward) - first) / 2).square().mean(dim=1)
             counted = visible | ~visible.any(dim=(1, 2), keepdim=True)
             mean_error = (error * counted).sum(dim=(1, 2)) / counted.sum(dim=(1, 2))
-            share = visible.float().mean(dim=(1, 2))
+            visible_fraction = visible.float().mean(dim=(1, 2))
             parts.append(
-                torch.stack([length.mean(dim=(1, 2)), _largest(length), mean_error, share])
+                torch.stack(
+                    [length.mean(dim=(1, 2)), _largest(length), mean_error, visible_fraction]
+                )
             )
         statistics: Features = torch.cat(parts, dim=1).cpu().numpy()
         return statistics
 
 
 def visible_pixels(forward: Tensor, backward: Tensor) -> Tensor:
-    """The pixels (N, H, W) of each first frame that the second one shows too, as booleans.
+    """Compute a boolean mask (N, H, W) of the first-frame pixels that stay visible.
 
-    `forward` and `backward` are the flows (N, 2, H, W) between the two. A pixel is not visible if
-    the flow back does not return to it, at boundaries of motion (both in arXiv 1604.08610, which
-    has the flows in each other's place), and if it leaves the frame.
+    `forward` and `backward` are the flows (N, 2, H, W) between the two frames. A pixel is masked
+    out if it fails the forward-backward consistency check, lies on a motion boundary, or leaves the
+    frame. The first two criteria follow arXiv 1604.08610, with the flows swapped.
     """
     height, width = forward.shape[2:]
     back = warp(backward, forward)
@@ -143,16 +146,16 @@ def visible_pixels(forward: Tensor, backward: Tensor) -> Tensor:
 
 
 def _pairs(frames: Frames) -> Iterator[tuple[Tensor, Tensor]]:
-    """Neighbouring frames (N, 3, H, W) in [-1, 1], the first ones and the second ones."""
+    """Yield batches of (frames, next frames), each of shape (N, 3, H, W) in [-1, 1]."""
     size = max(1, _CHUNK // (frames.shape[1] * frames.shape[2]))
     for start in range(0, len(frames) - 1, size):
-        part = frames[start : start + size + 1].copy()  # torch warns of read-only arrays
+        part = frames[start : start + size + 1].copy()  # torch warns about read-only arrays
         chunk = torch.from_numpy(part).to(process_device())
         pixels = rearrange(chunk, "n h w c -> n c h w").float() / 127.5 - 1
         yield pixels[:-1], pixels[1:]
 
 
 def _largest(length: Tensor) -> Tensor:
-    """length (N, H, W) -> the mean of its LARGEST share (N,), at least of one pixel."""
+    """Average the top LARGEST fraction (at least one pixel) of magnitudes (N, H, W) to (N,)."""
     flat = length.flatten(1)
     return flat.topk(max(1, int(LARGEST * flat.shape[1])), dim=1).values.mean(dim=1)

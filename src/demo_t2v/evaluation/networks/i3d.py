@@ -1,4 +1,4 @@
-"""I3D as FVD uses it: the TorchScript network of StyleGAN-V."""
+"""The I3D feature extractor for FVD, using StyleGAN-V's TorchScript export."""
 
 from __future__ import annotations
 
@@ -17,16 +17,17 @@ from demo_t2v.evaluation.networks.network import FeatureNetwork, Features
 
 FILE: Final = "i3d_torchscript.pt"
 WEIGHTS: Final = (
-    f"{FILE} of StyleGAN-V (https://www.dropbox.com/s/ge9e5ujwgetktms/i3d_torchscript.pt)"
+    f"StyleGAN-V's {FILE} (https://www.dropbox.com/s/ge9e5ujwgetktms/i3d_torchscript.pt)"
 )
-"""The file, and where it comes from."""
+"""Name and source of the weights, for messages."""
 
 
 class I3D(FeatureNetwork):
-    """The 400 logits of a video (arXiv 1705.07750), trained on Kinetics-400.
+    """Extracts the 400 Kinetics-400 logits of a video with I3D (arXiv 1705.07750).
 
-    The file is a program: it scales the frames itself, and loading it runs its code. It equals the
-    TensorFlow network of the first FVD (arXiv 1812.01717; StyleGAN-V, arXiv 2112.14683).
+    The TorchScript file resizes the frames itself, and loading it executes its code. It is
+    equivalent to the TensorFlow model of the original FVD (arXiv 1812.01717; StyleGAN-V, arXiv
+    2112.14683).
     """
 
     name = "I3D"
@@ -37,12 +38,12 @@ class I3D(FeatureNetwork):
     published = "bec6519f"
 
     def __init__(self, source: str | Path | None, feature_cache: Path | None = None) -> None:
-        """Load a file, or that of a folder or hub repository, on the accelerator, or the CPU.
+        """Load the model from a file, folder or Hub repository onto the current device.
 
-        Raises MissingWeightsError for None, EvaluationError for a file that is no TorchScript.
+        Raises MissingWeightsError if `source` is None, or EvaluationError if it is not TorchScript.
         """
         if source is None:
-            raise MissingWeightsError(f"--i3d FILE: {WEIGHTS}")
+            raise MissingWeightsError(f"Requires --i3d with {WEIGHTS}.")
         self._file = file = find_weight_file(source, FILE, "TorchScript file", EvaluationError)
         self._device = process_device()
         with reading(file):
@@ -51,13 +52,13 @@ class I3D(FeatureNetwork):
                 network = torch.jit.load(file, map_location=self._device)  # type: ignore[no-untyped-call]
             except (RuntimeError, ValueError):
                 raise EvaluationError(
-                    f"{file}: is no TorchScript file; this takes {WEIGHTS}"
+                    f"{file} is not a TorchScript file. Expected {WEIGHTS}."
                 ) from None
         self._network = network.eval()
         super().__init__(feature_cache)
 
     def extract(self, frames: Frames) -> Features:
-        """frames (F, H, W, 3) -> logits (1, 400). Raises EvaluationError if the network fails."""
+        """Compute logits (1, 400) from frames (F, H, W, 3). Raises EvaluationError on failure."""
         video = torch.from_numpy(frames.copy()).to(self._device)
         batch = video.movedim(-1, 0)[None].float()
         try:
@@ -67,5 +68,5 @@ class I3D(FeatureNetwork):
         except (RuntimeError, AttributeError, torch.jit.Error) as error:
             problem = str(error).strip().rpartition("\n")[2]
             size = f"{len(frames)} frames of {frames.shape[2]}x{frames.shape[1]}"
-            raise EvaluationError(f"{self._file} does not take {size} ({problem})") from None
+            raise EvaluationError(f"{self._file} failed on {size} ({problem}).") from None
         return features

@@ -1,4 +1,4 @@
-"""InceptionV3 as FID, KID and Inception Score use it: the network of torch-fidelity."""
+"""The InceptionV3 feature extractor from torch-fidelity, for FID, KID and Inception Score."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, rea
 from demo_t2v.evaluation.networks.network import FeatureNetwork, Features
 
 WEIGHTS: Final = (
-    "weights-inception-2015-12-05-6726825d.pth of torch-fidelity "
+    "torch-fidelity's weights-inception-2015-12-05-6726825d.pth "
     "(https://github.com/toshas/torch-fidelity/releases/tag/v0.2.0)"
 )
-"""The file, and where it comes from."""
+"""Name and source of the weights, for messages."""
 BATCH: Final = 32
-"""Frames in a forward pass."""
+"""Frames per forward pass."""
 
 
 class InceptionV3(FeatureNetwork):
-    """The 2,048 features of the last pooling for each frame (arXiv 1512.00567, 1706.08500).
+    """Extracts the 2,048 final pooling features of each frame (arXiv 1512.00567, 1706.08500).
 
-    torch-fidelity has the weights and the resizing of the TensorFlow network, with which published
-    figures are made.
+    torch-fidelity reproduces the weights and resizing of the TensorFlow model used for published
+    results.
     """
 
     name = "InceptionV3"
@@ -47,13 +47,13 @@ class InceptionV3(FeatureNetwork):
         feature_cache: Path | None = None,
         max_frames: int | None = None,
     ) -> None:
-        """Load the weights on the process's accelerator, or the CPU.
+        """Load the weights onto the current device.
 
-        Raises MissingWeightsError for None, EvaluationError for a file that holds other things, and
-        without torch-fidelity.
+        Raises MissingWeightsError if `weights` is None, or EvaluationError if the file is invalid
+        or torch-fidelity is not installed.
         """
         if weights is None:
-            raise MissingWeightsError(f"--inception FILE: {WEIGHTS}")
+            raise MissingWeightsError(f"Requires --inception with {WEIGHTS}.")
         _check_weights(weights)
         self.sha256 = digest(weights)
         self._device = process_device()
@@ -62,47 +62,49 @@ class InceptionV3(FeatureNetwork):
                 "inception-v3-compat", ["2048"], feature_extractor_weights_path=str(weights)
             )
         except RuntimeError:
-            raise EvaluationError(f"{weights}: has other weights; this takes {WEIGHTS}") from None
+            raise EvaluationError(
+                f"{weights} contains the wrong weights. Expected {WEIGHTS}."
+            ) from None
         self._network = network.to(self._device)
         super().__init__(feature_cache, max_frames)
-        self.variant = ""  # no other network computes its metrics
+        self.variant = ""  # no other extractor computes these metrics
 
     def extract(self, frames: Frames) -> Features:
-        """frames (F, H, W, 3) -> features (F, 2048)."""
-        pictures = torch.from_numpy(frames.copy()).movedim(-1, 1)
+        """Compute features (F, 2048) from frames (F, H, W, 3)."""
+        images = torch.from_numpy(frames.copy()).movedim(-1, 1)
         with torch.no_grad():
             batches = [
-                self._network(pictures[start : start + BATCH].to(self._device))[0].cpu()
-                for start in range(0, len(pictures), BATCH)
+                self._network(images[start : start + BATCH].to(self._device))[0].cpu()
+                for start in range(0, len(images), BATCH)
             ]
         features: Features = torch.cat(batches).numpy()
         return features
 
     def logits(self, features: NDArray[np.float64]) -> NDArray[np.float64]:
-        """features (N, 2048) -> logits (N, 1008), without the bias, as the Inception Score has."""
+        """Project features (N, 2048) to logits (N, 1008). The Inception Score omits the bias."""
         weight = self._network.fc.weight.detach().cpu().double().numpy()
         logits: NDArray[np.float64] = features @ weight.T
         return logits
 
 
 def _network_class() -> Any:
-    """torch-fidelity's class. Raises EvaluationError where it cannot be imported."""
+    """Import torch-fidelity's InceptionV3 class. Raises EvaluationError on failure."""
     try:
         from torch_fidelity.feature_extractor_inceptionv3 import FeatureExtractorInceptionV3
-    except (ImportError, RuntimeError) as error:  # RuntimeError: torchvision for another torch
+    except (ImportError, RuntimeError) as error:  # RuntimeError: torchvision/torch mismatch
         problem = str(error).strip().partition("\n")[0]
         raise EvaluationError(
-            "--inception: torch-fidelity cannot be imported; install it with "
-            f"{install_command('evaluation')} ({problem})"
+            f"--inception requires torch-fidelity, which could not be imported ({problem}). "
+            f"Install it with: {install_command('evaluation')}"
         ) from None
     return FeatureExtractorInceptionV3
 
 
 def _check_weights(file: Path) -> None:
-    """Raise EvaluationError unless the file holds tensors alone.
+    """Raise EvaluationError unless the file contains only tensors.
 
-    torch-fidelity loads it with pickle, which runs what else is in a file. The file is not mapped,
-    since files in the format of torch before 1.6 cannot be.
+    torch-fidelity unpickles the file, which would execute any code in it. We do not use mmap
+    because files saved by torch < 1.6 do not support it.
     """
     with reading(file):
         try:
@@ -110,4 +112,4 @@ def _check_weights(file: Path) -> None:
         except (RuntimeError, pickle.UnpicklingError, EOFError, ValueError):
             state = None
     if not isinstance(state, dict):
-        raise EvaluationError(f"{file}: holds no weights; this takes {WEIGHTS}")
+        raise EvaluationError(f"{file} is not a weights file. Expected {WEIGHTS}.")

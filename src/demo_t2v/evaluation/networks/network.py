@@ -1,4 +1,4 @@
-"""What the networks of metrics share: features of a clip, their cache, models of transformers."""
+"""Base classes for the feature extractors used by metrics, including feature caching."""
 
 from __future__ import annotations
 
@@ -31,53 +31,57 @@ from demo_t2v.model_zoo.readers import read_object
 from demo_t2v.model_zoo.resolve import HUB_ID, resolve_component
 
 Features = NDArray[np.float32]
-"""Feature vectors (N, D), one for each frame or one for the whole video."""
+"""Feature vectors (N, D), either one per frame or one for the whole video."""
 BATCH: Final = 16
-"""Frames that are embedded at once."""
+"""Frames per forward pass."""
 
 
 class FeatureNetwork(ABC):
-    """A network that turns the frames of a video into features.
+    """Base class for models that extract features from video frames.
 
-    Subclasses set their attributes, and then call `__init__`.
+    Subclasses must set the class attributes before calling `__init__`.
     """
 
     name: str
-    """Its name in results."""
+    """Name recorded in the results."""
     sha256: str
-    """The hash of its weights."""
+    """Hash of the weights."""
     preprocessing: Mapping[str, Any]
-    """What is done with the frames before the network, as JSON values."""
+    """JSON-serializable description of the frame preprocessing."""
     published: str = ""
-    """The first digits of `sha256` with which published figures are made; empty: any."""
+    """Prefix of the `sha256` of the weights used in published results, or "" to accept any."""
 
     def __init__(self, feature_cache: Path | None = None, max_frames: int | None = None) -> None:
-        """`feature_cache` is a folder that keeps features; None: they are computed anew.
+        """Set up feature caching.
 
-        Of longer videos `max_frames` frames are taken, spread evenly from the first to the last.
-        Raises UserError for a folder that cannot be made.
+        Args:
+            feature_cache: Folder for cached features. If None, nothing is cached on disk.
+            max_frames: Longer videos are subsampled to this many evenly spaced frames.
+
+        Raises:
+            UserError: If the cache folder cannot be created.
         """
         self.variant = self.name
-        """What stands behind the names of its metrics, which several networks can compute."""
+        """Suffix that distinguishes metrics that several extractors can compute."""
         self._max_frames = max_frames
         self._cache = None
         if feature_cache is not None:
-            made_by = json.dumps([self.name, self.sha256, self.preprocessing], sort_keys=True)
-            self._cache = feature_cache / hashlib.sha256(made_by.encode()).hexdigest()[:16]
+            cache_key = json.dumps([self.name, self.sha256, self.preprocessing], sort_keys=True)
+            self._cache = feature_cache / hashlib.sha256(cache_key.encode()).hexdigest()[:16]
             make_folder(self._cache)
-        # Several metrics take the features of a clip, and those of each n-th frame of it.
+        # Two entries let metrics share the features of a clip and of its subsampled version.
         self.features = lru_cache(maxsize=2)(self._features)
 
     @abstractmethod
     def extract(self, frames: Frames) -> Features:
-        """Frames uint8 RGB (F, H, W, 3) -> features (N, D).
+        """Compute features (N, D) from uint8 RGB frames (F, H, W, 3).
 
-        Raises EvaluationError for frames that the network does not take.
+        Raises EvaluationError if the model does not support the input.
         """
 
     @property
     def depends_on(self) -> Mapping[str, Any]:
-        """What the features depend on beside the videos, as JSON values."""
+        """JSON-serializable settings that affect the features."""
         return {
             "extractor": self.name,
             "sha256": self.sha256,
@@ -87,14 +91,14 @@ class FeatureNetwork(ABC):
 
     @property
     def notes(self) -> list[str]:
-        """What a reader of its figures must know of the weights."""
+        """Caveats about the weights, to be shown with the results."""
         if self.sha256.startswith(self.published):
             return []
         name, published = self.name, self.published
-        return [f"published figures have other weights of {name}, with sha256 {published}..."]
+        return [f"published results use different {name} weights (sha256 prefix {published})"]
 
     def _features(self, clip: VideoClip) -> Features:
-        """The features of a clip. Raises EvaluationError, which names it."""
+        """Compute a clip's features, prefixing any error with the clip's name."""
         frames = clip.frames
         if self._max_frames is not None and self._max_frames < len(frames):
             frames = frames[spread_indices(len(frames), self._max_frames)]
@@ -102,9 +106,9 @@ class FeatureNetwork(ABC):
             return self.extract(frames) if self._cache is None else self._cached(frames)
 
     def _cached(self, frames: Frames) -> Features:
-        """The features in the file of the frames' hash, which is written if it is not there.
+        """Load features from the cache by frame hash, computing and storing them on a miss.
 
-        So a stopped evaluation resumes, and several processes can share a folder.
+        This lets interrupted evaluations resume and lets several processes share a cache.
         """
         assert self._cache
         content = hashlib.sha256(f"{frames.shape} ".encode())
@@ -113,7 +117,7 @@ class FeatureNetwork(ABC):
         file = self._cache / key[:2] / f"{key}.npy"
         features: Features
         try:
-            with suppress(FileNotFoundError, ValueError, EOFError):  # none, or a damaged one
+            with suppress(FileNotFoundError, ValueError, EOFError):  # missing or corrupt entry
                 features = np.load(file, allow_pickle=False)
                 return features
             features = self.extract(frames)
@@ -121,35 +125,37 @@ class FeatureNetwork(ABC):
             with atomic_write(file) as partial, partial.open("wb") as stream:
                 np.save(stream, features)
         except OSError as error:
-            raise EvaluationError(f"{file}: cannot be used ({reason(error, file)})") from None
+            raise EvaluationError(
+                f"Cannot access the feature cache file {file}: {reason(error, file)}."
+            ) from None
         return features
 
 
 def features(clip: VideoClip, network: FeatureNetwork) -> Features:
-    """The features (N, D) of a clip, as the function of metrics that compare sets of videos."""
+    """Return a clip's features (N, D). This is the per-video function of FID, KID and FVD."""
     return network.features(clip)
 
 
 class ImageNetwork(FeatureNetwork):
-    """A network of transformers that embeds single images, preprocessed as its files say."""
+    """Base class for transformers image encoders, which use their saved image processor."""
 
     option: str
-    """The option that names it."""
+    """CLI option that selects the model."""
     kinds: Mapping[str, Any]
-    """Its classes by the `model_type` of their configuration."""
+    """Supported model classes, keyed by the config's `model_type`."""
     example: str
-    """A repository of the hub."""
+    """Example Hub repository, for messages."""
 
     def __init__(self, source: str | None, feature_cache: Path | None = None) -> None:
-        """Load a folder or a hub repository on the accelerator, or the CPU.
+        """Load the model from a folder or Hub repository onto the current device.
 
-        Raises MissingWeightsError for None, EvaluationError for a name that leads to no complete
-        model, ConnectionError when the hub cannot be reached.
+        Raises MissingWeightsError if `source` is None, EvaluationError if the model is missing or
+        incomplete, and ConnectionError if the Hub is unreachable.
         """
         if source is None:
             raise MissingWeightsError(
-                f"needs weights: name a folder or a repository of the hub by {self.option} "
-                f"({self.example})"
+                f"Requires {self.option} with a model folder or Hub repository, such as "
+                f"{self.example}."
             )
         silence_library_logs()
         try:
@@ -174,27 +180,27 @@ class ImageNetwork(FeatureNetwork):
         super().__init__(feature_cache)
 
     def load_tokenizer(self) -> Any:
-        """The tokenizer in `folder`; None for a network that reads no texts."""
+        """Load the tokenizer from `folder`. Image-only models return None."""
 
     @abstractmethod
     def embed(self, pixels: Tensor) -> Tensor:
-        """Preprocessed images (N, 3, H, W) -> embeddings (N, D)."""
+        """Compute embeddings (N, D) from preprocessed images (N, 3, H, W)."""
 
     @property
     def depends_on(self) -> Mapping[str, Any]:
         return {self.option.removeprefix("--"): self.name, "sha256": self._hashes}
 
     def frames(self, clip: VideoClip) -> Tensor:
-        """The embeddings (F, D) of a clip's frames; their norms are 1."""
+        """Return the unit-norm embeddings (F, D) of a clip's frames."""
         return torch.from_numpy(self.features(clip))
 
     @torch.no_grad()
     def extract(self, frames: Frames) -> Features:
-        """Frames (F, H, W, 3) -> embeddings (F, D); their norms are 1."""
+        """Compute unit-norm embeddings (F, D) from frames (F, H, W, 3)."""
         embeddings = []
         for start in range(0, len(frames), BATCH):
-            pictures = [Image.fromarray(frame) for frame in frames[start : start + BATCH]]
-            pixels = self._processor(pictures, return_tensors="pt").pixel_values
+            images = [Image.fromarray(frame) for frame in frames[start : start + BATCH]]
+            pixels = self._processor(images, return_tensors="pt").pixel_values
             embeddings.append(self.embed(pixels.to(self.model.device)))
         features: Features = F.normalize(torch.cat(embeddings), dim=-1).cpu().numpy()
         return features

@@ -20,35 +20,36 @@ from demo_t2v.model_zoo.readers import read_object
 from demo_t2v.model_zoo.resolve import resolve_component
 
 WEIGHTS: Final = (
-    "a VideoMAE model of transformers, such as MCG-NJU/videomae-base-finetuned-ssv2 "
+    "a transformers VideoMAE model, such as MCG-NJU/videomae-base-finetuned-ssv2 "
     "(https://huggingface.co/MCG-NJU)"
 )
-"""What it takes, and where it comes from."""
+"""Description and source of the weights, for messages."""
 IMAGENET: Final = {"image_mean": [0.485, 0.456, 0.406], "image_std": [0.229, 0.224, 0.225]}
-"""The normalization of models that state none."""
+"""Default normalization for models without a preprocessor config."""
 
 
 class VideoMAE(FeatureNetwork):
-    """What VideoMAE's classifier gets of a video, (1, D) (arXiv 2203.12602, 2404.12391).
+    """Extracts VideoMAE's pre-classifier features (1, D) (arXiv 2203.12602, 2404.12391).
 
-    A model without a classifier gives the mean of its last states. Frames are scaled to the model's
-    size without cropping, as CD-FVD does, and normalized as its preprocessor_config.json says.
+    Models without a classifier use the mean of the last hidden states. As in CD-FVD, frames are
+    resized to the model's resolution without cropping. They are normalized according to
+    preprocessor_config.json.
     """
 
     name = "VideoMAE"
 
     def __init__(self, source: str | Path | None, feature_cache: Path | None = None) -> None:
-        """Load a folder or a hub repository on the accelerator, or the CPU.
+        """Load the model from a folder or Hub repository onto the current device.
 
-        Raises MissingWeightsError for None, EvaluationError for another model, ModelError for
-        missing weights, ConnectionError if the hub does not answer.
+        Raises MissingWeightsError if `source` is None, EvaluationError if it is not a VideoMAE
+        model, ModelError if weights are missing, and ConnectionError if the Hub is unreachable.
         """
         if source is None:
-            raise MissingWeightsError(f"--videomae FOLDER: {WEIGHTS}")
+            raise MissingWeightsError(f"Requires --videomae with {WEIGHTS}.")
         try:
             folder = resolve_component(str(source), "videomae")
         except ModelError as error:
-            raise EvaluationError(f"{error}; this takes {WEIGHTS}") from None
+            raise EvaluationError(f"{str(error).rstrip('.')}. Expected {WEIGHTS}.") from None
         self._device = process_device()
         self._network = _load(folder).to(self._device).eval()
         self._size = self._network.config.image_size
@@ -59,12 +60,12 @@ class VideoMAE(FeatureNetwork):
         super().__init__(feature_cache)
 
     def extract(self, frames: Frames) -> Features:
-        """frames (F, H, W, 3) -> (1, D). Raises EvaluationError unless F is the model's."""
+        """Compute features (1, D) from frames (F, H, W, 3). F must match the model's config."""
         length = self._network.config.num_frames
         if len(frames) != length:
             raise EvaluationError(
-                f"has {len(frames)} frames, VideoMAE takes {length}: give --frames {length}, --fps "
-                "and --resolution"
+                f"VideoMAE requires {length} frames, but got {len(frames)}. Pass --frames "
+                f"{length} together with --fps and --resolution."
             )
         pixels = torch.from_numpy(frames.copy()).to(self._device).movedim(-1, 1)
         size = (self._size, self._size)
@@ -78,21 +79,21 @@ class VideoMAE(FeatureNetwork):
 
 
 def _load(folder: Path) -> Any:
-    """The network; the classifier of one that has a classifier is the identity."""
+    """Load the model, replacing any classification head with the identity."""
     from transformers import VideoMAEForVideoClassification, VideoMAEModel
 
     kinds = read_object(folder / "config.json").get("architectures") or []
-    classifies = "VideoMAEForVideoClassification" in kinds
+    has_classifier = "VideoMAEForVideoClassification" in kinds
     silence_library_logs()
-    kind = VideoMAEForVideoClassification if classifies else VideoMAEModel
+    kind = VideoMAEForVideoClassification if has_classifier else VideoMAEModel
     network = load_network(kind, folder, dtype=torch.float32)
-    if classifies:
+    if has_classifier:
         network.classifier = nn.Identity()
     return network
 
 
 def _normalization(file: Path) -> dict[str, list[float]]:
-    """Mean and standard deviation of the colours in [0, 1]. Raises ModelError."""
+    """Read the per-channel mean and standard deviation for colors in [0, 1]."""
     if not file.exists():
         return IMAGENET
     settings = read_object(file)

@@ -1,1 +1,1 @@
-"""The command `evaluate report`: results side by side, as tables and as a page."""
+"""Side-by-side comparisons of results as tables and HTML, for `evaluate report`."""

@@ -1,4 +1,4 @@
-"""Which results may stand in one table: those that were measured in the same way."""
+"""Check that results were computed with the same settings before comparing them."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ from demo_t2v.evaluation.results import Results
 
 _SIZES: Final = ("frames", "height", "width", "fps")
 _REMEDIES: Final = {
-    "protocol": "measure both by one protocol",
-    "protocol version": "measure both by one protocol",
-    **dict.fromkeys(_SIZES, "give both the same --frames, --fps and --resolution"),
-    "number of videos": "measure videos of the same prompts, as many of each",
-    "prompts": "measure videos of the same prompts, as many of each",
-    "hash of the real videos": "give both the same --real",
+    "protocol": "Evaluate both with the same benchmark config.",
+    "protocol version": "Evaluate both with the same benchmark config.",
+    **dict.fromkeys(_SIZES, "Use the same --frames, --fps and --resolution for both."),
+    "number of videos": "Use the same prompts and the same number of videos per prompt.",
+    "prompts": "Use the same prompts and the same number of videos per prompt.",
+    "hash of the real videos": "Use the same --real folder for both.",
 }
-"""How to make facts equal; for all others, measure with the same network and options."""
+"""Suggested fix for each mismatched setting. Other settings get a generic suggestion."""
 
 
 def facts(results: Results) -> dict[str, Sequence[Any]]:
-    """What results of one table have in common, by name; what is not known is left out.
+    """Collect the known settings that must match for results to be comparable.
 
-    Seeds, models and versions of packages may differ.
+    Seeds, models and package versions are allowed to differ.
     """
     settings, rows = results.settings, results.videos
     sizes = {key: [row.get(key) or 0 for row in rows] for key in _SIZES}
     found: dict[str, Sequence[Any]] = {
         "protocol": [settings.get("protocol")],
         "protocol version": [settings.get("protocol_version")],
-        **{key: [min(each) or None, max(each)] for key, each in sizes.items()},
+        **{key: [min(column) or None, max(column)] for key, column in sizes.items()},
         "number of videos": [len(rows)],
         "prompts": sorted(row.get("prompt", "") for row in rows),
         "hash of the real videos": [results.real_sha256],
@@ -50,61 +50,62 @@ def facts(results: Results) -> dict[str, Sequence[Any]]:
 
 
 def find_difference(one: Results, other: Results) -> str:
-    """The first of the facts that differs, as `other's and one's`; empty where none does."""
+    """Describe the first mismatched setting and how to fix it, or return "" if all match."""
     expected = facts(one)
     names = [str(row.get("name")).lower() for row in (*one.videos, *other.videos)]
-    # The frames of a GIF come up to half a hundredth of a second too early or too late.
+    # GIF timestamps can be off by up to 5 ms.
     rounding = 0.005 if any(name.endswith(".gif") for name in names) else 0
     for name, values in facts(other).items():
-        for found, known in zip(values, expected.get(name, values), strict=True):
-            rounded = name == "fps" and round(abs(1 / found - 1 / known), 6) <= rounding
-            if found != known and not rounded:
-                remedy = _REMEDIES.get(name, "measure both with the same network and options")
-                return f"{name} {_short(found)} and {_short(known)}; {remedy}"
+        for actual, reference in zip(values, expected.get(name, values), strict=True):
+            rounded = name == "fps" and round(abs(1 / actual - 1 / reference), 6) <= rounding
+            if actual != reference and not rounded:
+                remedy = _REMEDIES.get(name, "Use the same feature extractor and options for both.")
+                return f"Mismatch in {name} ({_short(actual)} vs. {_short(reference)}). {remedy}"
     return ""
 
 
 def unite(files: Iterable[tuple[Path, Results]]) -> list[Results]:
-    """The results, those of the same videos as one, each with a subject of its own.
+    """Merge results that describe the same videos, and give each column a unique name.
 
-    So the metrics of `evaluate videos` and of VBench are in one column. Several results of one
-    subject have the model's hash behind it, or else their file. Raises EvaluationError for results
-    that were measured differently, and for the same metric of the same videos.
+    For example, `evaluate videos` and VBench results for one folder share a column. Duplicate names
+    get the model hash or file name as a suffix. Raises EvaluationError if the results are not
+    comparable or contain the same metric twice for the same videos.
     """
-    found: list[tuple[Path, Results]] = []
-    for file, each in files:
-        for first, other in found:
-            if difference := find_difference(other, each):
-                raise EvaluationError(
-                    f"{file}: was measured differently from {first}: {difference}"
-                )
-        for number, (first, other) in enumerate(found):
-            if _videos(each) != _videos(other):
+    columns: list[tuple[Path, Results]] = []
+    for file, current in files:
+        for first, other in columns:
+            if difference := find_difference(other, current):
+                raise EvaluationError(f"{file} is not comparable with {first}: {difference}")
+        for number, (first, other) in enumerate(columns):
+            if _video_identity(current) != _video_identity(other):
                 continue
-            roles = {one.settings.get("role", "model") for one in (each, other)}
+            roles = {one.settings.get("role", "model") for one in (current, other)}
             if roles != {"model"}:
-                break  # several sprite scores have the base and the real clips
-            if not each.figures.keys() & other.figures.keys():
-                found[number] = first, _merge(other, each)
+                break  # score files may each include the same base model and real clips
+            if not current.figures.keys() & other.figures.keys():
+                columns[number] = first, _merge(other, current)
                 break
-            if each.subject == other.subject:
+            if current.subject == other.subject:
                 raise EvaluationError(
-                    f"{file}: measures {each.subject}, as {first} does; give one of the two"
+                    f"{file} and {first} both contain results for {current.subject}. Pass only one "
+                    "of them."
                 )
         else:
-            found.append((file, each))
-    return [_named(file, each, [one for _, one in found]) for file, each in found]
+            columns.append((file, current))
+    return [
+        _with_unique_name(file, current, [one for _, one in columns]) for file, current in columns
+    ]
 
 
-def _videos(results: Results) -> list[Any]:
-    """What tells one set of videos from another."""
+def _video_identity(results: Results) -> list[Any]:
+    """Return a value that identifies the set of evaluated videos."""
     if all(row.get("sha256") for row in results.videos):
         return sorted((str(row.get("name")), row["sha256"]) for row in results.videos)
     return [results.subject, results.settings.get("fingerprint"), *results.videos]
 
 
 def _merge(one: Results, other: Results) -> Results:
-    """Two results of the same videos, with different metrics, as one."""
+    """Combine two results that cover the same videos with different metrics."""
     values = {row.get("name"): row for row in other.videos}
     figures = one.figures | other.figures
     return replace(
@@ -112,26 +113,30 @@ def _merge(one: Results, other: Results) -> Results:
         settings={**other.settings, **one.settings},
         notes=[*dict.fromkeys((*one.notes, *other.notes))],
         metrics=[
-            each
-            for each in (*one.metrics, *other.metrics)
-            if each.figure or each.name not in figures
+            metric
+            for metric in (*one.metrics, *other.metrics)
+            if metric.figure or metric.name not in figures
         ],
         videos=[{**values[row.get("name")], **row} for row in one.videos],
         versions={**other.versions, **one.versions},
     )
 
 
-def _named(file: Path, results: Results, every: Sequence[Results]) -> Results:
-    """The results with a subject that no other ones have."""
-    same = [each.settings.get("fingerprint") for each in every if each.subject == results.subject]
+def _with_unique_name(file: Path, results: Results, all_results: Sequence[Results]) -> Results:
+    """Return the results with a suffix on the subject if another column has the same name."""
+    same = [
+        other.settings.get("fingerprint")
+        for other in all_results
+        if other.subject == results.subject
+    ]
     if len(same) == 1:
         return results
-    told_apart = None not in same and len({*same}) == len(same)
-    mark = results.settings["fingerprint"][:8] if told_apart else file
-    return replace(results, subject=f"{results.subject} ({mark})")
+    distinct = None not in same and len({*same}) == len(same)
+    suffix = results.settings["fingerprint"][:8] if distinct else file
+    return replace(results, subject=f"{results.subject} ({suffix})")
 
 
 def _short(value: Any) -> str:
-    """A value in at most 40 letters."""
+    """Format a value in at most 40 characters."""
     text = f"{value:g}" if isinstance(value, float) else " ".join(str(value).split())
     return text if len(text) <= 40 else f"{text[:37]}..."

@@ -1,4 +1,4 @@
-"""A report as Markdown, as LaTeX, and as an HTML page, which needs no other file and no script."""
+"""Render a report as Markdown, LaTeX, or a self-contained HTML page without scripts."""
 
 from __future__ import annotations
 
@@ -24,13 +24,14 @@ from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.visualization.grids import frame_strip
 
 SAMPLES: Final = 4
-"""Videos of each model whose frames a page has."""
+"""Number of sample videos per model shown in the HTML report."""
 TEST_CAPTION: Final = (
-    "Paired tests, prompt by prompt: the mean difference, the first minus the second model, with "
-    "its 95 % interval. Both p and the interval are adjusted for all tests of this report (Holm). "
-    "Below 0.05 models differ, and the interval does not hold 0. Too few prompts have no interval."
+    "Paired tests over prompts: mean difference (first model minus second) with its 95% "
+    "confidence interval. P-values and intervals are Holm-adjusted for all tests in this "
+    "report. A difference is significant if p < 0.05, in which case the interval excludes 0. "
+    "No interval is shown if there are too few prompts."
 )
-TEST_HEAD: Final = ("metric", "models", "difference", "videos", "test", "p", "differ")
+TEST_HEAD: Final = ("metric", "models", "difference", "videos", "test", "p", "significant")
 _LATEX: Final = str.maketrans(
     {
         "\\": r"\textbackslash{}",
@@ -42,7 +43,7 @@ _LATEX: Final = str.maketrans(
         "|": r"\textbar{}",
         "`": r"\textasciigrave{}",
         '"': r"\textquotedbl{}",
-        "[": "{[}",  # behind a line's end it would be an argument
+        "[": "{[}",  # would be parsed as an optional argument after a line break
         "↑": r"$\uparrow$",
         "↓": r"$\downarrow$",
     }
@@ -51,7 +52,7 @@ _LATEX: Final = str.maketrans(
 
 @dataclass(frozen=True)
 class TextTable:
-    """Rows of cells with a caption. An interval is on the second line of its cell."""
+    """A captioned table of strings. A cell's confidence interval is on its second line."""
 
     caption: str
     head: Sequence[str]
@@ -64,10 +65,10 @@ def render_report(
     strips: Sequence[tuple[str, Mapping[str, str]]] = (),
     missing: Sequence[str] = (),
 ) -> str:
-    """The report as `html`, `md` or `tex`, which takes the package booktabs.
+    """Render the report as `html`, `md` or `tex` (which requires the booktabs package).
 
-    A page also has what `find_samples` found, and what the figures depend on. Bytes of a file's
-    name that are no UTF-8 are question marks.
+    The HTML version also includes the frames from `find_samples` and all evaluation settings.
+    Non-UTF-8 bytes in file names are replaced with question marks.
     """
     text = render(
         f"report.{ending}",
@@ -84,20 +85,20 @@ def render_report(
 
 
 def section_tables(section: Section) -> list[TextTable]:
-    """The figures, with a row for each metric, and the tests if there are any."""
+    """Build a section's metric table and, if there are paired tests, its test table."""
     rows = []
     for metric, arrow in section.metrics.items():
-        found = [each.figures.get(metric) for each in section.columns]
-        counts = sorted({figure.count for figure in found if figure and figure.count})
+        found = [item.figures.get(metric) for item in section.columns]
+        counts = sorted({estimate.count for estimate in found if estimate and estimate.count})
         rows.append(
             [
                 f"{metric}\N{NO-BREAK SPACE}{arrow}".strip(),
                 " or ".join(map(str, counts)),
-                *(_with_interval(each.value, each.interval) if each else "-" for each in found),
+                *(_with_interval(item.value, item.interval) if item else "-" for item in found),
             ]
         )
-    caption = f"{section.title}, with 95 % intervals in brackets."
-    head = ["metric", "videos", *(each.subject for each in section.columns)]
+    caption = f"{section.title}, with 95% confidence intervals in parentheses."
+    head = ["metric", "videos", *(item.subject for item in section.columns)]
     tests = [
         [
             metric,
@@ -106,7 +107,7 @@ def section_tables(section: Section) -> list[TextTable]:
             str(test.count),
             test.method,
             f"{test.p:.2g}" if test.p >= 0.001 else "< 0.001",
-            "yes" if test.p < 0.05 else "not shown",
+            "yes" if test.p < 0.05 else "no",
         ]
         for metric, models, test in section.tests
     ]
@@ -120,76 +121,79 @@ def _with_interval(value: float, interval: tuple[float, float] | None) -> str:
 
 
 def escape_latex(text: str) -> str:
-    """Text on one line that LaTeX shows as it is."""
+    """Collapse text onto one line and escape it for LaTeX."""
     escaped = " ".join(text.split()).translate(_LATEX)
-    return re.sub(r"-(?=-)", "-{}", escaped)  # several hyphens would be a dash
+    return re.sub(r"-(?=-)", "-{}", escaped)  # consecutive hyphens would become a dash
 
 
 def latex_cell(text: str) -> str:
-    """A cell with a small interval, and with minus signs in place of hyphens before numbers."""
+    """Format a LaTeX cell with a smaller interval and proper minus signs."""
     value, *interval = map(escape_latex, text.split("\n"))
-    joined = " ".join([value, *(f"{{\\footnotesize {each}}}" for each in interval)])
+    joined = " ".join([value, *(f"{{\\footnotesize {item}}}" for item in interval)])
     return re.sub(r"(?<![\w}])-(?=\d)", "$-$", joined)
 
 
 def find_samples(
     results: Sequence[Results],
 ) -> tuple[list[tuple[str, dict[str, str]]], list[str]]:
-    """Frames of up to `SAMPLES` videos that all results have, or else of the first of each.
+    """Render frame strips for up to `SAMPLES` videos that all results have in common.
 
-    They are the prompt or name of each video, with its frames by subject as data URIs. Behind them
-    is a sentence for each subject that lacks frames: a video that is gone, or has changed since it
-    was measured, has none. Results without a folder are left out.
+    If no videos are shared, the first video of each result is used. Results without a folder are
+    skipped.
+
+    Returns:
+        A list of (prompt or name, {subject: data URI}) pairs, and one warning per subject whose
+        videos are missing or have changed since evaluation.
     """
-    stored = [each for each in results if each.folder]
+    stored = [item for item in results if item.folder]
     videos = [(text, [*zip(stored, rows, strict=True)]) for text, rows in pair_videos(stored)]
     if not videos:
-        videos = [(pair_videos([each])[0][0], [(each, each.videos[0])]) for each in stored]
+        videos = [(pair_videos([item])[0][0], [(item, item.videos[0])]) for item in stored]
     chosen = [videos[n] for n in spread_indices(len(videos), min(SAMPLES, len(videos)))]
     strips, problems = [], defaultdict(list)
     for text, rows in chosen:
         found = {}
-        for each, row in rows:
+        for item, row in rows:
             try:
-                found[each.subject] = _strip(each.folder, row)
+                found[item.subject] = _strip(item.folder, row)
             except (VideoError, OSError) as error:
-                problems[each.subject].append(str(error))
+                problems[item.subject].append(str(error))
         if found:
             strips.append((text, found))
     return strips, [
-        f"{subject}: frames of {len(each)} of {len(chosen)} videos are not shown; {each[0]}"
-        for subject, each in problems.items()
+        f"{subject}: Cannot show {len(item)} of {len(chosen)} sample videos: {item[0]}"
+        for subject, item in problems.items()
     ]
 
 
 def _strip(folder: str, row: Mapping[str, Any]) -> str:
-    """The frames of a video as one picture. Raises VideoError for one that is not as it was."""
+    """Render a video's frames as one image. Raises VideoError if it is missing or modified."""
     file = Path(os.path.relpath(folder)) / str(row.get("name", ""))
     if not file.exists():
-        raise VideoError(f"{file} is missing")
+        raise VideoError(f"{file} is missing.")
     if VideoSource(file.name, file).sha256 != row.get("sha256"):
-        raise VideoError(f"{file} has changed since it was measured")
+        raise VideoError(f"{file} has changed since it was evaluated.")
     stream = BytesIO()
     frame_strip(file).save(stream, "WebP", quality=80)
     return f"data:image/webp;base64,{b64encode(stream.getvalue()).decode()}"
 
 
 def describe(results: Results) -> dict[str, str]:
-    """What the figures of one of the results depend on, as texts."""
+    """Format the settings behind a set of results as strings."""
     seeds = [row["seed"] for row in results.videos if "seed" in row]
     known = {
         **results.settings,
         **{
             name: values[0] if values[0] == values[-1] else values
             for name, values in facts(results).items()
-            if name not in ("prompts", "protocol version")  # which is one of the settings
+            if name not in ("prompts", "protocol version")  # the version is already in `settings`
         },
         "real videos": results.real,
-        "seeds": f"{len(set(seeds))} different, the first is {seeds[0]}" if seeds else "",
+        "seeds": f"{len(set(seeds))} distinct, starting with {seeds[0]}" if seeds else "",
         **{
             f"{metric}, {key}": number(value)
-            for metric, figure in results.figures.items()
-            for key, value in figure.extra.items()
+            for metric, estimate in results.figures.items()
+            for key, value in estimate.extra.items()
         },
         **{f"version of {name}": version for name, version in results.versions.items()},
     }
@@ -198,7 +202,7 @@ def describe(results: Results) -> dict[str, str]:
 
 def _text(value: Any) -> str:
     if isinstance(value, Mapping):
-        return ", ".join(f"{key}: {_text(each)}" for key, each in value.items())
+        return ", ".join(f"{key}: {_text(item)}" for key, item in value.items())
     if isinstance(value, (list, tuple)):
         return ", ".join(map(_text, value))
     return str(value)
@@ -207,13 +211,16 @@ def _text(value: Any) -> str:
 def plot_figures(
     metric: str, columns: Sequence[Results], left: int, right: int
 ) -> tuple[list[tuple[int, Results, Estimate]], list[float], Callable[[float], float]]:
-    """Columns that have a metric, with their places and figures; the ticks of an axis for them; and
-    what gives a value's place between `left` and `right`, in pixels.
+    """Lay out one metric's interval plot between the pixel positions `left` and `right`.
 
-    The axis is wider than the figures and their intervals by a tenth. It need not begin at 0.
+    The axis is 10% wider than the range of the intervals and need not start at 0.
+
+    Returns:
+        The (index, column, estimate) rows that have the metric, the axis ticks, and a function that
+        maps a value to its pixel position.
     """
     rows = [(n, c, c.figures[metric]) for n, c in enumerate(columns) if metric in c.figures]
-    ends = [end for *_, figure in rows for end in (figure.value, *(figure.interval or ()))]
+    ends = [end for *_, estimate in rows for end in (estimate.value, *(estimate.interval or ()))]
     low, high = min(ends), max(ends)
     margin = (high - low) / 20 or abs(high) / 20 or 1.0
     low, high = low - margin, high + margin
@@ -222,7 +229,7 @@ def plot_figures(
 
 
 def number(value: float) -> str:
-    """A value with four digits."""
+    """Format a value with four significant digits."""
     if abs(value) >= 1000:
         return f"{value:.0f}"
     return f"{value:.3e}" if 0 < abs(value) < 0.001 else f"{value:.4g}"

@@ -1,4 +1,4 @@
-"""What a report says: figures of several models side by side, quoted ones, and paired tests."""
+"""Assemble a report's content: results by model, published results, and paired tests."""
 
 from __future__ import annotations
 
@@ -26,27 +26,27 @@ from demo_t2v.evaluation.synthetic.score import (
 )
 
 PAPER: Final = Path(__file__).parents[2] / "assets" / "published" / "demo.yaml"
-"""The tables of DEMO (arXiv 2410.24219)."""
+"""Result tables from the DEMO paper (arXiv 2410.24219)."""
 ARROWS: Final[Mapping[Better, str]] = {"higher": "↑", "lower": "↓", "": ""}
-"""Behind a metric's name: whether higher or lower values are better."""
+"""Arrows appended to metric names to show whether higher or lower is better."""
 
 
 @dataclass(frozen=True)
 class Section:
-    """A table of a report: columns that were measured in the same way, and quoted ones."""
+    """One report table, with comparable measured results and any quoted published results."""
 
     title: str
     columns: Sequence[Results]
-    """Those that are quoted from a publication have no videos."""
+    """Columns quoted from a publication have no videos."""
     tests: Sequence[tuple[str, str, PairedTest]]
-    """Metric, `one minus other`, and the test of each pair of measured columns."""
+    """(metric, `A minus B`, test result) for each pair of measured columns."""
     notes: Sequence[str]
     not_computed: Sequence[str]
-    """Metrics without figures, and why."""
+    """Metrics that were not computed, with the reason."""
 
     @property
     def metrics(self) -> dict[str, str]:
-        """The metrics in their order, each with its arrow."""
+        """The metric names in display order, mapped to their arrows."""
         found: dict[str, str] = {}
         for metric in (metric for column in self.columns for metric in column.metrics):
             if metric.figure:
@@ -55,41 +55,49 @@ class Section:
 
 
 def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[Section]:
-    """The sections of a report on files of any command: of results, and of sprite scores.
+    """Build the report sections from result files and synthetic score files.
 
-    Figures of `benchmark` are quoted beside the results; None: of the results' protocol, if there
-    are any. The tests are adjusted for their number in the report (`paired_tests`). Raises
-    EvaluationError for a file that cannot be read or is given twice, for results that do not belong
-    in one table (`unite`), and for a benchmark that is not published.
+    Paired tests are corrected for the total number of tests in the report.
+
+    Args:
+        files: JSON files written by the `evaluate` commands.
+        benchmark: Benchmark whose published results are quoted. Defaults to the benchmark that
+            produced the results, if any.
+
+    Raises:
+        EvaluationError: If a file is unreadable or repeated, the results are not comparable, or
+            `benchmark` has no published results.
     """
     for number, file in enumerate(files):
         if file in files[:number]:
-            raise EvaluationError(f"{file}: is given twice")
-    found = [(file, each) for file in files for each in read_any(file)]
-    scores = unite((file, each) for file, each in found if "role" in each.settings)
-    videos = unite((file, each) for file, each in found if "role" not in each.settings)
+            raise EvaluationError(f"{file} was passed more than once.")
+    found = [(file, item) for file in files for item in read_any(file)]
+    scores = unite((file, item) for file, item in found if "role" in item.settings)
+    videos = unite((file, item) for file, item in found if "role" not in item.settings)
     tables: list[tuple[str, list[Results], str | None]] = []
     if videos:
         tables.append(("Videos", videos, benchmark))
     elif benchmark is not None:
-        raise EvaluationError(f"--quote {benchmark}: there are no results to quote figures beside")
+        raise EvaluationError(
+            f"--quote {benchmark} needs at least one file with video metrics to compare against."
+        )
     if scores:
-        scores.sort(key=lambda each: each.settings["role"] == REAL_CLIPS)
+        scores.sort(key=lambda item: item.settings["role"] == REAL_CLIPS)
         tables.append((f"Sprite score, version {BENCHMARK_VERSION}", scores, None))
     pairs = [_pair_values(results) for _, results, _ in tables]
-    tests = iter(paired_tests([values for each in pairs for *_, values in each]))
+    tests = iter(paired_tests([values for item in pairs for *_, values in item]))
     return [
         _section(
-            title, results, [(metric, models, next(tests)) for metric, models, _ in each], name
+            title, results, [(metric, models, next(tests)) for metric, models, _ in item], name
         )
-        for (title, results, name), each in zip(tables, pairs, strict=True)
+        for (title, results, name), item in zip(tables, pairs, strict=True)
     ]
 
 
 def read_any(file: Path) -> list[Results]:
-    """The results in a file of any command and version. A sprite score has those of each subject.
+    """Read a result file or score file from any version. A score file has one result per subject.
 
-    Raises EvaluationError.
+    Raises EvaluationError if the file is invalid.
     """
     if is_report(file):
         return [subject.results() for subject in read_report(file).subjects]
@@ -97,16 +105,16 @@ def read_any(file: Path) -> list[Results]:
 
 
 def pair_videos(results: Sequence[Results]) -> list[tuple[str, list[Mapping[str, Any]]]]:
-    """The videos that all results have: a text, and the row of each of the results.
+    """Match videos across results and return (key, one row per result) for the shared videos.
 
-    The text is the prompt if all videos have one, or else the name without ending. Videos that
-    share it are paired in their order.
+    The key is the prompt if every video has one, and otherwise the file name without its extension.
+    Videos with the same key are matched in order.
     """
-    by_prompt = all(row.get("prompt") for each in results for row in each.videos)
+    by_prompt = all(row.get("prompt") for item in results for row in item.videos)
     found: dict[tuple[str, int], list[Mapping[str, Any]]] = {}
-    for each in results:
+    for item in results:
         uses: Counter[str] = Counter()
-        for number, row in enumerate(each.videos):
+        for number, row in enumerate(item.videos):
             text = row["prompt"] if by_prompt else without_ending(str(row.get("name", number)))
             found.setdefault((text, uses[text]), []).append(row)
             uses[text] += 1
@@ -119,17 +127,17 @@ def _section(
     tests: Sequence[tuple[str, str, PairedTest]],
     benchmark: str | None,
 ) -> Section:
-    """Results with their tests, beside the figures of `benchmark` or of their protocol."""
-    metrics = [metric for each in results for metric in each.metrics]
+    """Build a section from results, tests and the benchmark's published results."""
+    metrics = [metric for item in results for metric in item.metrics]
     notes = by_metric((m.name, f"{note}.") for m in metrics if m.figure for note in m.figure.notes)
-    notes += dict.fromkeys(f"{each.subject}: {text}." for each in results for text in each.notes)
-    if any(each.versions != results[0].versions for each in results):
-        notes.append("The results were measured with different versions of packages.")
-    names = Counter(name for each in results for name in each.figures)
+    notes += dict.fromkeys(f"{item.subject}: {text}." for item in results for text in item.notes)
+    if any(item.versions != results[0].versions for item in results):
+        notes.append("The results were computed with different package versions.")
+    names = Counter(name for item in results for name in item.figures)
     tested = {metric for metric, *_ in tests}
     untested = [name for name, count in names.items() if count > 1 and name not in tested]
-    if untested and title == "Videos":  # others have tests of all pairs
-        needs = "which takes values of two videos or more with the same prompts or names"
+    if untested and title == "Videos":  # synthetic scores always have paired tests
+        needs = "which requires per-video values for at least two matching prompts or names"
         notes.append(f"{', '.join(untested)}: no paired test, {needs}.")
     protocol = next((str(name) for r in results if (name := r.settings.get("protocol"))), "")
     published = yaml.safe_load(PAPER.read_text(encoding="utf-8"))
@@ -140,28 +148,34 @@ def _section(
             figures = [MetricResult(name, Estimate(values[name], None, 0), {}) for name in values]
             quoted.append(Results(f"{model} (quoted)", "", {}, figures, [], {}))
         source = f"{published['source']}, {table['table']}"
-        warning = "These figures were not measured here, and their protocol may differ."
+        warning = "These values were not measured here, and the evaluation setup may differ."
         notes.append(f"Quoted: {source}. {warning}")
     elif benchmark:
         known = ", ".join(published["benchmarks"])
-        raise EvaluationError(f"--quote {benchmark}: there are figures of {known} alone")
+        raise EvaluationError(
+            f"No published results for --quote {benchmark}. Choose one of: {known}."
+        )
     return Section(
         f"{title}: {protocol}" if protocol else title,
         [*results, *quoted],
         tests,
         notes,
-        by_metric((m.name, f"not computed; {m.not_computed}.") for m in metrics if not m.figure),
+        by_metric(
+            (m.name, f"Not computed. {m.not_computed.rstrip('.')}.")
+            for m in metrics
+            if not m.figure
+        ),
     )
 
 
 def _pair_values(results: Sequence[Results]) -> list[tuple[str, str, PairedValues]]:
-    """The values of all pairs of results on all metrics of which two or more videos have some."""
+    """Collect paired values for every model pair and metric with at least two matched videos."""
     pairs = [
         (f"{one.subject} minus {other.subject}", pair_videos([one, other]))
         for one, other in combinations(results, 2)
     ]
     found: list[tuple[str, str, PairedValues]] = []
-    for metric in dict.fromkeys(name for each in results for name in each.figures):
+    for metric in dict.fromkeys(name for item in results for name in item.figures):
         for models, videos in pairs:
             rows = [
                 (a[metric], b[metric], text)
