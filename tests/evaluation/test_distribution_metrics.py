@@ -369,7 +369,7 @@ def test_videomae_returns_the_classifier_input(tmp_path):
     (tmp_path / "classifier" / "preprocessor_config.json").write_text(json.dumps(settings))
     assert VideoMAE(tmp_path / "classifier").preprocessing["image_std"] == [1, 1, 1]
 
-    with pytest.raises(EvaluationError, match="requires 4 frames, but got 3. Pass --frames 4"):
+    with pytest.raises(EvaluationError, match=r"requires 4 frames, but got 3\. Pass --frames 4"):
         extractor.extract(frames[:3])
 
 
