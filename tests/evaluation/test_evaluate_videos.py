@@ -78,7 +78,7 @@ def test_dots_in_names(tmp_path):
     assert names == ["a/shot.2", "take.1", "take"]
 
 
-@pytest.mark.parametrize("form", [None, Sampling(frames=4, fps=4, resolution=16)])
+@pytest.mark.parametrize("sampling", [None, Sampling(frames=4, fps=4, resolution=16)])
 def test_in_memory_frames_match_frames_on_disk(tmp_path, sampling):
     (file,) = list_videos(write(tmp_path / "all", one=BLINKING))
     memory = VideoSource("one", BLINKING, "a lamp")

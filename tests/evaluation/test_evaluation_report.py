@@ -440,7 +440,7 @@ def files(tmp_path_factory):
 
 
 @pytest.mark.parametrize(
-    ("words", "problem"),
+    ("args", "problem"),
     [
         (["none.json"], "none.json: cannot be read (No such file or directory)"),
         (["text.json"], 'text.json, line 3: is not valid JSON at `"metr`; the quote of this text'),

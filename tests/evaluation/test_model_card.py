@@ -154,7 +154,7 @@ def test_scores_are_attributed_to_the_dataset_of_the_model(workspace: Path, tmp_
 
 
 @pytest.mark.parametrize(
-    ("words", "parts"),
+    ("args", "parts"),
     [
         (("nowhere",), ["nowhere/model_index.json: is missing"]),
         (("model", "--scores", "two.jsonl"), ["two.jsonl, line 2: is not valid JSON"]),
