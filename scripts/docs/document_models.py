@@ -112,7 +112,7 @@ def explanation() -> None:
     with tempfile.TemporaryDirectory() as folder:
         picture = Path(folder) / "explanation.png"
         prompts = "a frog moves to the left in the sky", "--against", "a frog falls in the sky"
-        run("-m", "demo_t2v", "explain", *prompts, "--out", picture)
+        run("-m", "demo_t2v", "explain", *prompts, "--model", "sprites", "--out", picture)
         save_webp(picture, DOCS / "explain.webp")
 
 
@@ -120,13 +120,13 @@ def sensitivity() -> None:
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "sensitivity.json"
         files = "--out", file, "--plot", DOCS / "sensitivity.png"
-        run("-m", "demo_t2v", "evaluate", "sensitivity", *files)
+        run("-m", "demo_t2v", "evaluate", "sensitivity", "--model", "sprites", *files)
         report = json.loads(file.read_text(encoding="utf-8"))
     replace_block(DOCS / "evaluation.md", "sensitivity table", sensitivity_table(report))
 
 
 def disentanglement() -> None:
-    command = "-m", "demo_t2v", "evaluate", "disentanglement"
+    command = "-m", "demo_t2v", "evaluate", "disentanglement", "--model", "sprites"
     with tempfile.TemporaryDirectory() as folder:
         grids, file = Path(folder) / "grids.png", Path(folder) / "disentanglement.json"
         run(*command, "--grid", grids)

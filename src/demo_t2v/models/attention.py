@@ -201,7 +201,7 @@ class TransformerBlock(nn.Module):
 
         Returns:
             The output (N, T, C) and the attention map (B, N/B*T) of the selected token. The map is
-                None if `token_index` is None.
+            None if `token_index` is None.
         """
         x = x + self.attn1(self.norm1(x))
         token_map = None
@@ -286,8 +286,8 @@ class Transformer(nn.Module):
 
         Returns:
             The output and an attention map. Given `token_index` (B,), a motion transformer returns
-                the attention (B, H, W, F) to that token, averaged over heads. Otherwise the map is
-                None.
+            the attention (B, H, W, F) to that token, averaged over heads. Otherwise the map is
+            None.
         """
         height, width = x.shape[2:]
         if self.kind == "content":
