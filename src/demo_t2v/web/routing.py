@@ -42,7 +42,7 @@ def route_request(
     """
     submitted = replace(request, model=selection)
     config = request.config(InferenceConfig(), 1.0)
-    model, notes = selection, []
+    model, notes = selection, list[str]()
     if selection == AUTO:
         model, notes = _choose(request, config)
         if model != DEFAULT_MODEL:
