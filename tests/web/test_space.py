@@ -127,8 +127,8 @@ def test_zero_gpu_errors_reach_the_visitor(tmp_path, tiny_folder):
     video, *errors = re.findall(r"<p role=.*?>(.*)</p>", done.stdout)
     assert video.startswith("1 video in")
     assert errors == [
-        "cache: HeunDiscreteScheduler calls the network several times a step; take a scheduler of "
-        "order 1, such as dpm++",
+        "Caching does not support HeunDiscreteScheduler, which calls the model several times a "
+        "step. Use a scheduler of order 1, such as dpm++.",
         "Out of memory. Reduce the number of videos, the frames or the resolution.",
         "You have exceeded your free ZeroGPU quota (16s requested vs. 12s left). "
         "Try again in 1:00:00.",

@@ -224,7 +224,7 @@ def test_buttons_fill_in_a_known_prompt(visitor, button, known):
     prompt = visitor.page.get_by_label("Prompt", exact=True)
     load_example(visitor)
     prompt.fill("a dog")
-    expect(visitor.page.locator("#hint")).to_contain_text("never saw: dog")
+    expect(visitor.page.locator("#hint")).to_contain_text("not trained on these words: dog")
     expect(visitor.page.locator("#hint")).not_to_contain_text("--")  # visitors cannot set CLI flags
     visitor.page.get_by_role("button", name=button).click()
     expect(prompt).to_have_value(re.compile(known))
@@ -470,7 +470,9 @@ def test_the_timeline_editor_writes_the_motion_prompt(visitor):
         expect(motion_prompt).to_have_value(f"0: {text}; 8: a frog moves up")
     expect(alert).to_have_count(0)
     page.get_by_label("Frame 2").fill("20")
-    expect(alert).to_have_text("timeline: frame 20 is beyond the clip; its last frame is 15")
+    expect(alert).to_have_text(
+        "Invalid timeline: frame 20 is beyond the clip; its last frame is 15."
+    )
     rows = visitor.open_tab.locator(".timeline-row:visible")
     expect(rows.nth(1).get_by_role("alert")).to_have_count(1)
     page.get_by_role("button", name="Generate with this motion").click()
@@ -495,7 +497,7 @@ def test_the_timeline_editor_writes_the_motion_prompt(visitor):
     motion_prompt.press("Tab")
     expect(rows).to_have_count(0)
     expect(motion_prompt).to_have_value("it jumps")
-    expect(page.locator("#hint")).to_contain_text("never saw: jumps;")
+    expect(page.locator("#hint")).to_contain_text("not trained on these words: jumps.")
     visitor.tab("Compare")
     expect(page.locator(".of-motion")).to_be_hidden()
 
@@ -587,7 +589,9 @@ def test_presets_and_advanced_settings(visitor):
     page.get_by_label("Cache", exact=True).click()
     page.get_by_role("option", name="forecast").click()
     visitor.request(PROMPT)
-    expect(visitor.status).to_contain_text("cache forecast: needs 16 steps with the interval 2")
+    expect(visitor.status).to_contain_text(
+        "The forecast cache needs 16 steps with an interval of 2"
+    )
     interval.fill("half")
     visitor.request(PROMPT)
     expect(visitor.status).to_contain_text("Guidance interval: Input should be a range of noise")

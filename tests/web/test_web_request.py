@@ -133,9 +133,12 @@ def test_speed_range_matches_the_calibration(tiny_pipeline, monkeypatch):
         ({"guidance_interval": "0-2\n"}, "Guidance interval: "),
         ({"prompt": "a car <hop>"}, "The prompt contains a tag"),  # a loaded motion token
         ({"motion": "<hop> <b>spins"}, "The motion prompt contains a tag"),
-        ({"motion": "1: rises; 2: falls"}, "timeline: begins at frame 1; it must begin at frame 0"),
-        ({"motion": "0: rises; 4: falls"}, "timeline: frame 4 is beyond the clip; its last"),
-        ({"motion": "0: rises; 3: falls", "motion_crossfade": 2}, "timeline: the segment at frame"),
+        ({"motion": "1: rises; 2: falls"}, "Invalid timeline: it begins at frame 1."),
+        (
+            {"motion": "0: rises; 4: falls"},
+            "Invalid timeline: frame 4 is beyond the clip; its last",
+        ),
+        ({"motion": "0: rises; 3: falls", "motion_crossfade": 2}, "Invalid timeline: the seg"),
         ({"prompt": "", "motions": "falls"}, "Enter 1 to 3 content prompts, one per line (got 0)"),
         ({"motions": None}, "Enter 1 to 3 motion prompts, one per line (got 0)"),
         ({"motions": " \n "}, "Enter 1 to 3 motion prompts, one per line (got 0)"),
@@ -143,8 +146,8 @@ def test_speed_range_matches_the_calibration(tiny_pipeline, monkeypatch):
         ({"prompt": "a\n" + "x" * 301, "motions": "falls"}, "The content prompt 2 is longer than"),
         ({"prompt": "a car <hop>", "motions": "falls"}, "The content prompt 1 contains a tag"),
         ({"motions": "falls\n<b>spins"}, "The motion prompt 2 contains a tag"),
-        ({"motions": "falls\n0: falls; 4: rises"}, "Motion prompt 2: timeline: frame 4 is beyond"),
-        ({"motions": "falls:x + rises:1"}, "Motion prompt 1: blend"),
+        ({"motions": "falls\n0: falls; 4: rises"}, "Motion prompt 2: Invalid timeline: frame 4"),
+        ({"motions": "falls:x + rises:1"}, "Motion prompt 1: Invalid blend"),
     ],
 )
 def test_invalid_forms_are_rejected(limits, form, message):
@@ -233,7 +236,7 @@ def test_loaded_motion_tokens_are_not_rejected_as_tags(limits):
 def test_ignored_start_frame_triggers_a_warning(limits):
     lines = []
     limits.read_form("decompose", "a car", "[1: falls]", *limits.values(), notify=lines.append)
-    assert lines == ["timeline: no motion is given before frame 1, so 'falls' is there, too"]
+    assert lines == ["The timeline has no motion before frame 1, so 'falls' starts at frame 0."]
 
 
 def test_grid_reads_one_prompt_per_line(limits):
@@ -325,7 +328,7 @@ def test_prompts_survive_shell_and_cli_parsing(limits, tmp_path, monkeypatch):
         ([], 0, (None, "")),
         ([(0, "rises"), (8, "falls"), (None, "")], 0, (None, "")),
         ([(0, "rises"), (8, "falls")], 8, (None, "")),
-        ([(1, "rises"), (0, "falls")], 0, (0, "begins at frame 1; it must begin at frame 0")),
+        ([(1, "rises"), (0, "falls")], 0, (0, "The first motion must begin at frame 0")),
         ([(0, "rises"), (None, ""), (8, " ")], 0, (2, "the motion prompt at frame 8 is empty")),
         ([(0, "rises"), (None, "falls")], 0, (1, "Enter a start frame")),
         ([(0, "rises"), (16, "falls")], 0, (1, "frame 16 is beyond the clip; its last frame is")),
