@@ -1,14 +1,14 @@
-"""How sharp an autoencoder is, and whether the sprite score recognizes its frames.
+"""Measure a VAE's reconstruction quality, and whether the classifier recognizes its output.
 
     python benchmarks/autoencoder.py
     python benchmarks/autoencoder.py --vae runs/sprites/encoder/final/vae --clips 324
-    python benchmarks/autoencoder.py --world toys --vae src/demo_t2v/assets/toys/model/vae
+    python benchmarks/autoencoder.py --dataset toys --vae src/demo_t2v/assets/toys/model/vae
     python benchmarks/autoencoder.py --vae stabilityai/sd-vae-ft-mse --images *.png
 
-Random frames, in the sprite world with uniform angles, are encoded and decoded; the figure is the
-error inside the thing.
-Real clips of the scored prompts are encoded and decoded; the figures are the clips that show the
-thing and the motion. Of images, the square in the centre is encoded and decoded.
+The benchmark reconstructs random frames and reports the PSNR inside the character. For `sprites`,
+the objects have uniformly distributed angles, and the rendered clips of the benchmark prompts are
+also reconstructed and classified. With `--images`, it reconstructs a center crop of each image
+instead.
 """
 
 from __future__ import annotations
@@ -39,57 +39,61 @@ from demo_t2v.models.autoencoder import to_pixels
 from demo_t2v.synthetic import World
 from demo_t2v.synthetic.sprites.renderer import render_background
 from demo_t2v.synthetic.sprites.sampling import draw_pose
-from demo_t2v.synthetic.toys.renderer import background as scenery
-from demo_t2v.synthetic.toys.sampling import draw_clip as draw_figure
+from demo_t2v.synthetic.toys.renderer import background as render_scene
+from demo_t2v.synthetic.toys.sampling import draw_clip as draw_toy_clip
 
 FRAMES = 256
 CONTRAST = 0.08 * 255
-"""Difference from the background from which on a pixel belongs to the thing."""
+"""Difference from the background above which a pixel belongs to the character."""
 
 
 @torch.no_grad()
 def encode(vae: AutoencoderKL, frames: NDArray[np.uint8]) -> Tensor:
-    """uint8 (F, H, W, 3) to the mean latents."""
+    """Encode uint8 frames (F, H, W, 3) to the mean of their latent distribution."""
     return vae.encode(to_pixels(torch.from_numpy(frames))).latent_dist.mean
 
 
 @torch.no_grad()
 def decode(vae: AutoencoderKL, latents: Tensor) -> NDArray[np.uint8]:
-    """Latents to uint8 (F, H, W, 3)."""
+    """Decode latents to uint8 frames (F, H, W, 3)."""
     levels = (vae.decode(latents).sample.clamp(-1, 1) + 1) * 127.5
     return levels.round().byte().permute(0, 2, 3, 1).numpy()
 
 
 def reconstruct(vae: AutoencoderKL, frames: NDArray[np.uint8]) -> NDArray[np.uint8]:
-    """uint8 (F, H, W, 3), encoded and decoded."""
+    """Encode and decode uint8 frames (F, H, W, 3)."""
     return decode(vae, encode(vae, frames))
 
 
-def pictures(world: World, side: int) -> Iterator[tuple[NDArray[np.uint8], NDArray[np.float32]]]:
-    """Random frames (1, H, W, 3) of a world, each with its background (H, W, 3)."""
+def sample_frames(
+    dataset: World, size: int
+) -> Iterator[tuple[NDArray[np.uint8], NDArray[np.float32]]]:
+    """Yield random frames (1, H, W, 3), each with its background (H, W, 3)."""
     for seed in count():
         rng = np.random.default_rng([2024, seed])
-        if world == "toys":
-            figure = draw_figure(rng, side, still=True)
-            yield figure.frames, scenery(figure.scene, figure.night, side)
-        elif (clip := draw_pose(rng, side)).truth.angle[0] != 0:  # these have uniform angles
-            yield clip.frames, render_background(clip.background, side)
+        if dataset == "toys":
+            toy = draw_toy_clip(rng, size, still=True)
+            yield toy.frames, render_scene(toy.scene, toy.night, size)
+        elif (clip := draw_pose(rng, size)).truth.angle[
+            0
+        ] != 0:  # rotated poses have uniform angles
+            yield clip.frames, render_background(clip.background, size)
 
 
-def psnr_of_things(vae: AutoencoderKL, world: World, side: int) -> float:
-    """PSNR in dB inside the things of FRAMES frames."""
+def measure_foreground_psnr(vae: AutoencoderKL, dataset: World, size: int) -> float:
+    """Compute the PSNR in dB inside the characters of `FRAMES` frames."""
     errors: list[NDArray[np.float64]] = []
-    for frames, background in islice(pictures(world, side), FRAMES):
-        thing = np.abs(frames[0] - background).max(-1) > CONTRAST
+    for frames, background in islice(sample_frames(dataset, size), FRAMES):
+        mask = np.abs(frames[0] - background).max(-1) > CONTRAST
         error = reconstruct(vae, frames)[0].astype(float) - frames[0]
-        errors.append((error[thing] / 255) ** 2)
+        errors.append((error[mask] / 255) ** 2)
     return -10 * math.log10(np.concatenate(errors).mean())
 
 
-def print_image(vae: AutoencoderKL, file: Path, side: int) -> None:
-    """Print the PSNR of an image with this side, and the processor's seconds."""
+def report_image(vae: AutoencoderKL, file: Path, size: int) -> None:
+    """Print the PSNR of an image at the given size, and the CPU time to encode and decode it."""
     with Image.open(file) as image:
-        square = ImageOps.fit(image.convert("RGB"), (side, side), Image.Resampling.LANCZOS)
+        square = ImageOps.fit(image.convert("RGB"), (size, size), Image.Resampling.LANCZOS)
     frames = np.array(square)[None]
     times = [time.process_time()]
     latents = encode(vae, frames)
@@ -105,30 +109,30 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("--vae", default=BUILT_IN["sprites"] / "vae", help="folder or repository")
-    parser.add_argument("--world", choices=get_args(World), default="sprites")
+    parser.add_argument("--vae", default=BUILT_IN["sprites"] / "vae", help="Folder or Hub id.")
+    parser.add_argument("--dataset", "--world", choices=get_args(World), default="sprites")
     parser.add_argument("--clips", type=int, default=324)
     parser.add_argument("--images", type=Path, nargs="+", default=())
     args = parser.parse_args()
     vae = AutoencoderKL.from_pretrained(args.vae, dtype=torch.float32).eval()
-    side = vae.config.sample_size
+    size = vae.config.sample_size
     for file in args.images:
-        print_image(vae, file, side)
+        report_image(vae, file, size)
     if args.images:
         return
-    psnr = psnr_of_things(vae, args.world, side)
-    print(f"{FRAMES} frames of {side}x{side}: {psnr:.2f} dB inside the things")
-    if args.world == "toys":
+    psnr = measure_foreground_psnr(vae, args.dataset, size)
+    print(f"{FRAMES} frames of {size}x{size}: {psnr:.2f} dB inside the characters")
+    if args.dataset == "toys":
         return
     prompts = list_prompts()[: args.clips]
     clips = (
-        VideoSource(prompt.id, reconstruct(vae, real_clip(prompt, 16, side)), prompt.prompt)
+        VideoSource(prompt.id, reconstruct(vae, real_clip(prompt, 16, size)), prompt.prompt)
         for prompt in prompts
     )
     results = measure([sprite_score(prompts)], clips, subject="real clips")
-    right = accuracies(Subject.of("model", prompts, results).videos)
-    things, motions = right["content"].right, right["motion"].right
-    print(f"{args.clips} real clips: thing right in {things}, motion right in {motions}")
+    accuracy = accuracies(Subject.of("model", prompts, results).videos)
+    things, motions = accuracy["content"].right, accuracy["motion"].right
+    print(f"{args.clips} real clips: object correct in {things}, motion correct in {motions}")
 
 
 if __name__ == "__main__":

@@ -1,13 +1,15 @@
-"""Time of a video and sprite score of a model with several options, in turn.
+"""Compare the generation time and accuracy of a model under several sets of options.
 
     python benchmarks/score.py
     python benchmarks/score.py --prompts 54 preset=best "scheduler=dpm++ num_inference_steps=4"
 
-A variant is one word or one pair of quotes with keys of the configuration. The default ones begin
-with the published recipe: 50 steps of DDIM, each with guidance. `seconds` are those of denoising
-and decoding one video, `times as fast` is the ratio of the first variant's time to them, round by
-round, and `predictions` are the samples through the network. Median, lowest and highest round are
-shown. The score is that of the first `--prompts` trained pairs, with 95 % intervals.
+Each variant is one shell argument containing config overrides. The first default variant is the
+official recipe: 50 DDIM steps with CFG at every step. Variants are timed in alternation.
+
+`seconds` is the time to denoise and decode one video, and `speedup` is measured against the first
+variant in the same round. Both show the median, minimum and maximum over the rounds. `predictions`
+counts UNet evaluations per video. Accuracies cover the first `--prompts` trained pairs and have 95%
+intervals.
 """
 
 from __future__ import annotations
@@ -36,32 +38,32 @@ VARIANTS = (
     "model=sprites-fast",
     "model=sprites-fast cache=deep",
 )
-COLUMNS = ("variant", "seconds", "times as fast", "predictions", "motion right", "thing right")
+COLUMNS = ("variant", "seconds", "speedup", "predictions", "motion correct", "object correct")
 JOBS = make_jobs([("1", "a balloon moves up in the sky")], 1, 0)
 
 
-def make_video(runner: Runner) -> None:
+def generate_video(runner: Runner) -> None:
     """Denoise and decode one video."""
     runner.decode(runner.denoise(JOBS).latents)
 
 
 def count_predictions(runner: Runner) -> int:
-    """Samples through the network for one video."""
+    """Count the samples that pass through the UNet for one video."""
     counts: list[int] = []
     hook = runner.pipeline.unet.register_forward_pre_hook(
         lambda _, inputs: counts.append(len(inputs[0]))
     )
-    make_video(runner)
+    generate_video(runner)
     hook.remove()
     return sum(counts)
 
 
 def score(config: InferenceConfig, prompts: int) -> list[str]:
-    """Videos with the right motion, and with the right thing."""
+    """Return the formatted motion accuracy and object accuracy."""
     scored = config.model_copy(update={"batch_size": 8})
     report = evaluate(config.model, num_trained=prompts, num_held_out=0, config=scored)
-    right = accuracies(report.subjects[0].videos)
-    return [str(right["motion"]), str(right["content"])]
+    accuracy = accuracies(report.subjects[0].videos)
+    return [str(accuracy["motion"]), str(accuracy["content"])]
 
 
 def main() -> None:
@@ -70,30 +72,33 @@ def main() -> None:
     )
     parser.add_argument("variants", nargs="*", default=VARIANTS, metavar="'KEY=VALUE ...'")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--prompts", type=int, default=0, help="of the score; default: none")
+    parser.add_argument(
+        "--prompts", type=int, default=0, help="Prompts to score (default: no scoring)."
+    )
     parser.add_argument("--device", default="cpu")
-    options = parser.parse_args()
-    fixed = {"device": options.device, "batch_size": 1}
+    args = parser.parse_args()
+    fixed = {"device": args.device, "batch_size": 1}
     try:
         configs: dict[str, InferenceConfig] = {
-            words: load(InferenceConfig, None, shlex.split(words), fixed)
-            for words in options.variants
+            variant: load(InferenceConfig, None, shlex.split(variant), fixed)
+            for variant in args.variants
         }
         runners = {
-            words: Runner.load(resolve(config.model), config) for words, config in configs.items()
+            variant: Runner.load(resolve(config.model), config)
+            for variant, config in configs.items()
         }
     except UserError as error:
         parser.error(str(error))
-    videos = {words: partial(make_video, runner) for words, runner in runners.items()}
-    results = in_turn(videos, options.rounds, device=options.device)
-    first = results[options.variants[0]]
-    print(environment(options.device))
+    videos = {variant: partial(generate_video, runner) for variant, runner in runners.items()}
+    results = in_turn(videos, args.rounds, device=args.device)
+    first = results[args.variants[0]]
+    print(environment(args.device))
     for row in (COLUMNS, ["---"] * len(COLUMNS)):
         print(f"| {' | '.join(row)} |")
-    for words, runner in runners.items():
-        spread, faster = results[words].spread, ratio(first, results[words])
-        row = [f"`{words}`", str(spread), str(faster), str(count_predictions(runner))]
-        row += score(configs[words], options.prompts) if options.prompts else ["", ""]
+    for variant, runner in runners.items():
+        spread, speedup = results[variant].spread, ratio(first, results[variant])
+        row = [f"`{variant}`", str(spread), str(speedup), str(count_predictions(runner))]
+        row += score(configs[variant], args.prompts) if args.prompts else ["", ""]
         print(f"| {' | '.join(row)} |", flush=True)
 
 

@@ -1,16 +1,16 @@
-"""How often a motion timeline shows each of its motions, in its own frames.
+"""Measure how often a `sprites` model shows each motion of a timeline in the correct frames.
 
-    python benchmarks/timeline.py                    100 pairs of directions, 100 of all but spins
+    python benchmarks/timeline.py                    100 direction pairs, 100 pairs without spins
     python benchmarks/timeline.py --videos 8 --segments 4 --frames 64
 
-Each video has one thing before one background and a timeline of equal segments with different
-motions. Thing and background are recognized as in the sprite score. A segment is right if the
-thing's path fits its motion, from any phase on, and no other motion fits clearly better. For
-comparison one prompt asks for the same motions ("..., then ...").
+Each video shows one object on one background, with a different motion in each of several equal
+segments. The object and the background are classified as in `demo-t2v evaluate synthetic`. A
+segment is correct if its path fits the requested motion at any phase and no other motion fits
+clearly better. As a baseline, the same motions are also requested in one prompt ("..., then ...").
 
-Videos of more frames than the model's are made in windows. Their flicker is the mean absolute
-difference of neighbouring frames where a window begins or ends, divided by that of all other
-pairs: 1 for windows that leave no trace.
+Videos longer than the model's clips are generated in windows. Their flicker is the mean absolute
+frame difference at window boundaries divided by the difference elsewhere, so 1 means that the
+boundaries are invisible.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from demo_t2v.synthetic.sprites.renderer import BACKGROUNDS, MOTIONS, SPEEDS, TH
 from demo_t2v.synthetic.sprites.tracker import find_things
 
 Frames = NDArray[np.uint8]
-"""(F, H, W, 3) RGB."""
+"""RGB frames of shape (F, H, W, 3)."""
 CYCLES = {
     "falls": (0.8, 0.55, 0.3),
     "bounces": (0.67, 0.5, 0.34),
@@ -51,56 +51,56 @@ CYCLES = {
     "circles": (1.54, 1.0, 0.67),
     "shakes": (0.4, 0.27, 0.2),
 }
-"""Time until a motion repeats, at each speed, in clips; for a fall, until it is nearly over."""
+"""Period of each motion at each speed, in clip lengths. For `falls`, the time until near impact."""
 PHASE_STEP = 1 / 60
-"""Distance of the phases that are tried, in clips."""
+"""Spacing of the candidate phases, in clip lengths."""
 ALIKE = 0.5
-"""A motion is also recognized if its deviation is at most so much above that of the nearest."""
+"""A motion is also accepted if its deviation exceeds the lowest one by at most this margin."""
 MIN_VISIBLE = 4
-"""Frames in which the thing of a segment must be visible."""
+"""Minimum number of frames per segment in which the object must be visible."""
 
 
 @dataclass(frozen=True)
 class Case:
-    """One video: thing, background and the motions of its segments."""
+    """The object, background and segment motions of one video."""
 
     thing: str
     background: str
     motions: tuple[str, ...]
 
     def on_timeline(self, starts: Sequence[int]) -> tuple[str, str]:
-        """Content prompt and timeline; each segment's motion prompt is a whole caption."""
+        """Return the content prompt and a timeline whose segments are full captions."""
         captions = [caption(self.thing, motion, "", self.background) for motion in self.motions]
         entries = [f"{start}: {text}" for start, text in zip(starts, captions, strict=True)]
         return caption(self.thing, "", "", self.background), "; ".join(entries)
 
     def in_one_prompt(self) -> tuple[str]:
-        """The same motions in one sentence."""
+        """Return a single prompt that requests the same motions."""
         first, *others = self.motions
         then = "".join(f", then {MOTIONS[motion][0]}" for motion in others)
         return (f"{caption(self.thing, first, '', '').strip()}{then} {self.background}",)
 
 
 def draw_cases(motions: Sequence[str], count: int, segments: int) -> list[Case]:
-    """Cases whose neighbouring segments have different motions."""
+    """Sample cases in which adjacent segments have different motions."""
     rng = np.random.default_rng(segments)
     cases = []
-    for number in range(count):
+    for index in range(count):
         chosen: list[str] = []
         while len(chosen) < segments:
             motion = str(rng.choice(motions))
             if not chosen or motion != chosen[-1]:
                 chosen.append(motion)
-        thing = THINGS[number % len(THINGS)]
+        thing = THINGS[index % len(THINGS)]
         cases.append(Case(thing, str(rng.choice(list(BACKGROUNDS))), tuple(chosen)))
     return cases
 
 
 @cache
 def segment_paths(frames: int, clip: int) -> Mapping[str, NDArray[np.float64]]:
-    """By motion, its paths (P, F, 3) of x, y and size in `frames` frames of clips of `clip`.
+    """Map each motion to its paths (P, frames, 3) of x, y and size, at all speeds and phases.
 
-    They have all speeds of the sprite world, and begin in any phase.
+    `clip` is the number of frames in a training clip.
     """
     duration = (frames - 1) / (clip - 1)
     paths: dict[str, list[NDArray[np.float64]]] = {}
@@ -110,11 +110,11 @@ def segment_paths(frames: int, clip: int) -> Mapping[str, NDArray[np.float64]]:
                 during, rng = (phase, phase + duration), np.random.default_rng(0)
                 path = trajectory(motion, speed, rng, frames, during)
                 paths.setdefault(motion, []).append(np.stack([path.x, path.y, path.size], 1))
-    return {motion: np.stack(each) for motion, each in paths.items()}
+    return {motion: np.stack(group) for motion, group in paths.items()}
 
 
 def recognize_motions(frames: Frames, clip: int) -> set[str]:
-    """The motions that these frames show: several where their paths are alike."""
+    """Return the motions that fit these frames. There are several if their paths are similar."""
     match, _ = find_things(read_scene(frames))
     track, share = match.fitted_path
     visible = share >= MIN_SHARE
@@ -131,9 +131,9 @@ def recognize_motions(frames: Frames, clip: int) -> set[str]:
 
 
 def recognize_segments(frames: Frames, starts: Sequence[int], clip: int) -> list[set[str]]:
-    """The motions that each segment shows.
+    """Return the motions that fit each segment.
 
-    The two frames at a change do not count, since one motion passes into the next there.
+    The two frames around each boundary are skipped, because the motions blend there.
     """
     ends = [*(start - 1 for start in starts[1:]), len(frames)]
     begins = [starts[0], *(start + 1 for start in starts[1:])]
@@ -142,8 +142,8 @@ def recognize_segments(frames: Frames, starts: Sequence[int], clip: int) -> list
     ]
 
 
-def flicker(frames: Frames, clip: int) -> float:
-    """That of the frames at which windows of `clip` frames begin or end, by that of the others."""
+def measure_flicker(frames: Frames, clip: int) -> float:
+    """Compute the ratio of frame differences at window boundaries to those elsewhere."""
     differences = np.abs(np.diff(frames.astype(np.int16), axis=0)).mean(axis=(1, 2, 3))  # (F - 1,)
     windows = split_windows(len(frames), clip)
     ends = {window.start for window in windows} | {window.stop for window in windows}
@@ -154,25 +154,25 @@ def flicker(frames: Frames, clip: int) -> float:
 def measure(
     runner: Runner, cases: Sequence[Case], rows: Sequence[tuple[str, ...]], starts: Sequence[int]
 ) -> dict[str, str]:
-    """Right videos with 95 % intervals, and the mean flicker of long ones."""
+    """Return the accuracies with 95% intervals, and the mean flicker for long videos."""
     clip = runner.pipeline.unet.config.sample_frames
-    jobs = make_jobs([(str(number), *row) for number, row in enumerate(rows)], 1, 0)
+    jobs = make_jobs([(str(index), *row) for index, row in enumerate(rows)], 1, 0)
     segments: list[bool] = []
     content, flickers = [], []
     for case, video in zip(cases, runner.videos(jobs), strict=True):
         found = recognize_segments(video.frames, starts, clip)
         segments += [motion in seen for motion, seen in zip(case.motions, found, strict=True)]
-        whole = classify_video(video.frames)
-        content.append((whole.thing, whole.background) == (case.thing, case.background))
+        result = classify_video(video.frames)
+        content.append((result.thing, result.background) == (case.thing, case.background))
         if len(video.frames) > clip:
-            flickers.append(flicker(video.frames, clip))
+            flickers.append(measure_flicker(video.frames, clip))
     complete = np.reshape(segments, (len(cases), -1)).all(axis=1)
-    figures = {
+    metrics = {
         "all segments": str(Proportion(int(complete.sum()), len(complete))),
         "single segments": str(Proportion(sum(segments), len(segments))),
-        "thing and background": str(Proportion(sum(content), len(content))),
+        "object and background": str(Proportion(sum(content), len(content))),
     }
-    return figures | ({"flicker": f"{np.mean(flickers):.2f}"} if flickers else {})
+    return metrics | ({"flicker": f"{np.mean(flickers):.2f}"} if flickers else {})
 
 
 def main() -> None:
@@ -180,22 +180,22 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
     parser.add_argument("--model", default="sprites")
-    parser.add_argument("--videos", type=int, default=100, help="in each row")
+    parser.add_argument("--videos", type=int, default=100, help="Videos per row.")
     parser.add_argument("--segments", type=int, default=2)
     parser.add_argument("--frames", type=int, default=16)
-    options = parser.parse_args()
-    config = InferenceConfig(device="cpu", num_frames=options.frames, batch_size=8)
-    runner = Runner.load(resolve(options.model), config)
-    starts = [round(n * options.frames / options.segments) for n in range(options.segments)]
+    args = parser.parse_args()
+    config = InferenceConfig(device="cpu", num_frames=args.frames, batch_size=8)
+    runner = Runner.load(resolve(args.model), config)
+    starts = [round(n * args.frames / args.segments) for n in range(args.segments)]
     without_spins = [motion for motion in MOTIONS if "spins" not in motion]
     for name, motions in (("directions", ACROSS), ("all but spins", without_spins)):
-        cases = draw_cases(motions, options.videos, options.segments)
-        for way, rows in (
+        cases = draw_cases(motions, args.videos, args.segments)
+        for mode, rows in (
             ("timeline", [case.on_timeline(starts) for case in cases]),
             ("one prompt", [case.in_one_prompt() for case in cases]),
         ):
-            figures = measure(runner, cases, rows, starts)
-            print(f"{name}, {way}: {json.dumps(figures)}", flush=True)
+            metrics = measure(runner, cases, rows, starts)
+            print(f"{name}, {mode}: {json.dumps(metrics)}", flush=True)
 
 
 if __name__ == "__main__":

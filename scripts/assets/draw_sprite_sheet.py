@@ -1,6 +1,6 @@
-"""Draw the sprite sheet from the Noto Color Emoji font (Debian: fonts-noto-color-emoji).
+"""Build the `sprites` sprite sheet from Noto Color Emoji (Debian: fonts-noto-color-emoji).
 
-The package contains the sheet. Run this after a change of the list of things:
+The package already includes the sheet. Run this script after changing the list of objects:
 
     python scripts/assets/draw_sprite_sheet.py
 """
@@ -14,7 +14,7 @@ from PIL import Image, ImageDraw, ImageFont
 from demo_t2v.synthetic.sprites.renderer import CELL, COLUMNS, SHEET, THINGS
 
 FONT = Path("/usr/share/fonts/truetype/noto/NotoColorEmoji.ttf")
-FONT_SIZE = 109  # the one size at which the font's bitmaps exist
+FONT_SIZE = 109  # the only size for which the font has bitmaps
 
 EMOJI = {
     "car": "🚗", "rocket": "🚀", "balloon": "🎈", "fish": "🐟", "bus": "🚌", "tractor": "🚜",
@@ -26,8 +26,8 @@ EMOJI = {
 }  # fmt: skip
 
 
-def draw(emoji: str, font: ImageFont.FreeTypeFont) -> Image.Image:
-    """One emoji, cropped to its ink, centred in a square of CELL x CELL pixels (RGBA)."""
+def render_emoji(emoji: str, font: ImageFont.FreeTypeFont) -> Image.Image:
+    """Render an emoji, crop it to its bounding box, and center it in a CELL x CELL RGBA image."""
     canvas = Image.new("RGBA", (180, 180))
     ImageDraw.Draw(canvas).text((20, 20), emoji, font=font, embedded_color=True)
     box = canvas.getbbox()
@@ -46,9 +46,9 @@ def main() -> None:
     sheet = Image.new("RGBA", (COLUMNS * CELL, rows * CELL))
     for index, thing in enumerate(THINGS):
         row, column = divmod(index, COLUMNS)
-        sheet.paste(draw(EMOJI[thing], font), (column * CELL, row * CELL))
+        sheet.paste(render_emoji(EMOJI[thing], font), (column * CELL, row * CELL))
     sheet.save(SHEET, optimize=True)
-    print(f"wrote {SHEET}: {len(THINGS)} things")
+    print(f"Wrote {len(THINGS)} objects to {SHEET}")
 
 
 if __name__ == "__main__":

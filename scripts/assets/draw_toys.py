@@ -1,8 +1,8 @@
-"""Draw the figures and scenes of the world `toys` from Microsoft's animated Fluent Emoji.
+"""Build the character and scene sheets of the `toys` dataset from Microsoft's Fluent Emoji.
 
-The package contains both sheets. Run this after a change of figures or scenes, with a folder that
-has the animations as `<code point>.webp`, as in the npm packages `@lobehub/fluent-emoji-anim-1` to
-`-4` (`npm pack NAME`, folder `assets`):
+The package already includes both sheets. Run this script after changing the characters or scenes.
+FOLDER must contain the animated emoji as `<code point>.webp`, like the `assets` folder of the npm
+packages `@lobehub/fluent-emoji-anim-1` to `-4` (download them with `npm pack NAME`):
 
     python scripts/assets/draw_toys.py FOLDER
 """
@@ -29,27 +29,27 @@ from demo_t2v.synthetic.toys.renderer import (
     SCENES_FILE,
 )
 
-SIDE = 256  # pixels of an animation
+SIDE = 256  # size of the source animations in pixels
 Loop = list[Image.Image]
-"""One cycle of a movement: pictures with premultiplied alpha."""
+"""One animation cycle, as images with premultiplied alpha."""
 
 
 class Leg(NamedTuple):
-    """A leg of a figure that looks to the left; lengths are fractions of the picture's side."""
+    """A leg of a left-facing character. Lengths are fractions of the image size."""
 
     hip_x: float
     hip_y: float
     foot_x: float
     foot_y: float
     phase: float | None
-    """When it steps, in turns of the cycle; None for a part that hangs as low, but does not."""
+    """Phase of the step in cycles, or None for a static part at leg height, such as a tail."""
     near: bool = False
     ground: float = 0.92
-    """Height of the ground, for a foot that the picture shows in the air."""
+    """Position of the ground, for a foot that is raised in the source image."""
 
 
 class Gait(NamedTuple):
-    """How far the feet swing and rise, how far the body rises, and by how many degrees it rocks."""
+    """Amplitudes of the foot swing, foot lift, body rise, and body rocking (in degrees)."""
 
     swing: float
     lift: float
@@ -115,20 +115,20 @@ LEGS: dict[str, tuple[str, tuple[Leg, ...]]] = {
         ),
     ),
 }
-"""The animation whose first picture is the figure, and its legs.
+"""Code point and legs of each character whose gait is synthesized.
 
-These animations do not step, so the legs are moved here.
+The source animations of these characters do not walk, so their first frame is warped instead.
 """
 
 
 class Animations:
-    """The animations in a folder."""
+    """Reads animated emoji from a folder."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
     def picture(self, code: str, frame: int = 0) -> Image.Image:
-        """One frame, with premultiplied alpha."""
+        """Load one frame with premultiplied alpha."""
         with Image.open(self._folder / f"{code}.webp") as animation:
             animation.seek(frame % getattr(animation, "n_frames", 1))
             return (
@@ -136,19 +136,19 @@ class Animations:
             )
 
     def loop(self, code: str, first: int, end: int) -> Loop:
-        """The frames from `first` to `end` as one cycle."""
+        """Resample the frames from `first` to `end` into one cycle."""
         step = (end - first) / PHASES
         return [self.picture(code, round(first + step * phase)) for phase in range(PHASES)]
 
 
-def moved(
+def transform(
     picture: Image.Image,
     angle: float = 0,
     about: tuple[float, float] = (0.5, 0.5),
     down: float = 0,
     scale: tuple[float, float] = (1, 1),
 ) -> Image.Image:
-    """A picture turned clockwise by degrees about a point, scaled, and moved down."""
+    """Rotate an image clockwise about a point by `angle` degrees, scale it, and shift it down."""
     cos, sin = math.cos(math.radians(angle)), math.sin(math.radians(angle))
     x, y = about[0] * SIDE, about[1] * SIDE
     row = (cos / scale[0], sin / scale[0]), (-sin / scale[1], cos / scale[1])
@@ -162,8 +162,8 @@ def moved(
     )
 
 
-def sampled(picture: NDArray[np.float32], x: NDArray, y: NDArray) -> NDArray[np.float32]:
-    """The picture (H, W, 4) at positions in pixels, bilinear."""
+def sample_bilinear(picture: NDArray[np.float32], x: NDArray, y: NDArray) -> NDArray[np.float32]:
+    """Sample an image (H, W, 4) at pixel coordinates with bilinear interpolation."""
     x, y = np.clip(x, 0, SIDE - 1.001), np.clip(y, 0, SIDE - 1.001)
     column, row = x.astype(int), y.astype(int)
     right, below = (x - column)[..., None], (y - row)[..., None]
@@ -172,13 +172,15 @@ def sampled(picture: NDArray[np.float32], x: NDArray, y: NDArray) -> NDArray[np.
     return upper * (1 - below) + lower * below
 
 
-def over(lower: NDArray[np.float32], upper: NDArray[np.float32]) -> NDArray[np.float32]:
-    """`upper` on `lower`; both have premultiplied alpha."""
+def alpha_composite(lower: NDArray[np.float32], upper: NDArray[np.float32]) -> NDArray[np.float32]:
+    """Composite `upper` over `lower`. Both have premultiplied alpha."""
     return lower * (1 - upper[..., 3:] / 255) + upper
 
 
-def step(figure: Image.Image, legs: Sequence[Leg], gait: Gait, phases: int = PHASES) -> Loop:
-    """One cycle of a figure that walks: each leg swings about its hip."""
+def animate_gait(
+    figure: Image.Image, legs: Sequence[Leg], gait: Gait, phases: int = PHASES
+) -> Loop:
+    """Synthesize a walk cycle by swinging each leg about its hip."""
     picture = np.asarray(figure).astype(np.float32)
     row, column = np.mgrid[0:SIDE, 0:SIDE]
     x, y = (column + 0.5) / SIDE, (row + 0.5) / SIDE
@@ -189,8 +191,8 @@ def step(figure: Image.Image, legs: Sequence[Leg], gait: Gait, phases: int = PHA
     ]
     nearest = np.argmin(distance, axis=0)
     parts = {
-        leg: picture * ((nearest == number) & (y > leg.hip_y))[..., None]
-        for number, leg in enumerate(legs)
+        leg: picture * ((nearest == index) & (y > leg.hip_y))[..., None]
+        for index, leg in enumerate(legs)
         if leg.phase is not None
     }
     body = picture - sum(parts.values())
@@ -200,25 +202,27 @@ def step(figure: Image.Image, legs: Sequence[Leg], gait: Gait, phases: int = PHA
         for leg, part in parts.items():
             assert leg.phase is not None
             turn = 2 * math.pi * (phase / phases + leg.phase)
-            foot = leg.ground - gait.lift * max(0.0, -math.sin(turn))  # in the air on its way ahead
+            foot = leg.ground - gait.lift * max(0.0, -math.sin(turn))  # raised on the forward swing
             fraction = np.clip((y - leg.hip_y) / (foot - leg.hip_y), 0, 1.2)
             source_x = x + gait.swing * math.cos(turn) * fraction
             source_y = leg.hip_y + fraction * (leg.foot_y - leg.hip_y)
-            swung = sampled(part, source_x * SIDE - 0.5, source_y * SIDE - 0.5)
-            layers[leg.near] = over(layers[leg.near], swung * (y > leg.hip_y - 0.002)[..., None])
-        whole = over(over(layers[False], body), layers[True])
-        drawn = Image.fromarray(np.clip(whole + 0.5, 0, 255).astype(np.uint8), "RGBa")
+            swung = sample_bilinear(part, source_x * SIDE - 0.5, source_y * SIDE - 0.5)
+            layers[leg.near] = alpha_composite(
+                layers[leg.near], swung * (y > leg.hip_y - 0.002)[..., None]
+            )
+        composite = alpha_composite(alpha_composite(layers[False], body), layers[True])
+        rendered = Image.fromarray(np.clip(composite + 0.5, 0, 255).astype(np.uint8), "RGBa")
         turn = 2 * math.pi * phase / phases
         rise = -gait.rise * (0.5 + 0.5 * math.cos(2 * turn))
-        loop.append(moved(drawn, gait.rock * math.sin(turn), (0.5, 0.8), rise))
+        loop.append(transform(rendered, gait.rock * math.sin(turn), (0.5, 0.8), rise))
     return loop
 
 
 def hop(figure: Image.Image) -> Loop:
-    """One cycle of a figure that nods and stretches; its path has the height."""
+    """Synthesize a cycle of nodding and stretching. The renderer adds the height of the jump."""
     turns = [2 * math.pi * phase / PHASES for phase in range(PHASES)]
     return [
-        moved(
+        transform(
             figure,
             -9 * math.cos(turn),
             (0.5, 0.85),
@@ -229,7 +233,7 @@ def hop(figure: Image.Image) -> Loop:
 
 
 def roll(vehicle: Image.Image, hubs: Sequence[tuple[float, float]]) -> Loop:
-    """One quarter turn of wheels with four spokes; those of the animations are plain discs."""
+    """Synthesize a quarter turn of four-spoked wheels, which are plain discs in the source."""
     loop = []
     for phase in range(PHASES):
         picture = vehicle.convert("RGBA")
@@ -242,108 +246,108 @@ def roll(vehicle: Image.Image, hubs: Sequence[tuple[float, float]]) -> Loop:
                 pen.line(line, fill=(206, 196, 222, 255), width=7)
             pen.ellipse((x - 7, y - 7, x + 7, y + 7), fill=(70, 56, 92, 255))
         shake = 0.006 * math.sin(4 * math.pi * phase / PHASES)
-        loop.append(moved(picture.convert("RGBa"), down=shake))
+        loop.append(transform(picture.convert("RGBa"), down=shake))
     return loop
 
 
-def without_water(picture: Image.Image) -> Image.Image:
-    """A swimmer without the water that is painted before and behind."""
+def remove_water(picture: Image.Image) -> Image.Image:
+    """Erase the water in front of and behind a swimmer."""
     pixels = np.asarray(picture.convert("RGBA")).astype(int)
     row, column = np.mgrid[0:SIDE, 0:SIDE] / SIDE
     red, green, blue, alpha = np.moveaxis(pixels, -1, 0)
     is_water = (blue > 190) & (red < 105) & (green > 90) & (green < 172) & (blue - red > 120)
     outside = (row > 0.6) | (column < 0.21) | (column > 0.6) | ((row > 0.52) & (column < 0.3))
     edge = (column < 0.17) & (row > 0.4)
-    gone = (row > 0.66) | (is_water & outside) | edge
-    left = np.concatenate([pixels[..., :3], np.where(gone, 0, alpha)[..., None]], axis=-1)
+    erase = (row > 0.66) | (is_water & outside) | edge
+    left = np.concatenate([pixels[..., :3], np.where(erase, 0, alpha)[..., None]], axis=-1)
     cut = Image.fromarray(left.astype(np.uint8), "RGBA")
     cut.putalpha(cut.getchannel("A").filter(ImageFilter.MinFilter(3)))
     return cut.convert("RGBa")
 
 
-def in_orange(picture: Image.Image) -> Image.Image:
-    """A blue figure in orange: a goldfish, or a dancer in the clothes of the other animations."""
+def recolor_orange(picture: Image.Image) -> Image.Image:
+    """Turn blue into orange, to create a goldfish or match a dancer's clothes to other loops."""
     red, green, blue, alpha = picture.split()
     is_blue = np.asarray(blue).astype(int) > np.asarray(red).astype(int)
     swapped = Image.merge("RGBa", (blue, green, red, alpha))
     return Image.fromarray(np.where(is_blue[..., None], swapped, picture), "RGBa")
 
 
-def person(animations: Animations, which: str, dance: Loop) -> dict[str, Loop]:
-    """The loops of man, woman and person, whose code points differ in their end."""
+def person_loops(animations: Animations, suffix: str, dance: Loop) -> dict[str, Loop]:
+    """Build the loops of a man, woman or person. `suffix` selects the code point variant."""
     loop = animations.loop
     return {
-        "walk": loop(f"1f6b6{which}", 0, 33),
-        "run": loop(f"1f3c3{which}", 40, 64),
+        "walk": loop(f"1f6b6{suffix}", 0, 33),
+        "run": loop(f"1f3c3{suffix}", 40, 64),
         "dance": dance,
-        "ride": loop(f"1f6b4{which}", 10, 58),
-        "swim": [without_water(picture) for picture in loop(f"1f3ca{which}", 20, 49)],
-        "wave": loop(f"1f64b{which}", 22, 62),
-        "play": loop(f"26f9-fe0f{which}", 0, 24),
-        "sit": [animations.picture(f"1f9d8{which}")],
-        "stand": [animations.picture(f"1f9cd{which}")],
+        "ride": loop(f"1f6b4{suffix}", 10, 58),
+        "swim": [remove_water(picture) for picture in loop(f"1f3ca{suffix}", 20, 49)],
+        "wave": loop(f"1f64b{suffix}", 22, 62),
+        "play": loop(f"26f9-fe0f{suffix}", 0, 24),
+        "sit": [animations.picture(f"1f9d8{suffix}")],
+        "stand": [animations.picture(f"1f9cd{suffix}")],
     }
 
 
-def animal(animations: Animations, name: str) -> dict[str, Loop]:
-    """The loops of a figure in LEGS."""
+def animal_loops(animations: Animations, name: str) -> dict[str, Loop]:
+    """Build the loops of a character in `LEGS`."""
     code, legs = LEGS[name]
-    draw = partial(step, animations.picture(code), legs)
+    draw = partial(animate_gait, animations.picture(code), legs)
     return {"walk": draw(WALK), "run": draw(RUN), "stand": draw(STILL, 1)}
 
 
 def draw_figures(animations: Animations) -> dict[str, dict[str, Loop]]:
-    """The loops of all figures by name."""
+    """Build the loops of all characters, keyed by character and loop name."""
     picture, loop = animations.picture, animations.loop
     wheels = ((0.297, 0.815), (0.757, 0.815))
     beat = [7 - 7 * math.cos(2 * math.pi * phase / PHASES) for phase in range(PHASES)]
-    level = [moved(picture("1f985", round(frame)), 1.25 * frame) for frame in beat]
-    plane = [each.transpose(Image.Transpose.FLIP_LEFT_RIGHT) for each in loop("2708-fe0f", 0, 72)]
+    level = [transform(picture("1f985", round(frame)), 1.25 * frame) for frame in beat]
+    plane = [image.transpose(Image.Transpose.FLIP_LEFT_RIGHT) for image in loop("2708-fe0f", 0, 72)]
     disco = loop("1f57a", 0, 72)
     figures = {
-        "man": person(animations, "-200d-2642-fe0f", disco),
-        "woman": person(animations, "-200d-2640-fe0f", loop("1f483", 0, 72)),
-        "person": person(animations, "", [in_orange(each) for each in disco]),
+        "man": person_loops(animations, "-200d-2642-fe0f", disco),
+        "woman": person_loops(animations, "-200d-2640-fe0f", loop("1f483", 0, 72)),
+        "person": person_loops(animations, "", [recolor_orange(image) for image in disco]),
         "car": {"drive": roll(picture("1f697"), wheels)},
         "bird": {"fly": loop("1f54a-fe0f", 0, 18)},
         "rabbit": {"hop": hop(picture("1f407")), "stand": [picture("1f407")]},
         "ufo": {"fly": loop("1f6f8", 14, 59)},
         "dragon": {"fly": loop("1f409", 0, 72)},
-        "airplane": {"fly": [moved(each, -38, scale=(0.85, 0.85)) for each in plane]},
+        "airplane": {"fly": [transform(image, -38, scale=(0.85, 0.85)) for image in plane]},
         "ghost": {"fly": loop("1f47b", 0, 73)},
         "truck": {"drive": roll(picture("1f69a"), wheels)},
-        "fish": {"swim": [in_orange(each) for each in loop("1f41f", 20, 58)]},
+        "fish": {"swim": [recolor_orange(image) for image in loop("1f41f", 20, 58)]},
         "train": {"drive": loop("1f682", 0, 72)},
         "shark": {"swim": loop("1f988", 0, 72)},
         "butterfly": {"fly": loop("1f98b", 22, 34)},
         "eagle": {"fly": level},
         "penguin": {"walk": loop("1f427", 0, 48), "stand": [picture("1f427")]},
         "rocket": {
-            "fly": [moved(each, -42, scale=(0.8, 0.8)) for each in loop("1f680", 0, 73)],
+            "fly": [transform(image, -42, scale=(0.8, 0.8)) for image in loop("1f680", 0, 73)],
         },
     }
-    return figures | {name: animal(animations, name) for name in LEGS}
+    return figures | {name: animal_loops(animations, name) for name in LEGS}
 
 
 def figure_sheet(animations: Animations) -> Image.Image:
-    """The cells of all loops, in the order of FIGURES."""
-    drawn = draw_figures(animations)
+    """Arrange the sprites of all loops in a sheet, in the order of `FIGURES`."""
+    rendered = draw_figures(animations)
     cells = []
     for name, figure in FIGURES.items():
         for loop, phases in figure.loops.items():
-            pictures = drawn[name][loop]
+            pictures = rendered[name][loop]
             assert len(pictures) == phases, (name, loop)
             cells += pictures
     sheet = Image.new("RGBA", (COLUMNS * CELL, -(-len(cells) // COLUMNS) * CELL))
-    for number, cell in enumerate(cells):
-        row, column = divmod(number, COLUMNS)
+    for index, cell in enumerate(cells):
+        row, column = divmod(index, COLUMNS)
         small = cell.resize((CELL, CELL), Image.Resampling.BOX).convert("RGBA")
         sheet.paste(small, (column * CELL, row * CELL))
     return sheet
 
 
 class Scene:
-    """A picture of SIDE x SIDE pixels that is drawn from top to bottom."""
+    """A SIDE x SIDE canvas for painting a scene."""
 
     def __init__(self, animations: Animations, night: bool) -> None:
         self._animations, self._night = animations, night
@@ -351,25 +355,25 @@ class Scene:
         self.pen = ImageDraw.Draw(self.picture)
 
     def shade(self, top: tuple[int, ...], bottom: tuple[int, ...], begin: int, end: int) -> None:
-        """Rows from `begin` to `end`, from one colour to the other."""
+        """Fill the rows from `begin` to `end` with a vertical gradient."""
         for row in range(begin, end):
             part = (row - begin) / max(1, end - begin - 1)
-            colour = tuple(
+            color = tuple(
                 round(first + (last - first) * part)
                 for first, last in zip(top, bottom, strict=True)
             )
-            self.pen.line((0, row, SIDE, row), fill=colour)
+            self.pen.line((0, row, SIDE, row), fill=color)
 
     def put(self, code: str, side: int, x: int, y: int) -> None:
-        """An emoji with this side, whose corner is at (x, y). The sun does not shine at night."""
+        """Paste an emoji with its top-left corner at (x, y). The sun is skipped at night."""
         if self._night and code == SUN:
             return
         picture = self._animations.picture(code, 24).resize((side, side), Image.Resampling.BOX)
         corner, cut = (max(0, x), max(0, y)), (max(0, -x), max(0, -y))
         self.picture.alpha_composite(picture.convert("RGBA"), corner, cut)
 
-    def finished(self, moon: bool) -> Image.Image:
-        """The picture, dark and blue at night, with a moon where there is a sky."""
+    def finish(self, moon: bool) -> Image.Image:
+        """Return the image. At night, darken it, tint it blue, and add a moon if requested."""
         if self._night:
             light = np.asarray(self.picture.convert("RGB")).astype(np.float32) / 255
             dark = light**1.15 * np.array([0.34, 0.40, 0.66]) + np.array([0.01, 0.01, 0.05])
@@ -383,7 +387,7 @@ SUN, CLOUD = "2600-fe0f", "2601-fe0f"
 FIR, TREE = "1f332", "1f333"
 
 
-def park(scene: Scene) -> None:
+def paint_park(scene: Scene) -> None:
     scene.shade((96, 178, 242), (206, 236, 250), 0, 176)
     scene.pen.ellipse((-90, 128, 190, 330), fill=(134, 208, 104))
     scene.pen.ellipse((90, 140, 380, 330), fill=(120, 198, 92))
@@ -394,7 +398,7 @@ def park(scene: Scene) -> None:
     scene.put("1f337", 24, 224, 176)
 
 
-def city(scene: Scene) -> None:
+def paint_city(scene: Scene) -> None:
     scene.shade((150, 204, 240), (228, 240, 246), 0, 176)
     for emoji in (("1f3e2", 104, -18, 68), ("1f3e2", 120, 70, 52), ("1f3e2", 96, 170, 76)):
         scene.put(*emoji)
@@ -405,7 +409,7 @@ def city(scene: Scene) -> None:
     scene.put("1f6a6", 54, 206, 112)
 
 
-def forest(scene: Scene) -> None:
+def paint_forest(scene: Scene) -> None:
     scene.shade((146, 198, 170), (96, 150, 110), 0, 180)
     for x, side in ((-40, 150), (40, 130), (110, 150), (180, 134)):
         scene.put(FIR, side, x, 176 - side)
@@ -416,7 +420,7 @@ def forest(scene: Scene) -> None:
         scene.put(*emoji)
 
 
-def beach(scene: Scene) -> None:
+def paint_beach(scene: Scene) -> None:
     scene.shade((84, 178, 246), (210, 238, 250), 0, 124)
     scene.shade((66, 160, 222), (120, 206, 226), 124, 176)
     scene.shade((250, 224, 164), (232, 196, 126), 170, SIDE)
@@ -424,14 +428,14 @@ def beach(scene: Scene) -> None:
         scene.put(*emoji)
 
 
-def sky(scene: Scene) -> None:
+def paint_sky(scene: Scene) -> None:
     scene.shade((64, 150, 236), (196, 230, 250), 0, SIDE)
     scene.put(SUN, 64, 18, 12)
     for emoji in ((CLOUD, 92, 150, 18), (CLOUD, 76, 10, 150), (CLOUD, 104, 140, 164)):
         scene.put(*emoji)
 
 
-def sea(scene: Scene) -> None:
+def paint_sea(scene: Scene) -> None:
     scene.shade((130, 206, 248), (214, 240, 252), 0, 88)
     scene.shade((58, 160, 226), (14, 62, 136), 88, SIDE)
     for x in range(-16, SIDE, 32):
@@ -442,7 +446,7 @@ def sea(scene: Scene) -> None:
     scene.put("1fab8", 44, 196, 206)
 
 
-def meadow(scene: Scene) -> None:
+def paint_meadow(scene: Scene) -> None:
     scene.shade((120, 196, 246), (224, 242, 250), 0, 150)
     scene.put(CLOUD, 70, 30, 14)
     scene.pen.ellipse((40, 112, 360, 360), fill=(190, 222, 110))
@@ -453,7 +457,7 @@ def meadow(scene: Scene) -> None:
     scene.put("1f33c", 22, 120, 160)
 
 
-def snow(scene: Scene) -> None:
+def paint_snow(scene: Scene) -> None:
     scene.shade((160, 196, 230), (236, 244, 250), 0, 176)
     scene.pen.ellipse((-60, 136, 220, 340), fill=(232, 240, 248))
     scene.shade((246, 250, 254), (220, 230, 242), 168, SIDE)
@@ -461,7 +465,7 @@ def snow(scene: Scene) -> None:
         scene.put(*emoji)
 
 
-def mountains(scene: Scene) -> None:
+def paint_mountains(scene: Scene) -> None:
     scene.shade((140, 188, 232), (232, 242, 248), 0, 176)
     scene.put("1f3d4-fe0f", 170, -30, 28)
     scene.put("1f3d4-fe0f", 150, 112, 50)
@@ -470,7 +474,7 @@ def mountains(scene: Scene) -> None:
     scene.put("1faa8", 36, 18, 158)
 
 
-def desert(scene: Scene) -> None:
+def paint_desert(scene: Scene) -> None:
     scene.shade((250, 190, 110), (254, 232, 178), 0, 170)
     scene.put(SUN, 60, 170, 14)
     scene.pen.ellipse((-80, 130, 170, 340), fill=(240, 190, 110))
@@ -480,17 +484,17 @@ def desert(scene: Scene) -> None:
     scene.put("1f335", 50, 206, 126)
 
 
-def space(scene: Scene) -> None:
+def paint_space(scene: Scene) -> None:
     scene.shade((10, 10, 30), (34, 22, 66), 0, SIDE)
     rng = np.random.default_rng(1)
     for _ in range(60):
-        x, y, side = (int(number) for number in rng.integers((0, 0, 1), (SIDE, SIDE, 4)))
+        x, y, side = (int(index) for index in rng.integers((0, 0, 1), (SIDE, SIDE, 4)))
         scene.pen.ellipse((x, y, x + side, y + side), fill=(250, 250, 230))
     for emoji in (("1fa90", 76, 10, 16), ("1f30d", 70, 176, 172), ("1f315", 34, 200, 26)):
         scene.put(*emoji)
 
 
-def room(scene: Scene) -> None:
+def paint_room(scene: Scene) -> None:
     scene.shade((246, 226, 196), (238, 212, 178), 0, 180)
     scene.shade((186, 130, 84), (156, 104, 64), 180, SIDE)
     scene.pen.rectangle((0, 176, SIDE, 182), fill=(250, 244, 234))
@@ -501,20 +505,21 @@ def room(scene: Scene) -> None:
 
 
 PAINTERS: tuple[Callable[[Scene], None], ...] = (
-    *(park, city, forest, beach, sky, sea, meadow, snow, mountains, desert, space, room),
+    *(paint_park, paint_city, paint_forest, paint_beach, paint_sky, paint_sea),
+    *(paint_meadow, paint_snow, paint_mountains, paint_desert, paint_space, paint_room),
 )
-"""In the order of SCENES."""
+"""Scene painters in the order of `SCENES`."""
 
 
 def scene_sheet(animations: Animations) -> Image.Image:
-    """All scenes side by side: above by day, below at night."""
+    """Arrange all scenes in a sheet, with day in the top row and night in the bottom row."""
     sheet = Image.new("RGB", (len(PAINTERS) * SIDE, 2 * SIDE))
     for night in (False, True):
         for column, paint in enumerate(PAINTERS):
-            scene = Scene(animations, night and paint is not space)
+            scene = Scene(animations, night and paint is not paint_space)
             paint(scene)
-            moon = paint not in (forest, sea, room)
-            sheet.paste(scene.finished(moon), (column * SIDE, night * SIDE))
+            moon = paint not in (paint_forest, paint_sea, paint_room)
+            sheet.paste(scene.finish(moon), (column * SIDE, night * SIDE))
     return sheet
 
 
@@ -528,7 +533,7 @@ def main() -> None:
     figure_sheet(animations).save(FIGURES_FILE, quality=90, method=6, exact=False)
     scene_sheet(animations).save(SCENES_FILE, quality=92, method=6)
     for file in (FIGURES_FILE, SCENES_FILE):
-        print(f"wrote {file}: {file.stat().st_size / 1000:.0f} kB")
+        print(f"Wrote {file}: {file.stat().st_size / 1000:.0f} kB")
 
 
 if __name__ == "__main__":

@@ -387,12 +387,12 @@ def test_sprite_dataset_is_exported_as_videos(tmp_path: Path) -> None:
 
 
 def test_sprite_export_rejects_invalid_input(tmp_path: Path) -> None:
-    with pytest.raises(ClipError, match="at least one clip, not 0"):
+    with pytest.raises(ClipError, match="at least one clip, but got 0"):
         write_sprite_dataset(tmp_path, 0)
     with pytest.raises(VideoError, match="even width and height"):
         write_sprite_dataset(tmp_path, 1, resolution=33)
     assert not (tmp_path / "captions.csv").exists()
     assert list((tmp_path / "videos").iterdir()) == []
     (tmp_path / "captions.csv").write_text("videoid,name\nmy-dog,a dog runs\n")
-    with pytest.raises(ClipError, match=r"captions\.csv: has captions of other videos"):
+    with pytest.raises(ClipError, match=r"captions\.csv already has captions of other videos"):
         write_sprite_dataset(tmp_path, 1)

@@ -1,4 +1,4 @@
-"""`demo-t2v evaluate disentanglement`: contents times motions from one seed."""
+"""Tests `demo-t2v evaluate disentanglement`."""
 
 import json
 from pathlib import Path
@@ -13,6 +13,8 @@ from demo_t2v.evaluation.synthetic.disentanglement import (
     CONTENTS,
     HANDLES,
     MOTIONS,
+    TOY_CONTENTS,
+    TOY_MOTIONS,
     Variant,
     both_right_chart,
     colour_histogram,
@@ -25,6 +27,7 @@ from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.classifier import VideoClassification
 from demo_t2v.synthetic.sprites.renderer import MOTIONS as WORDINGS
 from demo_t2v.synthetic.sprites.renderer import Trajectory, render, trajectory
+from demo_t2v.synthetic.toys import renderer as toys
 from helpers.in_process import run
 from helpers.program import assert_one_line
 from helpers.tiny_networks import tiny_unet
@@ -33,8 +36,8 @@ BLUE, RED, GREEN = (0x00, 0x72, 0xB2), (0xD5, 0x5E, 0x00), (0x00, 0x9E, 0x73)
 YELLOW = (0xE6, 0x9F, 0x00)
 
 
-class World:
-    """A runner that renders: it follows motion prompts, and moves everything left without one."""
+class FakeRunner:
+    """Renders videos that follow the motion prompt, and that move left if there is none."""
 
     config = SimpleNamespace(seed=5, speed=None)
 
@@ -54,24 +57,24 @@ class World:
 
 @pytest.fixture(scope="module")
 def base():
-    """The grid of a world that has no motion prompts."""
-    return Variant("base", "base", "", {}, measure_disentanglement(World(motion=False), 2, 2))
+    """Return the grid of a model without a motion branch."""
+    return Variant("base", "base", "", {}, measure_disentanglement(FakeRunner(motion=False), 2, 2))
 
 
 def track(x):
     return Trajectory(*(np.broadcast_to(np.asarray(v, float), 4) for v in (x, 0.5, 0.4, 0)))
 
 
-def colours(picture):
-    return {colour for _, colour in picture.getcolors(1 << 20)}
+def list_colors(image):
+    return {color for _, color in image.getcolors(1 << 20)}
 
 
-def test_tracks_are_compared_wherever_they_are():
+def test_track_distance_ignores_absolute_position():
     assert track_distance(track(0.2), track(0.7)) == pytest.approx(0)
     assert track_distance(track([0.1, 0.3, 0.1, 0.3]), track(0.5)) == pytest.approx(0.1)
 
 
-def test_colours_are_compared_wherever_they_are():
+def test_color_distance_ignores_position():
     frames = np.zeros((2, 4, 4, 3), np.uint8)
     frames[:, :2] = 255
     half = colour_histogram(frames)
@@ -81,12 +84,12 @@ def test_colours_are_compared_wherever_they_are():
     assert total_variation(*(colour_histogram(frames[:, rows]) for rows in (slice(2), [3]))) == 1
 
 
-def test_a_motion_prompt_that_works_beside_a_prompt_that_does_not(base):
-    world, done = World(motion=True), list[None]()
-    grids = measure_disentanglement(world, 2, 2, lambda: done.append(None))
-    assert len(done) == len(world.jobs) == 12
-    assert {job.seed for job in world.jobs} == {5}
-    assert [(job.prompt, job.motion) for job in world.jobs[3::4]] == [
+def test_grids_separate_working_motion_prompts_from_an_ignored_prompt(base):
+    runner, done = FakeRunner(motion=True), list[None]()
+    grids = measure_disentanglement(runner, 2, 2, lambda: done.append(None))
+    assert len(done) == len(runner.jobs) == 12
+    assert {job.seed for job in runner.jobs} == {5}
+    assert [(job.prompt, job.motion) for job in runner.jobs[3::4]] == [
         ("a frog falls on the grass", None),
         ("a frog on the grass", "falls"),
         ("a frog on the grass", "a car falls in the sky"),
@@ -96,24 +99,47 @@ def test_a_motion_prompt_that_works_beside_a_prompt_that_does_not(base):
     assert counts == [[4, 2, 2], [4, 4, 4], [4, 4, 4]]
     one, two, _ = grids
     assert one.relative_to_product == two.relative_to_product == 1
-    # The tracks of a row are the same path, those of a column differ by some tenths of a side.
+    # Tracks are identical within a row and differ by tenths of the frame within a column.
     assert two.tracks.same < 0.02 < 0.1 < two.tracks.other
     assert two.colours.same < 0.1 < two.colours.other
     assert one.tracks.other < 0.02
     assert two.tracks.ratio == two.tracks.same / two.tracks.other
-    drawn = colours(draw_grids([Variant("world", "world", "", {}, [one, two])]))
+    drawn = list_colors(draw_grids([Variant("world", "world", "", {}, [one, two])]))
     assert {GREEN, YELLOW} <= drawn
     assert RED not in drawn
     chart = both_right_chart([Variant("demo", "demo", "", {}, grids), base])
-    first, second = (colours(chart.crop((left, 100, left + 100, 400))) for left in (95, 225))
+    first, second = (list_colors(chart.crop((left, 100, left + 100, 400))) for left in (95, 225))
     assert {BLUE, RED, GREEN} <= first
     assert BLUE in second
-    assert not {RED, GREEN} & second  # it has no such grids
+    assert not {RED, GREEN} & second  # the base model has no motion-prompt grids
+
+
+def test_toys_grid_uses_toys_prompts_and_classifier():
+    assert all(set(TOY_MOTIONS) <= set(toys.FIGURES[name].actions) for name, _ in TOY_CONTENTS)
+    runner = FakeRunner(motion=True)
+
+    def videos(jobs):
+        for job in jobs:
+            runner.jobs.append(job)
+            character, scene = next(content for content in TOY_CONTENTS if content[0] in job.prompt)
+            action = "jump" if "jumps" in (job.motion or "") else "walk"
+            path = toys.perform(character, [toys.Act(action)], 8)
+            yield SimpleNamespace(frames=toys.render(path, scene, False, 64))
+
+    runner.videos = videos
+    grids = measure_disentanglement(runner, 2, 2, dataset="toys")
+    assert [(job.prompt, job.motion) for job in runner.jobs[3::4]] == [
+        ("a woman jumps on the beach", None),
+        ("a woman on the beach", "jumps"),
+        ("a woman on the beach", "a dog jumps in the park"),
+    ]
+    assert [grid.right["both"].right for grid in grids] == [2, 4, 4]
+    assert GREEN in list_colors(draw_grids([Variant("toys", "toys", "", {}, grids)]))
 
 
 @pytest.fixture(scope="module")
 def place(tiny_pipeline: DemoPipeline, tiny_folder: Path, tmp_path_factory) -> Path:
-    """A folder with a model, and one without a motion branch."""
+    """Return a folder with one DEMO model and one model without a motion branch."""
     folder = tmp_path_factory.mktemp("models")
     (folder / "demo").symlink_to(tiny_folder)
     parts = {**tiny_pipeline.components, "motion_encoder": None, "unet": tiny_unet(motion=False)}
@@ -122,8 +148,8 @@ def place(tiny_pipeline: DemoPipeline, tiny_folder: Path, tmp_path_factory) -> P
 
 
 @pytest.fixture
-def _nothing_seen(monkeypatch):
-    """Random videos are not worth the time of the classifier."""
+def _skip_classifier(monkeypatch):
+    """Skip the slow classifier, which would find nothing in random videos."""
     seen = VideoClassification(None, None, track(0.5), np.zeros(4), "at night", np.inf)
     monkeypatch.setattr(disentanglement, "classify_video", lambda _: seen)
 
@@ -131,8 +157,8 @@ def _nothing_seen(monkeypatch):
 SMALL = ("--model", "base", "--contents", 2, "--motions", 2, "--steps", 1, "--out", "new/d.json")
 
 
-@pytest.mark.usefixtures("_nothing_seen")
-def test_from_the_command_line(place):
+@pytest.mark.usefixtures("_skip_classifier")
+def test_cli_writes_the_report_grid_and_chart(place):
     done = run(
         place, "evaluate", "disentanglement", *SMALL, "--guidance", 2, "--seed", 3,
         "--variant", "model=demo motion_strength=0.5 motion_guidance_scale=3",
@@ -159,10 +185,10 @@ def test_from_the_command_line(place):
     ("variant", "problem"),
     [
         ("motion_guidance_scale=2", "motion_guidance_scale"),
-        ("height=16", "makes videos of 32x16 pixels; the sprite score needs at least 32x32"),
+        ("height=16", "The videos would be 32x16 pixels, but scoring needs at least 32x32."),
     ],
 )
-def test_variants_are_checked_before_videos_are_made(place, variant, problem):
+def test_variants_are_validated_before_generation(place, variant, problem):
     words = (*SMALL[:-1], "bad.json", "--variant", variant)
     assert_one_line(run(place, "evaluate", "disentanglement", *words), 2, f"{variant}: {problem}")
     assert not (place / "bad.json").exists()
@@ -172,14 +198,14 @@ def test_variants_are_checked_before_videos_are_made(place, variant, problem):
     ("words", "problem"),
     [
         (["--model", "none"], "none: is no model"),
-        (["--grid", "d.jpg"], "--grid d.jpg: should be a .png file"),
-        (["--plot", "d.svg"], "--plot d.svg: should be a .png file"),
+        (["--grid", "d.jpg"], "--grid must be a .png file"),
+        (["--plot", "d.svg"], "--plot must be a .png file"),
         (["--variant", "motion_strength=-1"], "motion_strength"),
         (["--variant", "model=none"], "none: is no model"),
         (["--variant", "negative_prompt='a"], "--variant negative_prompt='a: No closing quotation"),
-        (["--variant", "motion_prompt=falls"], "the grid sets the motions; remove motion_prompt"),
-        (["--out", "."], ".: is a folder; name a file"),
+        (["--variant", "motion_prompt=falls"], "sets the motion prompts. Remove motion_prompt"),
+        (["--out", "."], ". is a folder."),
     ],
 )
-def test_bad_input_is_one_line(tmp_path, words, problem):
+def test_bad_input_prints_one_error_line(tmp_path, words, problem):
     assert_one_line(run(tmp_path, "evaluate", "disentanglement", *words), 2, problem)

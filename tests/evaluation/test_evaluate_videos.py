@@ -274,7 +274,7 @@ def folders(tmp_path_factory):
     [
         (["none"], "none is not a folder of videos"),
         (["empty"], "empty contains no videos (avi, gif, m4v"),
-        (["videos", "--frames", "4"], "frames, fps and resolution: give all three or none"),
+        (["videos", "--frames", "4"], "Pass --frames, --fps and --resolution together"),
         (["videos", "--real", "empty"], "empty contains no videos"),
         (["broken"], "broken/a.mp4: FFmpeg cannot read this file as a video"),
         (["videos", "--frames", 9, "--fps", 8, "--resolution", 32], "8 frames, but a clip needs 9"),

@@ -451,7 +451,7 @@ def files(tmp_path_factory):
         (["prompt.json"], "prompt.json has an invalid `prompt` value for a video: null"),
         (["fps.json"], 'fps.json has an invalid `fps` value for a video: "8"'),
         (["blur.json"], "blur.json has an invalid `blur` value for a video: [1]"),
-        (["score9.json"], "score9.json: has version 9 of the sprite score"),
+        (["score9.json"], "score9.json uses benchmark version 9"),
         (["fine.json", "fine.json"], "fine.json was passed more than once"),
         (["fine.json", "--quote", "imagenet"], "--quote imagenet. Choose one of: msr-vtt"),
         (

@@ -321,7 +321,7 @@ def test_sprite_score_is_the_percentage_of_correct_videos() -> None:
     assert estimate.extra["both, trained"] == 50
     assert estimate.extra["content, trained"] == 100
     assert estimate.extra["motion, held out"] == 100
-    with pytest.raises(EvaluationError, match="is no prompt of the sprite score"):
+    with pytest.raises(EvaluationError, match="is not one of the benchmark prompts"):
         metric.function(VideoClip("x", np.zeros((16, 64, 64, 3), np.uint8), 8, "a dog"))
 
 

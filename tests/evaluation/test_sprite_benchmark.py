@@ -1,4 +1,4 @@
-"""The sprite benchmark: its prompts, and the scores of models and of videos that others made."""
+"""Tests `demo-t2v evaluate synthetic` and `evaluate sprites` on models and on video folders."""
 
 import hashlib
 import json
@@ -55,20 +55,20 @@ def save(folder: Path, name: str, frames, fps=8, kind="png") -> None:
     write_video(frames, folder / name, fps, kind)
 
 
-def test_the_list_and_the_world_of_this_version():
-    """Whoever changes the digest raises BENCHMARK_VERSION: old scores are not comparable."""
+def test_prompts_and_sprites_match_the_benchmark_version():
+    """If the digest changes, increment BENCHMARK_VERSION, because old scores are not comparable."""
     digest = hashlib.sha256()
     for prompt in list_prompts():
         digest.update(repr(astuple(prompt)).encode())
-        drawn = trajectory(prompt.motion, prompt.speed, np.random.default_rng(prompt.seed))
-        for axis in vars(drawn).values():
+        path = trajectory(prompt.motion, prompt.speed, np.random.default_rng(prompt.seed))
+        for axis in vars(path).values():
             digest.update(np.rint(axis * 1e4).astype("<i8").tobytes())
     with Image.open(SHEET) as sheet:
         digest.update(sheet.convert("RGBA").tobytes())
     assert (BENCHMARK_VERSION, digest.hexdigest()[:16]) == (1, "63f319c0a12c7e15")
 
 
-def test_the_prompt_list_is_balanced():
+def test_prompt_list_is_balanced():
     prompts = list_prompts()
     for key in ("seed", "prompt"):
         assert len({getattr(prompt, key) for prompt in prompts}) == len(prompts)
@@ -81,25 +81,25 @@ def test_the_prompt_list_is_balanced():
         assert max(things.values()) - min(things.values()) <= 2
 
 
-def test_lists_of_other_lengths_have_the_same_prompts():
-    full, every = list_prompts(), list_prompts(460, 116)
+def test_longer_prompt_lists_extend_shorter_ones():
+    full, all_pairs = list_prompts(), list_prompts(460, 116)
     assert list_prompts(36, 18) == full[:36] + full[216:234]
-    assert len(every) == 576
-    assert every[:216] + every[460:568] == full
-    with pytest.raises(EvaluationError, match="117 held-out pairs: there are 116"):
+    assert len(all_pairs) == 576
+    assert all_pairs[:216] + all_pairs[460:568] == full
+    with pytest.raises(EvaluationError, match="only 116 held-out pairs, but 117"):
         list_prompts(0, 117)
 
 
-def test_intervals_are_wilson_s():
-    """Against the worked values of 15 of 20, and the ends."""
+def test_proportions_use_wilson_intervals():
+    """Compares with reference values for 15 of 20 and for the boundary cases."""
     assert Proportion(15, 20).interval == pytest.approx((0.5313, 0.8881), abs=1e-4)
     assert Proportion(0, 10).interval == pytest.approx((0.0, 0.2775), abs=1e-4)
     assert Proportion(10, 10).interval == pytest.approx((0.7225, 1.0), abs=1e-4)
     assert Proportion(0, 0).interval == (0.0, 1.0)
 
 
-def test_a_model_its_base_and_real_clips_are_scored(tiny_folder: Path, tmp_path: Path):
-    """Random weights score zero, the sprite world all."""
+def test_model_base_and_rendered_clips_are_scored(tiny_folder: Path, tmp_path: Path):
+    """Random weights score 0% and rendered clips score 100%."""
     (tmp_path / "model").symlink_to(tiny_folder)
     words = ("--model", "model", "--base", "model", "--trained", 1, "--held-out", 1)
     done = run(tmp_path, "evaluate", "sprites", *words, "--out", "new/score.json")
@@ -109,8 +109,8 @@ def test_a_model_its_base_and_real_clips_are_scored(tiny_folder: Path, tmp_path:
     model, base, clips = json.loads(file.read_text())["subjects"]
     assert [each["role"] for each in (model, base, clips)] == ["model", "base", "real clips"]
     assert model["settings"]["model_hash"] == resolve(str(tiny_folder)).fingerprint
-    made = [model["settings"][key] for key in ("num_inference_steps", "height", "fps")]
-    assert made == [3, 32, 8]
+    settings = [model["settings"][key] for key in ("num_inference_steps", "height", "fps")]
+    assert settings == [3, 32, 8]
     assert model["videos"] == base["videos"]
     assert model["trained"]["both"] == {
         "right": 0, "count": 1, "share": 0.0, "95%": pytest.approx([0.0, 0.7935], abs=1e-3)
@@ -119,16 +119,33 @@ def test_a_model_its_base_and_real_clips_are_scored(tiny_folder: Path, tmp_path:
     assert clips["trained"]["content"]["right"] == 1
 
 
-def test_a_model_of_small_videos_is_refused(tiny_folder: Path, tmp_path: Path):
+@pytest.mark.parametrize(
+    ("words", "name"), [(["synthetic"], "tiny"), (["sprites", "--model", "toys"], "toys")]
+)
+def test_model_is_scored_on_its_own_dataset(tmp_path: Path, words: list[str], name: str):
+    done = run(tmp_path, "evaluate", *words, "--trained", 1, "--held-out", 0, "--out", "r.json")
+    assert (done.returncode, done.stderr) == (0, "")
+    model, clips = read_report(tmp_path / "r.json").subjects
+    assert (model.name, clips.name) == (name, "toys")
+    assert model.videos[0].right["content"]
+
+
+def test_model_with_an_unknown_dataset_needs_the_dataset_option(tiny_folder: Path, tmp_path: Path):
+    words = ("evaluate", "synthetic", "--model", tiny_folder, "--trained", 1, "--held-out", 0)
+    assert_one_line(run(tmp_path, *words), 2, "Pass --dataset sprites or --dataset toys")
+    assert run(tmp_path, *words, "--dataset", "sprites", "--base", "").returncode == 0
+
+
+def test_model_with_too_small_videos_is_rejected(tiny_folder: Path, tmp_path: Path):
     model = shutil.copytree(tiny_folder, tmp_path / "model")
     config = model / "unet" / "config.json"
     config.write_text(json.dumps(json.loads(config.read_text()) | {"sample_size": 2}))
     done = run(tmp_path, "evaluate", "sprites", "--model", "model")
-    assert_one_line(done, 2, "model: makes videos of 16x16 pixels")
+    assert_one_line(done, 2, "model: The videos would be 16x16 pixels")
 
 
-def test_prompts_are_written_for_any_model(tmp_path, monkeypatch):
-    """A tilde behind an equals sign is the home folder."""
+def test_write_prompts_exports_a_prompt_file(tmp_path, monkeypatch):
+    """Also checks that a tilde after an equals sign expands to the home folder."""
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     words = ("evaluate", "sprites", "--write-prompts=~/p.csv")
     done = run(tmp_path, *words, "--trained", 3, "--held-out", 2)
@@ -136,12 +153,12 @@ def test_prompts_are_written_for_any_model(tmp_path, monkeypatch):
     assert (done.returncode, done.stdout) == (0, f"{file}\n")
     rows = [(prompt.id, prompt.prompt) for prompt in list_prompts(3, 2)]
     assert read_prompts(file) == rows
-    assert_one_line(run(tmp_path, *words), 2, "p.csv: already exists")
+    assert_one_line(run(tmp_path, *words), 2, "p.csv already exists")
     assert read_prompts(file) == rows
 
 
-def test_real_clips_of_several_sizes_lengths_and_rates(tmp_path):
-    """Right for their own prompts, wrong for those of another clip."""
+def test_rendered_clips_are_scored_at_any_size_length_and_fps(tmp_path):
+    """Each clip passes for its own prompt and fails for another clip's prompt."""
     wide = np.pad(clip(PROMPTS[1], 12, 72), ((0, 0), (0, 0), (20, 20), (0, 0)), mode="edge")
     save(tmp_path, f"{PROMPTS[0].id}.mp4", clip(PROMPTS[0], side=128), 8, "mp4")
     save(tmp_path, f"{PROMPTS[1].id}.gif", wide, 12, "gif")
@@ -157,7 +174,7 @@ def test_real_clips_of_several_sizes_lengths_and_rates(tmp_path):
         assert not shuffled.right["content"]
 
 
-def test_frames_are_taken_at_eight_a_second_but_at_least_sixteen(monkeypatch):
+def test_videos_are_subsampled_to_8_fps_but_at_least_16_frames(monkeypatch):
     seen = []
     found = VideoClassification(None, None, None, np.zeros(1), "at night", np.inf)
     monkeypatch.setattr(prompts, "classify_video", lambda frames: seen.append(len(frames)) or found)
@@ -167,15 +184,15 @@ def test_frames_are_taken_at_eight_a_second_but_at_least_sixteen(monkeypatch):
     assert seen == [10, 16, 49, 16, 16, 40, 16]
 
 
-def test_videos_of_generate_are_found_by_the_manifest(tmp_path):
-    """From the command line; the report says how many videos it has, and a card reads it."""
+def test_generated_videos_are_matched_by_the_manifest(tmp_path):
+    """The report also lists the missing videos and can be used in a model card."""
     save(tmp_path / "v", "some-name.mp4", clip(FIRST), 8, "mp4")
     entry = {"file": "some-name.mp4", "id": FIRST.id, "prompt": FIRST.prompt}
     (tmp_path / "v" / "manifest.jsonl").write_text(json.dumps(entry) + "\n")
     words = ("--videos", "v", "--trained", 2, "--held-out", 1, "--out", "r.json")
     done = run(tmp_path, "evaluate", "sprites", *words)
     assert done.returncode == 0
-    assert done.stderr == "demo-t2v: v: 2 of 3 videos are missing, the first is trained-001\n"
+    assert done.stderr == "demo-t2v: 2 of 3 videos are missing from v, starting with trained-001.\n"
     assert "100.0%" in done.stdout
     tree = json.loads((tmp_path / "r.json").read_text())
     assert (tree["version"], tree["seed"]) == (BENCHMARK_VERSION, None)
@@ -186,8 +203,8 @@ def test_videos_of_generate_are_found_by_the_manifest(tmp_path):
 
 
 @pytest.mark.usefixtures("forks")
-def test_several_processes_score_the_videos(tmp_path, monkeypatch):
-    """The next test starts real ones; forks of this one have done their imports."""
+def test_videos_are_scored_in_several_processes(tmp_path, monkeypatch):
+    """Forks to skip the imports. The next test spawns real worker processes."""
     fork = multiprocessing.get_context("fork")
     monkeypatch.setattr(processes, "get_context", lambda _: fork)
     monkeypatch.setattr(processes, "MIN_ITEMS_PER_PROCESS", 1)
@@ -203,8 +220,8 @@ def test_several_processes_score_the_videos(tmp_path, monkeypatch):
 
 
 @needs_proc
-def test_ctrl_c_is_one_line_also_while_processes_begin(tmp_path):
-    """As from a terminal, all processes get the signal; the new ones are importing."""
+def test_ctrl_c_prints_one_line_while_workers_start(tmp_path):
+    """Signals the whole process group, as a terminal does, while the workers are importing."""
     for prompt in list_prompts()[: 2 * processes.MIN_ITEMS_PER_PROCESS]:
         save(tmp_path / "videos", f"{prompt.id}.gif", np.zeros((8, 32, 32, 3), np.uint8), 8, "gif")
     program = "import os, runpy; os.setsid(); print(os.getpid(), flush=True); "
@@ -217,10 +234,10 @@ def test_ctrl_c_is_one_line_also_while_processes_begin(tmp_path):
             time.sleep(0.01)
         time.sleep(0.5)
         os.killpg(session, signal.SIGINT)
-        shutil.rmtree(tmp_path / "videos")  # they have nothing left to score
-        _, said = process.communicate(timeout=TIMEOUT)
+        shutil.rmtree(tmp_path / "videos")  # leave the workers nothing to score
+        _, stderr = process.communicate(timeout=TIMEOUT)
     assert process.returncode == 130
-    assert len(said.splitlines()) <= 1, said
+    assert len(stderr.splitlines()) <= 1, stderr
 
 
 @pytest.fixture(scope="module")
@@ -243,19 +260,19 @@ def bad_folders(tmp_path_factory):
 @pytest.mark.parametrize(
     ("words", "problem"),
     [
-        (["--videos", "none"], "none: is no folder of videos"),
-        (["--videos", "others"], "others: has no video with the id of a prompt, such as trained-"),
-        (["--videos", "broken"], "trained-000.mp4: is no video that FFmpeg can read"),
-        (["--videos", "twice"], "a/trained-000 and b/trained-000 are both trained-000"),
-        (["--videos", "changed"], "was made for 'a dog'; trained-000 of version 1 is 'a"),
-        (["--videos", "short"], "has 7 frames; this takes at least 8"),
-        (["--videos", "small"], "small/trained-000: a video of shape (8, 31, 40, 3)"),
+        (["--videos", "none"], "none is not a folder of videos"),
+        (["--videos", "others"], "others contains no video with a prompt id such as trained-"),
+        (["--videos", "broken"], "trained-000.mp4: FFmpeg cannot read this file as a video"),
+        (["--videos", "twice"], "a/trained-000 and b/trained-000 both have the id trained-000"),
+        (["--videos", "changed"], "generated from 'a dog', but trained-000 is 'a"),
+        (["--videos", "short"], "requires at least 8 frames, but got 7"),
+        (["--videos", "small"], "trained-000: Cannot classify a video of shape (8, 31, 40, 3)"),
         (["--videos", "small", "--model", "sprites"], "remove --model and --base"),
-        (["--write-prompts", "others"], "others: is a folder; name a file"),
-        (["--write-prompts", "p.csv", "--trained", "461"], "461 trained pairs: there are 460"),
+        (["--write-prompts", "others"], "others is a folder."),
+        (["--write-prompts", "p.csv", "--trained", "461"], "only 460 trained pairs, but 461"),
     ],
 )
-def test_bad_input_is_one_line(bad_folders, words, problem):
+def test_bad_input_prints_one_error_line(bad_folders, words, problem):
     assert_one_line(run(bad_folders, "evaluate", "sprites", *words), 2, problem)
 
 
@@ -263,14 +280,14 @@ def test_bad_input_is_one_line(bad_folders, words, problem):
 @pytest.mark.parametrize(
     ("model", "file"), [("sprites", "score.json"), ("sprites-fast", "score-fast.json")]
 )
-def test_the_weights_that_ship_score_as_their_card_says(model, file):
-    asked = evaluate(model, num_trained=12, num_held_out=6)
-    now = {video.id: video for video in asked.subjects[0].videos}
+def test_shipped_weights_reproduce_their_recorded_scores(model, file):
+    report = evaluate(model, num_trained=12, num_held_out=6)
+    current = {video.id: video for video in report.subjects[0].videos}
     scores = read_report(BUILT_IN[model].parent / file)
-    whole = next(subject for subject in scores.subjects if subject.role == "model")
-    then = [video for video in whole.videos if video.id in now]
-    assert [(v.id, v.prompt) for v in then] == [(v.id, v.prompt) for v in now.values()]
-    assert len(then) == 18
-    before, after = accuracies(then), accuracies(now.values())
+    full_run = next(subject for subject in scores.subjects if subject.role == "model")
+    recorded = [video for video in full_run.videos if video.id in current]
+    assert [(v.id, v.prompt) for v in recorded] == [(v.id, v.prompt) for v in current.values()]
+    assert len(recorded) == 18
+    before, after = accuracies(recorded), accuracies(current.values())
     for name in ("motion", "content"):
         assert before[name].right - after[name].right <= 1, f"{after[name]}, was {before[name]}"

@@ -1,4 +1,4 @@
-"""The benchmarks run, with settings so small that their times say nothing, and judge rightly."""
+"""Smoke tests for the benchmark scripts, and a check of the timeline judge."""
 
 import importlib
 import runpy
@@ -22,13 +22,18 @@ FOLDER = ROOT / "benchmarks"
     [
         ("score.py --rounds 1 'model=TINY cache=deep num_inference_steps=2'", "cache=deep"),
         ("timeline.py --videos 1 --segments 3 --frames 24", "flicker"),
+        (
+            "motion_control.py --model toys --videos 1 --steps 1 --json a.json --sheet a.png",
+            "branch off: doubled or missing character",
+        ),
+        ("toy_timelines.py --videos 1", "two actions in one prompt"),
         ("prompt_to_file.py --rounds 1", "imports"),
         ("output_folder.py --videos 3", "3 videos, one new video: "),
-        ("autoencoder.py --clips 1", "1 real clips: thing right in 1, motion right in 1"),
+        ("autoencoder.py --clips 1", "1 real clips: object correct in 1, motion correct in 1"),
         ("autoencoder.py --images ROOT/docs/web.png", "web: "),
     ],
 )
-def test_it_runs(
+def test_benchmark_runs(
     command: str,
     shown: str,
     tmp_path: Path,
@@ -37,7 +42,7 @@ def test_it_runs(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.syspath_prepend(FOLDER)  # of the modules that they share
+    monkeypatch.syspath_prepend(FOLDER)  # for the shared helper modules
     command = command.replace("TINY", str(tiny_folder)).replace("ROOT", str(ROOT))
     monkeypatch.setattr(sys, "argv", shlex.split(command))
     monkeypatch.setattr(sys, "executable", PYTHON)
@@ -45,8 +50,7 @@ def test_it_runs(
     assert shown in capsys.readouterr().out
 
 
-def test_timelines_of_the_sprite_world_are_right(monkeypatch: pytest.MonkeyPatch) -> None:
-    """And wrong for a timeline with another motion in one of its segments."""
+def test_timeline_judge_accepts_only_the_rendered_motions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(FOLDER)
     timeline = importlib.import_module("timeline")
     rng = np.random.default_rng(0)
@@ -60,10 +64,12 @@ def test_timelines_of_the_sprite_world_are_right(monkeypatch: pytest.MonkeyPatch
 
 
 def draw_timeline(case: Any, rng: np.random.Generator) -> np.ndarray:
-    """Eight frames of each motion, from a random phase on, where the one before it ended."""
+    """Render eight frames per motion, starting at a random phase where the last one ended."""
     poses = np.zeros((0, 4))
     for motion in case.motions:
-        begin = rng.uniform(0, 0.2 if motion == "falls" else 2)  # later, it has fallen
+        begin = rng.uniform(
+            0, 0.2 if motion == "falls" else 2
+        )  # a later phase would start on the ground
         speed, during = str(rng.choice(SPEEDS)), (begin, begin + 8 / 15)
         path = np.stack([*vars(trajectory(motion, speed, rng, 9, during)).values()], axis=1)
         if len(poses):

@@ -1,7 +1,7 @@
-"""The sprite world: what a clip's truth and caption say is what its pixels show.
+"""Checks that the pixels of `sprites` clips match their ground truth and captions.
 
-The thing's opacity is measured in finished frames: of a clip drawn before a dark and before a
-bright background, a covered pixel is the same in both, a free one differs as the backgrounds do.
+Opacity is measured from finished frames by rendering each clip on a dark and a bright background. A
+covered pixel is the same in both, and an uncovered pixel differs as much as the backgrounds do.
 """
 
 import itertools
@@ -31,48 +31,48 @@ from demo_t2v.synthetic.sprites.sampling import draw_clip, draw_pose, held_out
 SIDE = 64
 things, motions, speeds = (st.sampled_from(sorted(x)) for x in (THINGS, MOTIONS, SPEEDS))
 backgrounds, seeds = st.sampled_from(sorted(BACKGROUNDS)), st.integers(0, 2**32 - 1)
-few = settings(max_examples=12)
+few_examples = settings(max_examples=12)
 
 
 def opacity(thing, path, side=SIDE):
-    """How much of each pixel is covered, (F, side, side), measured in finished frames."""
+    """Measure the object's coverage of each pixel: (F, side, side)."""
     dark, bright = (render(thing, b, path, side).astype(float) for b in ("at night", "in the snow"))
     gap = render_background("in the snow", side) - render_background("at night", side)
     return np.clip(1 - (bright - dark).sum(-1) / gap.sum(-1), 0, 1)
 
 
-def centres(alpha):
-    """Centres of mass (F, 2) as x, y in fractions of the side."""
+def centroids(alpha):
+    """Return the centroids (F, 2) as (x, y), in fractions of the frame size."""
     grid = (np.arange(alpha.shape[-1]) + 0.5) / alpha.shape[-1]
     mass = alpha.sum((1, 2))
     return np.stack([(alpha.sum(1) @ grid) / mass, (alpha.sum(2) @ grid) / mass], axis=1)
 
 
 def cell(thing):
-    """The thing's own picture in the sheet, (CELL, CELL, 4) in [0, 1]."""
+    """Return the object's sprite from the sheet: (CELL, CELL, 4) in [0, 1]."""
     row, column = divmod(THINGS.index(thing), COLUMNS)
     sheet = np.asarray(Image.open(SHEET).convert("RGBA"))
     tile = sheet[row * CELL : (row + 1) * CELL, column * CELL : (column + 1) * CELL]
     return tile / 255.0
 
 
-def turns(values):
-    """How often a curve turns back."""
+def count_reversals(values):
+    """Count how often a curve changes direction."""
     return np.count_nonzero(np.diff(np.sign(np.diff(values))))
 
 
-def test_every_thing_and_every_wording_is_another():
+def test_objects_and_wordings_are_distinct():
     cells = np.stack([cell(thing) for thing in THINGS])
     assert (cells[..., 3].mean((1, 2)) > 0.15).all()
-    seen = cells[..., :3] * cells[..., 3:]
+    colors = cells[..., :3] * cells[..., 3:]
     for one, other in itertools.combinations(range(len(THINGS)), 2):
-        difference = np.abs(seen[one] - seen[other]).mean()
+        difference = np.abs(colors[one] - colors[other]).mean()
         assert difference > 0.05, (THINGS[one], THINGS[other])
     wordings = list(itertools.chain.from_iterable(MOTIONS.values()))
     assert len(set(wordings)) == len(wordings)
 
 
-def test_one_fifth_of_the_pairs_is_held_out_from_every_thing_and_every_motion():
+def test_a_fifth_of_the_pairs_is_held_out_across_all_objects_and_motions():
     table = np.array([[held_out(thing, motion) for motion in MOTIONS] for thing in THINGS])
     assert abs(table.mean() - 0.2) < 0.005
     for axis in (0, 1):
@@ -80,12 +80,12 @@ def test_one_fifth_of_the_pairs_is_held_out_from_every_thing_and_every_motion():
         assert not table.all(axis).any()
 
 
-def test_a_thing_and_a_motion_can_be_drawn_more_often():
-    """Held-out pairs are never drawn."""
+def test_emphasis_oversamples_an_object_or_a_motion():
+    """Held-out pairs are still never sampled."""
     rng = np.random.default_rng(0)
     drawn = [draw_clip(rng, 8, 1, emphasis={"shakes": 4, "pig": 9}) for _ in range(1000)]
     assert not any(held_out(clip.thing, clip.motion) for clip in drawn)
-    # 4 in 21 and 9 in 40: 190 and 225 of 1000, give or take five standard deviations.
+    # 4 in 21 and 9 in 40: 190 and 225 of 1000, within five standard deviations.
     for names, name, expected, others in (
         ([clip.motion for clip in drawn], "shakes", 190, MOTIONS),
         ([clip.thing for clip in drawn], "pig", 225, THINGS),
@@ -96,7 +96,7 @@ def test_a_thing_and_a_motion_can_be_drawn_more_often():
         assert max(count.values()) < 90
 
 
-def test_a_clip_is_its_seed_and_a_still_one_of_its_frames():
+def test_clips_are_deterministic_and_a_still_is_one_of_their_frames():
     one, same, other = (draw_clip(np.random.default_rng(seed)) for seed in (3, 3, 4))
     assert one.frames.dtype == np.uint8
     assert one.frames.shape == (16, 64, 64, 3)
@@ -110,37 +110,39 @@ def test_a_clip_is_its_seed_and_a_still_one_of_its_frames():
     assert (still.thing, still.motion) == (one.thing, one.motion)
 
 
-@few
+@few_examples
 @given(things, motions, speeds, seeds)
-def test_the_truth_is_where_the_pixels_are(thing, motion, speed, seed):
+def test_pixels_match_the_ground_truth_trajectory(thing, motion, speed, seed):
     path = trajectory(motion, speed, np.random.default_rng(seed))
     alpha = opacity(thing, path)
-    own = cell(thing)[..., 3]
-    offset = centres(own[None])[0] - 0.5  # from the cell's middle, in cells
+    sprite_alpha = cell(thing)[..., 3]
+    offset = (
+        centroids(sprite_alpha[None])[0] - 0.5
+    )  # from the cell's center, as a fraction of the cell
     turn = np.radians(path.angle)
     x = path.x + path.size * (offset[0] * np.cos(turn) - offset[1] * np.sin(turn))
     y = path.y + path.size * (offset[0] * np.sin(turn) + offset[1] * np.cos(turn))
     reach = path.size * np.sqrt(0.5)
     inside = (np.minimum(path.x, path.y) > reach) & (np.maximum(path.x, path.y) < 1 - reach)
-    distance = np.hypot(*(centres(alpha) - np.stack([x, y], 1)).T) * SIDE  # pixels
-    size = np.sqrt(alpha.mean((1, 2)) / own.mean())
+    distance = np.hypot(*(centroids(alpha) - np.stack([x, y], 1)).T) * SIDE  # pixels
+    size = np.sqrt(alpha.mean((1, 2)) / sprite_alpha.mean())
     assert (distance[inside] < 0.5).all()
     assert (np.abs(size - path.size)[inside] * SIDE < 0.75).all()
-    assert (size > 0.6 * path.size).all()  # it never leaves the frame
+    assert (size > 0.6 * path.size).all()  # the object never leaves the frame
 
 
-@few
+@few_examples
 @given(things, motions, speeds, backgrounds, seeds)
-def test_every_resolution_shows_the_same(thing, motion, speed, background, seed):
+def test_clips_are_independent_of_the_resolution(thing, motion, speed, background, seed):
     path = trajectory(motion, speed, np.random.default_rng(seed)).frame(7)
     small, large = (render(thing, background, path, side)[0].astype(float) for side in (64, 128))
     shrunk = large.reshape(64, 2, 64, 2, 3).mean((1, 3))
-    assert np.abs(small - shrunk).mean() < 3  # of 255
+    assert np.abs(small - shrunk).mean() < 3  # out of 255
 
 
 @pytest.mark.parametrize("speed", SPEEDS)
-def test_paths_are_as_their_motions_say(speed):
-    """The pixels follow the paths, as tested above."""
+def test_trajectories_match_their_motion_names(speed):
+    """Checking trajectories is enough, because another test shows that the pixels follow them."""
     paths = {name: trajectory(name, speed, np.random.default_rng(0)) for name in MOTIONS}
     for motion, path in paths.items():
         names = motion.split("-")
@@ -157,7 +159,7 @@ def test_paths_are_as_their_motions_say(speed):
     assert (np.diff(fall[:landed], n=2) > 0).all()  # it accelerates
 
     bounce = paths["bounces"]
-    assert turns(bounce.y) >= 2
+    assert count_reversals(bounce.y) >= 2
     assert np.ptp(bounce.y) > 0.3
     assert np.ptp(bounce.x) == 0
 
@@ -182,11 +184,11 @@ def test_paths_are_as_their_motions_say(speed):
     shake = paths["shakes"]
     assert 0.05 < np.ptp(shake.x) < 0.2
     assert np.ptp(shake.y) == 0
-    assert turns(shake.x) >= 4
+    assert count_reversals(shake.x) >= 4
     assert all(np.ptp(values) == 0 for values in vars(paths["still"]).values())
 
 
-def test_quickly_is_quicker_than_slowly():
+def test_speed_adverbs_order_the_speeds():
     for motion in MOTIONS.keys() - {"still"}:
         fastest = []
         for speed in ("slowly", "", "quickly"):
@@ -196,12 +198,12 @@ def test_quickly_is_quicker_than_slowly():
         assert fastest == sorted(set(fastest))
 
 
-def test_pictures_turn_clockwise():
+def test_positive_angles_rotate_clockwise():
     path = trajectory("spins clockwise", "", np.random.default_rng(1))
     alpha = opacity("guitar", path)
     grid = (np.arange(SIDE) + 0.5) / SIDE
     axes = []
-    for frame, (cx, cy) in zip(alpha, centres(alpha), strict=True):
+    for frame, (cx, cy) in zip(alpha, centroids(alpha), strict=True):
         dx, dy = grid[None, :] - cx, grid[:, None] - cy
         xx, yy, xy = ((frame * d).sum() for d in (dx * dx, dy * dy, dx * dy))
         axes.append(np.degrees(np.arctan2(2 * xy, xx - yy)) / 2)  # y down: clockwise is positive
@@ -209,9 +211,9 @@ def test_pictures_turn_clockwise():
     assert turned == pytest.approx(np.diff(path.angle), abs=4)
 
 
-@few
+@few_examples
 @given(things, motions, speeds, backgrounds, seeds)
-def test_a_caption_names_the_thing_its_motion_its_speed_and_the_place(
+def test_caption_names_the_object_motion_speed_and_background(
     thing, motion, speed, background, seed
 ):
     text = caption(thing, motion, speed, background, np.random.default_rng(seed))
@@ -225,25 +227,25 @@ def test_a_caption_names_the_thing_its_motion_its_speed_and_the_place(
     assert article in ("the", "an" if thing[0] in "aeiou" else "a")
 
 
-def test_captions_of_one_clip_vary():
-    """Without a generator it is the plainest one."""
-    said = caption("octopus", "up", "quickly", "at night")
-    assert said == "an octopus moves up quickly at night"
+def test_captions_vary_with_the_generator():
+    """Without a generator, the caption uses the canonical wording."""
+    written = caption("octopus", "up", "quickly", "at night")
+    assert written == "an octopus moves up quickly at night"
     assert caption("car", "still", "slowly", "on the sand") == "a car stands still on the sand"
     rng = np.random.default_rng(0)
-    said = {caption("duck", "up", "slowly", "in the sky", rng) for _ in range(200)}
-    assert len(said) >= 12
+    written = {caption("duck", "up", "slowly", "in the sky", rng) for _ in range(200)}
+    assert len(written) >= 12
 
 
-def test_what_does_not_exist_is_an_error():
+def test_unknown_motion_or_speed_raises():
     rng = np.random.default_rng(0)
     with pytest.raises(KeyError):
         trajectory("explodes", "", rng)
-    with pytest.raises(ValueError):  # noqa: PT011 - the tuple's own
+    with pytest.raises(ValueError):  # noqa: PT011 - raised by tuple.index
         trajectory("falls", "briskly", rng)
 
 
-def test_poses_show_every_angle_and_name_no_motion():
+def test_poses_cover_all_angles_and_name_no_motion():
     drawn = [draw_pose(np.random.default_rng(n), 16, 3) for n in range(400)]
     angles = np.array([clip.truth.angle[0] for clip in drawn])
     assert 0.25 < (angles == 0).mean() < 0.42
@@ -254,7 +256,7 @@ def test_poses_show_every_angle_and_name_no_motion():
         assert clip.caption == f"{article} {clip.thing} {clip.background}"
 
 
-def test_the_motion_phrase_is_the_caption_without_thing_and_place():
+def test_motion_phrase_strips_the_object_and_background():
     for words, phrase in {
         "a car moves to the left slowly in the sky": "moves to the left slowly",
         "in the snow, the ice cream is swinging quickly": "is swinging quickly",
@@ -262,12 +264,12 @@ def test_the_motion_phrase_is_the_caption_without_thing_and_place():
         "a duck at night": "",
     }.items():
         assert motion_phrase(words) == phrase
-    with pytest.raises(ValueError, match="is no caption of the sprite world"):
+    with pytest.raises(ValueError, match="is not a caption from the sprites dataset"):
         motion_phrase("a horse runs")
 
 
 @given(seeds)
-def test_every_caption_has_a_motion_phrase_of_its_motion(seed):
+def test_motion_phrase_of_any_caption_names_its_motion(seed):
     clip = draw_clip(np.random.default_rng(seed), 8, 1)
     phrase = motion_phrase(clip.caption)
     assert any(wording in phrase for wording in MOTIONS[clip.motion])

@@ -1,4 +1,4 @@
-"""The classifier of sprite videos, on clips of the sprite world and on others."""
+"""Tests the `sprites` classifier on rendered clips and on corrupted ones."""
 
 import numpy as np
 import pytest
@@ -21,7 +21,7 @@ from demo_t2v.synthetic.sprites.renderer import (
     trajectory,
 )
 
-FRAMES = 8  # the fewest that tell all motions apart
+FRAMES = 8  # the minimum that distinguishes all motions
 
 
 def path(x=0.5, y=0.5, size=0.43, angle=0.0):
@@ -29,19 +29,19 @@ def path(x=0.5, y=0.5, size=0.43, angle=0.0):
 
 
 def clip(thing, motion, speed="", background="in the sky", side=64, seed=1):
-    drawn = trajectory(motion, speed, np.random.default_rng(seed), FRAMES)
-    return render(thing, background, drawn, side)
+    track = trajectory(motion, speed, np.random.default_rng(seed), FRAMES)
+    return render(thing, background, track, side)
 
 
-def seen(frames):
-    """Thing and motion in frames, or in one picture that stands still."""
+def classify(frames):
+    """Return the object and the motion in a video, or in a single image held still."""
     frames = np.clip(np.asarray(frames) + 0.5, 0, 255).astype(np.uint8)
     found = classify_video(np.broadcast_to(frames, (FRAMES, *frames.shape[-3:])))
     return found.thing, found.motion
 
 
 def test_every_motion_is_recognized():
-    """Of several things, in clips that are blurred, noisy and tinted, at both resolutions."""
+    """Uses blurred, noisy and tinted clips of several objects at two resolutions."""
     for number, motion in enumerate(MOTIONS):
         thing, speed = THINGS[number], SPEEDS[number % len(SPEEDS)]
         background = list(BACKGROUNDS)[number % len(BACKGROUNDS)]
@@ -51,19 +51,19 @@ def test_every_motion_is_recognized():
         soft = np.stack([Image.fromarray(frame).filter(blur) for frame in frames])
         rng = np.random.default_rng(number)
         tint, noise = rng.uniform(-8, 8, 3), rng.normal(size=frames.shape) * 10
-        assert seen(soft + tint + noise) == (thing, motion)
+        assert classify(soft + tint + noise) == (thing, motion)
 
 
-def test_pictures_and_measures_of_this_version():
-    """Recorded; other figures need another BENCHMARK_VERSION."""
-    for number, colour, share, in_fog, deviation in (
+def test_renderer_and_classifier_match_the_recorded_values():
+    """If these values change, increment BENCHMARK_VERSION."""
+    for number, color, share, in_fog, deviation in (
         (6, (165.1, 193.46, 223.8), 0.9939, 0.5854, 0.301),
         (9, (41.94, 43.31, 83.19), 0.9998, 0.423, 0.042),
     ):
         prompt = list_prompts(number + 1, 0)[number]
-        drawn = trajectory(prompt.motion, prompt.speed, np.random.default_rng(prompt.seed))
-        frames = render(prompt.thing, prompt.background, drawn, 64)
-        assert frames.mean(axis=(0, 1, 2)) == pytest.approx(colour, abs=0.05)
+        track = trajectory(prompt.motion, prompt.speed, np.random.default_rng(prompt.seed))
+        frames = render(prompt.thing, prompt.background, track, 64)
+        assert frames.mean(axis=(0, 1, 2)) == pytest.approx(color, abs=0.05)
         found = classify_video(frames)
         assert (found.thing, found.motion) == (prompt.thing, prompt.motion)
         assert found.share.mean() == pytest.approx(share, abs=1e-3)
@@ -73,7 +73,7 @@ def test_pictures_and_measures_of_this_version():
         assert foggy.share.mean() == pytest.approx(in_fog, abs=1e-3)
 
 
-def test_the_track_follows_the_thing():
+def test_track_follows_the_object():
     u = np.linspace(0, 1, FRAMES)
     truth = path(0.4 + 0.2 * u, 0.55 - 0.1 * u, 0.36 + 0.15 * u, 100 * u)
     found = classify_video(render("car", "at night", truth, 64))
@@ -82,7 +82,7 @@ def test_the_track_follows_the_thing():
         assert getattr(found.track, axis) == pytest.approx(getattr(truth, axis), abs=tolerance)
 
 
-def test_other_paths_are_no_motion():
+def test_unknown_trajectories_match_no_motion():
     rng = np.random.default_rng(0)
     u = np.linspace(0, 1, FRAMES)
     for odd in (
@@ -93,59 +93,59 @@ def test_other_paths_are_no_motion():
         path(x=0.3 + 0.4 * u, angle=230 * u),
         path(size=0.4 + 0.12 * np.sin(18 * u)),
     ):
-        assert seen(render("car", "in the snow", odd, 64)) == ("car", None)
+        assert classify(render("car", "in the snow", odd, 64)) == ("car", None)
 
 
-def test_the_order_of_the_frames_matters():
+def test_frame_order_matters():
     frames = clip("rocket", "up")
-    assert seen(frames[::-1]) == ("rocket", "down")
-    assert seen(frames[np.random.default_rng(2).permutation(FRAMES)]) == ("rocket", None)
+    assert classify(frames[::-1]) == ("rocket", "down")
+    assert classify(frames[np.random.default_rng(2).permutation(FRAMES)]) == ("rocket", None)
 
 
-def test_backgrounds_and_noise_are_no_thing():
+def test_backgrounds_and_noise_contain_no_object():
     rng = np.random.default_rng(0)
     snow = render_background("in the snow", 64)
-    assert seen(snow) == (None, None)
+    assert classify(snow) == (None, None)
     for background, noise in ((128, 74), (snow, 20)):
-        assert seen(background + noise * rng.normal(size=(FRAMES, 64, 64, 3))) == (None, None)
+        assert classify(background + noise * rng.normal(size=(FRAMES, 64, 64, 3))) == (None, None)
 
 
-def test_an_ellipse_of_the_right_colour_is_no_thing():
+def test_solid_ellipse_of_the_same_color_is_rejected():
     at = (np.arange(64) + 0.5) / 64 - 0.5
     inside = ((at[:, None] / 0.22) ** 2 + (at / 0.16) ** 2 < 1)[..., None]
     for thing in ("pear", "frog", "bus"):
         sprite = render_sprite(thing, 0.5, 0.5, 0.43, 0, 64).astype(float)
-        colour = sprite[..., :3].sum((0, 1)) / (sprite[..., 3].sum() / 255)
-        picture = np.where(inside, colour, render_background("in the sky", 64))
-        assert seen(picture) == (None, None)
+        color = sprite[..., :3].sum((0, 1)) / (sprite[..., 3].sum() / 255)
+        image = np.where(inside, color, render_background("in the sky", 64))
+        assert classify(image) == (None, None)
 
 
-def test_two_things_are_none():
+def test_two_objects_are_rejected():
     for pair in (("car", "fish"), ("pear", "pear")):
-        picture = render_background("on the grass", 64)
+        image = render_background("on the grass", 64)
         for thing, x in zip(pair, (0.25, 0.75), strict=True):
             sprite = render_sprite(thing, x, 0.5, 0.4, 0, 64).astype(float)
-            picture = picture * (1 - sprite[..., 3:] / 255) + sprite[..., :3]
-        assert seen(picture) == (None, None)
+            image = image * (1 - sprite[..., 3:] / 255) + sprite[..., :3]
+        assert classify(image) == (None, None)
 
 
-def test_a_thing_that_becomes_another_is_none():
-    """At once, slowly, and as a picture of both."""
+def test_object_that_turns_into_another_is_rejected():
+    """Covers a cut, a cross-fade, and a constant blend."""
     first, second = (clip(thing, "right").astype(float) for thing in ("strawberry", "balloon"))
     share = np.linspace(0, 1, FRAMES)[:, None, None, None]
     for second_share in (share > 0.5, share, 0.5):
-        assert seen(first * (1 - second_share) + second * second_share) == (None, None)
+        assert classify(first * (1 - second_share) + second * second_share) == (None, None)
 
 
-def test_flicker_is_refused_and_one_lost_frame_tolerated():
+def test_flicker_is_rejected_but_one_missing_frame_is_tolerated():
     frames = clip("key", "left")
     flicker = frames.copy()
     flicker[::3] = frames[5] = render_background("in the sky", 64)
-    assert seen(flicker) == (None, None)
-    assert seen(frames) == ("key", "left")
+    assert classify(flicker) == (None, None)
+    assert classify(frames) == ("key", "left")
 
 
-def test_other_shapes_and_types_are_refused():
+def test_invalid_shapes_and_dtypes_are_rejected():
     for shape in ((16, 64, 64), (16, 64, 31, 3), (16, 64, 64, 4), (0, 64, 64, 3)):
         with pytest.raises(EvaluationError, match="at least 32"):
             read_scene(np.zeros(shape, np.uint8))
@@ -153,11 +153,11 @@ def test_other_shapes_and_types_are_refused():
         read_scene(np.zeros((16, 64, 64, 3)))
 
 
-def test_pictures_are_averaged_over_areas():
+def test_frames_are_downscaled_by_area_averaging():
     assert area_weights(3, 2) * 3 == pytest.approx(np.array([[2, 1, 0], [0, 1, 2]]))
     assert area_weights(2, 4) == pytest.approx(np.repeat(np.eye(2), 2, axis=0))
     frame = np.zeros((48, 80, 3), np.uint8)
-    frame[:, 16:17] = 255  # the first column of the centre square, of 1.5 pixels each
+    frame[:, 16:17] = 255  # first column of the center crop; each bin is 1.5 pixels wide
     pixels = read_scene(frame[None]).pixels
     assert pixels[0, :, 0] == pytest.approx(np.full((32, 3), 2 / 3))
     assert not pixels[0, :, 1:].any()

@@ -1,4 +1,4 @@
-"""The world `toys`: figures whose legs keep time with their path, and captions for them."""
+"""Tests the tracks, captions, sampling and latents of the `toys` dataset."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from demo_t2v.training.data.features import motions_feature
 from demo_t2v.training.tasks.pretrained import seen_words
 
 
-def test_each_figure_can_do_its_actions_where_anybody_looks() -> None:
+def test_every_action_stays_mostly_inside_the_frame() -> None:
     for name, figure in FIGURES.items():
         for action in figure.actions:
             track = perform(name, [Act(action)])
@@ -37,31 +37,31 @@ def test_each_figure_can_do_its_actions_where_anybody_looks() -> None:
             assert seen.sum() >= 11, (name, action)
 
 
-def test_who_goes_to_the_left_looks_there_and_moves_the_legs() -> None:
+def test_character_faces_its_direction_and_moves_its_legs() -> None:
     for direction, sign in (("left", -1), ("right", 1)):
         track = perform("dog", [Act("walk", direction)])
-        assert np.diff(track.x) == pytest.approx(sign * GRID)  # four of 128 pixels in each frame
-        assert (track.width == -sign).all()  # the picture looks to the left
-        assert len(set(track.cell)) == 8  # every second picture of the step, twice
+        assert np.diff(track.x) == pytest.approx(sign * GRID)  # 4 pixels per frame at 128x128
+        assert (track.width == -sign).all()  # the stored sprite faces left
+        assert len(set(track.cell)) == 8  # every second sprite of the loop, twice
     still = perform("dog", [Act("stand")])
     assert len(set(still.cell)) == len(set(still.x)) == 1
 
 
-def test_a_faster_figure_moves_its_legs_faster() -> None:
-    ways, phases, seen = [], [], set()
+def test_faster_character_moves_its_legs_faster() -> None:
+    distances, phases, seen = [], [], set()
     for speed in ("slowly", "", "quickly"):
         track = perform("man", [Act("walk", "left", speed)])
-        ways.append(track.x[0] - track.x[-1])
+        distances.append(track.x[0] - track.x[-1])
         phases.append((track.cell[2] - track.cell[0]) % 16)
-        # The picture follows from the way: feet are always at the same places.
-        way = np.rint((track.x[0] - track.x) / GRID) % 8
-        seen |= {*zip(way, track.cell, strict=True)}
-    assert ways == pytest.approx([7 * GRID, 15 * GRID, 30 * GRID])
+        # The sprite depends only on the distance traveled, at every speed.
+        distance = np.rint((track.x[0] - track.x) / GRID) % 8
+        seen |= {*zip(distance, track.cell, strict=True)}
+    assert distances == pytest.approx([7 * GRID, 15 * GRID, 30 * GRID])
     assert phases == [2, 4, 8]
     assert len(seen) == 8
 
 
-def test_a_second_act_begins_where_the_first_one_ended() -> None:
+def test_second_act_starts_where_the_first_ended() -> None:
     acts = [Act("walk", "right"), Act("jump", start=8)]
     track = perform("cat", acts)
     assert np.diff(track.x)[:8] == pytest.approx(GRID)
@@ -72,33 +72,33 @@ def test_a_second_act_begins_where_the_first_one_ended() -> None:
         perform("car", [Act("dance")])
 
 
-def test_all_words_are_for_something_that_is_there() -> None:
+def test_word_lists_match_the_characters_scenes_and_actions() -> None:
     known = words()
     assert known.figures.keys() == FIGURES.keys()
     assert known.scenes.keys() == set(SCENES)
-    done = {action for figure in FIGURES.values() for action in figure.actions}
-    assert known.actions.keys() == done | {"move"}
+    actions = {action for figure in FIGURES.values() for action in figure.actions}
+    assert known.actions.keys() == actions | {"move"}
     assert all(len(verb.split()) % 3 == 0 for verbs in known.actions.values() for verb in verbs)
 
 
-def test_the_plainest_caption() -> None:
+def test_canonical_caption() -> None:
     acts = [Act("walk", "left", "slowly"), Act("jump", start=8)]
     caption = Writer().caption("elephant", acts, "snow", night=True)
     assert caption == "an elephant walks to the left slowly, then jumps in the snow at night"
     assert Writer().motion("ufo", Act("rise")) == "a ufo rises"
 
 
-def test_a_model_of_the_world_knows_all_words_of_its_captions() -> None:
+def test_trained_vocabulary_covers_the_captions() -> None:
     config = SimpleNamespace(base=None, datasets=(ToysDataset(type="toys"),))
     vocabulary = seen_words(config)
     assert "a dog walks in the park" in vocabulary.prompts
-    drawn = [draw_clip(np.random.default_rng([1, number]), 8) for number in range(60)]
-    captions = [text for clip in drawn for text in (clip.caption, *(m for _, m in clip.motions))]
+    sampled = [draw_clip(np.random.default_rng([1, number]), 8) for number in range(60)]
+    captions = [text for clip in sampled for text in (clip.caption, *(m for _, m in clip.motions))]
     unknown = [each for caption in captions for each in vocabulary.unknown(caption)]
-    assert len(unknown) < 12, unknown  # words that are mistyped, and plurals
+    assert len(unknown) < 12, unknown  # typos and plurals
 
 
-def test_clips_are_a_function_of_their_number() -> None:
+def test_clips_depend_only_on_their_index() -> None:
     source = ToyClips(10, seed=5, resolution=32, frames=8)
     first, again, other = source.clip(3, 0), source.clip(3, 1), source.clip(4, 0)
     assert (first.frames == again.frames).all()
@@ -107,7 +107,7 @@ def test_clips_are_a_function_of_their_number() -> None:
     assert first.motions[0][0] == 0
 
 
-def test_a_text_has_one_clip() -> None:
+def test_same_acts_give_the_same_track() -> None:
     clips = [draw_clip(np.random.default_rng([8, number]), 8) for number in range(400)]
     tracks: dict[object, list[float]] = {}
     for clip in clips:
@@ -115,18 +115,18 @@ def test_a_text_has_one_clip() -> None:
     assert len(tracks) < 350
 
 
-def test_a_figure_is_at_home_where_no_text_names_a_scene() -> None:
+def test_default_scene_is_used_if_the_caption_names_none() -> None:
     assert home("dog", [Act("jump")]) == "park"
     assert home("man", [Act("walk"), Act("swim", start=8)]) == "sea"
     named = words().scenes
     clips = [draw_clip(np.random.default_rng([9, number]), 8) for number in range(300)]
-    silent = [
+    unexplained = [
         clip
         for clip in clips
         if not any(wording in clip.caption for wording in named[clip.scene])
         and clip.scene != home(clip.figure, clip.acts)
     ]
-    assert len(silent) < 9, silent  # words that are mistyped
+    assert len(unexplained) < 9, unexplained  # typos in the scene name
 
 
 def test_animals_sit_with_their_heads_up() -> None:
@@ -136,19 +136,19 @@ def test_animals_sit_with_their_heads_up() -> None:
         assert np.ptp(track.x) == 0
 
 
-def test_small_pictures_of_a_clip_are_its_frames() -> None:
-    whole = ToyClips(1, seed=4, resolution=64, frames=8).clip(0, 0)
+def test_precomputed_latents_are_thumbnails_of_the_frames() -> None:
+    full = ToyClips(1, seed=4, resolution=64, frames=8).clip(0, 0)
     small = ToyClips(1, seed=4, resolution=64, frames=8, small_pictures=8).clip(0, 0)
-    assert (small.caption, small.motions, whole.latents) == (whole.caption, whole.motions, None)
+    assert (small.caption, small.motions, full.latents) == (full.caption, full.motions, None)
     assert small.latents is not None
     assert small.latents.shape == (7, 8, 8, 8)
-    colours, opacity, scene = np.split(small.latents, [3, 4])
-    pictures = colours / 4.5 + scene / 1.5 * (1 - opacity / 3)
-    cells = whole.frames.reshape(8, 8, 8, 8, 8, 3).mean(axis=(2, 4)) / 127.5 - 1
-    assert np.abs(pictures - cells.transpose(3, 0, 1, 2)).mean() < 0.02
+    colors, opacity, scene = np.split(small.latents, [3, 4])
+    composite = colors / 4.5 + scene / 1.5 * (1 - opacity / 3)
+    cells = full.frames.reshape(8, 8, 8, 8, 8, 3).mean(axis=(2, 4)) / 127.5 - 1
+    assert np.abs(composite - cells.transpose(3, 0, 1, 2)).mean() < 0.02
 
 
-def test_a_picture_is_drawn_where_the_track_says() -> None:
+def test_sprite_is_rendered_at_the_track_position() -> None:
     track = perform("car", [Act("stand")])[:1]
     frame = render(track, "snow", False, 64)[0].astype(float)
     changed = np.abs(frame - background("snow", False, 64)).max(axis=-1) > 30
@@ -157,20 +157,20 @@ def test_a_picture_is_drawn_where_the_track_says() -> None:
     assert rows.max() / 64 == pytest.approx(track.y[0] + 0.42 * 0.5, abs=0.04)  # the wheels
 
 
-def test_held_out_pairs_are_not_drawn() -> None:
+def test_held_out_pairs_are_never_sampled() -> None:
     pairs = [(name, action) for name, figure in FIGURES.items() for action in figure.actions]
     held = [pair for pair in pairs if held_out(*pair)]
     assert 0.08 < len(held) / len(pairs) < 0.25
-    drawn = [draw_clip(np.random.default_rng([0, number]), 8) for number in range(120)]
-    seen = {(clip.figure, act.action) for clip in drawn for act in clip.acts}
+    sampled = [draw_clip(np.random.default_rng([0, number]), 8) for number in range(120)]
+    seen = {(clip.figure, act.action) for clip in sampled for act in clip.acts}
     assert not seen & set(held)
     assert len(seen) > 60
-    followed = {act.action for clip in drawn for act in clip.acts[:-1]}
+    followed = {act.action for clip in sampled for act in clip.acts[:-1]}
     assert len(followed) > 8
-    assert not followed & {"rise", "nearer", "away"}  # else all actions come in many sizes
+    assert not followed & {"rise", "nearer", "away"}  # these would change the size or height
 
 
-def test_people_are_drawn_often_and_most_in_what_only_one_loop_shows() -> None:
+def test_people_and_their_unique_loops_are_oversampled() -> None:
     clips = [draw_clip(np.random.default_rng([1, n]), 8, 4) for n in range(1500)]
     people = [clip.acts[0].action for clip in clips if clip.figure in ("man", "woman", "person")]
     assert 0.37 < len(people) / len(clips) < 0.46  # 15 of 36
@@ -178,14 +178,14 @@ def test_people_are_drawn_often_and_most_in_what_only_one_loop_shows() -> None:
         assert people.count(often) > 1.8 * people.count("sit")  # three times, on average
 
 
-def test_the_sheet_has_a_picture_for_each_phase() -> None:
+def test_sheet_has_a_sprite_for_each_phase() -> None:
     last = max(first_cells().values())
     assert FIGURES_FILE.stat().st_size < 3_000_000
     for cell in (0, last):
         assert np.asarray(picture(cell)[0])[..., 3].max() > 250
 
 
-def test_each_frame_has_the_text_of_its_act(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_frame_gets_the_motion_prompt_of_its_act(monkeypatch: pytest.MonkeyPatch) -> None:
     from demo_t2v.training.data import features
 
     text = features.Feature("tokens", "", lambda: lambda clip: torch.tensor([len(clip.caption)]))

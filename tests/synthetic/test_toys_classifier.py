@@ -1,4 +1,4 @@
-"""The judge of the world `toys`, on clips that the world draws and on others."""
+"""Tests the `toys` classifier and benchmark prompts on rendered clips."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from helpers.in_process import run
 WALK = ToyPrompt("1", "a dog walks left", "dog", "walk", "", "park", False, 3, "left")
 
 
-def test_the_worlds_own_videos_are_right_and_others_are_not() -> None:
-    """Also where they are blurred and noisy, as those of a model."""
+def test_rendered_clips_match_only_their_own_prompt() -> None:
+    """The clips are blurred and noisy, like generated videos."""
     prompts = list_toy_prompts(14, 4)
     assert [prompt.held_out for prompt in prompts] == [False] * 14 + [True] * 4
     rng = np.random.default_rng(0)
@@ -37,7 +37,7 @@ def test_the_worlds_own_videos_are_right_and_others_are_not() -> None:
         assert not any(VideoScore.of(other, seen).right.values())
 
 
-def test_direction_and_scene_count_where_they_are_asked_for() -> None:
+def test_direction_and_scene_count_only_if_requested() -> None:
     frames = WALK.draw(16, 64)
     assert WALK.see(frames)["seen_motion"] == "walk"
     other = replace(WALK, direction="right").draw(16, 64)
@@ -46,7 +46,7 @@ def test_direction_and_scene_count_where_they_are_asked_for() -> None:
     assert all(VideoScore.of(anything, anything.see(frames)).right.values())
 
 
-def test_each_part_of_a_video_has_its_act() -> None:
+def test_each_segment_is_classified_separately() -> None:
     acts = [Act("run", "right"), Act("jump", start=7)]
     track = perform("cat", acts)
     found = classify_toys(render(track, "beach", night=True, resolution=64), [0, 7])
@@ -57,20 +57,28 @@ def test_each_part_of_a_video_has_its_act() -> None:
     ]
 
 
-def test_no_figure_is_none() -> None:
+def test_empty_scene_has_no_character() -> None:
     empty = background("city", False, 64).astype(np.uint8)
     found = classify_toys(np.broadcast_to(empty, (8, *empty.shape)))
     assert (found.figure, found.acts, found.scene) == (None, [], "city")
     seen = WALK.see(np.broadcast_to(empty, (8, *empty.shape)))
     assert (seen["seen_thing"], seen["seen_motion"], seen["deviation"]) == (None, None, None)
-    with pytest.raises(EvaluationError, match="cannot be matched"):
+    with pytest.raises(EvaluationError, match="Cannot classify a video"):
         classify_toys(np.zeros((8, 16, 16, 3), np.uint8))
 
 
-def test_a_folder_of_videos_from_the_command_line(tmp_path: Path) -> None:
+@pytest.mark.parametrize("command", [("sprites", "--world", "toys"), ("synthetic",)])
+def test_cli_scores_a_folder_of_videos(tmp_path: Path, command: tuple[str, ...]) -> None:
     for prompt in list_toy_prompts(2, 0):
         write_video(prompt.draw(16, 64), tmp_path / f"{prompt.id}.mp4", 8, "mp4")
-    pairs = ("--world", "toys", "--trained", 2, "--held-out", 0)
-    done = run(tmp_path, "evaluate", "sprites", "--videos", ".", *pairs, "--out", "r.json")
+    pairs = ("--trained", 2, "--held-out", 0)
+    done = run(tmp_path, "evaluate", *command, "--videos", ".", *pairs, "--out", "r.json")
     assert (done.returncode, done.stderr) == (0, "")
     assert accuracies(read_report(tmp_path / "r.json").subjects[0].videos)["both"].right == 2
+
+
+def test_too_many_prompts_raise_an_error_that_names_the_limit() -> None:
+    with pytest.raises(EvaluationError, match=r"Pass --held-out \d+ or fewer") as error:
+        list_toy_prompts(0, 5000)
+    limit = int(str(error.value).split()[-3])
+    assert len({prompt.prompt for prompt in list_toy_prompts(0, limit)}) == limit > 500

@@ -1,4 +1,4 @@
-"""The command `demo-t2v evaluate disentanglement`: contents times motions from one seed."""
+"""The `demo-t2v evaluate disentanglement` command."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from demo_t2v.model_zoo.resolve import resolve
 if TYPE_CHECKING:
     from demo_t2v.evaluation.synthetic.disentanglement import Distances, Variant
 
-_SET: Final = ("motion", "motion_prompt")
-"""Options that the grid sets."""
-_FIXED: Final = {"height", "width", "format", *_SET}
-"""Options of videos that the grid sets, or that make no difference to it."""
+_MOTION_KEYS: Final = ("motion", "motion_prompt")
+"""Options that the grid sets for each video."""
+_HIDDEN_KEYS: Final = {"height", "width", "format", *_MOTION_KEYS}
+"""Generation options that the grid sets or ignores, and that therefore have no flag."""
 
 
 @takes_options(
@@ -32,37 +32,50 @@ _FIXED: Final = {"height", "width", "format", *_SET}
     *(
         key
         for key, (_, option) in inference_options().items()
-        if option.shapes_video and key not in _FIXED
+        if option.shapes_video and key not in _HIDDEN_KEYS
     ),
     batch_size=4,
 )
 def disentanglement(
     *,
-    contents: Annotated[int, typer.Option(min=2, max=8, help="Things with backgrounds.")] = 4,
-    motions: Annotated[int, typer.Option(min=2, max=8, help="Motions.")] = 4,
+    contents: Annotated[
+        int,
+        typer.Option(min=2, max=8, help="Number of character and scene combinations (columns)."),
+    ] = 4,
+    motions: Annotated[int, typer.Option(min=2, max=8, help="Number of motions (rows).")] = 4,
     variant: Annotated[
         list[str] | None,
         typer.Option(
             metavar="KEY=VALUE ...",
-            help="Measure again with these options: motion_strength=2, model=sprites-base. "
-            "Repeatable.",
+            help="Also measure with these overrides, such as motion_strength=2 or "
+            "model=sprites-base. Repeatable.",
         ),
     ] = None,
-    out: Annotated[Path | None, typer.Option(metavar="FILE.json", help="Report to write.")] = None,
-    grid: Annotated[Path | None, typer.Option(metavar="FILE.png", help="Picture to write.")] = None,
-    plot: Annotated[Path | None, typer.Option(metavar="FILE.png", help="Chart to write.")] = None,
+    out: Annotated[
+        Path | None, typer.Option(metavar="FILE.json", help="Save the report to this file.")
+    ] = None,
+    grid: Annotated[
+        Path | None, typer.Option(metavar="FILE.png", help="Save the video grids as an image.")
+    ] = None,
+    plot: Annotated[
+        Path | None, typer.Option(metavar="FILE.png", help="Save a bar chart of the accuracies.")
+    ] = None,
     **options: Any,
 ) -> None:
-    """Measure whether content stays when the motion changes, and motion when content changes."""
-    for flag, picture in (("--grid", grid), ("--plot", plot)):
-        if picture is not None:
-            check_picture(flag, picture)
+    """Measure whether content is preserved when the motion changes, and vice versa.
+
+    Generates a grid of contents and motions from the synthetic dataset that the model was trained
+    on. The default model is sprites.
+    """
+    for flag, image in (("--grid", grid), ("--plot", plot)):
+        if image is not None:
+            check_picture(flag, image)
     if out is not None:
         check_writable(out)
-    given = given_options(options)
-    config: InferenceConfig = load(InferenceConfig, None, (), given)
-    configs = {config.model: config} | {text: _load(text, given) for text in variant or ()}
-    models = {name: resolve(each.model, demo_only=True) for name, each in configs.items()}
+    flags = given_options(options)
+    config: InferenceConfig = load(InferenceConfig, None, (), flags)
+    configs = {config.model: config} | {text: _load_variant(text, flags) for text in variant or ()}
+    models = {name: resolve(cfg.model, demo_only=True) for name, cfg in configs.items()}
 
     from demo_t2v.evaluation.synthetic.disentanglement import (
         HANDLES,
@@ -74,56 +87,68 @@ def disentanglement(
     )
     from demo_t2v.evaluation.synthetic.scoring import complete_to_score
     from demo_t2v.inference.runner import Runner
+    from demo_t2v.synthetic.dataset import find_model_dataset
 
-    complete = {}
-    for name, model in models.items():  # before any video is made
+    resolved = {}
+    for name, model in models.items():  # validate all variants before generating
         with prefix_errors(name):
-            complete[name] = complete_to_score(model, configs[name])
-    ways = sum(len(HANDLES) if model.has_motion else 1 for model in models.values())
+            resolved[name] = complete_to_score(model, configs[name])
+    num_grids = sum(len(HANDLES) if model.has_motion else 1 for model in models.values())
     variants = []
-    with progress("videos", ways * contents * motions) as bar:
+    with progress("videos", num_grids * contents * motions) as bar:
         for name, model in models.items():
             with prefix_errors(name):
-                runner = Runner.load(model, complete[name])
-                grids = measure_disentanglement(runner, contents, motions, bar.advance)
+                runner = Runner.load(model, resolved[name])
+                dataset = find_model_dataset(model.folder)
+                grids = measure_disentanglement(
+                    runner, contents, motions, bar.advance, dataset.name if dataset else "sprites"
+                )
             settings = video_settings(runner.config) | {"seed": runner.config.seed}
             variants.append(Variant(name, model.name, model.fingerprint, settings, grids))
-            if out is not None:  # after each, for a later one may fail
+            if out is not None:  # save now in case a later variant fails
                 save_variants(variants, out)
     for file, draw in ((grid, draw_grids), (plot, both_right_chart)):
         if file is not None:
             with atomic_write(file) as partial:
                 draw(variants).save(partial, "PNG", optimize=True)
-    print_tables(*map(_table, variants))
+    print_tables(*map(_make_table, variants))
 
 
-def _load(variant: str, options: Mapping[str, Any]) -> InferenceConfig:
-    """The configuration of a variant: the flags' values, replaced by its own."""
+def _load_variant(variant: str, options: Mapping[str, Any]) -> InferenceConfig:
+    """Load a variant's config, whose overrides take precedence over the flags."""
     try:
         overrides = shlex.split(variant)
         config: InferenceConfig = load(InferenceConfig, None, overrides, options)
     except (ConfigError, ValueError) as error:
         raise ConfigError(f"--variant {variant}: {error}") from None
-    for key in _SET:
+    for key in _MOTION_KEYS:
         if getattr(config, key) is not None:
-            raise ConfigError(f"--variant {variant}: the grid sets the motions; remove {key}")
+            raise ConfigError(
+                f"--variant {variant}: The grid sets the motion prompts. Remove {key}."
+            )
     return config
 
 
-def _table(variant: Variant) -> Table:
+def _make_table(variant: Variant) -> Table:
     grids = variant.grids
     table = Table("", *(grid.handle for grid in grids), title=variant.name)
     for name in grids[0].right:
-        table.add_row(f"{name} right", *(str(grid.right[name]) for grid in grids))
-    table.add_row("both / (content x motion)", *(_number(g.relative_to_product) for g in grids))
-    table.add_row("colours: same content / others", *(_ratio(grid.colours) for grid in grids))
-    table.add_row("tracks: same motion / others", *(_ratio(grid.tracks) for grid in grids))
+        table.add_row(f"{name} correct", *(str(grid.right[name]) for grid in grids))
+    table.add_row(
+        "both / (content x motion)", *(_format_number(g.relative_to_product) for g in grids)
+    )
+    table.add_row(
+        "color distance: same / other content", *(_format_ratio(grid.colours) for grid in grids)
+    )
+    table.add_row(
+        "track distance: same / other motion", *(_format_ratio(grid.tracks) for grid in grids)
+    )
     return table
 
 
-def _ratio(distances: Distances) -> str:
-    return f"{distances.same:.3f} / {distances.other:.3f} = {_number(distances.ratio)}"
+def _format_ratio(distances: Distances) -> str:
+    return f"{distances.same:.3f} / {distances.other:.3f} = {_format_number(distances.ratio)}"
 
 
-def _number(value: float | None) -> str:
+def _format_number(value: float | None) -> str:
     return "-" if value is None else f"{value:.2f}"

@@ -1,9 +1,9 @@
-"""The commands `demo-t2v evaluate ...`: scores of a model."""
+"""The `demo-t2v evaluate` command group."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -22,6 +22,8 @@ from demo_t2v.core.atomic_io import check_writable
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.protocol import Networks
 from demo_t2v.inference.prompt_files import read_prompts
+from demo_t2v.loaders.model_folder import DEFAULT_MODEL, built_in_folder
+from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.synthetic import World
 
 if TYPE_CHECKING:
@@ -32,7 +34,7 @@ _NETWORKS: Final = schema_options(Networks)
 evaluate = typer.Typer(
     cls=ProtocolGroup,
     no_args_is_help=True,
-    help="Measure models and videos: by a command, or by the name or file of a protocol.",
+    help="Evaluate models and videos. Pass a command, or the name or file of a benchmark config.",
 )
 evaluate.command()(protocol)
 evaluate.command()(sensitivity)
@@ -41,65 +43,115 @@ evaluate.command()(report)
 evaluate.add_typer(vbench, name="vbench")
 
 
-@evaluate.command()
-def sprites(
-    model: Annotated[
-        str | None,
-        typer.Option(
-            metavar="NAME|FOLDER|HUB_ID", show_default="sprites", help="The model to score."
-        ),
-    ] = None,
-    world: Annotated[
-        World, typer.Option(metavar="sprites|toys", help="The drawn world that the model learned.")
-    ] = "sprites",
-    out: Annotated[Path | None, typer.Option(metavar="FILE.json", help="Report to write.")] = None,
-    base: Annotated[
-        str | None,
-        typer.Option(
-            metavar="NAME|FOLDER",
-            show_default="sprites-base",
-            help="Model to compare with; '' for none.",
-        ),
-    ] = None,
-    trained: Annotated[int, typer.Option(min=0, help="Prompts of trained pairs.")] = 216,
-    held_out: Annotated[int, typer.Option(min=0, help="Prompts of held-out pairs.")] = 108,
-    videos: Annotated[
-        Path | None,
-        typer.Option(metavar="FOLDER", help="Score these videos, made by any program."),
-    ] = None,
-    write_prompts: Annotated[
-        Path | None,
-        typer.Option(metavar="FILE.csv", help="Write ids and prompts for --videos, and end."),
-    ] = None,
-    processes: Annotated[
-        int | None,
-        typer.Option(min=1, show_default="one for each CPU", help="Processes for --videos."),
-    ] = None,
-) -> None:
-    """Count the videos that show the requested thing and motion."""
-    from demo_t2v.evaluation.synthetic.benchmark import prompts_of
-    from demo_t2v.evaluation.synthetic.prompts import write_prompts as write
-    from demo_t2v.evaluation.synthetic.score import save_report, tables
+def _make_score_command(default_model: str, fallback: World | None) -> Callable[..., None]:
+    """Build `evaluate synthetic` or `evaluate sprites`, which differ only in their defaults.
 
-    for file in (out, write_prompts):
-        if file is not None:
-            check_writable(file)
-    prompts = prompts_of(world, trained, held_out)
-    if write_prompts is not None:
-        if write_prompts.exists():
-            raise EvaluationError(f"{write_prompts}: already exists; name a new file")
-        write(prompts, write_prompts)
-        typer.echo(write_prompts)
-        return
-    if videos is not None:
-        if model is not None or base is not None:
-            raise EvaluationError("--videos scores no model: remove --model and --base")
-        report = _score_folder(videos, prompts, processes or os.cpu_count() or 1)
-    else:
-        report = _score_model(model or "sprites", world, base, trained, held_out)
-    if out is not None:
-        save_report(report, out)
-    print_tables(*tables(report))
+    `fallback` is used if the model's dataset cannot be inferred. None makes that an error.
+    """
+
+    def score(
+        model: Annotated[
+            str | None,
+            typer.Option(
+                metavar="NAME|FOLDER|HUB_ID", show_default=False, help="Model to evaluate."
+            ),
+        ] = None,
+        dataset: Annotated[
+            World | None,
+            typer.Option(
+                "--dataset",
+                "--world",
+                metavar="sprites|toys",
+                show_default="inferred from the model",
+                help="Synthetic dataset that the model was trained on.",
+            ),
+        ] = None,
+        out: Annotated[
+            Path | None, typer.Option(metavar="FILE.json", help="Save the report to this file.")
+        ] = None,
+        base: Annotated[
+            str | None,
+            typer.Option(
+                metavar="NAME|FOLDER",
+                show_default="sprites-base on the sprites dataset",
+                help="Baseline model to compare with. Pass '' to skip the comparison.",
+            ),
+        ] = None,
+        trained: Annotated[
+            int, typer.Option(min=0, help="Number of prompts with pairs seen in training.")
+        ] = 216,
+        held_out: Annotated[
+            int, typer.Option(min=0, help="Number of prompts with pairs held out from training.")
+        ] = 108,
+        videos: Annotated[
+            Path | None,
+            typer.Option(metavar="FOLDER", help="Score existing videos instead of a model."),
+        ] = None,
+        write_prompts: Annotated[
+            Path | None,
+            typer.Option(metavar="FILE.csv", help="Write the prompts for --videos and exit."),
+        ] = None,
+        processes: Annotated[
+            int | None,
+            typer.Option(min=1, show_default="one per CPU", help="Worker processes for --videos."),
+        ] = None,
+    ) -> None:
+        from demo_t2v.evaluation.synthetic.benchmark import prompts_of  # imports torch
+        from demo_t2v.evaluation.synthetic.prompts import write_prompts as save_prompts
+        from demo_t2v.evaluation.synthetic.score import save_report, tables
+
+        for file in (out, write_prompts):
+            if file is not None:
+                check_writable(file)
+        if write_prompts is None and videos is not None and (model, base) != (None, None):
+            raise EvaluationError(
+                "--videos scores existing videos, so remove --model and --base. "
+                "Use --dataset to select the dataset."
+            )
+        model = model or default_model
+        needs_weights = videos is None and write_prompts is None
+        dataset = dataset or _infer_dataset(model, fallback, needs_weights)
+        prompts = prompts_of(dataset, trained, held_out)
+        if write_prompts is not None:
+            if write_prompts.exists():
+                raise EvaluationError(f"{write_prompts} already exists. Choose a new file name.")
+            save_prompts(prompts, write_prompts)
+            typer.echo(write_prompts)
+            return
+        if videos is not None:
+            report = _score_folder(videos, prompts, processes or os.cpu_count() or 1)
+        else:
+            report = _score_model(model, dataset, base, trained, held_out)
+        if out is not None:
+            save_report(report, out)
+        print_tables(*tables(report))
+
+    return score
+
+
+evaluate.command(
+    "synthetic",
+    help=f"Score a model (default: {DEFAULT_MODEL}) on the synthetic dataset it was trained on."
+    "\n\nReports how many videos show the requested character, action and scene.",
+)(_make_score_command(DEFAULT_MODEL, fallback=None))
+evaluate.command("sprites", help="Run `evaluate synthetic` with `sprites` as the default model.")(
+    _make_score_command("sprites", fallback="sprites")
+)
+
+
+def _infer_dataset(model: str, fallback: World | None, needs_weights: bool) -> World:
+    """Return the model's dataset. The model is downloaded only if `needs_weights` is set."""
+    from demo_t2v.synthetic.dataset import find_model_dataset  # imports numpy
+
+    folder = resolve(model).folder if needs_weights else built_in_folder(model) or Path(model)
+    if dataset := find_model_dataset(folder):
+        return dataset.name
+    if fallback is None:
+        raise EvaluationError(
+            f"Cannot tell which synthetic dataset {model} was trained on. Pass --dataset sprites "
+            "or --dataset toys, or use `demo-t2v evaluate videos` for models of real videos."
+        )
+    return fallback
 
 
 def _score_folder(folder: Path, prompts: Sequence[SpritePrompt], processes: int) -> Report:
@@ -107,25 +159,26 @@ def _score_folder(folder: Path, prompts: Sequence[SpritePrompt], processes: int)
 
     with progress("videos", len(prompts)) as bar:
         report = score_folder(folder, prompts, processes=processes, on_video=bar.advance)
-    missing = report.subjects[0].missing
-    if missing:
+    if missing := report.subjects[0].missing:
         typer.echo(
-            f"demo-t2v: {folder}: {len(missing)} of {len(prompts)} videos are missing, "
-            f"the first is {missing[0]}",
+            f"demo-t2v: {len(missing)} of {len(prompts)} videos are missing from {folder}, "
+            f"starting with {missing[0]}.",
             err=True,
         )
     return report
 
 
-def _score_model(model: str, world: World, base: str | None, trained: int, held_out: int) -> Report:
-    from demo_t2v.evaluation.synthetic.benchmark import evaluate as run
+def _score_model(
+    model: str, dataset: World, base: str | None, trained: int, held_out: int
+) -> Report:
+    from demo_t2v.evaluation.synthetic import benchmark
 
-    if base is None and world == "sprites":
+    if base is None and dataset == "sprites":
         base = "sprites-base"
     with progress("videos", (trained + held_out) * (3 if base else 2)) as bar:
-        return run(
+        return benchmark.evaluate(
             model,
-            world=world,
+            world=dataset,
             base=base or None,
             num_trained=trained,
             num_held_out=held_out,
@@ -137,23 +190,32 @@ def _score_model(model: str, world: World, base: str | None, trained: int, held_
 @takes_options(more=_NETWORKS)
 def videos(
     folder: Annotated[
-        Path, typer.Argument(metavar="FOLDER", help="Videos of any program, or one.")
+        Path, typer.Argument(metavar="FOLDER", help="Folder of videos, or a single video.")
     ],
     *,
     real: Annotated[
-        Path | None, typer.Option(metavar="FOLDER", help="Real videos to compare with.")
+        Path | None, typer.Option(metavar="FOLDER", help="Real reference videos to compare with.")
     ] = None,
     prompts: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="Prompts by id, the file's name (default: manifest)."),
+        typer.Option(
+            metavar="FILE",
+            help="Prompt file whose ids are the video file names (default: the manifest).",
+        ),
     ] = None,
-    frames: Annotated[int | None, typer.Option(min=1, help="Frames of each video.")] = None,
-    fps: Annotated[float | None, typer.Option(help="Frames a second of these.")] = None,
-    resolution: Annotated[int | None, typer.Option(min=1, help="Their side in pixels.")] = None,
-    out: Annotated[Path | None, typer.Option(metavar="FILE.json", help="Results to write.")] = None,
+    frames: Annotated[
+        int | None, typer.Option(min=1, help="Number of frames to sample from each video.")
+    ] = None,
+    fps: Annotated[float | None, typer.Option(help="Frame rate to sample at.")] = None,
+    resolution: Annotated[
+        int | None, typer.Option(min=1, help="Size of the sampled frames in pixels.")
+    ] = None,
+    out: Annotated[
+        Path | None, typer.Option(metavar="FILE.json", help="Save the results to this file.")
+    ] = None,
     **options: Any,
 ) -> None:
-    """Measure a folder of videos."""
+    """Compute quality and motion metrics for a folder of videos."""
     from demo_t2v.data.video import Sampling
     from demo_t2v.evaluation.all_metrics import make_metrics
     from demo_t2v.evaluation.measurement import check_videos, measure
@@ -166,7 +228,7 @@ def videos(
     if frames is not None and fps is not None and resolution is not None:
         sampling = Sampling(frames, fps, resolution)
     elif (frames, fps, resolution) != (None, None, None):
-        raise EvaluationError("frames, fps and resolution: give all three or none")
+        raise EvaluationError("Pass --frames, --fps and --resolution together, or omit all three.")
     texts = {row[0]: row[1] for row in read_prompts(prompts)} if prompts else None
     files = list_videos(folder, texts)
     real_files = list_videos(real) if real else []
@@ -177,7 +239,7 @@ def videos(
     metrics, not_computed = make_metrics(networks, with_real=bool(real_files))
     compared = [metric for metric in metrics if metric.needs_real]
     with progress("files", len(files) + len(real_files)) as bar:
-        # Their length matters only to a metric that compares.
+        # The length of the real videos only matters for metrics that use them.
         check_videos(compared, real_files, sampling if compared else None, bar.advance)
         check_videos(metrics, files, sampling, bar.advance)
     with progress("videos", len(files) + len(real_files)) as bar:

@@ -1,10 +1,13 @@
-"""Template matching: how much of a frame a picture in a pose explains.
+"""Template matching: measures how much of a frame is explained by a sprite in a given pose.
 
-A frame I of a picture with premultiplied colours P and opacity a on a background B is I = B + S
-with S = P - a B. With D = I - B, a pose explains the share (2<D, S> - <S, S>) / <D, D> of the
-frame: 1 for an exact match, 0 for a match no better than the background. Anything else in the frame
-(a second thing, noise) lowers it. The sum over pixels is linear in features of the frame and of the
-picture, so one matrix product tries thousands of poses.
+A sprite with premultiplied color P and opacity a on a background B gives the frame I = B + S, where
+S = P - a B. With D = I - B, a pose explains the fraction (2<D, S> - <S, S>) / <D, D> of the
+foreground, which the code calls its `share`. The fraction is 1 for an exact match and 0 for a match
+that is no better than the empty background. Anything else in the frame, such as noise or a second
+object, lowers it.
+
+The score is a dot product of frame features and sprite features, so a single matrix multiplication
+evaluates thousands of poses.
 """
 
 from __future__ import annotations
@@ -16,7 +19,10 @@ from demo_t2v.synthetic.scene import SIDE, Floats, Scene, as_picture, shrink
 
 
 def frame_factors(scene: Scene, side: int) -> Floats:
-    """A frame's factors of the `picture_features`, over <D, D>: (F, N, N, 9) with N = `side`."""
+    """Compute the frame features (F, side, side, 9) that pair with `picture_features`.
+
+    The features are already divided by <D, D>.
+    """
     scale = scene.energy[:, None, None, None] * (side / SIDE) ** 2
     difference = shrink(scene.difference, side)
     background = as_picture(scene.backdrop)
@@ -35,18 +41,19 @@ def frame_factors(scene: Scene, side: int) -> Floats:
 
 
 def picture_features(pictures: NDArray[np.uint8], side: int) -> Floats:
-    """Features of pictures (P, H, W, 4) with premultiplied alpha: (P, N * N * 9), N = `side`."""
+    """Compute the features (P, side * side * 9) of premultiplied sprites (P, H, W, 4)."""
     small = shrink(pictures.astype(np.float32), side) / 255  # (P, N, N, 4)
-    colour, opacity = small[..., :3], small[..., 3:]
-    square = (colour**2).sum(-1, keepdims=True)
-    features = [colour, opacity, square, opacity * colour, opacity**2]
+    color, opacity = small[..., :3], small[..., 3:]
+    square = (color**2).sum(-1, keepdims=True)
+    features = [color, opacity, square, opacity * color, opacity**2]
     return np.concatenate(features, -1).reshape(len(small), -1)
 
 
 def windows_about(factors: Floats, centres: NDArray[np.float64], reach: int) -> Floats:
-    """Frames (F, N, N, C) with each of V x V pixels about a centre in the middle.
+    """Shift each frame (F, N, N, C) so that each of VxV candidate positions is at its center.
 
-    `centres` (F, 2) are y and x in frame sides, V = 2 `reach` + 1: (F, V, V, N, N, C).
+    The candidates lie within `reach` pixels of `centres` (F, 2), which are (y, x) in fractions of
+    the frame size. Returns shape (F, V, V, N, N, C) with V = 2 * reach + 1.
     """
     side = factors.shape[1]
     padded = np.pad(factors, ((0, 0), (side, side), (side, side), (0, 0)))
@@ -58,5 +65,5 @@ def windows_about(factors: Floats, centres: NDArray[np.float64], reach: int) -> 
 
 
 def nearest_pixel(centres: NDArray[np.float64], side: int) -> NDArray[np.int64]:
-    """Positions in frame sides as pixels of a frame of `side` pixels."""
+    """Convert fractional positions to pixel coordinates in a frame of `side` pixels."""
     return np.asarray(np.clip(np.rint(centres * side), 0, side), dtype=np.int64)

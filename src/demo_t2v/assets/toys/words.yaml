@@ -1,5 +1,5 @@
-# The words of the captions of the world `toys`. What a clip shows is in `synthetic/toys/renderer.py`.
-# The first name of a figure is the plainest one. The words come from counts over public prompts.
+# Caption words for the `toys` dataset. Characters and actions are defined in `synthetic/toys/renderer.py`.
+# Each list starts with the canonical wording. The words were chosen by their frequency in public prompts.
 figures:
   man: [man, boy, guy, gentleman, father, dad, old man, young man]
   woman: [woman, girl, lady, mother, mom, young woman, young girl]
@@ -27,7 +27,7 @@ figures:
   rocket: [rocket, space rocket]
 plurals: {man: men, woman: women, person: people, child: children, fish: fish, kitty: kitties, bunny: bunnies, butterfly: butterflies, lady: ladies, aircraft: aircraft, spacecraft: spacecraft, someone: people, pony: ponies, lorry: lorries}
 
-# Each verb as in "to walk", "a dog walks", "a dog walking".
+# Each entry lists three verb forms, as in "dogs walk", "a dog walks" and "a dog walking".
 actions:
   walk: [walk walks walking, stroll strolls strolling, wander wanders wandering, march marches marching, step steps stepping, roam roams roaming, crawl crawls crawling, hike hikes hiking, trot trots trotting, take a walk takes a walk taking a walk]
   run: [run runs running, jog jogs jogging, sprint sprints sprinting, race races racing, gallop gallops galloping, dash dashes dashing, rush rushes rushing, chase chases chasing]
@@ -48,7 +48,7 @@ actions:
   land: [land lands landing, come down comes down coming down, touch down touches down touching down, descend descends descending]
   fall: [fall falls falling, fall down falls down falling down, drop drops dropping, tumble tumbles tumbling, fall from the sky falls from the sky falling from the sky]
   float: [float floats floating, hover hovers hovering, drift drifts drifting, hang in the air hangs in the air hanging in the air]
-  # What a figure does by nature: a dog walks, a car drives.
+  # Generic verbs for a character's default action: a dog walks, a car drives.
   move: [move moves moving, go goes going, pass by passes by passing by, travel travels traveling, come comes coming, head heads heading, cross crosses crossing]
 
 directions:
@@ -74,7 +74,7 @@ scenes:
 night: [at night, in the dark, in the night, under the moon, in the moonlight]
 day: [at sunset, on a sunny day, in the morning, at sunrise, in the sunshine]
 
-# What is said and shows nothing: the encoders learn to pass over it.
+# Filler words with no visual effect. The text encoders learn to ignore them.
 adjectives: [cute, little, big, beautiful, old, young, small, happy, giant, funny, fluffy, red, black, white, brown, blue, green, yellow, golden, sad, scary, fat, tiny, huge, lonely, wild, colorful, adorable, angry, strong, elegant, realistic, majestic, white dressed]
 styles: [cinematic, realistic, 4k, 8k, hd, 3d animation, cartoon, high quality, highly detailed, anime style, pixar style, ultra realistic, disney style, drone view, closeup, wide shot, epic, national geographic, camera zoom, hyper realistic, vintage film, cyberpunk, dramatic lighting, photorealistic, funny, camera shake, aerial view, soft light, animated, ghibli style, unreal engine, neon lights, peaceful, old footage]
 openings: [a video of, make a video of, create a video of, an animation of, a clip of, generate a video of, show me, cinematic shot of, a movie of, a cartoon of]

@@ -1,8 +1,8 @@
-"""The sprite benchmark: how often a model makes the requested thing and motion.
+"""Measures how often a model generates the requested character and action.
 
-A fixed list of prompts names pairs (thing, motion) of the training and held-out pairs.
-`classification` recognizes thing and motion in each video without a learned network. The same
-prompts rendered by the sprite world give the upper bound.
+A fixed prompt list covers (character, action) pairs that were seen in training and pairs that were
+held out. The dataset's template-matching classifier judges each video. Clips rendered for the same
+prompts give the upper bound.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from functools import partial
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import video_settings
+from demo_t2v.core.messages import log_once
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import prefix_errors
 from demo_t2v.evaluation.measurement import measure
@@ -24,8 +25,10 @@ from demo_t2v.evaluation.synthetic.toy_prompts import list_toy_prompts
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
+from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.synthetic import World
+from demo_t2v.synthetic.dataset import find_model_dataset
 
 
 def prompts_of(
@@ -35,9 +38,10 @@ def prompts_of(
     seed: int = 0,
     known: Vocabulary | None = None,
 ) -> Sequence[SpritePrompt]:
-    """The prompts of a world; of `toys`, those in the words of `known` (None: all).
+    """Return the benchmark prompts of a dataset.
 
-    Raises EvaluationError for more than it has.
+    For `toys`, prompts with words outside the vocabulary `known` are skipped. Raises
+    EvaluationError if the dataset has fewer prompts than requested.
     """
     if world == "sprites":
         return list_prompts(num_trained, num_held_out, seed)
@@ -47,47 +51,62 @@ def prompts_of(
 def evaluate(
     model: str,
     *,
-    world: World = "sprites",
+    world: World | None = None,
     base: str | None = None,
     num_trained: int = TRAINED,
     num_held_out: int = HELD_OUT,
     config: InferenceConfig | None = None,
     on_video: Callable[[], None] | None = None,
 ) -> Report:
-    """Score a model, the base network `base` if given, and the world itself that both learned.
+    """Score a model, an optional baseline, and rendered clips on the same prompts.
 
-    Models are names, folders or hub repositories; `config` has the settings of their videos
-    (default: their own, with seed 0), and its model and prompts are not used.
-    `on_video` is called after each video. Raises EvaluationError for more prompts than there are
-    pairs or for a size that cannot be scored, model_folder.ModelError.
+    Args:
+        model: Built-in name, folder or Hub repository of the model.
+        world: Dataset to score on. Defaults to the dataset that the model was trained on, or to
+            `sprites` if that cannot be inferred.
+        base: Baseline model to compare with.
+        num_trained: Number of prompts with pairs seen in training.
+        num_held_out: Number of prompts with pairs held out from training.
+        config: Generation settings. Its model and prompts are ignored. Defaults to each model's
+            default settings with seed 0.
+        on_video: Called after each video is scored.
+
+    Returns:
+        A report with the model first and the rendered clips last.
+
+    Raises:
+        EvaluationError: If too many prompts are requested or the videos are too small to score.
+        ModelError: If a model cannot be found or loaded.
     """
     config = config or InferenceConfig(batch_size=16)
     models = {"model": model} | ({"base": base} if base else {})
     resolved = {role: resolve(name) for role, name in models.items()}
+    world = _select_dataset(resolved["model"], world)
     known = Vocabulary.read(resolved["model"].components)
     prompts = prompts_of(world, num_trained, num_held_out, config.seed, known)
-    complete = {}
-    for role, found in resolved.items():
-        with prefix_errors(found.name):
-            complete[role] = complete_to_score(found, config)
+    configs = {}
+    for role, info in resolved.items():
+        with prefix_errors(info.name):
+            configs[role] = complete_to_score(info, config)
     jobs = make_jobs([(prompt.id, prompt.prompt) for prompt in prompts], 1, config.seed, config)
     metric = replace(sprite_score(prompts), min_frames=1)
     score = partial(measure, [metric], on_video=on_video)
     subjects = []
-    for role, found in resolved.items():
-        runner = Runner.load(found, complete[role])
+    for role, info in resolved.items():
+        runner = Runner.load(info, configs[role])
         videos = (
-            VideoSource(made.job.id, made.frames, made.job.prompt, fps=runner.config.fps)
-            for made in runner.videos(jobs)
+            VideoSource(video.job.id, video.frames, video.job.prompt, fps=runner.config.fps)
+            for video in runner.videos(jobs)
         )
-        settings = {"model_hash": found.fingerprint, **video_settings(runner.config)}
-        results = score(videos, subject=found.name, settings=settings)
+        settings = {"model_hash": info.fingerprint, **video_settings(runner.config)}
+        results = score(videos, subject=info.name, settings=settings)
         subjects.append(Subject.of(role, prompts, results))
-    count, side = complete["model"].num_frames, complete["model"].height
+    num_frames, size = configs["model"].num_frames, configs["model"].height
     clips = (
-        VideoSource(prompt.id, real_clip(prompt, count, side), prompt.prompt) for prompt in prompts
+        VideoSource(prompt.id, real_clip(prompt, num_frames, size), prompt.prompt)
+        for prompt in prompts
     )
-    settings = {"num_frames": count, "height": side, "width": side}
+    settings = {"num_frames": num_frames, "height": size, "width": size}
     results = score(
         clips, subject="sprite world" if world == "sprites" else world, settings=settings
     )
@@ -95,6 +114,19 @@ def evaluate(
     return Report(config.seed, subjects, BENCHMARK_VERSION, results.versions)
 
 
+def _select_dataset(model: ModelInfo, requested: World | None) -> World:
+    """Return the requested dataset, or else the model's. Warn if the two differ."""
+    inferred = find_model_dataset(model.folder)
+    if inferred is None:
+        return requested or "sprites"
+    if requested not in (None, inferred.name):
+        log_once(
+            f"{model.name} was trained on the {inferred.name} dataset but is being scored on "
+            f"{requested}. Remove --dataset to score the model on {inferred.name}."
+        )
+    return requested or inferred.name
+
+
 def real_clip(prompt: SpritePrompt, frames: int, side: int) -> Frames:
-    """The world's own video of a prompt, (F, H, W, 3)."""
+    """Render the ground-truth video (F, H, W, 3) of a prompt."""
     return prompt.draw(frames, side)

@@ -1,8 +1,8 @@
-"""Disentanglement: whether content stays when the motion changes, and motion when content changes.
+"""Measures whether content is preserved when the motion changes, and vice versa.
 
-A grid has a video of each content with each motion, all from one seed. No learned network is
-involved: thing, background and motion are recognized as in the sprite score, content is compared by
-colours, and motion by the track of the thing.
+A grid has one video for each combination of content and motion, all generated from the same seed.
+No learned network is involved: the dataset's classifier recognizes the character, background and
+motion, content is compared by color histogram, and motion is compared by trajectory.
 """
 
 from __future__ import annotations
@@ -25,10 +25,14 @@ from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.score import BENCHMARK_VERSION
 from demo_t2v.inference.jobs import Job, split_batches
 from demo_t2v.inference.runner import Runner
+from demo_t2v.synthetic import World
 from demo_t2v.synthetic.sprites.captions import caption
 from demo_t2v.synthetic.sprites.classifier import VideoClassification, classify_video
 from demo_t2v.synthetic.sprites.renderer import MOTIONS as WORDINGS
 from demo_t2v.synthetic.sprites.renderer import Trajectory
+from demo_t2v.synthetic.toys.captions import Writer, verb_phrase
+from demo_t2v.synthetic.toys.classifier import classify_toys
+from demo_t2v.synthetic.toys.renderer import Act
 from demo_t2v.visualization.grids import image_grid, labelled_grid, wrap
 
 CONTENTS: Final = (
@@ -41,20 +45,35 @@ CONTENTS: Final = (
     ("guitar", "at night"),
     ("pear", "on the grass"),
 )
-"""Things and backgrounds of the columns."""
+"""Object and background of each column, for the `sprites` dataset."""
 MOTIONS: Final = ("left", "falls", "grows", "circles", "up-right", "bounces", "shrinks", "still")
-"""Motions of the rows."""
+"""Motion of each row, for the `sprites` dataset."""
+TOY_CONTENTS: Final = (
+    ("dog", "park"),
+    ("woman", "beach"),
+    ("tiger", "snow"),
+    ("horse", "city"),
+    ("man", "meadow"),
+    ("elephant", "desert"),
+    ("cat", "room"),
+    ("person", "forest"),
+)
+TOY_MOTIONS: Final = ("walk", "jump", "nearer", "sit", "fall", "away", "swim", "stand")
+"""Columns and rows for the `toys` dataset. Each character can perform each action."""
 HANDLES: Final = ("one prompt", "motion words", "another thing's caption")
-"""Ways to combine content and motion: in one prompt; by a prompt without a motion, with bare words
-("falls") as motion prompt; and with the caption of another column's thing as motion prompt."""
-_ASKED: Final = ("thing", "background", "motion")
-_LEVELS: Final = 8  # of a colour channel in a histogram
-_COLOURS: Final = {2: "#009E73", 1: "#E69F00", 0: "#D55E00"}  # by how much is right
+"""Prompting modes, named as in the JSON report.
+
+The first uses a single prompt. The others use a content prompt without a motion, and a motion
+prompt that is either a bare verb ("falls") or the caption of another column's character.
+"""
+_REQUESTED: Final = ("thing", "background", "motion")
+_LEVELS: Final = 8  # histogram bins per color channel
+_BORDER_COLORS: Final = {2: "#009E73", 1: "#E69F00", 0: "#D55E00"}  # by the number of criteria met
 
 
 @dataclass(frozen=True)
 class Cell:
-    """One video: what it should show, and what it shows."""
+    """One video of a grid, with its requested attributes and its classification."""
 
     thing: str
     background: str
@@ -64,51 +83,49 @@ class Cell:
 
     @property
     def content_right(self) -> bool:
-        """Whether thing and background are the requested ones."""
+        """True if the character and the background are correct."""
         return (self.seen.thing, self.seen.background) == (self.thing, self.background)
 
     @property
     def motion_right(self) -> bool:
-        """Whether the motion is the requested one."""
+        """True if the motion is correct."""
         return self.seen.motion == self.motion
 
     @cached_property
     def colours(self) -> NDArray[np.float64]:
-        """Its `colour_histogram`."""
+        """The video's color histogram."""
         return colour_histogram(self.frames)
 
 
 @dataclass(frozen=True)
 class Distances:
-    """Mean distance of two videos that share what is compared, and of two that do not."""
+    """Mean distance between videos that share an attribute, and between videos that do not."""
 
     same: float
     other: float
     ratio: float | None
-    """`same` / `other`: 0 where what is compared does not change, 1 where it does freely."""
+    """`same / other`: 0 if the attribute is fully preserved, 1 if it is not preserved at all."""
 
 
 @dataclass(frozen=True)
 class ContentMotionGrid:
-    """The videos of one way to combine a content with a motion, row by row.
-
-    A row has one motion, a column one content.
-    """
+    """The videos of one prompting mode, with one row per motion and one column per content."""
 
     handle: str
     """One of HANDLES."""
     rows: Sequence[Sequence[Cell]]
+    dataset: World = "sprites"
 
     @property
     def cells(self) -> list[Cell]:
-        """All videos, row by row."""
+        """All videos in row-major order."""
         return [cell for row in self.rows for cell in row]
 
     @property
     def right(self) -> dict[str, Proportion]:
-        """Videos whose content is right, whose motion is, and of which both are.
+        """Proportions of videos with the correct content, the correct motion, and both.
 
-        Those of one content are alike: they have the same prompt and the same noise.
+        The intervals are clustered by content, because those videos share their prompt and noise.
         """
         counts = {
             "content": [cell.content_right for cell in self.cells],
@@ -116,99 +133,114 @@ class ContentMotionGrid:
             "both": [cell.content_right and cell.motion_right for cell in self.cells],
         }
         contents = [f"{cell.thing} {cell.background}" for cell in self.cells]
-        return {name: Proportion.of(each, contents) for name, each in counts.items()}
+        return {name: Proportion.of(values, contents) for name, values in counts.items()}
 
     @property
     def relative_to_product(self) -> float | None:
-        """Share of `both`, divided by the product of the two others: 1 for independent errors."""
-        content, motion, both = (each.right / each.count for each in self.right.values())
+        """The `both` accuracy divided by the product of the other two. 1 if independent."""
+        content, motion, both = (values.right / values.count for values in self.right.values())
         return both / (content * motion) if content and motion else None
 
     @property
     def colours(self) -> Distances:
-        """Colour distances, the same content against others."""
+        """Color distances between videos with the same content and with different content."""
         columns = list(zip(*self.rows, strict=True))
-        return _compare(columns, self.rows, lambda a, b: total_variation(a.colours, b.colours))
+        return _compare_distances(
+            columns, self.rows, lambda a, b: total_variation(a.colours, b.colours)
+        )
 
     @property
     def tracks(self) -> Distances:
-        """Track distances, the same motion against others."""
+        """Trajectory distances between videos with the same motion and with different motions."""
         columns = list(zip(*self.rows, strict=True))
-        return _compare(self.rows, columns, lambda a, b: track_distance(a.seen.track, b.seen.track))
+        return _compare_distances(
+            self.rows, columns, lambda a, b: track_distance(a.seen.track, b.seen.track)
+        )
 
     def as_json(self) -> dict[str, Any]:
         return {
             "handle": self.handle,
-            "right": {name: each.as_json() for name, each in self.right.items()},
+            "right": {name: values.as_json() for name, values in self.right.items()},
             "both relative to the product": self.relative_to_product,
             "colour distance": asdict(self.colours),
             "track distance": asdict(self.tracks),
             "cells": [
-                {key: getattr(cell, key) for key in _ASKED}
-                | {f"seen_{key}": getattr(cell.seen, key) for key in _ASKED}
+                {key: getattr(cell, key) for key in _REQUESTED}
+                | {f"seen_{key}": getattr(cell.seen, key) for key in _REQUESTED}
                 for cell in self.cells
             ],
         }
 
 
-def _compare(
-    alike: Sequence[Sequence[Cell]],
+def _compare_distances(
+    matching: Sequence[Sequence[Cell]],
     different: Sequence[Sequence[Cell]],
     distance: Callable[[Cell, Cell], float],
 ) -> Distances:
-    """The distances of all pairs in each row of `alike`, and in each row of `different`."""
+    """Average the pairwise distances within the groups of `matching` and of `different`."""
     same, other = (
         float(np.mean([distance(*pair) for row in rows for pair in combinations(row, 2)]))
-        for rows in (alike, different)
+        for rows in (matching, different)
     )
     return Distances(same, other, same / other if other else None)
 
 
 @dataclass(frozen=True)
 class Variant:
-    """The grids of one model with one choice of options; all videos have its settings."""
+    """The grids of one model with one set of generation options."""
 
     name: str
     model: str
     fingerprint: str
     settings: Mapping[str, Any]
-    """Options that shape the videos, as JSON values."""
+    """Options that affect the videos, as JSON values."""
     grids: Sequence[ContentMotionGrid]
-    """In the order of HANDLES."""
+    """One grid per prompting mode, in the order of `HANDLES`."""
 
 
 def measure_disentanglement(
-    runner: Runner, contents: int, motions: int, on_video: Callable[[], None] | None = None
+    runner: Runner,
+    contents: int,
+    motions: int,
+    on_video: Callable[[], None] | None = None,
+    dataset: World = "sprites",
 ) -> list[ContentMotionGrid]:
-    """A grid for each of HANDLES; without a motion branch, for one prompt alone.
+    """Generate and classify one grid per prompting mode, using the runner's seed for all videos.
 
-    They have the first `contents` of CONTENTS and the first `motions` of MOTIONS, and all videos
-    have the configuration's seed. `on_video` is called after each video. Raises EvaluationError for
-    videos that `classify_video` does not take.
+    Args:
+        runner: The loaded model. Without a motion branch, only the first mode is measured.
+        contents: Number of columns.
+        motions: Number of rows.
+        on_video: Called after each video.
+        dataset: The synthetic dataset that the model was trained on.
+
+    Raises:
+        EvaluationError: If the videos are too small to classify.
     """
-    columns = CONTENTS[:contents]
+    columns = (CONTENTS if dataset == "sprites" else TOY_CONTENTS)[:contents]
+    rows = (MOTIONS if dataset == "sprites" else TOY_MOTIONS)[:motions]
     handles = HANDLES if runner.pipeline.unet.config.motion else HANDLES[:1]
     seed, speed = runner.config.seed, runner.config.speed
     grids = []
-    for number, handle in enumerate(handles):
+    for index, handle in enumerate(handles):
         requests, jobs = [], []
-        for motion in MOTIONS[:motions]:
+        for motion in rows:
             for content, other in zip(columns, (*columns[1:], columns[0]), strict=True):
-                prompt, motion_prompt = _texts(content, motion, other)[number]
+                prompt, motion_prompt = _make_prompts(dataset, content, motion, other)[index]
                 name = f"{handle}: {content[0]}, {motion}"
                 requests.append((*content, motion))
                 jobs.append(Job(name, prompt, 0, seed, motion_prompt, speed=speed))
         cells = []
         for request, video in zip(requests, runner.videos(jobs), strict=True):
-            cells.append(Cell(*request, video.frames, classify_video(video.frames)))
+            cells.append(Cell(*request, video.frames, _classify(dataset, video.frames, request[2])))
             if on_video:
                 on_video()
-        grids.append(ContentMotionGrid(handle, split_batches(cells, contents)))
+        grids.append(ContentMotionGrid(handle, split_batches(cells, contents), dataset))
     return grids
 
 
 def save_variants(variants: Sequence[Variant], file: Path) -> None:
-    """Write the figures of all variants as JSON, atomically. Raises OSError."""
+    """Write the results of all variants to a JSON file atomically."""
     trees = [
         {
             "variant": variant.name,
@@ -224,46 +256,49 @@ def save_variants(variants: Sequence[Variant], file: Path) -> None:
 
 
 def both_right_chart(variants: Sequence[Variant]) -> Image.Image:
-    """A group of bars for each variant, with a bar for each way: the share of `both`."""
+    """Plot the `both` accuracy, with one group of bars per variant and one bar per mode."""
     rows = zip_longest(*(variant.grids for variant in variants))
     series = {
-        way: [None if grid is None else grid.right["both"].estimate() for grid in grids]
-        for way, grids in zip(HANDLES, rows, strict=False)
+        handle: [None if grid is None else grid.right["both"].estimate() for grid in grids]
+        for handle, grids in zip(HANDLES, rows, strict=False)
     }
-    names = [variant.name.replace("_", " ") for variant in variants]  # lines break at spaces
+    names = [variant.name.replace("_", " ") for variant in variants]  # allow line breaks
     groups = ["\n".join(wrap(name, GROUP, 3)) for name in names]
-    return bar_chart(groups, series, "content and motion right: share of the videos")
+    return bar_chart(groups, series, "fraction of videos with correct content and motion")
 
 
 def draw_grids(variants: Sequence[Variant]) -> Image.Image:
-    """All grids one below the other, a row for each motion and a column for each content.
+    """Stack all grids vertically in one image.
 
-    A cell has frames from the first to the last. Its border is green where content and motion are
-    right, yellow where one of them is, and red where none is.
+    Each cell shows evenly spaced frames. Its border is green if content and motion are both
+    correct, yellow if only one is, and red if neither is.
     """
-    pictures = []
+    images = []
     for variant in variants:
         for grid in variant.grids:
-            rows = [(WORDINGS[row[0].motion][0], list(map(_strip, row))) for row in grid.rows]
-            heads = [f"{cell.thing} {cell.background}" for cell in grid.rows[0]]
+            rows = [
+                (_write_motion(grid.dataset, row[0].motion), list(map(_render_strip, row)))
+                for row in grid.rows
+            ]
+            headers = [f"{cell.thing} {cell.background}" for cell in grid.rows[0]]
             title = f"{grid.handle}: {variant.name}"
-            pictures.append([labelled_grid(rows, heads, title, label_width=140)])
-    return image_grid(pictures, gap=20)
+            images.append([labelled_grid(rows, headers, title, label_width=140)])
+    return image_grid(images, gap=20)
 
 
-def _strip(cell: Cell) -> Image.Image:
-    """Four frames of a video, with a border in the colour of what is right."""
+def _render_strip(cell: Cell) -> Image.Image:
+    """Render four frames of a video inside a border that shows its score."""
     frames = cell.frames[spread_indices(len(cell.frames), 4)]
-    pictures = [Image.fromarray(frame).resize((64, 64)) for frame in frames]
+    images = [Image.fromarray(frame).resize((64, 64)) for frame in frames]
     return ImageOps.expand(
-        image_grid([pictures]), 4, _COLOURS[cell.content_right + cell.motion_right]
+        image_grid([images]), 4, _BORDER_COLORS[cell.content_right + cell.motion_right]
     )
 
 
 def track_distance(first: Trajectory, second: Trajectory) -> float:
-    """Root-mean-square distance of two tracks of F frames in x, y and size, in frame sides.
+    """Compute the RMS distance between two trajectories in x, y and size.
 
-    Each track counts from its mean, so where a thing is makes no difference.
+    The unit is the frame size. Both trajectories are centered, so absolute position is ignored.
     """
     difference = np.stack(
         [first.x - second.x, first.y - second.y, first.size - second.size], axis=1
@@ -273,25 +308,48 @@ def track_distance(first: Trajectory, second: Trajectory) -> float:
 
 
 def colour_histogram(frames: Frames) -> NDArray[np.float64]:
-    """Share of the pixels of a video (F, H, W, 3) in each of 8 x 8 x 8 colours, (512,)."""
+    """Compute the normalized 8x8x8 color histogram (512,) of a video (F, H, W, 3)."""
     levels = frames.reshape(-1, 3).astype(np.int64) // (256 // _LEVELS)
     counts = np.bincount(levels @ (_LEVELS**2, _LEVELS, 1), minlength=_LEVELS**3)
     return np.asarray(counts / len(levels))
 
 
 def total_variation(first: NDArray[np.float64], second: NDArray[np.float64]) -> float:
-    """Half the sum of the absolute differences of two distributions: 0 to 1."""
+    """Compute the total variation distance between two distributions, in [0, 1]."""
     return float(np.abs(first - second).sum() / 2)
 
 
-def _texts(
-    content: tuple[str, str], motion: str, other: tuple[str, str]
+def _make_prompts(
+    dataset: World, content: tuple[str, str], motion: str, other: tuple[str, str]
 ) -> tuple[tuple[str, str | None], ...]:
-    """Prompt and motion prompt of each of HANDLES."""
-    thing, background = content
-    without_motion = caption(thing, "", "", background)
+    """Return the (prompt, motion prompt) pair for each of `HANDLES`."""
+    without_motion = _write_caption(dataset, *content, "")
     return (
-        (caption(thing, motion, "", background), None),
-        (without_motion, WORDINGS[motion][0]),
-        (without_motion, caption(other[0], motion, "", other[1])),
+        (_write_caption(dataset, *content, motion), None),
+        (without_motion, _write_motion(dataset, motion)),
+        (without_motion, _write_caption(dataset, *other, motion)),
     )
+
+
+def _write_caption(dataset: World, character: str, scene: str, motion: str) -> str:
+    if dataset == "sprites":
+        return caption(character, motion, "", scene)
+    return Writer().caption(character, [Act(motion)] if motion else [], scene, night=False)
+
+
+def _write_motion(dataset: World, motion: str) -> str:
+    """Return a motion's bare verb phrase, such as "falls"."""
+    return WORDINGS[motion][0] if dataset == "sprites" else verb_phrase(motion)
+
+
+def _classify(dataset: World, frames: Frames, motion: str) -> VideoClassification:
+    """Classify a video. For `toys`, the requested `motion` wins a tie with similar actions."""
+    if dataset == "sprites":
+        return classify_video(frames)
+    result = classify_toys(frames, strict=True)
+    action, deviation = None, np.inf
+    for seen in result.acts:
+        action, deviation = motion if motion in seen.alike else seen.act.action, seen.deviation
+    track = Trajectory(result.track.x, result.track.y, result.track.size, result.track.angle)
+    scene = result.scene + " at night" * result.night
+    return VideoClassification(result.figure, action, track, result.share, scene, deviation)

@@ -1,4 +1,4 @@
-"""The fixed list of prompts of the sprite benchmark."""
+"""The fixed list of benchmark prompts for the `sprites` dataset."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ from demo_t2v.synthetic.sprites.renderer import (
 from demo_t2v.synthetic.sprites.sampling import held_out
 
 TRAINED: Final = 216
-"""Prompts of trained pairs in the full benchmark."""
+"""Default number of prompts with pairs seen in training."""
 HELD_OUT: Final = 108
-"""Prompts of held-out pairs in the full benchmark."""
-_SPEED_PROBABILITIES: Final = (0.25, 0.5, 0.25)  # of SPEEDS
+"""Default number of prompts with pairs held out from training."""
+_SPEED_PROBABILITIES: Final = (0.25, 0.5, 0.25)  # in the order of SPEEDS
 
 
 @dataclass(frozen=True)
 class SpritePrompt:
-    """One prompt and what it requests; `seed` is the seed of its video."""
+    """A benchmark prompt, the attributes it requests, and the seed of its video."""
 
     id: str
     prompt: str
@@ -47,18 +47,18 @@ class SpritePrompt:
     seed: int
 
     def see(self, frames: NDArray[np.uint8]) -> dict[str, Any]:
-        """What a video of the prompt shows, in the fields of `VideoScore`."""
-        found = classify_video(frames)
+        """Classify a video generated from this prompt and return the fields of `VideoScore`."""
+        result = classify_video(frames)
         return {
-            "seen_thing": found.thing,
-            "seen_motion": found.motion,
-            "seen_background": found.background,
-            "share": float(found.share.mean()),
-            "deviation": None if found.thing is None else found.deviation,
+            "seen_thing": result.thing,
+            "seen_motion": result.motion,
+            "seen_background": result.background,
+            "share": float(result.share.mean()),
+            "deviation": None if result.thing is None else result.deviation,
         }
 
     def draw(self, frames: int, side: int) -> NDArray[np.uint8]:
-        """The world's own video of the prompt, (F, H, W, 3)."""
+        """Render the ground-truth video (F, H, W, 3) of this prompt."""
         path = trajectory(self.motion, self.speed, np.random.default_rng(self.seed), frames)
         return render(self.thing, self.background, path, side)
 
@@ -66,31 +66,32 @@ class SpritePrompt:
 def list_prompts(
     num_trained: int = TRAINED, num_held_out: int = HELD_OUT, seed: int = 0
 ) -> list[SpritePrompt]:
-    """The list: `num_trained` prompts of different trained pairs, then `num_held_out` others.
+    """Return `num_trained` prompts with trained pairs, then `num_held_out` with held-out pairs.
 
-    A pair is a thing and a motion. Motions are balanced exactly, things as nearly as the pairs
-    allow. Each part of a longer list begins with that of a shorter one. Raises EvaluationError for
-    more prompts than there are pairs.
+    Each prompt has a different (object, motion) pair. Motions are balanced exactly, and objects as
+    evenly as the pairs allow. Raising either count only appends prompts to that group. Raises
+    EvaluationError if there are not enough pairs.
     """
     prompts: list[SpritePrompt] = []
-    for label, count, full, is_held_out in (
+    for label, count, default_count, is_held_out in (
         ("trained", num_trained, TRAINED, False),
         ("held-out", num_held_out, HELD_OUT, True),
     ):
-        pairs = _choose_pairs(max(count, full), is_held_out, seed)[0]
-        rng = _choose_pairs(full, is_held_out, seed)[1]  # one for the texts of longer lists, too
+        pairs = _choose_pairs(max(count, default_count), is_held_out, seed)[0]
+        # Use the generator state of the default length, so the texts do not depend on `count`.
+        rng = _choose_pairs(default_count, is_held_out, seed)[1]
         for number, (thing, motion) in enumerate(pairs[:count]):
             speed = str(rng.choice(SPEEDS, p=_SPEED_PROBABILITIES))
             background = str(rng.choice(list(BACKGROUNDS)))
             text = caption(thing, motion, speed, background)
             key = f"{label}-{number:03d}"
-            chosen = thing, motion, speed, background, is_held_out
-            prompts.append(SpritePrompt(key, text, *chosen, video_seed(seed, key, 0)))
+            request = thing, motion, speed, background, is_held_out
+            prompts.append(SpritePrompt(key, text, *request, video_seed(seed, key, 0)))
     return prompts
 
 
 def write_prompts(prompts: Iterable[SpritePrompt], file: Path) -> None:
-    """Write ids and prompts as CSV, which `demo-t2v generate` reads. Raises OSError."""
+    """Write the ids and prompts to a CSV file that `demo-t2v generate` can read."""
     with atomic_write(file) as partial, partial.open("w", encoding="utf-8", newline="") as stream:
         rows = csv.writer(stream, lineterminator="\n")
         rows.writerow(("id", "prompt"))
@@ -100,23 +101,26 @@ def write_prompts(prompts: Iterable[SpritePrompt], file: Path) -> None:
 def _choose_pairs(
     count: int, is_held_out: bool, seed: int
 ) -> tuple[list[tuple[str, str]], np.random.Generator]:
-    """Different pairs (thing, motion), and the generator that chose them.
+    """Choose distinct (object, motion) pairs and return them with the random generator.
 
-    The motions come in turn, each with the least used thing.
+    Motions take turns, and each is paired with the least-used object.
     """
     rng = np.random.default_rng((seed, is_held_out))
-    left = {m: [t for t in THINGS if held_out(t, m) == is_held_out] for m in MOTIONS}
-    available = sum(map(len, left.values()))
+    remaining = {m: [t for t in THINGS if held_out(t, m) == is_held_out] for m in MOTIONS}
+    available = sum(map(len, remaining.values()))
     if not 0 <= count <= available:
         kind = "held-out" if is_held_out else "trained"
-        raise EvaluationError(f"{count} {kind} pairs: there are {available} of them")
+        raise EvaluationError(
+            f"The sprites dataset has only {available} {kind} pairs, but {count} were requested. "
+            f"Pass --{kind} {available} or fewer."
+        )
     uses = dict.fromkeys(THINGS, 0)
     pairs: list[tuple[str, str]] = []
     while len(pairs) < count:
-        for motion in [m for m in MOTIONS if left[m]][: count - len(pairs)]:
-            rng.shuffle(left[motion])
-            thing = min(left[motion], key=uses.__getitem__)
-            left[motion].remove(thing)
+        for motion in [m for m in MOTIONS if remaining[m]][: count - len(pairs)]:
+            rng.shuffle(remaining[motion])
+            thing = min(remaining[motion], key=uses.__getitem__)
+            remaining[motion].remove(thing)
             uses[thing] += 1
             pairs.append((thing, motion))
     return pairs, rng

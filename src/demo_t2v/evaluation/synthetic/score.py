@@ -1,4 +1,4 @@
-"""The sprite score of several models: accuracies with 95 % intervals, as tables and as JSON."""
+"""Benchmark reports for synthetic datasets: accuracies with 95% intervals, as tables and JSON."""
 
 from __future__ import annotations
 
@@ -24,25 +24,25 @@ from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.prompts import SpritePrompt
 
 BENCHMARK_VERSION: Final = 1
-"""Version of the prompts, of the sprite world and of the classification.
+"""Version of the prompts, the renderer and the classifier.
 
-Scores of different versions are not comparable.
+Scores from different versions are not comparable.
 """
 CRITERIA: Final = ("motion", "content", "both", "background")
-"""What can be right in a video; content is the thing, both are motion and content."""
+"""Criteria that a video can meet. `content` is the character; `both` is motion and content."""
 PAIRS: Final = {"trained": False, "held-out": True}
-"""Kinds of pairs of a thing and a motion, and whether they are held out."""
+"""Maps each split of (character, action) pairs to its `held_out` flag."""
 REAL_CLIPS: Final = "real clips"
-"""Role of the videos that the sprite world renders, the upper bound."""
+"""Role of the rendered ground-truth clips, which give the upper bound."""
 NO_MOTION: Final = "none"
-"""Name in the confusions of a video without a recognized motion."""
+"""Label in the confusion counts for a video without a recognized motion."""
 
 
 @dataclass(frozen=True)
 class VideoScore:
-    """One video: the requested and the recognized thing, motion and background.
+    """The requested and the recognized character, motion and background of one video.
 
-    `seen_thing` and `seen_motion` are None where none was recognized.
+    `seen_thing` and `seen_motion` are None if nothing was recognized.
     """
 
     id: str
@@ -55,19 +55,19 @@ class VideoScore:
     seen_motion: str | None
     seen_background: str
     share: float
-    """Share of the picture that the best matching thing explains, mean over the frames."""
+    """Fraction of the foreground that the best match explains, averaged over the frames."""
     deviation: float | None
-    """Distance to the nearest motion in units of its tolerance; None without a thing."""
+    """Distance to the nearest motion in tolerance units, or None if there is no character."""
 
     @classmethod
     def of(cls, prompt: SpritePrompt, seen: Mapping[str, Any]) -> Self:
-        """The score of a video of `prompt` from what `sprite_score` states of it."""
-        known = {**vars(prompt), **seen}
-        return cls(**{each.name: known[each.name] for each in fields(cls)})
+        """Combine a prompt with the classification that `sprite_score` recorded for its video."""
+        values = {**vars(prompt), **seen}
+        return cls(**{spec.name: values[spec.name] for spec in fields(cls)})
 
     @property
     def right(self) -> dict[str, bool]:
-        """Which of CRITERIA the video meets."""
+        """Maps each of `CRITERIA` to True if the video meets it."""
         motion, content = self.seen_motion == self.motion, self.seen_thing == self.thing
         background = self.seen_background == self.background
         return dict(zip(CRITERIA, (motion, content, motion and content, background), strict=True))
@@ -75,7 +75,7 @@ class VideoScore:
 
 @dataclass(frozen=True)
 class Subject:
-    """One source of videos and their scores; `role` is `model`, `base` or `real clips`."""
+    """The scores of one video source, whose `role` is `model`, `base` or `real clips`."""
 
     role: str
     name: str
@@ -83,48 +83,50 @@ class Subject:
     missing: list[str] = field(default_factory=list)
     """Ids of prompts without a video."""
     settings: Mapping[str, Any] = field(default_factory=dict)
-    """What is known of how the videos were made: the hash of the model, and its options."""
+    """The model hash and the generation settings, if they are known."""
 
     @classmethod
     def of(cls, role: str, prompts: Sequence[SpritePrompt], results: Results) -> Self:
-        """What `sprite_score` found in videos of `prompts`, in the order of these."""
+        """Collect the `sprite_score` results in the order of `prompts`."""
         rows = {
             row["prompt"]: {key.removeprefix("sprite score, "): row[key] for key in row}
             for row in results.videos
         }
-        found = [prompt for prompt in prompts if prompt.prompt in rows]
-        videos = [VideoScore.of(prompt, rows[prompt.prompt]) for prompt in found]
+        scored = [prompt for prompt in prompts if prompt.prompt in rows]
+        videos = [VideoScore.of(prompt, rows[prompt.prompt]) for prompt in scored]
         missing = [prompt.id for prompt in prompts if prompt.prompt not in rows]
         return cls(role, results.subject, videos, missing, results.settings)
 
     def subset(self, held_out: bool) -> list[VideoScore]:
-        """The videos of held-out pairs, or of trained pairs."""
+        """Return the videos of either the held-out pairs or the trained pairs."""
         return [video for video in self.videos if video.held_out == held_out]
 
     def per_motion(self) -> dict[str, tuple[Proportion, Counter[str]]]:
-        """For each requested motion: its accuracy, and the counts of the wrong motions."""
-        found: dict[str, tuple[Proportion, Counter[str]]] = {}
+        """Return each requested motion's accuracy and the counts of its misclassifications."""
+        results: dict[str, tuple[Proportion, Counter[str]]] = {}
         for motion in dict.fromkeys(video.motion for video in self.videos):
             seen = Counter(v.seen_motion or NO_MOTION for v in self.videos if v.motion == motion)
-            count, right = seen.total(), seen.pop(motion, 0)
-            found[motion] = Proportion(right, count), seen
-        return found
+            count, correct = seen.total(), seen.pop(motion, 0)
+            results[motion] = Proportion(correct, count), seen
+        return results
 
     def results(self) -> Results:
-        """The scores as other results are: percentages of right videos.
+        """Convert the scores to generic `Results`, with accuracies as percentages.
 
-        The videos of real clips have no values, and so no tests.
+        Rendered clips get no per-video values, which excludes them from the paired tests.
         """
         splits = {"all": self.videos} | {kind: self.subset(held) for kind, held in PAIRS.items()}
         metrics = []
         for kind, videos in splits.items():
-            for criterion, share in accuracies(videos).items() if videos else ():
+            for criterion, accuracy in accuracies(videos).items() if videos else ():
                 name = f"{criterion} right, {kind} pairs (%)"
-                metrics.append(MetricResult(name, share.estimate(100), {}, better="higher"))
+                metrics.append(MetricResult(name, accuracy.estimate(100), {}, better="higher"))
         rows = []
         for video in self.videos:
-            right = {} if self.role == REAL_CLIPS else video.right
-            values = {f"{name} right, all pairs (%)": 100.0 * each for name, each in right.items()}
+            correct = {} if self.role == REAL_CLIPS else video.right
+            values = {
+                f"{name} right, all pairs (%)": 100.0 * passed for name, passed in correct.items()
+            }
             rows.append({"name": video.id, "prompt": video.prompt, **values})
         options = dict(self.settings)
         fingerprint = options.pop("model_hash", None)
@@ -141,12 +143,14 @@ class Subject:
             "settings": dict(self.settings),
             "missing": self.missing,
             **{
-                kind: {name: each.as_json() for name, each in accuracies(self.subset(held)).items()}
+                kind: {
+                    name: value.as_json() for name, value in accuracies(self.subset(held)).items()
+                }
                 for kind, held in PAIRS.items()
             },
             "motions": {
-                motion: {**share.as_json(), "seen instead": dict(confusions.most_common())}
-                for motion, (share, confusions) in self.per_motion().items()
+                motion: {**accuracy.as_json(), "seen instead": dict(confusions.most_common())}
+                for motion, (accuracy, confusions) in self.per_motion().items()
             },
             "videos": [asdict(video) for video in self.videos],
         }
@@ -154,42 +158,44 @@ class Subject:
 
 @dataclass(frozen=True)
 class Report:
-    """All subjects on the same prompts, the real clips (upper bound) last."""
+    """The scores of all subjects on the same prompts. The rendered clips come last."""
 
     seed: int | None
-    """The seed of the models' videos; None for videos that another program made."""
+    """Generation seed, or None if existing videos were scored."""
     subjects: list[Subject]
     version: int = 1
-    """Version of the benchmark; a file without one has version 1."""
+    """Benchmark version. Files that do not record one are version 1."""
     versions: Mapping[str, str] = field(default_factory=dict)
-    """Those of the packages that made and scored the videos."""
+    """Versions of the packages that generated and scored the videos."""
 
 
 def accuracies(videos: Iterable[VideoScore]) -> dict[str, Proportion]:
-    """How many of the videos meet each of CRITERIA."""
-    right = [video.right for video in videos]
-    return {name: Proportion(sum(each[name] for each in right), len(right)) for name in CRITERIA}
+    """Return the proportion of videos that meet each of `CRITERIA`."""
+    results = [video.right for video in videos]
+    return {
+        name: Proportion(sum(result[name] for result in results), len(results)) for name in CRITERIA
+    }
 
 
 def tables(report: Report) -> list[Table]:
-    """The report as tables: the accuracies, then one table of motions for each subject."""
-    right = Table("", "pairs", "videos", *CRITERIA, title="Right, with 95 % intervals")
-    found = [right]
+    """Format a report as an accuracy table followed by a per-motion table for each subject."""
+    summary = Table("", "pairs", "videos", *CRITERIA, title="Accuracy with 95% intervals")
+    all_tables = [summary]
     for subject in report.subjects:
         for kind, held_out in PAIRS.items():
             videos = subject.subset(held_out)
-            shares = map(str, accuracies(videos).values())
-            right.add_row(subject.role, kind, str(len(videos)), *shares)
-        motions = Table("requested", "right", "seen instead", title=f"Motions: {subject.role}")
-        for motion, (share, confusions) in subject.per_motion().items():
+            cells = map(str, accuracies(videos).values())
+            summary.add_row(subject.role, kind, str(len(videos)), *cells)
+        motions = Table("requested", "correct", "seen instead", title=f"Motions: {subject.role}")
+        for motion, (accuracy, confusions) in subject.per_motion().items():
             instead = ", ".join(f"{name} {count}" for name, count in confusions.most_common())
-            motions.add_row(motion, f"{share.right}/{share.count}", instead)
-        found.append(motions)
-    return found
+            motions.add_row(motion, f"{accuracy.right}/{accuracy.count}", instead)
+        all_tables.append(motions)
+    return all_tables
 
 
 def save_report(report: Report, file: Path) -> None:
-    """Write the report as JSON, atomically. Raises OSError."""
+    """Write a report to a JSON file atomically."""
     tree = {
         "format": FORMAT,
         "version": report.version,
@@ -201,13 +207,16 @@ def save_report(report: Report, file: Path) -> None:
 
 
 def is_report(file: Path) -> bool:
-    """Whether a file looks like one of `save_report`. Raises EvaluationError."""
+    """Return True if a JSON file has the structure that `save_report` writes."""
     tree = read_json(file)
     return isinstance(tree, dict) and "subjects" in tree
 
 
 def read_report(file: Path) -> Report:
-    """Read a report that `save_report` wrote, in any version. Raises EvaluationError."""
+    """Read a report written by `save_report` in this or an earlier release.
+
+    Raises EvaluationError if the file is not a report or uses another benchmark version.
+    """
     tree = read_json(file)
     check_format(file, tree.get("format") if isinstance(tree, dict) else None)
     try:
@@ -215,10 +224,12 @@ def read_report(file: Path) -> Report:
     except ValueError:
         report = Report(None, [])
     if all(subject.role != "model" for subject in report.subjects):
-        raise EvaluationError(f"{file}: is not a report of `demo-t2v evaluate sprites --out`")
+        raise EvaluationError(
+            f"{file} is not a report written by `demo-t2v evaluate synthetic --out`."
+        )
     if report.version != BENCHMARK_VERSION:
         raise EvaluationError(
-            f"{file}: has version {report.version} of the sprite score; "
-            f"this program has version {BENCHMARK_VERSION}"
+            f"{file} uses benchmark version {report.version}, but this release uses version "
+            f"{BENCHMARK_VERSION}. Run the evaluation again."
         )
     return report

@@ -1,6 +1,6 @@
-"""The sprite score of videos: which thing, motion and background each of them shows.
+"""The "sprite score" metric, which checks the character, action and scene of a video.
 
-`sprite_score` measures the videos of models, of folders and of protocols.
+Model evaluation, folder evaluation and benchmark configs all use `sprite_score`.
 """
 
 from __future__ import annotations
@@ -27,25 +27,25 @@ from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.synthetic.scene import SIDE
 
 FPS: Final = 8
-"""Frames a second of the sprite world's clips."""
+"""Frame rate of the synthetic clips."""
 FRAMES: Final = 16
-"""Frames of the sprite world's clips."""
+"""Number of frames in a synthetic clip."""
 MIN_FRAMES: Final = 8
-"""Fewer frames of a file do not tell all motions apart."""
+"""Minimum number of frames needed to distinguish all motions."""
 
 
 def complete_to_score(model: ModelInfo, config: InferenceConfig) -> ResolvedConfig:
-    """The settings of a model's videos, checked before any is made.
+    """Resolve a model's generation settings and check that its videos can be scored.
 
-    Raises ConfigError, and EvaluationError for videos that are too small.
+    Raises ConfigError for invalid settings, and EvaluationError if the videos would be too small.
     """
-    complete = model.complete(config)
-    if min(complete.height, complete.width) < SIDE:
+    resolved = model.complete(config)
+    if min(resolved.height, resolved.width) < SIDE:
         raise EvaluationError(
-            f"makes videos of {complete.width}x{complete.height} pixels; "
-            f"the sprite score needs at least {SIDE}x{SIDE}"
+            f"The videos would be {resolved.width}x{resolved.height} pixels, "
+            f"but scoring needs at least {SIDE}x{SIDE}."
         )
-    return complete
+    return resolved
 
 
 def score_folder(
@@ -55,14 +55,17 @@ def score_folder(
     processes: int = 1,
     on_video: Callable[[], None] | None = None,
 ) -> Report:
-    """The report of the videos in `folder`, in the role `model`.
+    """Score the videos in `folder` and return a report with a single `model` subject.
 
-    A video belongs to a prompt by its id in the manifest of `demo-t2v generate`, or else by its
-    name without the ending. Other videos do not count. Prompts without a video are `missing`.
-    Raises EvaluationError for a folder without videos of the prompts, for two of one prompt or one
-    of another prompt, and for a video that does not decode, is too small or too short.
+    Videos are matched to prompts by their id in the `demo-t2v generate` manifest, or else by their
+    file name without the extension. Other videos are ignored, and prompts without a video are
+    listed in `missing`.
+
+    Raises:
+        EvaluationError: If no video matches, two videos have the same id, a video was generated
+            from another prompt, or a video is unreadable, too small or too short.
     """
-    metrics, videos = [sprite_score(prompts)], _match(folder, prompts)
+    metrics, videos = [sprite_score(prompts)], _match_videos(folder, prompts)
     check_videos(metrics, videos)
     model = one_model(videos)
     results = measure(
@@ -77,41 +80,43 @@ def score_folder(
     return Report(None, [subject], BENCHMARK_VERSION, results.versions)
 
 
-def _match(folder: Path, prompts: Iterable[SpritePrompt]) -> list[VideoSource]:
-    """The videos with the ids of `prompts`, and with their texts. Raises EvaluationError."""
+def _match_videos(folder: Path, prompts: Iterable[SpritePrompt]) -> list[VideoSource]:
+    """Return the videos whose ids are in `prompts`, with their prompt texts attached."""
     requested = {prompt.id: prompt.prompt for prompt in prompts}
-    found: dict[str, VideoSource] = {}
+    videos_by_id: dict[str, VideoSource] = {}
     for video in list_videos(folder):
         if video.id not in requested:
             continue
-        other = found.setdefault(video.id, video)
+        other = videos_by_id.setdefault(video.id, video)
         if other is not video:
             raise EvaluationError(
-                f"{folder}: {other.name} and {video.name} are both {video.id}; "
-                "the sprite score takes one video for each prompt"
+                f"{folder}: {other.name} and {video.name} both have the id {video.id}. "
+                "Keep only one video per prompt."
             )
         if video.prompt not in ("", requested[video.id]):
             raise EvaluationError(
-                f"{video.label}: was made for {quoted(video.prompt)}; "
-                f"{video.id} of version {BENCHMARK_VERSION} is {quoted(requested[video.id])}"
+                f"{video.label} was generated from {quoted(video.prompt)}, but {video.id} is "
+                f"{quoted(requested[video.id])} in benchmark version {BENCHMARK_VERSION}. "
+                "Check --dataset, or regenerate the video."
             )
-    if not found:
+    if not videos_by_id:
         raise EvaluationError(
-            f"{folder}: has no video with the id of a prompt, such as {next(iter(requested), '')}; "
-            "`demo-t2v evaluate sprites --write-prompts FILE.csv` lists them"
+            f"{folder} contains no video with a prompt id such as {next(iter(requested), '')}. "
+            "Use --write-prompts FILE.csv to list the ids and prompts."
         )
-    return [replace(video, prompt=requested[key]) for key, video in found.items()]
+    return [replace(video, prompt=requested[key]) for key, video in videos_by_id.items()]
 
 
 def sprite_score(prompts: Iterable[SpritePrompt]) -> Metric:
-    """Percent of the videos that show the requested thing and motion: 100 or 0 for each video.
+    """Create the metric for the percentage of videos with the requested character and action.
 
-    Videos belong to `prompts` by their text. The figure's `extra` has the percent of each criterion
-    for trained and for held-out pairs. Rows also state what the video shows, as in `VideoScore`.
+    Videos are matched to `prompts` by their text, and each scores 100 or 0. The estimate's `extra`
+    holds the percentage for each criterion, separately for trained and held-out pairs. Per-video
+    records also include the classification, as in `VideoScore`.
     """
     return Metric(
         "sprite score",
-        partial(_score, prompts={prompt.prompt: prompt for prompt in prompts}),
+        partial(_score_video, prompts={prompt.prompt: prompt for prompt in prompts}),
         "higher",
         percentage,
         {"benchmark version": BENCHMARK_VERSION},
@@ -119,23 +124,22 @@ def sprite_score(prompts: Iterable[SpritePrompt]) -> Metric:
     )
 
 
-def _score(clip: VideoClip, prompts: Mapping[str, SpritePrompt]) -> dict[str, Any]:
-    """What a video shows, and the criteria that it meets, in percent.
+def _score_video(clip: VideoClip, prompts: Mapping[str, SpritePrompt]) -> dict[str, Any]:
+    """Classify a video and score each criterion as 100 or 0.
 
-    The motions of the sprite world extend over a whole clip, so the whole video is one clip, of 8
-    frames a second as there. Where the video has them, at least 16 frames count. Raises
-    EvaluationError for another prompt and for a shape that `classify_video` does not take.
+    A synthetic motion spans an entire clip, so the whole video is treated as one clip. It is
+    subsampled to 8 fps, but never to fewer than 16 frames.
     """
     prompt = prompts.get(clip.prompt)
     if prompt is None:
         raise EvaluationError(
-            f"{clip.name}: {quoted(clip.prompt)} is no prompt of the sprite score"
+            f"{clip.name}: {quoted(clip.prompt)} is not one of the benchmark prompts."
         )
     length = len(clip.frames)
     count = min(length, max(FRAMES, round(length * FPS / clip.fps)))
     with prefix_errors(clip.name):
         seen = prompt.see(clip.frames[spread_indices(length, count)])
-    right = VideoScore.of(prompt, seen).right
-    pairs = "held out" if prompt.held_out else "trained"
-    criteria = {f"{name}, {pairs}": 100.0 * each for name, each in right.items()}
-    return {"right": 100.0 * right["both"], **criteria, **seen}
+    correct = VideoScore.of(prompt, seen).right
+    split = "held out" if prompt.held_out else "trained"
+    criteria = {f"{name}, {split}": 100.0 * passed for name, passed in correct.items()}
+    return {"right": 100.0 * correct["both"], **criteria, **seen}

@@ -1,4 +1,4 @@
-"""Speeds of sprite videos, and the calibration of a model's dial by them."""
+"""Measures object speeds in `sprites` videos to calibrate the `--speed` option."""
 
 from __future__ import annotations
 
@@ -16,35 +16,35 @@ from demo_t2v.synthetic.sprites.classifier import classify_video
 from demo_t2v.synthetic.sprites.renderer import BACKGROUNDS, MOTIONS, SPEEDS, THINGS, Trajectory
 
 WORDS: Final = SpeedWords(SPEEDS[0], SPEEDS[-1], tuple(BACKGROUNDS))
-"""The words for speed in the captions of the sprite world."""
+"""Speed adverbs used in the `sprites` captions."""
 ACROSS: Final = tuple(MOTIONS)[:8]
-"""The motions along a straight line at a constant speed."""
+"""Motions along a straight line at constant speed."""
 OTHERS: Final = ("grows", "shrinks", "circles", "bounces")
-"""Motions whose speed is another one, for the calibration of factors."""
+"""Non-linear motions, which are used to calibrate relative speed factors."""
 KNOBS: Final = (-1.5, -1.0, -0.5, 0.0, 0.5, 1.0, 1.5)
-"""Knobs at which a calibration measures, by default."""
+"""Default values of the speed control at which the calibration measures."""
 MIN_RIGHT: Final = 0.75
-"""Right videos at a knob, as a share of those at knob 0, that a calibration needs."""
+"""Minimum number of correct videos at a knob value, relative to the number at 0."""
 
 
 def draw_cases(motions: Sequence[str], count: int, seed: int) -> list[tuple[str, str, str]]:
-    """`count` requests: a random thing, the next of the motions, and a random background."""
+    """Sample (object, motion, background) triples, cycling through `motions`."""
     rng = np.random.default_rng(seed)
     return [
         (
             str(rng.choice(THINGS)),
-            motions[number % len(motions)],
+            motions[index % len(motions)],
             str(rng.choice(list(BACKGROUNDS))),
         )
-        for number in range(count)
+        for index in range(count)
     ]
 
 
 def path_speed(path: Trajectory, motion: str) -> float:
-    """The speed of a path of F frames, in frame sides a frame.
+    """Measure the speed of a trajectory in frame widths per frame.
 
-    Across, it is the slope of the line that fits the path; for `grows` and `shrinks` that of the
-    size; otherwise the mean distance between two frames.
+    This is the slope of a line fitted to the position for straight motions, and to the size for
+    `grows` and `shrinks`. For other motions it is the mean distance between consecutive frames.
     """
     time = np.arange(len(path.x))
     if motion in ACROSS:
@@ -61,46 +61,49 @@ def calibrate(
     knobs: Sequence[float] = KNOBS,
     on_knob: Callable[[float, NDArray[np.float64]], None] | None = None,
 ) -> SpeedCalibration:
-    """Measure a model of the sprite world: `num_across + num_others` videos at each knob.
+    """Calibrate a `sprites` model from `num_across + num_others` videos per knob value.
 
-    A speed is the median over videos with the right thing and background. A factor is the median
-    of speeds relative to those of the same cases at knob 0. From 0 outwards, knobs count as long as
-    speeds rise and the right videos are at least `MIN_RIGHT` of those at 0. `on_knob` gets each
-    knob and the speeds of its videos, nan where another thing or background is seen. Raises
-    SpeedError where fewer than two knobs count.
+    Each speed is the median over the videos with the correct object and background. Each factor is
+    the median speed relative to the same case at knob 0. Knob values are accepted outward from 0 as
+    long as the speeds stay monotonic and enough videos are correct (`MIN_RIGHT`).
+
+    `on_knob` is called with each knob value and its videos' speeds, which are NaN for incorrect
+    videos. Raises SpeedError if fewer than two knob values are accepted.
     """
     cases = draw_cases(ACROSS[::2], num_across, 0) + draw_cases(OTHERS, num_others, 1)
 
     def measure(knob: float) -> NDArray[np.float64]:
         rows = []
-        for number, (thing, motion, background) in enumerate(cases):
+        for index, (thing, motion, background) in enumerate(cases):
             prompt = caption(thing, motion, "", background)
-            rows.append((str(number), prompt, str(WORDS.steer(prompt, knob))))
-        videos = runner.videos(make_jobs(rows, 1, runner.config.seed))  # the same seeds at any knob
+            rows.append((str(index), prompt, str(WORDS.steer(prompt, knob))))
+        videos = runner.videos(make_jobs(rows, 1, runner.config.seed))  # same seeds for all knobs
         speeds = np.full(len(cases), np.nan)
-        for number, video in enumerate(videos):
-            seen, (thing, motion, background) = classify_video(video.frames), cases[number]
+        for index, video in enumerate(videos):
+            seen, (thing, motion, background) = classify_video(video.frames), cases[index]
             if (seen.thing, seen.background) == (thing, background):
-                speeds[number] = path_speed(seen.track, motion)
+                speeds[index] = path_speed(seen.track, motion)
         if on_knob:
             on_knob(knob, speeds)
         return speeds
 
-    usual = measure(0.0)
-    least = MIN_RIGHT * np.isfinite(usual).sum()
+    baseline = measure(0.0)
+    min_correct = MIN_RIGHT * np.isfinite(baseline).sum()
 
-    def point(speeds: NDArray[np.float64]) -> tuple[float, float]:
-        """The speed across in frame sides a frame, and the factor of the others."""
-        return _median(speeds[:num_across]), _median((speeds / usual)[num_across:])
+    def summarize(speeds: NDArray[np.float64]) -> tuple[float, float]:
+        """Return the straight-line speed and the speed factor of the other motions."""
+        return _median(speeds[:num_across]), _median((speeds / baseline)[num_across:])
 
-    curves = {0.0: point(usual)}
+    curves = {0.0: summarize(baseline)}
     for sign in (-1, 1):
         inner = curves[0.0]
         for knob in sorted({knob for knob in knobs if sign * knob > 0}, key=abs):
             speeds = measure(knob)
-            outer = point(speeds)
-            rises = all(sign * own > sign * other for own, other in zip(outer, inner, strict=True))
-            if not rises or np.isfinite(speeds).sum() < least:
+            outer = summarize(speeds)
+            is_monotonic = all(
+                sign * value > sign * previous for value, previous in zip(outer, inner, strict=True)
+            )
+            if not is_monotonic or np.isfinite(speeds).sum() < min_correct:
                 break
             curves[knob] = inner = outer
     try:
@@ -108,10 +111,10 @@ def calibrate(
         across, factors = zip(*(curves[knob] for knob in used), strict=True)
         return SpeedCalibration(WORDS, tuple(used), across, factors)
     except SpeedError as error:
-        raise SpeedError(f"speed: the model cannot be calibrated: {error}") from None
+        raise SpeedError(f"Cannot calibrate the speed of this model: {error}") from None
 
 
 def _median(values: NDArray[np.float64]) -> float:
-    """The median of the finite values to five digits behind the point; nan of none."""
+    """Return the median of the finite values to five decimals, or NaN if there are none."""
     finite = values[np.isfinite(values)]
     return round(float(np.median(finite)), 5) if len(finite) else float("nan")

@@ -1,4 +1,4 @@
-"""The prompts of the world `toys` with what they request, for the sprite score."""
+"""Benchmark prompts for the `toys` dataset."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
+from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.synthetic.prompts import HELD_OUT, TRAINED, SpritePrompt
 from demo_t2v.inference.jobs import video_seed
 from demo_t2v.synthetic.toys.captions import Writer
@@ -19,38 +20,44 @@ from demo_t2v.synthetic.toys.renderer import FIGURES, SPEEDS, Act, perform, rend
 from demo_t2v.synthetic.toys.sampling import draw_direction, draw_scene, held_out
 
 _AT_NIGHT: Final = " at night"
+_MAX_DUPLICATES: Final = 500
+"""The prompts count as exhausted after this many consecutive duplicates."""
 
 
 @dataclass(frozen=True)
 class ToyPrompt(SpritePrompt):
-    """A prompt for a figure; `thing` is its name, `motion` its action.
+    """A `toys` prompt, in which `thing` is the character and `motion` is the action.
 
-    `background` is a scene such as "park" or "park at night". What is empty may be anything.
+    `background` is a scene such as "park" or "park at night". An empty field accepts any value.
     """
 
     direction: str = ""
 
     def see(self, frames: NDArray[np.uint8]) -> dict[str, Any]:
-        """What a video of the prompt shows."""
-        found = classify_toys(frames)
-        seen = found.acts[0] if found.acts else None
+        """Classify a video generated from this prompt and return the fields of `VideoScore`."""
+        result = classify_toys(frames)
+        seen = result.acts[0] if result.acts else None
         motion = None
         if seen is not None:
             act = seen.act
-            way = act.direction if self.direction else ""
-            same = not self.motion or self.motion in seen.alike
-            motion = self.motion if same else act.action
-            motion = motion if way == self.direction else f"{motion} to the {way or 'same place'}"
+            direction = act.direction if self.direction else ""
+            matches = not self.motion or self.motion in seen.alike
+            motion = self.motion if matches else act.action
+            motion = (
+                motion
+                if direction == self.direction
+                else f"{motion} to the {direction or 'same place'}"
+            )
         return {
-            "seen_thing": found.figure,
+            "seen_thing": result.figure,
             "seen_motion": motion,
-            "seen_background": _place(found.scene, found.night) if self.background else "",
-            "share": float(found.share.mean()),
+            "seen_background": _format_scene(result.scene, result.night) if self.background else "",
+            "share": float(result.share.mean()),
             "deviation": seen and seen.deviation,
         }
 
     def draw(self, frames: int, side: int) -> NDArray[np.uint8]:
-        """The world's own video of the prompt, (F, H, W, 3)."""
+        """Render the ground-truth video (F, H, W, 3) of this prompt."""
         act = Act(self.motion, self.direction, self.speed)  # type: ignore[arg-type]
         scene = self.background.removesuffix(_AT_NIGHT)
         track = perform(self.thing, [act], frames)
@@ -63,21 +70,22 @@ def list_toy_prompts(
     seed: int = 0,
     known: Vocabulary | None = None,
 ) -> list[ToyPrompt]:
-    """`num_trained` prompts with pairs of a figure and an action that training draws, then others.
+    """Return `num_trained` prompts with trained pairs, then `num_held_out` with held-out pairs.
 
-    `known`: the words of the model; pairs with others are left out.
-    All pairs come once before one comes again, with another scene, direction or speed.
+    Every (character, action) pair is used once before any pair is repeated with another scene,
+    direction or speed. Pairs with words outside the vocabulary `known` are skipped. Raises
+    EvaluationError if there are not enough distinct prompts.
     """
     prompts: list[ToyPrompt] = []
     for label, count, is_held_out in (
         ("trained", num_trained, False),
         ("held-out", num_held_out, True),
     ):
-        prompts += islice(_draw(label, is_held_out, seed, known), count)
+        prompts += islice(_sample_prompts(label, is_held_out, seed, known), count)
     return prompts
 
 
-def _draw(
+def _sample_prompts(
     label: str, is_held_out: bool, seed: int, known: Vocabulary | None
 ) -> Iterator[ToyPrompt]:
     rng = np.random.default_rng((seed, is_held_out))
@@ -90,19 +98,27 @@ def _draw(
     ]
     rng.shuffle(pairs)
     texts: set[str] = set()
+    duplicates = 0
     for name, action in cycle(pairs):
         speed = str(rng.choice(SPEEDS, p=(0.1, 0.8, 0.1)))
         act = Act(action, draw_direction(name, action, rng), speed)
         scene, night = draw_scene(name, (act,), rng), bool(rng.random() < 0.2)
         text = Writer().caption(name, [act], scene, night)
         if text in texts:
+            duplicates += 1
+            if duplicates > _MAX_DUPLICATES:
+                raise EvaluationError(
+                    f"The toys dataset provides only {len(texts)} distinct {label} prompts. "
+                    f"Pass --{label} {len(texts)} or fewer."
+                )
             continue
+        duplicates = 0
         key = f"{label}-{len(texts):03d}"
         texts.add(text)
-        chosen = name, action, speed, _place(scene, night), is_held_out
-        yield ToyPrompt(key, text, *chosen, video_seed(seed, key, 0), act.direction)
+        request = name, action, speed, _format_scene(scene, night), is_held_out
+        yield ToyPrompt(key, text, *request, video_seed(seed, key, 0), act.direction)
 
 
-def _place(scene: str, night: bool) -> str:
-    """The scene with the time of day, as in `ToyPrompt.background`."""
+def _format_scene(scene: str, night: bool) -> str:
+    """Format a scene and the time of day as in `ToyPrompt.background`."""
     return scene + _AT_NIGHT * night

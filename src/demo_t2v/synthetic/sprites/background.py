@@ -19,10 +19,10 @@ class SpriteScene(Scene):
 
     @cached_property
     def backdrop(self) -> Floats:
-        """The background behind a figure that is matched, in the shape of `rows`.
+        """The background to assume behind a matched sprite, in the shape of `rows`.
 
-        For rows it is the mean of the measured and the known one: where they differ, either the
-        whole picture is tinted or only its background.
+        This is the mean of the estimated and the known gradient, because a difference between the
+        two can mean that the whole frame is tinted or that only the background is.
         """
         if self.rows.ndim == 3:
             return self.rows
@@ -31,17 +31,17 @@ class SpriteScene(Scene):
 
 
 def read_scene(frames: NDArray[np.uint8]) -> Scene:
-    """The scene of a sprite video, uint8 RGB (F, H, W, 3). Raises EvaluationError."""
+    """Downscale a uint8 RGB video (F, H, W, 3) and estimate its background."""
     pixels = read_pixels(frames)
     name, rows = fit_background(pixels)
     return SpriteScene(pixels, rows, name)
 
 
 def fit_background(pixels: Floats) -> tuple[str, Floats]:
-    """The known background nearest to pixels (F, N, N, 3) in [0, 1], and its row colours (N, 3).
+    """Return the name and row colors (N, 3) of the background of `pixels` (F, N, N, 3).
 
-    The colours are a straight line per channel through all background pixels, so that a slight
-    shift of colours is tolerated.
+    Starting from the closest known gradient, a line is fitted to the background pixels of each
+    channel, so that a slight color shift is tolerated.
     """
     side = pixels.shape[1]
     known = {
@@ -54,7 +54,7 @@ def fit_background(pixels: Floats) -> tuple[str, Floats]:
     name = max(known, key=lambda n: int(near(known[n], _TOLERANCE).sum()))
     rows, height = known[name], np.linspace(-1, 1, side)
     shifts = (pixels - rows[:, None])[near(rows, _TOLERANCE)]  # (P, 3)
-    if len(shifts):  # most of these pixels are background, so the median is its shift
+    if len(shifts):  # most of these pixels are background, so the median estimates the color shift
         rows = (rows + np.median(shifts, axis=0)).astype(np.float32)
     for _ in range(2):
         background = near(rows, _TOLERANCE / 2)  # (F, N, N)

@@ -1,23 +1,19 @@
-"""Captions of the sprites dataset."""
+"""Writes and parses the captions of the `sprites` dataset."""
 
 from __future__ import annotations
 
 import numpy as np
 
 from demo_t2v.core.messages import quoted
-from demo_t2v.synthetic.sprites.renderer import (
-    BACKGROUNDS,
-    MOTIONS,
-    THINGS,
-)
+from demo_t2v.synthetic.sprites.renderer import BACKGROUNDS, MOTIONS, THINGS
 
 
 def caption(
     thing: str, motion: str, speed: str, background: str, rng: np.random.Generator | None = None
 ) -> str:
-    """A random wording of the clip's caption; without `rng` the first, plainest one.
+    """Write a caption with random wording, or with the canonical wording if `rng` is None.
 
-    An empty `motion` is left out.
+    An empty `motion` is omitted.
     """
     wordings = MOTIONS[motion] if motion else ("",)
     wording = wordings[rng.integers(len(wordings))] if rng else wordings[0]
@@ -36,10 +32,10 @@ def caption(
 
 
 def motion_phrase(words: str) -> str:
-    """A caption without its thing and background: "slowly goes left" for "in the sky, a car slowly
-    goes left". Empty for a caption without a motion.
+    """Strip the object and the background from a caption.
 
-    Raises ValueError for words that do not name a thing of the sprite world.
+    For example, "in the sky, a car slowly goes left" becomes "slowly goes left". The result is
+    empty if the caption names no motion. Raises ValueError if it names no `sprites` object.
     """
     for background in BACKGROUNDS:
         words = words.removeprefix(f"{background}, ").removesuffix(f" {background}")
@@ -47,4 +43,4 @@ def motion_phrase(words: str) -> str:
         for article in ("a", "an", "the"):
             if f"{words} ".startswith(f"{article} {thing} "):
                 return words.removeprefix(f"{article} {thing}").strip()
-    raise ValueError(f"{quoted(words)}: is no caption of the sprite world")
+    raise ValueError(f"{quoted(words)} is not a caption from the sprites dataset.")

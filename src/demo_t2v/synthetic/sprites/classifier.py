@@ -1,4 +1,4 @@
-"""Recognizes the thing and the motion of a sprite video without a learned network."""
+"""Classifies the object and the motion of a `sprites` video by template matching."""
 
 from __future__ import annotations
 
@@ -14,47 +14,47 @@ from demo_t2v.synthetic.sprites.renderer import MOTIONS, SPEEDS, Trajectory, tra
 from demo_t2v.synthetic.sprites.tracker import Match, find_things
 
 MIN_SHARE: Final = 0.6
-"""Share of a frame that the thing must explain in order to count as visible."""
+"""Fraction of a frame's foreground that the object must explain to count as visible."""
 MAX_RIVAL_RESIDUAL: Final = 0.85
-"""Limit of the thing's unexplained share, relative to that of the second-best thing."""
+"""Maximum ratio between the residuals of the best and the second-best object."""
 MAX_ELLIPSE_LEAD: Final = 0.1
-"""A frame shows no thing if an ellipse of one colour explains more than this above the thing."""
+"""A frame counts as a blob if a solid ellipse outscores the object by more than this margin."""
 MIN_VISIBLE_FRAMES: Final = 0.8
-"""Share of the frames in which the thing must be visible."""
+"""Fraction of the frames in which the object must be visible."""
 TOLERANCE: Final = np.array([0.03, 0.03, 0.025])
-"""One unit of deviation in x, y and size (frame sides)."""
+"""One unit of deviation in x, y and size, as fractions of the frame size."""
 SHARE_TOLERANCE: Final = 0.05
-"""Loss of explained share, caused by a motion's angles, that counts as one squared unit."""
+"""Drop in explained fraction, caused by imposing a motion's angles, that adds 1 to the error."""
 MAX_DEVIATION: Final = 1.5
-"""Root-mean-square deviation above which a track is none of the motions."""
+"""RMS deviation above which a track matches no motion."""
 
 
 @dataclass(frozen=True)
 class VideoClassification:
-    """What a video of F frames shows; thing and motion are None where none is recognized."""
+    """The classifier's result for a video. `thing` and `motion` are None if not recognized."""
 
     thing: str | None
     motion: str | None
     track: Trajectory
-    """Path of the best matching thing, whether or not it is recognized."""
+    """Trajectory of the best-matching object, even if it is not recognized."""
     share: NDArray[np.float64]
-    """(F,) explained share of each frame: at most 1, may be negative."""
+    """(F,) explained fraction of each frame's foreground. At most 1, and may be negative."""
     background: str
     deviation: float
-    """Distance of the track to the nearest motion, in units of TOLERANCE; infinite for no thing."""
+    """Distance to the nearest motion in units of `TOLERANCE`. Infinite if there is no object."""
 
 
 def classify_video(frames: NDArray[np.uint8]) -> VideoClassification:
-    """Recognize thing, motion and background of a video, uint8 RGB (F, H, W, 3).
+    """Recognize the object, motion and background of a uint8 RGB video (F, H, W, 3).
 
-    It may have any size of at least 32 pixels and any number of frames, which are compared with
-    motions of this number of frames. Raises EvaluationError for other shapes.
+    The video may have any length, and is compared with motions of the same length. Raises
+    EvaluationError if it has another shape or is smaller than 32x32.
     """
     scene = read_scene(frames)
-    match, rival = find_things(scene)
+    match, runner_up = find_things(scene)
     track, share = match.fitted_path
     visible = share >= MIN_SHARE
-    visible &= 1 - share <= MAX_RIVAL_RESIDUAL * (1 - rival.fitted_path[1])
+    visible &= 1 - share <= MAX_RIVAL_RESIDUAL * (1 - runner_up.fitted_path[1])
     visible &= share >= scene.ellipse_share - MAX_ELLIPSE_LEAD
     recognized = bool(visible.mean() >= MIN_VISIBLE_FRAMES)
     motion, deviation = classify_motion(match, visible) if recognized else (None, np.inf)
@@ -63,10 +63,10 @@ def classify_video(frames: NDArray[np.uint8]) -> VideoClassification:
 
 
 def classify_motion(match: Match, visible: NDArray[np.bool_]) -> tuple[str | None, float]:
-    """The motion nearest to the thing's path in its visible frames, (F,), and its deviation.
+    """Find the motion closest to the object's path in the `visible` frames, and its deviation.
 
-    Start position and size are free. A motion's angles cost only the explained share that they
-    lose: a ball that spins looks like a ball that does not.
+    The start position and size are ignored. Angles are compared by how much they reduce the
+    explained fraction, because a spinning ball looks the same as a still one.
     """
     weight = visible / visible.sum()
     _, free_share = match.best_path
@@ -79,7 +79,7 @@ def classify_motion(match: Match, visible: NDArray[np.bool_]) -> tuple[str | Non
             for motion, shape in shapes
         ]
     _, motion, shape, track = min(choices, key=lambda choice: choice[0])
-    track, share = match.fit(track)  # the grid selects the motion, the exact fit measures it
+    track, share = match.fit(track)  # the grid search chose the motion; now measure it precisely
     _, free_share = match.fitted_path
     deviation = _deviation(track, shape, free_share - share, weight)
     return (motion if deviation <= MAX_DEVIATION else None), deviation
@@ -91,7 +91,7 @@ def _deviation(
     loss: NDArray[np.float64],
     weight: NDArray[np.float64],
 ) -> float:
-    """Root-mean-square distance, weighted by (F,), of a track to a motion's path (F, 3)."""
+    """Compute the weighted RMS distance between a track and a motion's path (F, 3)."""
     offset = (_positions(track) - shape) / TOLERANCE  # (F, 3)
     offset = offset - weight @ offset
     lost = np.clip(loss, 0, None) / SHARE_TOLERANCE
@@ -103,7 +103,7 @@ _Shapes = list[tuple[str, NDArray[np.float64]]]
 
 @cache
 def _templates(frames: int) -> tuple[tuple[tuple[float, ...], _Shapes], ...]:
-    """All motions at all speeds of the sprite world: angles (F,) and the paths (F, 3) with them."""
+    """Return the paths (F, 3) of all motions at all speeds, grouped by their angles (F,)."""
     groups: dict[tuple[float, ...], _Shapes] = {}
     for motion in MOTIONS:
         for speed in SPEEDS:

@@ -1,4 +1,4 @@
-"""Clips of the sprite world, drawn when they are used."""
+"""A training clip source for the `sprites` dataset."""
 
 from __future__ import annotations
 
@@ -11,10 +11,15 @@ from demo_t2v.synthetic.sprites.sampling import draw_clip, draw_pose
 
 
 class SpriteClips:
-    """Clips of the sprite world, drawn without files: `clip(index, seed)` is drawing `index`.
+    """A `ClipSource` that renders `sprites` clips on demand, without any files.
 
-    A clip of one frame is a frame of a clip of 16. `emphasis`: see `draw_clip`. `poses` is the
-    fraction of clips that `draw_pose` draws.
+    Args:
+        clips: Number of distinct clips.
+        seed: Dataset seed. Each clip depends only on this seed and its index.
+        resolution: Height and width in pixels.
+        frames: Number of frames per clip. If 1, each clip is a random frame of a 16-frame clip.
+        emphasis: Relative frequencies by object or motion name. Other names have frequency 1.
+        poses: Fraction of the clips that show a static object at a random angle.
     """
 
     def __init__(
@@ -35,16 +40,16 @@ class SpriteClips:
         return self._clips
 
     def clip(self, index: int, seed: int) -> CaptionedClip:  # noqa: ARG002
-        """Drawing `index`; `seed` is not used."""
+        """Render the clip at `index`. `seed` is ignored."""
         rng = np.random.default_rng([self._seed, index])
         if self._poses and rng.random() < self._poses:
-            drawn = draw_pose(rng, self._resolution, self._frames)
+            sample = draw_pose(rng, self._resolution, self._frames)
         else:
-            drawn = draw_clip(
+            sample = draw_clip(
                 rng,
                 self._resolution,
                 self._frames,
                 still=self._frames == 1,
                 emphasis=self._emphasis,
             )
-        return CaptionedClip(drawn.frames, drawn.caption, f"sprite {index}")
+        return CaptionedClip(sample.frames, sample.caption, f"sprite {index}")

@@ -1,4 +1,4 @@
-"""A data set of the sprite world on disk."""
+"""Exports the `sprites` dataset as video files with a caption CSV."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from demo_t2v.synthetic.sprites.sampling import draw_clip
 
 
 def _check_captions(file: Path) -> None:
-    """Raise ClipError for an existing file with captions of other videos than sprites."""
+    """Raise ClipError if `file` exists and belongs to another dataset."""
     if file.exists():
         with file.open(encoding="utf-8", errors="replace", newline="") as stream:
             names = [row[0] for row in csv.reader(stream) if row]
         if not all(name.startswith("sprites-") for name in names[1:]):
-            raise ClipError(f"{file}: has captions of other videos; name another folder")
+            raise ClipError(f"{file} already has captions of other videos. Choose another folder.")
 
 
 def write_sprite_dataset(
@@ -33,16 +33,30 @@ def write_sprite_dataset(
     fps: int = int(Sampling.fps),
     on_clip: Callable[[], None] | None = None,
 ) -> Path:
-    """Write a data set of the sprite world in WebVid's layout; returns the caption CSV.
+    """Write `sprites` clips to a folder in the WebVid layout.
 
-    `folder` gets `videos/<videoid>.mp4` and `captions.csv` with the columns `videoid,name`. The
-    same arguments give the same drawings and captions (x264 may encode them slightly differently).
-    Existing videos are not written again, so that interrupted runs can be resumed. `on_clip` is
-    called after each clip. Raises UserError for less than one clip and for a size that mp4
-    cannot hold, OSError.
+    The same arguments always give the same frames and captions, although x264 may encode them
+    slightly differently. Existing videos are kept, so an interrupted export can be resumed.
+
+    Args:
+        folder: Receives `videos/<videoid>.mp4` and `captions.csv` with columns `videoid,name`.
+        clips: Number of clips.
+        seed: Seed of the clips.
+        resolution: Height and width in pixels.
+        frames: Number of frames per clip.
+        fps: Frame rate of the video files.
+        on_clip: Called after each clip.
+
+    Returns:
+        The path of the caption CSV.
+
+    Raises:
+        UserError: If `clips` is less than 1, MP4 does not support the resolution, or the folder
+            contains another dataset.
+        OSError: If a file cannot be written.
     """
     if clips < 1:
-        raise ClipError(f"a data set needs at least one clip, not {clips}")
+        raise ClipError(f"A dataset needs at least one clip, but got {clips}.")
     make_folder(folder / "videos")
     captions = folder / "captions.csv"
     _check_captions(captions)
@@ -50,21 +64,21 @@ def write_sprite_dataset(
         atomic_write(captions) as partial,
         partial.open("w", encoding="utf-8", newline="") as stream,
     ):
-        table = csv.writer(stream)
-        table.writerow(["videoid", "name"])
-        for number in range(clips):
-            # The name contains all settings: a clip of other settings is not reused.
-            name = f"sprites-{seed}-{resolution}-{frames}-{fps}-{number:06d}"
+        writer = csv.writer(stream)
+        writer.writerow(["videoid", "name"])
+        for index in range(clips):
+            # The name encodes all settings, so a clip with different settings is never reused.
+            name = f"sprites-{seed}-{resolution}-{frames}-{fps}-{index:06d}"
             video = folder / "videos" / f"{name}.mp4"
             exists = video.exists()
-            # Captions do not depend on the resolution: for existing videos, draw 8 pixels.
+            # An existing video only needs its caption, which is the same at any resolution.
             clip = draw_clip(
-                np.random.default_rng([seed, number]), 8 if exists else resolution, frames
+                np.random.default_rng([seed, index]), 8 if exists else resolution, frames
             )
             if not exists:
                 with atomic_write(video) as unfinished:
                     write_video(clip.frames, unfinished, fps, "mp4")
-            table.writerow([name, clip.caption])
+            writer.writerow([name, clip.caption])
             if on_clip:
                 on_clip()
     return captions

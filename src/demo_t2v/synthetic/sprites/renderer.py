@@ -1,9 +1,8 @@
-"""The sprite world: drawn clips with captions, whose motion is known exactly.
+"""Renders the `sprites` dataset, whose motion is known exactly.
 
-A clip shows one thing (an emoji from the sprite sheet) that makes one motion, slowly, at normal
-speed or quickly, in front of one background. Lengths are fractions of the frame's side, x to the
-right and y down; angles are degrees, clockwise on the screen. So clips do not depend on the
-resolution.
+A clip shows one object (an emoji from the sprite sheet) performing one motion at one of three
+speeds in front of a gradient. Lengths are fractions of the frame size, so clips are independent of
+the resolution. x points right, y points down, and angles are in degrees, clockwise on the screen.
 """
 
 from __future__ import annotations
@@ -57,7 +56,7 @@ MOTIONS: Final[dict[str, tuple[str, ...]]] = {
 
 SPEEDS: Final = ("slowly", "", "quickly")
 
-# Colours at the top and at the bottom of the frame.
+# Colors at the top and the bottom of each gradient.
 BACKGROUNDS: Final[dict[str, tuple[tuple[int, int, int], tuple[int, int, int]]]] = {
     "in the sky": ((112, 178, 230), (205, 230, 246)),
     "at night": ((16, 18, 52), (48, 44, 96)),
@@ -80,7 +79,7 @@ _DIRECTIONS: Final = {
 
 @dataclass(frozen=True)
 class Trajectory:
-    """Position, size and angle of the thing in each frame: arrays (F,), in the module's units."""
+    """The position, size and angle of an object in each frame, as arrays of shape (F,)."""
 
     x: NDArray[np.float64]
     y: NDArray[np.float64]
@@ -88,7 +87,7 @@ class Trajectory:
     angle: NDArray[np.float64]
 
     def frame(self, index: int) -> Trajectory:
-        """The trajectory of one frame."""
+        """Return a trajectory that contains only the frame at `index`."""
         one = slice(index, index + 1)
         return Trajectory(self.x[one], self.y[one], self.size[one], self.angle[one])
 
@@ -100,10 +99,10 @@ def trajectory(
     frames: int = 16,
     during: tuple[float, float] = (0.0, 1.0),
 ) -> Trajectory:
-    """Draw a random trajectory of `motion` at `speed`, one of SPEEDS.
+    """Sample a trajectory for `motion` at `speed`, which is one of `SPEEDS`.
 
-    `during` has the times of the first and the last frame, where a clip lasts from 0 to 1. Raises
-    KeyError for a motion that is not in MOTIONS, ValueError for an unknown speed.
+    `during` gives the times of the first and last frame, on a scale where a clip lasts from 0 to 1.
+    Raises KeyError for an unknown motion and ValueError for an unknown speed.
     """
     pace = SPEEDS.index(speed)
     u = np.linspace(*during, frames)  # (F,)
@@ -116,7 +115,7 @@ def trajectory(
         travel = (0.25, 0.4, 0.55)[pace] * (u - 0.5)
         x, y = x + step_x * travel, y + step_y * travel
     elif motion == "falls":
-        landing = (1.0, 0.75, 0.5)[pace]  # the time at which it reaches the ground
+        landing = (1.0, 0.75, 0.5)[pace]  # time of impact
         y = 0.22 + (y[0] - 0.5) / 2 + 0.58 * np.minimum(1.0, u / landing) ** 2
     elif motion == "bounces":
         y = y + 0.25 - 0.45 * np.abs(np.sin(np.pi * (1.5, 2.0, 3.0)[pace] * u))
@@ -134,7 +133,7 @@ def trajectory(
         turn = 2 * np.pi * (0.65, 1.0, 1.5)[pace] * u
         x, y = x + 0.2 * np.sin(turn), y - 0.2 * np.cos(turn)
     elif motion == "shakes":
-        first = during[0] * (frames - 1) / (during[1] - during[0])  # its frame number
+        first = during[0] * (frames - 1) / (during[1] - during[0])  # index of the first frame
         steps = first + np.arange(frames)
         x = x + 0.07 * np.sin(2 * np.pi * steps / (6.0, 4.0, 3.0)[pace])
     elif motion != "still":
@@ -144,7 +143,7 @@ def trajectory(
 
 @cache
 def sprite_pyramid(thing: str) -> tuple[Image.Image, ...]:
-    """The thing with premultiplied alpha, in sizes that decrease by the square root of two."""
+    """Load an object's sprite as a mipmap pyramid with premultiplied alpha."""
     row, column = divmod(THINGS.index(thing), COLUMNS)
     box = (column * CELL, row * CELL, (column + 1) * CELL, (row + 1) * CELL)
     with Image.open(SHEET) as sheet:
@@ -154,12 +153,12 @@ def sprite_pyramid(thing: str) -> tuple[Image.Image, ...]:
 def render_sprite(
     thing: str, x: float, y: float, size: float, angle: float, resolution: int
 ) -> NDArray[np.uint8]:
-    """The thing on a transparent frame: uint8 (H, W, 4) with premultiplied alpha."""
+    """Render an object on a transparent frame: (H, W, 4) with premultiplied alpha."""
     return draw_figure(sprite_pyramid(thing), x, y, size, angle, resolution)
 
 
 def render_background(background: str, resolution: int) -> NDArray[np.float32]:
-    """A vertical gradient, (H, W, 3) in [0, 255]."""
+    """Render a background's vertical gradient: (H, W, 3) in [0, 255]."""
     top, bottom = (np.array(c, dtype=np.float32) for c in BACKGROUNDS[background])
     ramp = np.linspace(0.0, 1.0, resolution, dtype=np.float32)[:, None]  # (H, 1)
     column = top + ramp * (bottom - top)  # (H, 3)
@@ -167,7 +166,7 @@ def render_background(background: str, resolution: int) -> NDArray[np.float32]:
 
 
 def render(thing: str, background: str, path: Trajectory, resolution: int) -> NDArray[np.uint8]:
-    """All frames of a clip: uint8 (F, H, W, 3)."""
-    placed = zip(path.x, path.y, path.size, path.angle, strict=True)
-    sprites = np.stack([render_sprite(thing, *pose, resolution) for pose in placed])  # (F, H, W, 4)
+    """Render all frames of a clip: (F, H, W, 3)."""
+    poses = zip(path.x, path.y, path.size, path.angle, strict=True)
+    sprites = np.stack([render_sprite(thing, *pose, resolution) for pose in poses])  # (F, H, W, 4)
     return compose(render_background(background, resolution), sprites)

@@ -1,4 +1,4 @@
-"""Random captioned clips of the sprites dataset."""
+"""Samples random captioned clips of the `sprites` dataset."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from demo_t2v.synthetic.sprites.renderer import (
 
 @dataclass(frozen=True)
 class Clip:
-    """One captioned clip; `frames` is uint8 RGB of shape (F, H, W, 3)."""
+    """A captioned clip with its ground truth. `frames` is uint8 RGB of shape (F, H, W, 3)."""
 
     frames: NDArray[np.uint8]
     caption: str
@@ -44,15 +44,15 @@ class Clip:
 
 
 def held_out(thing: str, motion: str) -> bool:
-    """Whether the pair is one of the fifth of all pairs that training never draws."""
+    """Return True for the one in five (object, motion) pairs that training never samples."""
     return (THINGS.index(thing) + 2 * list(MOTIONS).index(motion)) % 5 == 0
 
 
 def draw_pose(rng: np.random.Generator, resolution: int = 64, frames: int = 1) -> Clip:
-    """Draw a clip of a thing that does not move, at a random size and position.
+    """Sample a static clip of an object with a random size and position.
 
-    Two of three things are rotated by a random angle; all angles are equally frequent, unlike in
-    the motions. The caption names no motion.
+    Two thirds of the objects are rotated. Their angles are uniformly distributed, unlike the angles
+    in moving clips. The caption names no motion.
     """
     thing = THINGS[rng.integers(len(THINGS))]
     background = list(BACKGROUNDS)[rng.integers(len(BACKGROUNDS))]
@@ -60,9 +60,9 @@ def draw_pose(rng: np.random.Generator, resolution: int = 64, frames: int = 1) -
     x, y, size = rng.uniform((0.2, 0.2, 0.26), (0.8, 0.8, 0.63))
     angle = rng.uniform(-180.0, 180.0) * rotated
     pose = Trajectory(*(np.array([value]) for value in (x, y, size, angle)))
-    picture = render(thing, background, pose, resolution)
+    frame = render(thing, background, pose, resolution)
     return Clip(
-        frames=np.repeat(picture, frames, axis=0),
+        frames=np.repeat(frame, frames, axis=0),
         caption=caption(thing, "", "", background),
         thing=thing,
         motion="still",
@@ -79,10 +79,10 @@ def draw_clip(
     still: bool = False,
     emphasis: Mapping[str, int] | None = None,
 ) -> Clip:
-    """Draw one clip of a random pair of thing and motion that is not held out.
+    """Sample a clip of a random (object, motion) pair that is not held out.
 
-    With `still` it is one random frame of a clip of 16, with the caption of the clip. `emphasis`
-    has the relative frequency of a thing or a motion by its name; others have 1.
+    If `still` is set, return one random frame of a 16-frame clip, with that clip's caption.
+    `emphasis` maps object and motion names to relative frequencies, which default to 1.
     """
     counts = emphasis or {}
     things, motions = (

@@ -1,8 +1,8 @@
-"""Captions of the world `toys`, in the words that people type.
+"""Writes the captions of the `toys` dataset, in the style of real user prompts.
 
-The words are in `assets/toys/words.yaml`. A caption names the figure and what it does; scene, time
-of day, direction and speed are named mostly. Words that show nothing, such as "4k", stand between
-them, so that text encoders learn to pass over them.
+The word lists are in `assets/toys/words.yaml`. A caption names the character and its action, and
+usually the scene, time of day, direction and speed. Filler words such as "4k" are mixed in so that
+the text encoders learn to ignore them.
 """
 
 from __future__ import annotations
@@ -19,21 +19,19 @@ import yaml
 from demo_t2v.synthetic.toys.renderer import ASSETS, FIGURES, Act, home
 
 PLAIN: Final = 0.4
-"""Fraction of the texts that use the first wording of a word."""
-
-
+"""Probability of choosing the canonical wording instead of a uniformly random one."""
 _THEN: Final = (", then", " and then", ", after that", ", and")
-"""Between two acts."""
+"""Connectives between two actions."""
 
 
 @dataclass(frozen=True)
 class Words:
-    """The content of `words.yaml`: each list begins with the plainest wording."""
+    """The contents of `words.yaml`. Each list starts with the canonical wording."""
 
     figures: Mapping[str, Sequence[str]]
     plurals: Mapping[str, str]
     actions: Mapping[str, Sequence[str]]
-    """Each verb in three forms of equal length: "run runs running"."""
+    """Each entry holds three verb forms with equal word counts, such as "run runs running"."""
     directions: Mapping[str, Sequence[str]]
     speeds: Mapping[str, Sequence[str]]
     scenes: Mapping[str, Sequence[str]]
@@ -46,15 +44,15 @@ class Words:
 
 @cache
 def words() -> Words:
-    """The words of the world."""
+    """Load the word lists."""
     content: dict[str, Any] = yaml.safe_load((ASSETS / "words.yaml").read_text(encoding="utf-8"))
     return Words(**content)
 
 
 def wordings(figures: Iterable[str] = FIGURES) -> Iterator[str]:
-    """Everything that a caption of these figures can say, in pieces."""
+    """Yield every word and phrase that can occur in a caption of these characters."""
     names = [name for figure in figures for name in words().figures[figure]]
-    yield from (*names, *map(_plural, names))
+    yield from (*names, *map(_pluralize, names))
     for key, content in vars(words()).items():
         if key not in ("figures", "plurals"):
             yield from chain(*content.values()) if isinstance(content, Mapping) else content
@@ -62,146 +60,151 @@ def wordings(figures: Iterable[str] = FIGURES) -> Iterator[str]:
 
 
 def plain_captions(figures: Iterable[str] = FIGURES) -> Iterator[str]:
-    """The plainest caption of each thing that these figures can do."""
-    for figure, action in _pairs(figures):
+    """Yield the canonical caption for each action of each character."""
+    for figure, action in _list_pairs(figures):
         acts = [Act(action)]
         yield Writer().caption(figure, acts, home(figure, acts), night=False)
 
 
 def caption_parts(figures: Iterable[str] = FIGURES) -> list[list[str]]:
-    """The plainest wordings of what happens, of the direction, the scene and the time of day."""
-    happens = [Writer().motion(figure, Act(action)) for figure, action in _pairs(figures)]
+    """Return the canonical phrases for `Vocabulary.parts`: action, direction, scene and night."""
+    action_text = [Writer().motion(figure, Act(action)) for figure, action in _list_pairs(figures)]
     optional = [*words().directions.values()], [*words().scenes.values()], [words().night]
-    return [happens, *(["", *(wordings[0] for wordings in part)] for part in optional)]
+    return [action_text, *(["", *(wordings[0] for wordings in part)] for part in optional)]
 
 
-def _pairs(figures: Iterable[str]) -> Iterator[tuple[str, str]]:
-    """These figures with all that each can do."""
+def verb_phrase(action: str) -> str:
+    """Return an action's canonical verb phrase, such as "comes nearer"."""
+    return _conjugate(words().actions[action][0], "s")
+
+
+def _list_pairs(figures: Iterable[str]) -> Iterator[tuple[str, str]]:
+    """Yield every (character, action) pair of these characters."""
     yield from ((name, action) for name in figures for action in FIGURES[name].actions)
 
 
 def synonyms() -> dict[str, str]:
-    """The plainest word for others that show the same: `dog` for `puppy`, `walks` for `strolls`."""
-    plainest: dict[str, str] = {}
+    """Map synonyms to their canonical words, such as "puppy" to "dog" and "strolls" to "walks"."""
+    canonical: dict[str, str] = {}
     for names in words().figures.values():
-        plainest |= {name: names[0] for name in names[1:] if " " not in name}
+        canonical |= {name: names[0] for name in names[1:] if " " not in name}
     meanings: dict[str, set[str]] = {}
     for verbs in words().actions.values():
-        shown = verbs[0].split()[len(verbs[0].split()) // 3]
+        canonical_verb = verbs[0].split()[len(verbs[0].split()) // 3]
         for form in chain(*(verb.split() for verb in verbs if verb.count(" ") == 2)):
-            meanings.setdefault(form, set()).add(shown)
-    for form, (shown, *others) in meanings.items():
-        if form != shown and not others:  # a man that races runs, a car drives
-            plainest[form] = shown
-    return plainest
+            meanings.setdefault(form, set()).add(canonical_verb)
+    for form, (canonical_verb, *others) in meanings.items():
+        if form != canonical_verb and not others:  # skip ambiguous verbs: "races" is run or drive
+            canonical[form] = canonical_verb
+    return canonical
 
 
 class Writer:
-    """Writes the texts of one clip; without `rng` the plainest ones."""
+    """Writes captions and motion prompts. The wording is random, or canonical without `rng`."""
 
     def __init__(self, rng: np.random.Generator | None = None) -> None:
         self._rng = rng
         self._words = words()
 
     def caption(self, figure: str, acts: Sequence[Act], scene: str, night: bool) -> str:
-        """What the clip shows: "a dog walks in the park"; without acts "a dog in the park".
+        """Write a caption such as "a dog walks in the park", or "a dog in the park" without acts.
 
-        A scene of "" is not named.
+        An empty `scene` is omitted.
         """
-        form = self._form()
-        subject, form = self._subject(figure, form)
-        actions = [self._action(figure, act, form) for act in acts]
-        happens = self._choose(_THEN).join(f" {action}" for action in actions)
-        where = f" {self._choose(self._words.scenes[scene])}" if scene else ""
+        form = self._choose_form()
+        subject, form = self._write_subject(figure, form)
+        actions = [self._write_action(figure, act, form) for act in acts]
+        action_text = self._choose(_THEN).join(f" {action}" for action in actions)
+        setting = f" {self._choose(self._words.scenes[scene])}" if scene else ""
         if night:
-            where += f" {self._choose(self._words.night)}"
-        elif self._rarely(0.08):
-            where += f" {self._choose(self._words.day)}"
-        if where and self._rarely(0.12):
-            text = f"{where.strip()}{self._choose((',', ''))} {subject}{happens}"
+            setting += f" {self._choose(self._words.night)}"
+        elif self._chance(0.08):
+            setting += f" {self._choose(self._words.day)}"
+        if setting and self._chance(0.12):
+            text = f"{setting.strip()}{self._choose((',', ''))} {subject}{action_text}"
         else:
-            text = f"{subject}{happens}{where}"
-        if form == "ing" and self._rarely(0.15):
+            text = f"{subject}{action_text}{setting}"
+        if form == "ing" and self._chance(0.15):
             text = f"{self._choose(self._words.openings)} {text}"
-        return self._mistyped(text + self._style())
+        return self._add_typo(text + self._write_style())
 
     def motion(self, figure: str, act: Act) -> str:
-        """One act as a motion prompt: "a dog walks to the left", "it walks", "walks"."""
-        form = self._form()
-        subject, form = self._subject(figure, form)
-        if self._rarely(0.4):
+        """Write a motion prompt such as "a dog walks to the left", "it walks" or "walks"."""
+        form = self._choose_form()
+        subject, form = self._write_subject(figure, form)
+        if self._chance(0.4):
             subject, form = self._choose(("", "it")), "s"
-        return f"{subject} {self._action(figure, act, form)}".strip()
+        return f"{subject} {self._write_action(figure, act, form)}".strip()
 
-    def _form(self) -> str:
-        """The form of the verbs: "s" as in "walks", "is", "ing", or "" as in "dogs walk"."""
+    def _choose_form(self) -> str:
+        """Choose a verb form: "s" (walks), "is" (is walking), "ing" (walking) or "" (walk)."""
         if self._rng is None:
             return "s"
         return str(self._rng.choice(["s", "is", "ing", ""], p=[0.4, 0.1, 0.44, 0.06]))
 
-    def _subject(self, figure: str, form: str) -> tuple[str, str]:
-        """The figure with its article, and the form of verbs that fits it."""
+    def _write_subject(self, figure: str, form: str) -> tuple[str, str]:
+        """Return the subject with its article, and the verb form that agrees with it."""
         name = self._choose(self._words.figures[figure])
-        if self._rarely(0.3):
+        if self._chance(0.3):
             name = f"{self._choose(self._words.adjectives)} {name}"
         if form == "":
-            return _plural(name), form
+            return _pluralize(name), form
         if name == "someone":
             return name, form
         article = "an" if name[0] in "aeio" or name.startswith(("ug", "un")) else "a"
         other = ("the", "", "one") if form == "ing" else ("the",)
-        article = self._choose(other) if self._rarely(0.3) else article
+        article = self._choose(other) if self._chance(0.3) else article
         return f"{article} {name}".strip(), form
 
-    def _action(self, figure: str, act: Act, form: str) -> str:
-        by_nature = next(iter(FIGURES[figure].moves))
-        name = "move" if act.action == by_nature and self._rarely(0.15) else act.action
+    def _write_action(self, figure: str, act: Act, form: str) -> str:
+        default_action = next(iter(FIGURES[figure].moves))
+        name = "move" if act.action == default_action and self._chance(0.15) else act.action
         verb = self._choose(self._words.actions[name])
-        text = _conjugated(verb, form)
+        text = _conjugate(verb, form)
         if act.direction:
             text += f" {self._choose(self._words.directions[act.direction])}"
         if act.speed:
             speed = self._choose(self._words.speeds[act.speed])
-            text = f"{speed} {text}" if self._rarely(0.2) else f"{text} {speed}"
+            text = f"{speed} {text}" if self._chance(0.2) else f"{text} {speed}"
         return text
 
-    def _style(self) -> str:
-        """What people add about the picture: ", cinematic, 4k"."""
-        count = int(self._rng.integers(1, 4)) if self._rng and self._rarely(0.3) else 0
+    def _write_style(self) -> str:
+        """Write a style suffix such as ", cinematic, 4k"."""
+        count = int(self._rng.integers(1, 4)) if self._rng and self._chance(0.3) else 0
         return "".join(f", {self._choose(self._words.styles)}" for _ in range(count))
 
     def _choose(self, wordings: Sequence[str]) -> str:
-        """The first wording, or often any of them."""
+        """Choose a wording, with a bias toward the first one."""
         if self._rng is None or self._rng.random() < PLAIN:
             return wordings[0]
         return wordings[int(self._rng.integers(len(wordings)))]
 
-    def _rarely(self, probability: float) -> bool:
-        """True with this probability; never in the plainest text."""
+    def _chance(self, probability: float) -> bool:
+        """Return True with the given probability, and never for canonical text."""
         return self._rng is not None and self._rng.random() < probability
 
-    def _mistyped(self, text: str) -> str:
-        """Now and then with a letter that is missing, doubled or exchanged."""
+    def _add_typo(self, text: str) -> str:
+        """Occasionally drop, double or transpose a letter."""
         if self._rng is None or self._rng.random() > 0.04:
             return text
-        place = int(self._rng.integers(1, len(text) - 1))
-        left, letter, right = text[:place], text[place], text[place + 1 :]
-        mistakes = (
+        index = int(self._rng.integers(1, len(text) - 1))
+        left, letter, right = text[:index], text[index], text[index + 1 :]
+        typos = (
             left + right,
             left + letter * 2 + right,
             f"{left}{right[:1]}{letter}{right[1:]}",
         )
-        return mistakes[int(self._rng.integers(3))]
+        return typos[int(self._rng.integers(3))]
 
 
-def _plural(name: str) -> str:
-    """The name of several figures: "old man" -> "old men"."""
+def _pluralize(name: str) -> str:
+    """Pluralize a character name, such as "old man" to "old men"."""
     head, _, noun = name.rpartition(" ")
     return f"{head} {words().plurals.get(noun, f'{noun}s')}".strip()
 
 
-def _conjugated(verb: str, form: str) -> str:
-    """One of the three forms in a verb such as "take off takes off taking off"."""
+def _conjugate(verb: str, form: str) -> str:
+    """Select a form from a verb entry such as "take off takes off taking off"."""
     parts = verb.split()
     length = len(parts) // 3
     base, finite, participle = (

@@ -65,6 +65,8 @@ class ToyClassification:
     night: bool
     share: NDArray[np.float64]
     """(F,) explained fraction of each frame's foreground. At most 1, and may be negative."""
+    track: Track
+    """Track of the best-matching character, even if it is not recognized."""
     defects: Defects | None = None
     """Frames with a doubled or missing character, or None unless `strict` is set."""
 
@@ -87,10 +89,10 @@ def classify_toys(
     match = find_figure(scene)
     defects = find_defects(scene, match) if strict else None
     if (match.share >= MIN_SHARE).mean() < MIN_VISIBLE_FRAMES:
-        return ToyClassification(None, [], name, night, match.share, defects)
+        return ToyClassification(None, [], name, night, match.share, match.track, defects)
     segments = pairwise((*starts, len(frames)))
     acts = [classify_act(match, start, end, strict=strict) for start, end in segments]
-    return ToyClassification(match.figure, acts, name, night, match.share, defects)
+    return ToyClassification(match.figure, acts, name, night, match.share, match.track, defects)
 
 
 def classify_act(match: FigureMatch, start: int, end: int, *, strict: bool = False) -> SeenAct:

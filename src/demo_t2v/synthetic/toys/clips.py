@@ -1,4 +1,4 @@
-"""Clips of the world `toys`, drawn when they are used."""
+"""A training clip source for the `toys` dataset."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ from demo_t2v.synthetic.toys.sampling import draw_clip
 
 @dataclass(frozen=True)
 class ToyClips:
-    """Clips of the world `toys`, drawn without files: `clip(index, seed)` is drawing `index`.
+    """A `ClipSource` that renders `toys` clips on demand, without any files.
 
-    A clip of one frame is a frame of a clip of 16.
+    Each clip depends only on `seed` and its index. If `frames` is 1, each clip is a random frame of
+    a 16-frame clip.
     """
 
     clips: int
@@ -25,27 +26,28 @@ class ToyClips:
     resolution: int = 128
     frames: int = 16
     figures: Sequence[str] = ()
-    """Names of the figures; none: all."""
+    """Characters to sample from. Empty means all of them."""
     small_pictures: int | None = None
-    """Side of the small pictures that are the clips' latents, and of their frames. None: frames
-    have `resolution`, and clips no latents."""
+    """Size of the precomputed latents, or None for clips without latents. If set, the frames are
+    rendered at twice this size instead of at `resolution`.
+    """
     decomposed: bool = False
-    """Whether only the motion prompts describe the action; see `sample_decomposed_clip`."""
+    """If True, only the motion prompts describe the action. See `sample_decomposed_clip`."""
 
     def __len__(self) -> int:
         return self.clips
 
     def clip(self, index: int, seed: int) -> CaptionedClip:  # noqa: ARG002
-        """Drawing `index`; `seed` is not used."""
+        """Render the clip at `index`. `seed` is ignored."""
         rng = np.random.default_rng([self.seed, index])
         still, figures, side = self.frames == 1, self.figures, self.small_pictures
         resolution = 2 * side if side else self.resolution  # large enough for optical flow
         if self.decomposed:
-            drawn = sample_decomposed_clip(rng, resolution, self.frames, figures)
+            sample = sample_decomposed_clip(rng, resolution, self.frames, figures)
         else:
-            drawn = draw_clip(rng, resolution, self.frames, still=still, figures=figures)
-        clip = CaptionedClip(drawn.frames, drawn.caption, f"toys {index}", motions=drawn.motions)
+            sample = draw_clip(rng, resolution, self.frames, still=still, figures=figures)
+        clip = CaptionedClip(sample.frames, sample.caption, f"toys {index}", motions=sample.motions)
         if side is None:
             return clip
-        scene = drawn.scene, drawn.night, self.resolution
-        return replace(clip, latents=small_pictures(drawn.truth, *scene, side))
+        scene = sample.scene, sample.night, self.resolution
+        return replace(clip, latents=small_pictures(sample.truth, *scene, side))

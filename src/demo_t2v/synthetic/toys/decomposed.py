@@ -16,7 +16,14 @@ import numpy as np
 
 from demo_t2v.synthetic.toys.captions import Writer
 from demo_t2v.synthetic.toys.renderer import FIGURES, Act, home, perform, render
-from demo_t2v.synthetic.toys.sampling import ToyClip, _draw_act, _told, draw_scene, travels
+from demo_t2v.synthetic.toys.sampling import (
+    ToyClip,
+    draw_scene,
+    sample_acts,
+    swap_subject,
+    travels,
+    weight_characters,
+)
 
 OPEN_SCENES: Final = {
     "park": ("park", "meadow", "beach", "forest", "snow"),
@@ -33,6 +40,8 @@ P_NO_ACTION: Final = 0.03
 """Probability that the motion prompt names no action. The character then does its default one."""
 P_CAPTION: Final = 0.65
 """Probability that the motion prompt is a whole caption, as in a call without `motion_prompt`."""
+_TIMING: Final = (0.7, 0.28, 0.02), (0.12, 0.76, 0.12)
+"""The `p_counts` and `p_quarters` arguments of `sample_acts`."""
 
 
 def sample_decomposed_clip(
@@ -42,12 +51,11 @@ def sample_decomposed_clip(
 
     The action in the caption is independent of the clip; only `motions` describes what happens.
     """
-    names = list(figures or FIGURES)
-    names += 3 * [name for name in names if len(FIGURES[name].loops) > 4]  # people have more poses
+    names = weight_characters(figures, people_weight=4)
     figure = names[rng.integers(len(names))]
     has_action = rng.random() >= P_NO_ACTION
     default_act = Act(next(iter(FIGURES[figure].moves)))
-    acts = _sample_acts(figure, frames, rng) if has_action else (default_act,)
+    acts = sample_acts(figure, frames, rng, *_TIMING) if has_action else (default_act,)
 
     scene = named_scene = draw_scene(figure, acts, rng)
     if rng.random() < P_OPEN_SCENE:
@@ -58,7 +66,7 @@ def sample_decomposed_clip(
         shown = (replace(acts[0], direction="left" if rng.integers(2) else "right"), *acts[1:])
 
     writer = Writer(rng)
-    unrelated_acts = _sample_acts(figure, frames, rng) if rng.random() < 0.75 else ()
+    unrelated_acts = sample_acts(figure, frames, rng, *_TIMING) if rng.random() < 0.75 else ()
     caption = writer.caption(figure, unrelated_acts, named_scene, night)
     starts = [act.start for act in acts]
     # "..., then ..." gives no frame number, so it always means the middle of the clip.
@@ -67,7 +75,7 @@ def sample_decomposed_clip(
         motion_scene = named_scene if rng.random() < 0.8 else draw_scene(figure, acts, rng)
         motions = [writer.caption(figure, acts if has_action else (), motion_scene, night)]
     else:
-        motions = [writer.motion(*_told(figure, act, names, rng)) for act in acts]
+        motions = [writer.motion(*swap_subject(figure, act, names, rng)) for act in acts]
 
     track = perform(figure, shown, frames)
     return ToyClip(
@@ -80,11 +88,3 @@ def sample_decomposed_clip(
         night=night,
         truth=track,
     )
-
-
-def _sample_acts(figure: str, frames: int, rng: np.random.Generator) -> tuple[Act, ...]:
-    """Sample one to three acts that start at quarters of the clip."""
-    count = 1 + int(rng.choice(3, p=(0.7, 0.28, 0.02))) if frames >= 8 else 1
-    quarters = sorted(rng.choice([1, 2, 3], count - 1, replace=False, p=(0.12, 0.76, 0.12)))
-    starts = [0, *(int(quarter) * frames // 4 for quarter in quarters)]
-    return tuple(_draw_act(figure, start, start == starts[-1], rng) for start in starts)

@@ -1,7 +1,7 @@
-"""The latents of the world `toys`: small pictures, of which a decoder makes the frames.
+"""Precomputed latents of the `toys` dataset: thumbnails of the character and the scene.
 
-They show little, and much of it alike, so a denoiser learns them sooner than an autoencoder's own
-latents. The decoder knows the details: the pictures of the world are few.
+A denoiser learns these simple, regular latents faster than those of a freely trained VAE. The
+dataset has few enough sprites and scenes that the decoder can memorize the missing detail.
 """
 
 from __future__ import annotations
@@ -16,39 +16,44 @@ from demo_t2v.synthetic.rendering import Track, draw_figure
 from demo_t2v.synthetic.toys.renderer import background, picture
 
 CHANNELS: Final = 7
-"""The figure's colours before grey, its opacity, and the colours of the scene."""
-_FIGURE: Final = np.array([4.5, 4.5, 4.5, 3], np.float32)
-_SCENE: Final = 1.5
-"""Factors that make what a channel shows about as strong as the noise."""
+"""Latent channels: the character's RGB on gray, its opacity, and the scene's RGB."""
+_CHARACTER_SCALE: Final = np.array([4.5, 4.5, 4.5, 3], np.float32)
+_SCENE_SCALE: Final = 1.5
+"""Scale factors that bring each channel to about the magnitude of the diffusion noise."""
 
 
 def small_pictures(
     track: Track, scene: str, night: bool, resolution: int, side: int
 ) -> NDArray[np.float32]:
-    """The latents (7, F, side, side) of a clip whose frames have `resolution` pixels."""
-    figures = np.stack([_figure(pose, resolution, side) for pose in track.poses()], axis=1)
-    behind = _scene(scene, night, resolution, side)[:, None]
-    return np.concatenate([figures, np.repeat(behind, len(track), axis=1)])
+    """Compute the latents (7, F, side, side) of a clip rendered at `resolution`."""
+    figures = np.stack(
+        [_encode_character(pose, resolution, side) for pose in track.poses()], axis=1
+    )
+    backdrop = _encode_scene(scene, night, resolution, side)[:, None]
+    return np.concatenate([figures, np.repeat(backdrop, len(track), axis=1)])
 
 
-@lru_cache(maxsize=60_000)  # 250 MB; figures come to the same places again and again
-def _figure(
+@lru_cache(maxsize=60_000)  # 250 MB; the same poses recur in many clips
+def _encode_character(
     pose: tuple[int, float, float, float, float, float], resolution: int, side: int
 ) -> NDArray[np.float32]:
     cell, x, y, size, angle, width = pose
-    drawn = draw_figure(picture(cell), x, y, size, angle, resolution, width).astype(np.float32)
-    opacity = drawn[..., 3:] / 255
-    colours = drawn[..., :3] / 127.5 - opacity  # in [-1, 1], with 0 for grey
-    return _means(np.concatenate([colours, opacity], axis=-1), side) * _FIGURE[:, None, None]
+    sprite = draw_figure(picture(cell), x, y, size, angle, resolution, width).astype(np.float32)
+    opacity = sprite[..., 3:] / 255
+    colors = sprite[..., :3] / 127.5 - opacity  # in [-1, 1], where 0 is gray
+    return (
+        _average_pool(np.concatenate([colors, opacity], axis=-1), side)
+        * _CHARACTER_SCALE[:, None, None]
+    )
 
 
 @cache
-def _scene(scene: str, night: bool, resolution: int, side: int) -> NDArray[np.float32]:
-    return _means(background(scene, night, resolution) / 127.5 - 1, side) * _SCENE
+def _encode_scene(scene: str, night: bool, resolution: int, side: int) -> NDArray[np.float32]:
+    return _average_pool(background(scene, night, resolution) / 127.5 - 1, side) * _SCENE_SCALE
 
 
-def _means(pixels: NDArray[np.float32], side: int) -> NDArray[np.float32]:
-    """The mean of each cell of a frame (H, W, C): (C, side, side)."""
+def _average_pool(pixels: NDArray[np.float32], side: int) -> NDArray[np.float32]:
+    """Average-pool a frame (H, W, C) to (C, side, side)."""
     cell = len(pixels) // side
     means = pixels.reshape(side, cell, side, cell, -1).mean(axis=(1, 3))
     return np.ascontiguousarray(means.transpose(2, 0, 1))

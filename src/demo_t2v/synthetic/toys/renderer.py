@@ -1,10 +1,10 @@
-"""The world `toys`: animated figures that walk, fly, swim and dance in twelve scenes.
+"""Renders the `toys` dataset: animated characters that walk, fly, swim and dance in 12 scenes.
 
-A clip shows one figure that does one action, or two or three one after another. Its legs, wings or
-wheels keep time with its path, and it looks where it goes. Lengths are fractions of the frame's
-side, so clips do not depend on the resolution.
+A clip shows one character performing up to three consecutive actions. The character faces its
+direction of travel, and its legs, wings or wheels move in sync with its path. Lengths are fractions
+of the frame size, so clips are independent of the resolution.
 
-The pictures are made of Microsoft's Fluent Emoji by `scripts/assets/draw_toys.py`.
+`scripts/assets/draw_toys.py` builds the sprites from Microsoft's Fluent Emoji.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ ASSETS: Final = Path(__file__).parents[2] / "assets" / "toys"
 FIGURES_FILE: Final = ASSETS / "figures.webp"
 SCENES_FILE: Final = ASSETS / "scenes.webp"
 CELL: Final = 96
-"""Pixels of a stored picture."""
+"""Size of a sprite in the sprite sheet, in pixels."""
 COLUMNS: Final = 32
 PHASES: Final = 16
-"""Pictures of one cycle of a movement."""
+"""Number of sprites in one animation loop."""
 
 Place = Literal["ground", "air", "water"]
 Direction = Literal["left", "right", ""]
@@ -38,42 +38,43 @@ Direction = Literal["left", "right", ""]
 
 @dataclass(frozen=True)
 class Move:
-    """An action with pictures of its own."""
+    """An action that has dedicated sprites."""
 
     loop: str
     step: int = 0
-    """Way in a frame at normal speed, in units of GRID."""
+    """Distance traveled per frame at normal speed, in units of `GRID`."""
     pace: int = 2
-    """Pictures of the loop from one step to the next."""
+    """Number of sprites by which the loop advances per step."""
     scale: float = 1.0
-    """Size of the figure in these pictures."""
+    """Scale factor of the sprites."""
     lift: int = 0
-    """Height above the ground, in units of GRID."""
+    """Height above the ground, in units of `GRID`."""
     tilt: float = 0.0
-    """Angle of who looks to the right, in degrees, clockwise."""
+    """Clockwise rotation in degrees when the character faces right."""
 
 
 @dataclass(frozen=True)
 class Figure:
-    """What a figure can do. All can also turn, come nearer, go away and stand."""
+    """The actions of a character, in addition to the ones in `EVERYBODY`."""
 
     place: Place
     loops: Mapping[str, int]
-    """Number of pictures of each loop."""
+    """Number of sprites in each animation loop."""
     moves: Mapping[str, Move]
-    """Actions with their loops; the first one is what it does by nature."""
+    """Actions with dedicated sprites. The first one is the character's default action."""
     others: tuple[str, ...] = ()
-    """Actions that move the figure as a whole."""
+    """Actions that move the whole sprite rigidly."""
 
     @property
     def actions(self) -> tuple[str, ...]:
-        """All that it can do."""
+        """All actions that the character can perform."""
         return tuple(dict.fromkeys((*self.moves, *self.others, *EVERYBODY)))
 
 
 EVERYBODY: Final = ("stand", "turn", "nearer", "away")
 WHOLE: Final = (*EVERYBODY, "jump", "fall", "land", "rise", "float")
-"""Actions that look alike for all figures, of which training leaves out some pairs."""
+"""Rigid actions, which look the same for every character. Training holds out some of their pairs.
+"""
 
 
 def _person() -> Figure:
@@ -105,15 +106,15 @@ def _animal() -> Figure:
     return Figure("ground", {"walk": PHASES, "run": PHASES, "stand": 1}, moves, others)
 
 
-def _two_legs() -> Figure:
-    """A figure that walks, and runs with the same steps."""
+def _biped() -> Figure:
+    """Define a character that uses the same loop for walking and running."""
     moves = {"walk": Move("walk", 1), "run": Move("walk", 2), "stand": Move("stand")}
     others = ("jump", "dance", "fall")
     return Figure("ground", {"walk": PHASES, "stand": 1}, moves, others)
 
 
-def _one(place: Place, loop: str, step: int, *others: str, pace: int = 2) -> Figure:
-    """A figure with one movement."""
+def _single_move(place: Place, loop: str, step: int, *others: str, pace: int = 2) -> Figure:
+    """Define a character with a single animation loop."""
     return Figure(place, {loop: PHASES}, {loop: Move(loop, step, pace)}, others)
 
 
@@ -124,8 +125,8 @@ FIGURES: Final[Mapping[str, Figure]] = {
     "person": _person(),
     "cat": _animal(),
     "dog": _animal(),
-    "car": _one("ground", "drive", 2),
-    "bird": _one("air", "fly", 1, *_FLIGHT),
+    "car": _single_move("ground", "drive", 2),
+    "bird": _single_move("air", "fly", 1, *_FLIGHT),
     "rabbit": Figure(
         "ground",
         {"hop": PHASES, "stand": 1},
@@ -137,28 +138,28 @@ FIGURES: Final[Mapping[str, Figure]] = {
         },
         ("dance", "fall"),
     ),
-    "ufo": _one("air", "fly", 1, *_FLIGHT, pace=1),
-    "dragon": _one("air", "fly", 1, *_FLIGHT, pace=1),
+    "ufo": _single_move("air", "fly", 1, *_FLIGHT, pace=1),
+    "dragon": _single_move("air", "fly", 1, *_FLIGHT, pace=1),
     "horse": _animal(),
-    "airplane": _one("air", "fly", 2, *_FLIGHT, pace=1),
-    "ghost": _one("air", "fly", 1, "float", "dance", pace=1),
-    "truck": _one("ground", "drive", 2),
+    "airplane": _single_move("air", "fly", 2, *_FLIGHT, pace=1),
+    "ghost": _single_move("air", "fly", 1, "float", "dance", pace=1),
+    "truck": _single_move("ground", "drive", 2),
     "elephant": _animal(),
-    "fish": _one("water", "swim", 1, "jump", "float"),
-    "train": _one("ground", "drive", 2, pace=1),
-    "shark": _one("water", "swim", 1, "jump", pace=1),
+    "fish": _single_move("water", "swim", 1, "jump", "float"),
+    "train": _single_move("ground", "drive", 2, pace=1),
+    "shark": _single_move("water", "swim", 1, "jump", pace=1),
     "tiger": _animal(),
-    "butterfly": _one("air", "fly", 1, *_FLIGHT),
-    "eagle": _one("air", "fly", 1, *_FLIGHT),
-    "penguin": _two_legs(),
-    "dinosaur": _two_legs(),
+    "butterfly": _single_move("air", "fly", 1, *_FLIGHT),
+    "eagle": _single_move("air", "fly", 1, *_FLIGHT),
+    "penguin": _biped(),
+    "dinosaur": _biped(),
     "rocket": Figure("air", {"fly": PHASES}, {"rise": Move("fly", pace=1)}, ("land", "float")),
 }
 SCENES: Final = (
     *("park", "city", "forest", "beach", "sky", "sea", "meadow", "snow", "mountains", "desert"),
     *("space", "room"),
 )
-_HOMES: Final = {
+_DEFAULT_SCENES: Final = {
     "walk": "park",
     "jump": "meadow",
     "drive": "city",
@@ -166,30 +167,31 @@ _HOMES: Final = {
     "swim": "sea",
     "rise": "space",
 }
-"""Scenes of figures by what they do by nature."""
+"""Default scene of a character, by its default action."""
 SPEEDS: Final = ("slowly", "", "quickly")
 GRID: Final = 1 / 32
-"""Figures are at multiples of this distance: four pixels of 128.
+"""Positions are multiples of this distance, which is 4 pixels at 128x128.
 
-So a network sees each picture at few places of its own grid, and learns it much sooner.
+The model therefore sees each sprite at only a few offsets from its latent grid, and learns it much
+faster.
 """
 SHIFT: Final = 4
-"""Clips are centred up to this distance, in units of GRID: a position of the denoiser."""
+"""Clips are centered in steps of this many `GRID` units, which is one denoiser patch."""
 _SIZE: Final = 0.5
 _FEET: Final = 0.42
-"""Distance of the feet from the centre of a picture, in its sides."""
+"""Distance from a sprite's center to its feet, as a fraction of the sprite size."""
 _GROUND: Final = 28
-"""Height of the ground, in units of GRID from above."""
+"""Position of the ground, in units of `GRID` from the top."""
 _HORIZON: Final = 20
-_MIDDLES: Final = {"air": 13, "water": 19}
-"""Height of the centre of a figure that flies or swims."""
+_CENTER_HEIGHTS: Final = {"air": 13, "water": 19}
+"""Vertical position of flying and swimming characters, in units of `GRID` from the top."""
 _ABOVE_GROUND: Final = 8
-"""Height of figures that fly, in units of GRID."""
+"""Altitude of flying characters, in units of `GRID`."""
 
 
 @dataclass(frozen=True)
 class Act:
-    """What a figure does from the frame `start` on."""
+    """An action with its direction and speed, beginning at frame `start`."""
 
     action: str
     direction: Direction = ""
@@ -198,14 +200,14 @@ class Act:
 
 
 def home(name: str, acts: Sequence[Act]) -> str:
-    """Where a figure is if no text says it, so that such a text has one clip, too."""
+    """Return the character's default scene, which is used if the caption names none."""
     swims = any(act.action == "swim" for act in acts)
-    return _HOMES["swim" if swims else next(iter(FIGURES[name].moves))]
+    return _DEFAULT_SCENES["swim" if swims else next(iter(FIGURES[name].moves))]
 
 
 @cache
 def first_cells() -> Mapping[tuple[str, str], int]:
-    """The number of the first picture of each loop, by figure and loop."""
+    """Map each (character, loop) pair to the index of its first sprite in the sheet."""
     loops = [(name, loop) for name, figure in FIGURES.items() for loop in figure.loops]
     counts = [FIGURES[name].loops[loop] for name, loop in loops]
     return dict(zip(loops, accumulate(counts, initial=0), strict=False))
@@ -219,7 +221,7 @@ def _sheet() -> Image.Image:
 
 @cache
 def picture(cell: int) -> tuple[Image.Image, ...]:
-    """A stored picture in several sizes, as `draw_figure` takes it."""
+    """Load a sprite as a mipmap pyramid for `draw_figure`."""
     row, column = divmod(cell, COLUMNS)
     box = (column * CELL, row * CELL, (column + 1) * CELL, (row + 1) * CELL)
     return pyramid(_sheet().crop(box))
@@ -227,7 +229,7 @@ def picture(cell: int) -> tuple[Image.Image, ...]:
 
 @cache
 def background(scene: str, night: bool, resolution: int) -> NDArray[np.float32]:
-    """A scene, (H, W, 3) in [0, 255]; "" is none, but grey."""
+    """Render a scene as (H, W, 3) in [0, 255]. An empty name gives uniform gray."""
     if not scene:
         return np.full((resolution, resolution, 3), 127.5, np.float32)
     with Image.open(SCENES_FILE) as sheet:
@@ -239,12 +241,13 @@ def background(scene: str, night: bool, resolution: int) -> NDArray[np.float32]:
 
 
 def perform(name: str, acts: Sequence[Act], frames: int = 16) -> Track:
-    """The path and the pictures of a figure that does these acts, the first from frame 0 on.
+    """Compute the track of a character performing `acts`, the first of which starts at frame 0.
 
-    Without a direction it goes on as before, at first to the right. So a text has one clip, which a
-    network learns much sooner than many. The pictures follow the way, not the time: a step is
-    always at the same places of a network's grid, at any speed, so there is far less to learn.
-    Raises KeyError for an action that the figure cannot do.
+    Without a direction, the character keeps its previous one, starting with right. Each caption
+    therefore maps to one clip, which is much faster to learn. The animation advances with distance
+    rather than time, so each sprite appears at the same grid offsets at every speed.
+
+    Raises KeyError if the character cannot perform one of the actions.
     """
     figure = FIGURES[name]
     facing = 1
@@ -260,58 +263,62 @@ def perform(name: str, acts: Sequence[Act], frames: int = 16) -> Track:
             raise KeyError(act.action)
         facing = {"left": -1, "right": 1, "": facing}[act.direction]
         speed = (0.5, 1.0, 2.0)[SPEEDS.index(act.speed)]
-        move, own = move_of(figure, act.action), act.action in figure.moves
-        step = move.step if own else int(bool(act.direction))
-        rate = min(speed, 2 / max(1, step))  # who runs cannot be faster
-        count, begin, start = figure.loops[move.loop], lift, x
+        move, has_sprites = move_of(figure, act.action), act.action in figure.moves
+        step = move.step if has_sprites else int(bool(act.direction))
+        rate = min(speed, 2 / max(1, step))  # running is already the top speed
+        count, start_lift, start_x = figure.loops[move.loop], lift, x
         for frame in range(act.start, end):
             time = frame - act.start
             steps = int(time * rate)
             if act.action in _HEIGHTS:
-                part = min(1.0, (time + 1) / (end - act.start) * max(1.0, speed))
-                lift = begin + round((_HEIGHTS[act.action] + floor - begin) * part**1.5)
+                progress = min(1.0, (time + 1) / (end - act.start) * max(1.0, speed))
+                lift = start_lift + round(
+                    (_HEIGHTS[act.action] + floor - start_lift) * progress**1.5
+                )
             if act.action in _GROWTH and not (speed < 1 and time % 2):
                 growth = min(max(growth + _GROWTH[act.action] * math.ceil(speed), -12), 8)
             pose = (
-                Pose(angle=move.tilt) if own and act.action != "jump" else _pose(act.action, steps)
+                Pose(angle=move.tilt)
+                if has_sprites and act.action != "jump"
+                else _rigid_pose(act.action, steps)
             )
             phase = 0 if act.action in _AT_REST else move.pace * steps % count
             cell = first_cells()[name, move.loop] + phase
             size = _SIZE * move.scale * 1.05**growth
-            x = start + facing * step * steps
+            x = start_x + facing * step * steps
             height = lift + move.lift + pose.lift
             rows.append((x, height, size, facing * pose.angle, -facing * pose.width, cell))
         if act is acts[0]:
-            whole_way = facing * step * int((frames - 1) * rate)
-        x = start + facing * step * int((end - act.start) * rate)
-    across, lifts, sizes, angle, widths, cells = map(np.array, zip(*rows, strict=True))
-    # As if the first act lasted until the end, so that it looks alike before any other one.
-    middle = SHIFT * round(whole_way / 2 / SHIFT)
-    heights = _heights(figure, sizes) - lifts
-    places = (16 + across - middle) * GRID
-    return Track(places, heights * GRID, sizes, angle, widths, cells.astype(np.int64))
+            total_distance = facing * step * int((frames - 1) * rate)
+        x = start_x + facing * step * int((end - act.start) * rate)
+    xs, lifts, sizes, angle, widths, cells = map(np.array, zip(*rows, strict=True))
+    # Center the clip as if the first act lasted throughout, so later acts do not affect its path.
+    offset = SHIFT * round(total_distance / 2 / SHIFT)
+    heights = _center_heights(figure, sizes) - lifts
+    positions = (16 + xs - offset) * GRID
+    return Track(positions, heights * GRID, sizes, angle, widths, cells.astype(np.int64))
 
 
 @dataclass(frozen=True)
 class Pose:
-    """How an action without pictures of its own moves the figure as a whole."""
+    """A rigid transformation of the sprite, for actions without dedicated sprites."""
 
     lift: int = 0
-    """In units of GRID."""
+    """Height in units of `GRID`."""
     angle: float = 0.0
     width: float = 1.0
 
 
 _AT_REST: Final = ("stand", "sit", "turn", "fall")
-"""Actions in which legs, wings and wheels rest."""
+"""Actions during which legs, wings and wheels do not move."""
 _HEIGHTS: Final = {"rise": 20, "land": 0, "fall": 0}
-"""Height above the ground at the end of an action, in units of GRID."""
+"""Height above the ground at the end of each vertical action, in units of `GRID`."""
 _GROWTH: Final = {"nearer": 1, "away": -1}
-"""Growth in a frame, as an exponent of 1.05."""
+"""Size change per frame, as an exponent of 1.05."""
 
 
-def _pose(action: str, steps: int) -> Pose:
-    """The pose after so many frames at normal speed."""
+def _rigid_pose(action: str, steps: int) -> Pose:
+    """Return an action's pose after `steps` frames at normal speed."""
     beat = np.pi * steps / 8
     match action:
         case "jump":
@@ -326,27 +333,27 @@ def _pose(action: str, steps: int) -> Pose:
 
 
 def move_of(figure: Figure, action: str) -> Move:
-    """The pictures of an action; for one without its own, those that fit best."""
+    """Return an action's sprites, or the best substitute if the action has none."""
     if action in figure.moves:
         return figure.moves[action]
-    by_nature = next(iter(figure.moves.values()))
+    default_move = next(iter(figure.moves.values()))
     if action in ("turn", "dance", "jump"):
-        return figure.moves.get("stand", by_nature)
-    return by_nature
+        return figure.moves.get("stand", default_move)
+    return default_move
 
 
-def _heights(figure: Figure, sizes: NDArray[np.float64]) -> NDArray[np.float64]:
-    """The height of the figure's centre in each frame, before it jumps or rises, in GRID."""
+def _center_heights(figure: Figure, sizes: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return the y position of the character's center in each frame, before lift, in `GRID`."""
     if figure.place != "ground":
-        return np.full(len(sizes), float(_MIDDLES[figure.place]))
-    # Who is far away stands nearer to the horizon.
+        return np.full(len(sizes), float(_CENTER_HEIGHTS[figure.place]))
+    # Distant characters stand closer to the horizon.
     feet = _HORIZON + (_GROUND - _HORIZON) * np.clip(sizes / _SIZE, 0.4, None)
     feet = np.where(np.abs(sizes / _SIZE - 1) < 0.21, _GROUND, feet)
     return feet - _FEET * sizes / GRID
 
 
 def render(track: Track, scene: str, night: bool, resolution: int) -> NDArray[np.uint8]:
-    """All frames of a clip: uint8 (F, H, W, 3)."""
+    """Render all frames of a clip: (F, H, W, 3)."""
     figures = [
         draw_figure(picture(int(cell)), x, y, size, angle, resolution, width)
         for cell, x, y, size, angle, width in track.poses()

@@ -1,4 +1,4 @@
-"""Draws random clips of the world `toys` with their captions."""
+"""Samples random captioned clips of the `toys` dataset."""
 
 from __future__ import annotations
 
@@ -25,23 +25,23 @@ from demo_t2v.synthetic.toys.renderer import (
     render,
 )
 
-_ACTS: Final = (0.7, 0.27, 0.03)
-"""Fractions of the clips with one, two and three acts."""
-_QUARTERS: Final = (0.15, 0.7, 0.15)
-"""How often the second act begins after one, two or three quarters of a clip."""
+_P_ACT_COUNTS: Final = (0.7, 0.27, 0.03)
+"""Probabilities that a clip has one, two or three acts."""
+_P_QUARTERS: Final = (0.15, 0.7, 0.15)
+"""Probabilities that a later act starts after one, two or three quarters of the clip."""
 FIRST: Final = ("fall", "land")
 LAST: Final = ("rise", "nearer", "away")
-"""Actions that no other one precedes, or follows."""
+"""Actions that can only be the first act (`FIRST`) or the last act (`LAST`) of a clip."""
 
 
 @dataclass(frozen=True)
 class ToyClip:
-    """One clip with its caption; `frames` is uint8 RGB of shape (F, H, W, 3)."""
+    """A captioned clip with its ground truth. `frames` is uint8 RGB of shape (F, H, W, 3)."""
 
     frames: NDArray[np.uint8]
     caption: str
     motions: tuple[tuple[int, str], ...]
-    """Motion prompts, and the frames at which they begin."""
+    """Motion prompts as (first frame, text) pairs."""
     figure: str
     acts: tuple[Act, ...]
     scene: str
@@ -54,10 +54,10 @@ class ToyClip:
 
 
 def held_out(figure: str, action: str) -> bool:
-    """Whether training never draws the pair, as one in nine.
+    """Return True for the (character, action) pairs that training never samples, about one in nine.
 
-    Only actions that look alike for all figures are held out, not those with pictures of their own,
-    and not how somebody takes off and lands, which people ask for.
+    Only actions that look the same for every character are held out. Actions with dedicated sprites
+    are not, and neither are rising and landing, which users often ask for.
     """
     if action not in WHOLE or action in FIGURES[figure].moves or action in ("rise", "land"):
         return False
@@ -72,40 +72,45 @@ def draw_clip(
     alone: bool = False,
     figures: Sequence[str] = (),
 ) -> ToyClip:
-    """Draw one clip of a random figure; with `still` one random frame of a clip of 16.
+    """Sample a clip of a random character.
 
-    A figure that is `alone` is before grey instead of its scene, and the caption says what it does.
-    Some others say it in the motion prompts alone, and a few not at all: the figure then does what
-    it does by nature.
+    Usually the caption names the action. In some clips only the motion prompts do, and in a few no
+    prompt does, in which case the character performs its default action.
+
+    Args:
+        rng: Source of all randomness.
+        resolution: Height and width in pixels.
+        frames: Number of frames.
+        still: Return one random frame of a 16-frame clip.
+        alone: Render the character on gray, and always name the action in the caption.
+        figures: Characters to sample from. Defaults to all of them.
     """
     length = 16 if still else frames
-    names = list(figures or FIGURES)
-    names += 4 * [name for name in names if len(FIGURES[name].loops) > 4]  # people do most
+    names = weight_characters(figures, people_weight=5)
     figure = names[rng.integers(len(names))]
-    count = 1 + int(rng.choice(len(_ACTS), p=_ACTS)) if length >= 8 else 1
-    quarters = sorted(rng.choice([1, 2, 3], count - 1, replace=False, p=_QUARTERS))
-    starts = [0, *(int(quarter) * length // 4 for quarter in quarters)]
-    acts = tuple(
-        _draw_act(figure, start, number == count - 1, rng) for number, start in enumerate(starts)
-    )
-    said = 1.0 if alone else rng.random()
-    if said < 0.04:
+    acts = sample_acts(figure, length, rng, _P_ACT_COUNTS, _P_QUARTERS)
+    # One draw selects which prompts name the action: none (below 0.04), only the motion prompts
+    # (below 0.25), the caption and separate motion prompts (below 0.5), or one shared caption.
+    prompt_mode = 1.0 if alone else rng.random()
+    if prompt_mode < 0.04:
         acts = (Act(next(iter(FIGURES[figure].moves))),)
-    told = draw_scene(figure, acts, rng) if rng.random() < 0.85 else ""
-    scene, night = told or home(figure, acts), bool(rng.random() < 0.2)
+    named_scene = draw_scene(figure, acts, rng) if rng.random() < 0.85 else ""
+    scene, night = named_scene or home(figure, acts), bool(rng.random() < 0.2)
     track = perform(figure, acts, length)
     if still:
         frame = int(rng.integers(length))
         track = track[frame : frame + 1]
-        last = max(number for number, act in enumerate(acts) if act.start <= frame)
+        last = max(index for index, act in enumerate(acts) if act.start <= frame)
         acts = (replace(acts[last], start=0),)
     writer = Writer(rng)
-    caption = writer.caption(figure, acts if said > 0.25 else (), told, night)
-    motions = tuple((act.start, writer.motion(*_told(figure, act, names, rng))) for act in acts)
+    caption = writer.caption(figure, acts if prompt_mode > 0.25 else (), named_scene, night)
+    motions = tuple(
+        (act.start, writer.motion(*swap_subject(figure, act, names, rng))) for act in acts
+    )
     return ToyClip(
         frames=render(track, "" if alone else scene, night, resolution),
         caption=caption,
-        motions=motions if 0.04 < said < 0.5 else ((0, caption),),
+        motions=motions if 0.04 < prompt_mode < 0.5 else ((0, caption),),
         figure=figure,
         acts=acts,
         scene=scene,
@@ -114,10 +119,36 @@ def draw_clip(
     )
 
 
-def _told(figure: str, act: Act, names: list[str], rng: np.random.Generator) -> tuple[str, Act]:
-    """An act for its motion prompt, now and then as that of another figure.
+def weight_characters(characters: Sequence[str], people_weight: int) -> list[str]:
+    """List `characters` (default: all) for sampling, repeating people, who have the most poses."""
+    names = list(characters or FIGURES)
+    return names + (people_weight - 1) * [name for name in names if len(FIGURES[name].loops) > 4]
 
-    So a network learns that motion prompts say how a figure moves, and not which one it is.
+
+def sample_acts(
+    character: str,
+    frames: int,
+    rng: np.random.Generator,
+    p_counts: Sequence[float],
+    p_quarters: Sequence[float],
+) -> tuple[Act, ...]:
+    """Sample one to three consecutive acts.
+
+    `p_counts` are the probabilities of one, two and three acts. `p_quarters` are the probabilities
+    that a later act starts after one, two or three quarters of the clip.
+    """
+    count = 1 + int(rng.choice(len(p_counts), p=p_counts)) if frames >= 8 else 1
+    quarters = sorted(rng.choice([1, 2, 3], count - 1, replace=False, p=p_quarters))
+    starts = [0, *(int(quarter) * frames // 4 for quarter in quarters)]
+    return tuple(_sample_act(character, start, start == starts[-1], rng) for start in starts)
+
+
+def swap_subject(
+    figure: str, act: Act, names: list[str], rng: np.random.Generator
+) -> tuple[str, Act]:
+    """Return the character and act for a motion prompt, sometimes with another character.
+
+    This teaches the model that a motion prompt determines the action but not the character.
     """
     other = names[rng.integers(len(names))]
     if rng.random() < 0.3:
@@ -128,22 +159,22 @@ def _told(figure: str, act: Act, names: list[str], rng: np.random.Generator) -> 
     return figure, act
 
 
-def _draw_act(name: str, start: int, is_last: bool, rng: np.random.Generator) -> Act:
-    """An action that is not held out; often the one that the figure does by nature.
+def _sample_act(name: str, start: int, is_last: bool, rng: np.random.Generator) -> Act:
+    """Sample an act that is not held out, with a bias toward the default action.
 
-    Only the first one begins in the sky, and only the last one ends there or at another size. Else
-    a network would have to learn all other actions at many heights and sizes.
+    Only the first act may start in the sky, and only the last may end in the sky or at another
+    size. Otherwise the model would have to learn every action at many heights and sizes.
     """
     figure = FIGURES[name]
     excluded = (FIRST if start else ()) + (() if is_last else LAST)
     allowed = [
         action for action in figure.actions if not held_out(name, action) and action not in excluded
     ]
-    # Each size and each width is new.
+    # Oversample actions that change the size or width, and those with unique sprites.
     allowed += [action for action in ("nearer", "away", "turn") if action in allowed]
-    allowed += 2 * [action for action in allowed if _has_own_pictures(figure, action)]
-    by_nature = next(iter(figure.moves))
-    action = by_nature if rng.random() < 0.2 else allowed[rng.integers(len(allowed))]
+    allowed += 2 * [action for action in allowed if _has_unique_sprites(figure, action)]
+    default_action = next(iter(figure.moves))
+    action = default_action if rng.random() < 0.2 else allowed[rng.integers(len(allowed))]
     direction = draw_direction(name, action, rng)
     speed = ""
     if travels(name, action) and rng.random() < 0.3:
@@ -151,21 +182,21 @@ def _draw_act(name: str, start: int, is_last: bool, rng: np.random.Generator) ->
     return Act(action, direction, speed, start)
 
 
-def _has_own_pictures(figure: Figure, action: str) -> bool:
-    """Whether a whole loop is shown by this action alone, which is not what it does by nature."""
+def _has_unique_sprites(figure: Figure, action: str) -> bool:
+    """Return True for a non-default action whose animation loop no other action uses."""
     loops = [move.loop for move in figure.moves.values()]
     loop = figure.moves[action].loop if action in figure.moves else loops[0]
     return loop != loops[0] and loops.count(loop) == 1 and figure.loops[loop] > 1
 
 
 def travels(name: str, action: str) -> bool:
-    """Whether the figure goes somewhere."""
+    """Return True if the action moves the character across the frame."""
     moves = FIGURES[name].moves
     return action in moves and moves[action].step > 0
 
 
 def draw_direction(name: str, action: str, rng: np.random.Generator) -> Direction:
-    """A direction for half of the figures that go somewhere, and for some that jump."""
+    """Sample a direction for 50% of the traveling actions and 30% of the jumps in place."""
     is_traveling = travels(name, action)
     if (is_traveling or action == "jump") and rng.random() < (0.5 if is_traveling else 0.3):
         return "left" if rng.integers(2) else "right"
@@ -173,7 +204,7 @@ def draw_direction(name: str, action: str, rng: np.random.Generator) -> Directio
 
 
 def draw_scene(name: str, acts: tuple[Act, ...], rng: np.random.Generator) -> str:
-    """A scene that fits the figure, mostly."""
+    """Sample a scene, with a bias toward scenes that suit the character."""
     place = FIGURES[name].place
     swims = place == "water" or any(act.action == "swim" for act in acts)
     if swims and rng.random() < 0.8:
