@@ -37,9 +37,7 @@ from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.models.autoencoder import to_pixels
 from demo_t2v.synthetic import World
-from demo_t2v.synthetic.sprites.renderer import render_background
 from demo_t2v.synthetic.sprites.sampling import draw_pose
-from demo_t2v.synthetic.toys.renderer import background as render_scene
 from demo_t2v.synthetic.toys.sampling import draw_clip as draw_toy_clip
 
 FRAMES = 256
@@ -73,11 +71,11 @@ def sample_frames(
         rng = np.random.default_rng([2024, seed])
         if dataset == "toys":
             toy = draw_toy_clip(rng, size, still=True)
-            yield toy.frames, render_scene(toy.scene, toy.night, size)
+            yield toy.frames, toy.render_background(size)
         elif (clip := draw_pose(rng, size)).truth.angle[
             0
         ] != 0:  # rotated poses have uniform angles
-            yield clip.frames, render_background(clip.background, size)
+            yield clip.frames, clip.render_background(size)
 
 
 def measure_foreground_psnr(vae: AutoencoderKL, dataset: World, size: int) -> float:

@@ -184,7 +184,7 @@ def test_cli_writes_the_report_grid_and_chart(place):
 @pytest.mark.parametrize(
     ("variant", "problem"),
     [
-        ("motion_guidance_scale=2", "motion_guidance_scale"),
+        ("motion_guidance_scale=2", "The model has no motion branch"),
         ("height=16", "The videos would be 32x16 pixels, but scoring needs at least 32x32."),
     ],
 )
