@@ -42,10 +42,10 @@ def clips(tmp_path_factory: pytest.TempPathFactory) -> Path:
     fps=st.floats(1, 30),
     seed=st.integers(0, 99),
 )
-def test_segments_cover_the_whole_video(
+def test_the_pieces_show_the_whole_video(
     frames: int, total: int, rate: Fraction, fps: float, seed: int
 ) -> None:
-    """The gap between segments never exceeds the frame stride within a segment."""
+    """From one frame of the clips to the next is never more than within a clip."""
     count = Sampling(frames, fps, repeat_frames=True).pieces(total, rate)
     if count == 1:
         return

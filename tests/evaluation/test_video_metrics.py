@@ -363,7 +363,7 @@ def test_clip_loads_from_the_hub(tmp_path, clip_folder):
         assert ClipEmbedder("org/clip").name == "org/clip"
     with refuse() as address, hub_at(address, tmp_path):
         assert ClipEmbedder("org/clip").name == "org/clip"
-        with pytest.raises(ConnectionError, match=r"--clip org/other: .*Connection refused"):
+        with pytest.raises(ConnectionError, match=r"--clip org/other .*Connection refused"):
             ClipEmbedder("org/other")
 
 
@@ -400,8 +400,8 @@ def test_raft_variant_is_inferred_from_the_weights(tmp_path, monkeypatch, size, 
         (["--clip", "empty"], "--clip empty: "),
         (["--clip", "no-tokenizer"], "has no tokenizer.json"),
         (["--clip", "no-preprocessing"], "--clip no-preprocessing: "),
-        (["--raft", "none.pth"], "--raft: none.pth"),
-        (["--raft", "text.pth"], "--raft: text.pth"),
+        (["--raft", "none.pth"], "--raft: Cannot read none.pth"),
+        (["--raft", "text.pth"], "--raft: text.pth does not contain weights for this RAFT model"),
     ],
 )
 def test_invalid_weights_print_a_one_line_error(tmp_path, clip_folder, words, problem):
