@@ -61,7 +61,7 @@ def test_invalid_compile_setup_is_rejected(
     car = ("generate", "a car", "--model", tiny_folder, "--device", "cpu", "--compile")
     line = "--compile requires a C++ compiler, but no-such-compiler could not be found."
     in_process.assert_refused(tmp_path, f"{line} Install one, or set CXX", *car)
-    line = "compile: cannot be combined with deepspeed_config"
+    line = "--compile cannot be combined with --deepspeed-config"
     in_process.assert_refused(tmp_path, line, *car, "--deepspeed-config", "some.json")
 
 
@@ -107,7 +107,7 @@ def test_stale_build_lock_is_reported(
 def test_compile_rejects_offloading(tiny_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("demo_t2v.core.build_tools.check_compiler", lambda _: None)
     config = InferenceConfig(compile=True)
-    with pytest.raises(ConfigError, match="compile: needs the denoiser in the device's memory"):
+    with pytest.raises(ConfigError, match="--compile cannot be used with CPU offloading"):
         Runner.load(resolve(str(tiny_folder)), config, Plan(1, offload="model"))
 
 

@@ -242,7 +242,7 @@ def test_multiple_processes_reject_bucket_output(
 ) -> None:
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "2")
-    line = f"out: file://{workdir}/bucket: several processes need a folder; or use engine=ray"
+    line = f"Multiple processes cannot write to the URL file://{workdir}/bucket. Use a shared"
     in_process.assert_refused(workdir, line, *generate_args(f"file://{workdir}/bucket"))
 
 
@@ -259,7 +259,7 @@ def test_early_exit_of_a_rank_is_reported(workdir: Path, monkeypatch: pytest.Mon
     done = in_process.run(workdir, *generate_args("early"))
     assert done.returncode == 1
     assert len(manifest(workdir / "early")) == len(done.stdout.splitlines()) == 10
-    expected = "demo-t2v: 2 of 12 videos were not made: another process ended early"
+    expected = "demo-t2v: 2 of 12 videos were not generated: another process exited early."
     assert messages(done.stderr)[-1] == expected
 
 
@@ -371,7 +371,7 @@ def test_launched_generation_without_a_gpu(
     monkeypatch.setenv("RANK", "0")
     done = in_process.run(tmp_path, "generate", "a car", "--model", tiny_folder, "--steps", 1)
     assert done.returncode == 0, done.stderr
-    assert "no GPU here: the videos are made on the CPU\n" in done.stderr
+    assert "No GPU found. Generating on the CPU.\n" in done.stderr
 
 
 @without_gpu
