@@ -1,4 +1,4 @@
-# Stage 1 of the built-in model: 64x64 frames to 8x8 latents and back.
+# Stage 1 of `sprites`: a VAE that maps 64x64 frames to 8x8 latents.
 task: autoencoder
 log_dir: runs/sprites/autoencoder
 num_steps: 2600

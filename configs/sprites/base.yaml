@@ -1,4 +1,4 @@
-# The base denoiser, without motion conditioning; it starts from the image denoiser.
+# The base video model, without motion conditioning. Starts from the image denoiser.
 task: denoiser
 log_dir: runs/sprites/base
 autoencoder: runs/sprites/autoencoder/final

@@ -1,4 +1,4 @@
-# Stage 2 of the built-in model: captions and still frames in one space.
+# Stage 2 of `sprites`: CLIP, trained on captions and still frames.
 task: clip
 log_dir: runs/sprites/clip
 num_steps: 1300

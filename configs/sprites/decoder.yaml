@@ -1,5 +1,5 @@
-# The autoencoder's decoder for 128x128 frames, from the latents of the one for 64x64.
-task: student
+# A VAE decoder that produces 128x128 frames from the latents of the 64x64 VAE.
+task: vae_distillation
 train: decoder
 log_dir: runs/sprites/decoder
 teacher: runs/sprites/autoencoder/final

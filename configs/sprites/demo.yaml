@@ -1,5 +1,5 @@
-# DEMO, on top of the base denoiser. What turns or swings is drawn more often than the rest, and what
-# goes straight more often than the others.
+# DEMO, initialized from the base video model. Spins and swings are sampled most often, followed by
+# straight-line motions and scaling.
 task: denoiser
 log_dir: runs/sprites/demo
 autoencoder: runs/sprites/autoencoder/final

@@ -1,5 +1,5 @@
-# Its encoder, which learns to make the same latents of the larger frames.
-task: student
+# A VAE encoder that maps 128x128 frames to the same latents.
+task: vae_distillation
 train: encoder
 log_dir: runs/sprites/encoder
 teacher: runs/sprites/autoencoder/final

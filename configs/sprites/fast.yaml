@@ -1,4 +1,4 @@
-# A student of DEMO: four steps without guidance. An adapter, so that it is small beside its teacher.
+# Distills DEMO to 4 steps without CFG. The result is a LoRA, which keeps it small.
 task: denoiser
 log_dir: runs/sprites/fast
 autoencoder: runs/sprites/autoencoder/final

@@ -1,4 +1,4 @@
-# The start of the motion encoder: it predicts 16x16 clips from their captions.
+# Pretrains the motion encoder to predict 16x16 clips from their captions.
 task: motion_encoder
 log_dir: runs/sprites/motion-encoder
 clip: runs/sprites/clip/final

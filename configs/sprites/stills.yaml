@@ -1,4 +1,4 @@
-# An image denoiser, from which the video network starts. It sees things at every angle.
+# An image denoiser that initializes the video model. It is trained on objects at all angles.
 task: denoiser
 log_dir: runs/sprites/stills
 autoencoder: runs/sprites/autoencoder/final
@@ -14,7 +14,7 @@ optimizer: muon
 lr: 4.0e-3
 lr_schedule: constant
 decay_steps: 2500
-beta_end: 0.04  # hides the motion of clips at high noise, in the later stages too
+beta_end: 0.04  # enough noise to hide the motion at high timesteps; later stages inherit it
 threads: 1
 num_frames: 1
 model:

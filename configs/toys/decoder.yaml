@@ -1,6 +1,6 @@
-# Stage 1 of the model `toys`: small pictures of a figure and of its scene to frames. They are the
-# latents, since a denoiser learns them sooner than those of an autoencoder of its own.
-task: student
+# Stage 1 of `toys`: a VAE decoder whose latents are low-resolution images of the character and the
+# scene. The UNet learns these faster than the latents of a conventional VAE.
+task: vae_distillation
 train: decoder
 world: toys
 log_dir: runs/toys/decoder

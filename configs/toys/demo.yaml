@@ -1,4 +1,4 @@
-# DEMO on all frames.
+# DEMO, trained on all frames.
 task: denoiser
 log_dir: runs/toys/demo
 autoencoder: runs/toys/encoder/final

@@ -1,5 +1,5 @@
-# Frames to small pictures.
-task: student
+# A VAE encoder that maps frames to the low-resolution latent images.
+task: vae_distillation
 train: encoder
 world: toys
 log_dir: runs/toys/encoder

@@ -1,4 +1,5 @@
-# DEMO on every fourth frame, on top of the image denoiser: where figures go, and how they look there.
+# DEMO, initialized from the image denoiser and trained on every fourth frame to learn trajectories
+# and poses.
 task: denoiser
 log_dir: runs/toys/paths
 autoencoder: runs/toys/encoder/final
@@ -27,7 +28,7 @@ p_zero_motion: 0.05
 p_zero_both: 0.08
 p_motion_phrase: 1
 video_motion_weight: 0
-text_motion_weight: 0    # it levels what the motion encoder knows of directions
+text_motion_weight: 0    # this loss makes the embeddings of different directions too similar
 regularization_weight: 0
 threads: 1
 resolution: 128

@@ -1,4 +1,4 @@
-# An image denoiser, from which the video network starts. It knows the time of a frame in its clip.
+# An image denoiser that initializes the video model. It is conditioned on the frame index.
 task: denoiser
 log_dir: runs/toys/stills
 autoencoder: runs/toys/encoder/final
@@ -8,7 +8,7 @@ train_dataset:
   clips: 32000
   data_seed: 2
   small_pictures: true
-latents: runs/toys/latents       # of the next stage, which sees the same clips
+latents: runs/toys/latents       # shared with the next stages, which use the same clips
 encode_text: true
 stills: true
 num_steps: 5200
@@ -17,7 +17,7 @@ optimizer: muon
 lr: 5.5e-3
 lr_schedule: constant
 weight_decay: 0.0
-beta_end: 0.02  # hides the motion of clips at high noise, in the later stages too
+beta_end: 0.02  # enough noise to hide the motion at high timesteps; later stages inherit it
 timestep_shift: 2.5
 threads: 1
 resolution: 128
@@ -25,7 +25,7 @@ log_interval: 25
 save_ckp_interval: 100
 model:
   patch_size: 2
-  block_out_channels: [96]         # one level learns figures in a quarter of the time of three
+  block_out_channels: [96]         # one level learns the characters four times as fast as three
   layers_per_block: 1
   attention: [true]
   attention_head_dim: 32

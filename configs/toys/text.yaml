@@ -1,4 +1,5 @@
-# The text encoder, from which both branches start. It predicts 16x16 clips from their captions.
+# Pretrains the text encoder that initializes both branches, by predicting 16x16 clips from
+# captions.
 task: motion_encoder
 world: toys
 log_dir: runs/toys/text

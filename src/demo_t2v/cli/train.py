@@ -1,4 +1,4 @@
-"""The command `demo-t2v train`: one stage of a training."""
+"""The `demo-t2v train` command."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ from demo_t2v.core.messages import silence_library_logs
 if TYPE_CHECKING:
     from demo_t2v.training.config import DenoiserTrainConfig
 
-SETTINGS: Final = {"context_settings": {"token_normalize_func": str}}  # it takes keys as they are
+# Do not normalize config keys.
+SETTINGS: Final = {"context_settings": {"token_normalize_func": str}}
 
 
 def train(
@@ -28,39 +29,49 @@ def train(
         list[str] | None, typer.Argument(metavar="[KEY=VALUE]...", show_default=False)
     ] = None,
     config: Annotated[
-        Path | None, typer.Option("--config", "--cfg", metavar="FILE", help="One stage, as YAML.")
+        Path | None,
+        typer.Option(
+            "--config", "--cfg", metavar="FILE", help="YAML config of one training stage."
+        ),
     ] = None,
     clips: Annotated[
         Path | None,
         typer.Option(
             metavar="FOLDER",
-            help="Instead of --config: train an adapter on these videos and their captions.",
+            help="Train a LoRA on the captioned videos in this folder. Use instead of --config.",
         ),
     ] = None,
     name: Annotated[
         str | None,
         typer.Option(
-            help="Name of the adapter, whose configuration is runs/NAME.yaml (default: FOLDER's)."
+            help="Name of the LoRA. Its config is saved as runs/NAME.yaml. Default: the folder "
+            "name."
         ),
     ] = None,
     model: Annotated[
         str | None,
         typer.Option(
-            metavar="NAME|FOLDER|HUB_ID", help="Model that is adapted (default: sprites)."
+            metavar="NAME|FOLDER|HUB_ID",
+            help="Base model for --clips. Default: tiny, or the model of an existing run.",
         ),
     ] = None,
     resume: Annotated[
         str,
-        typer.Option(metavar="auto|PATH|none", help="Checkpoint to resume. Default: the last."),
+        typer.Option(
+            metavar="auto|PATH|none",
+            help="Checkpoint to resume from: auto uses the latest, none starts from scratch.",
+        ),
     ] = "auto",
-    as_json: Annotated[bool, typer.Option("--json", help="A JSON object a log line.")] = False,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print each log record as a line of JSON.")
+    ] = False,
 ) -> None:
-    """Train an adapter of a model, or one stage of a model.
+    """Train a LoRA, fine-tune a model, or run one stage of a training recipe.
 
-    The same command continues from the last checkpoint of an earlier run.
+    Run the same command again to resume from the latest checkpoint.
     """
     with only_reports_on_stdout() as report, ExitStack() as stack:
-        # Schemas take time to build: other commands do without those of training.
+        # Building the training schemas is slow, so keep them out of the other commands.
         from demo_t2v.training.config import (
             AnyTrainConfig,
             DenoiserTrainConfig,
@@ -76,12 +87,15 @@ def train(
 
             config = adapter_config(clips, name, model, overrides or [])
         elif config is None or (clips, name, model) != (None, None, None):
-            raise ConfigError("give either --config FILE, or --clips FOLDER")
-        moved = {"train_dataset.folder": clips} if clips else None
-        given = load(AnyTrainConfig, config, overrides or [], moved)
-        check_requirements(given)
-        settings = find_models(given)
-        stack.enter_context(lock_run(settings.log_dir))  # before clips are encoded
+            raise ConfigError(
+                "Pass either --config FILE or --clips FOLDER. The options --name and --model "
+                "require --clips."
+            )
+        folder_override = {"train_dataset.folder": clips} if clips else None
+        requested = load(AnyTrainConfig, config, overrides or [], folder_override)
+        check_requirements(requested)
+        settings = find_models(requested)
+        stack.enter_context(lock_run(settings.log_dir))  # lock before encoding any clips
         source: Any = resume if resume in ("auto", "none") else Path(resume)
         from demo_t2v.training.logging import RunLogger
         from demo_t2v.training.tasks import make_task
@@ -108,33 +122,32 @@ def train(
             def announce(step: int) -> None:
                 if 0 < step < settings.num_steps:
                     total = settings.num_steps
-                    bar.print_line(f"{settings.log_dir}: resumes after step {step} of {total}")
+                    bar.print_line(f"{settings.log_dir}: Resuming after step {step} of {total}.")
                 if isinstance(settings, DenoiserTrainConfig):
-                    bar.print_line(_dropped_prompts(settings))
+                    bar.print_line(_describe_prompt_dropout(settings))
                 logger.begin(step)
 
             for line in run(task, settings, source, announce, logger.seconds_left):
                 if as_json:
                     print(json.dumps(line), file=report, flush=True)
                 else:
-                    bar.print_line(_as_text(line))
+                    bar.print_line(_format_record(line))
                 bar.update(int(line["step"]))
-                logger.log(line)  # also makes the sample videos that are due
-        if isinstance(given, DenoiserTrainConfig) and not given.stills and rank() == 0:
-            typer.echo(f"use it: {shlex.join(generate_command(given))}", err=True)
+                logger.log(line)  # also generates any previews that are due
+        if isinstance(requested, DenoiserTrainConfig) and not requested.stills and rank() == 0:
+            typer.echo(
+                f"To generate a video, run: {shlex.join(generate_command(requested))}", err=True
+            )
 
 
-def _as_text(line: Mapping[str, float]) -> str:
-    """A log line, with the remaining time as hours, minutes and seconds."""
+def _format_record(line: Mapping[str, float]) -> str:
+    """Format a log record, showing the remaining time as H:MM:SS."""
     left = timedelta(seconds=line["seconds_left"])
-    step, *figures = (f"{name} {line[name]:.5g}" for name in line if name != "seconds_left")
-    return "  ".join((step, f"{left} left", *figures))
+    step, *metrics = (f"{name} {line[name]:.5g}" for name in line if name != "seconds_left")
+    return "  ".join((step, f"{left} left", *metrics))
 
 
-def _dropped_prompts(settings: DenoiserTrainConfig) -> str:
-    """A line about the samples that train guidance."""
+def _describe_prompt_dropout(settings: DenoiserTrainConfig) -> str:
+    """Describe how often prompts are dropped for classifier-free guidance."""
     content, motion, both = settings.dropped_prompts()
-    return (
-        f"samples without a content prompt: {content:.1%}, without a motion prompt: {motion:.1%}, "
-        f"without both: {both:.1%}"
-    )
+    return f"Prompt dropout: {content:.1%} content only, {motion:.1%} motion only, {both:.1%} both."

@@ -1,11 +1,11 @@
-"""Training: from a configuration to a saved model.
+"""Training, from a config file to a saved model.
 
-config          the keys of each kind of training; `adapter` makes one from a folder of clips
-requirements    the packages that they need; `networks` checks their values
-tasks           what is trained: the model, its samples, loss and export (`task`: interface)
-data            the samples of the denoiser
-trainer         the loop, with `checkpointing`, `ending`, `logging` and `run_lock`
-distributed     a step in one process or several: DDP, FSDP2, DeepSpeed
-optimizers      learning rates, optimizers (`muon`), the average of the weights
-motion_words    a motion word from clips
+- `config`: the schema of each task. `adapter` builds a LoRA config from a folder of clips.
+- `requirements`, `networks`: checks of installed packages and of config values.
+- `tasks`: the model, batches, loss and export of each stage. `task` defines the interface.
+- `data`: the denoiser's data pipeline.
+- `trainer`: the training loop, supported by `checkpointing`, `ending`, `logging` and `run_lock`.
+- `distributed`: single-process, DDP, FSDP2 and DeepSpeed engines.
+- `optimizers`, `muon`: optimizers, learning rate schedules and EMA.
+- `motion_words`: learning a motion token from clips.
 """

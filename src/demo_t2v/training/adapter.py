@@ -1,4 +1,4 @@
-"""A ready configuration: an adapter of a model, from a folder of clips."""
+"""Build a LoRA training config from a folder of clips."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from demo_t2v.core.devices import name_and_memory, process_device, trains_on_cpu
 from demo_t2v.core.launch import world_size
 from demo_t2v.data.clips.captions import find_video
 from demo_t2v.data.clips.video_clips import VideoClips
-from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.loaders.model_folder import DEFAULT_MODEL, built_in_folder
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.training.config import AnyTrainConfig, Lora, find_models
 from demo_t2v.training.data.feature_cache import cached_videos
@@ -25,48 +25,62 @@ from demo_t2v.training.networks import check_config
 RUNS: Final = Path("runs")
 MIN_STEPS: Final = 100
 SAVED: Final = 50
-"""Steps between two checkpoints."""
+"""Number of steps between checkpoints."""
 MIN_EPOCHS: Final = 5
-"""Of all clips of long videos."""
+"""Minimum number of passes over all clips when long videos are split."""
 LORA: Final = Lora(target="network", rank=8)
 GPU_SETTINGS: Final[dict[int, dict[str, Any]]] = {
-    8: {"batch_size": 1, "num_frames": 8, "preview_prompts": []},  # samples take too much
+    8: {"batch_size": 1, "num_frames": 8, "preview_prompts": []},  # previews do not fit
     24: {"batch_size": 4},
     80: {"batch_size": 16},
 }
-"""For the published model, by the GPU's memory in GB; counted by `scripts/gpu/memory.py`."""
+"""Settings for the official model by VRAM in GB, estimated with `scripts/gpu/memory.py`."""
 
 
 def adapter_config(
     clips: Path, name: str | None = None, model: str | None = None, overrides: Sequence[str] = ()
 ) -> Path:
-    """The file `runs/NAME.yaml`, with defaults that fit the clips, the model and this machine.
+    """Write `runs/NAME.yaml` with defaults suited to the clips, the model and this machine.
 
-    `name` is by default that of the folder. An existing file stays as it is; its clips may have
-    been moved. Raises ConfigError if it is that of other clips or another model, and UserError for
-    clips that training cannot use.
+    An existing file is reused unchanged, even if the folder of clips has moved.
+
+    Args:
+        clips: Folder of videos and captions.
+        name: Name of the run. Defaults to the folder name.
+        model: Base model. Defaults to the model of an existing run, otherwise to `tiny`.
+        overrides: `key=value` overrides to store in a new file.
+
+    Returns:
+        The path of the config file.
+
+    Raises:
+        ConfigError: If the existing file belongs to different clips or a different model.
+        UserError: If the clips cannot be used for training.
     """
-    name = _name_of(clips) if name is None else name
+    name = _derive_name(clips) if name is None else name
     if not re.fullmatch(r"[A-Za-z0-9][\w-]*", name, re.ASCII):
-        raise ConfigError(f"--name {name!r}: should have only the letters a to z, digits, - and _")
+        raise ConfigError(
+            f"--name {name!r} is invalid. Use only ASCII letters, digits, hyphens and underscores, "
+            "and start with a letter or digit."
+        )
     file = RUNS / f"{name}.yaml"
     if file.exists():
-        earlier = load(AnyTrainConfig, file)
-        given: dict[str, Any] = {"base": model} if model else {}
-        if not _has_clips(earlier, clips):
-            given["train_dataset.folder"] = clips
-        if load(AnyTrainConfig, file, (), given) != earlier:
+        existing = load(AnyTrainConfig, file)
+        requested: dict[str, Any] = {"base": model} if model else {}
+        if not _matches_clips(existing, clips):
+            requested["train_dataset.folder"] = clips
+        if load(AnyTrainConfig, file, (), requested) != existing:
             raise ConfigError(
-                f"{file}: is a training of other clips or another model; take another --name, or "
-                "delete the file"
+                f"{file} belongs to a run with different clips or a different model. Choose "
+                "another --name or delete the file."
             )
         return file
-    defaults = _defaults(clips, name, model or "sprites")
+    defaults = _build_defaults(clips, name, model or DEFAULT_MODEL)
     steps = load(AnyTrainConfig, None, overrides, defaults).num_steps
     defaults |= {"warmup_steps": steps // 10, "preview_interval": max(1, steps // 2)}
-    defaults["keep_every"] = SAVED * max(1, steps // SAVED // 4)  # a few adapters to compare
+    defaults["keep_every"] = SAVED * max(1, steps // SAVED // 4)  # keep a few LoRAs to compare
     config = load(AnyTrainConfig, None, overrides, defaults)
-    check_config(find_models(config))  # a refused training leaves no file to the next one
+    check_config(find_models(config))  # validate first, so that a rejected config is not saved
     settings = config.model_dump(mode="json", by_alias=True, exclude_unset=True)
     make_folder(RUNS)
     with atomic_write(file) as partial:
@@ -76,18 +90,21 @@ def adapter_config(
     return file
 
 
-def _name_of(clips: Path) -> str:
-    """The name of a folder, with - for other characters than a name may have."""
+def _derive_name(clips: Path) -> str:
+    """Derive a run name from a folder name, replacing invalid characters with hyphens."""
     name = re.sub(r"[^A-Za-z0-9_]+", "-", clips.resolve().name).strip("-_")
     if not name:
-        raise ConfigError(f"--clips {clips}: its name has no letters a to z; give --name, too")
+        raise ConfigError(
+            f"Cannot derive a run name from --clips {clips} because it has no ASCII letters or "
+            "digits. Pass --name."
+        )
     return name
 
 
-def _has_clips(config: AnyTrainConfig, clips: Path) -> bool:
-    """Whether a folder is that of a training, or seems to have a clip that it has encoded.
+def _matches_clips(config: AnyTrainConfig, clips: Path) -> bool:
+    """Return True if `clips` is the run's folder or appears to contain a video from its cache.
 
-    The feature cache then compares the contents.
+    Only paths and sizes are compared here. The feature cache compares file contents later.
     """
     folder = getattr(getattr(config, "train_dataset", None), "folder", None)
     if folder is None or not clips.is_dir():
@@ -99,25 +116,34 @@ def _has_clips(config: AnyTrainConfig, clips: Path) -> bool:
     return any(file.is_file() and file.stat().st_size == size for file, size in files.items())
 
 
-def _defaults(clips: Path, name: str, model: str) -> dict[str, Any]:
-    """The keys of a training. Raises UserError."""
+def _build_defaults(clips: Path, name: str, model: str) -> dict[str, Any]:
+    """Compute the default config values for a folder of clips."""
     if not clips.is_dir():
-        raise ConfigError(f"--clips {clips}: is no folder; give one with videos and their captions")
-    made = resolve(model, to_train=True).defaults
-    device = _device_settings(model)
-    frames = device.get("num_frames", made.frames)
-    videos = VideoClips(clips, clips, frames=frames, fps=made.fps, repeat_frames=True, split=True)
+        raise ConfigError(
+            f"--clips {clips} is not a folder. Pass a folder of videos and their captions."
+        )
+    model_defaults = resolve(model, to_train=True).defaults
+    device = _choose_device_settings(model)
+    frames = device.get("num_frames", model_defaults.frames)
+    videos = VideoClips(
+        clips, clips, frames=frames, fps=model_defaults.fps, repeat_frames=True, split=True
+    )
     captions = [caption for caption, _ in videos.look(0)]
     if not captions:
-        videos.clip(0, 0)  # raises the error that says why none can be used
+        videos.clip(0, 0)  # raises an error explaining why no video is usable
     count = len(split_videos(videos))
-    # Each process has a clip of a step, though it be the same one.
+    # Every process needs at least one clip per step, even if that repeats a clip.
     batch_size = -(-min(device["batch_size"], count) // world_size()) * world_size()
-    # Those of the published model are usual values, which are untested.
-    epochs, lr = (20, 3e-3) if model in BUILT_IN else (100, 1e-4)
+    # The values for other models are common LoRA settings and have not been tested.
+    epochs, lr = (20, 3e-3) if built_in_folder(model) else (100, 1e-4)
     samples = max(epochs * len(videos), MIN_EPOCHS * count)
     steps = max(MIN_STEPS, samples // batch_size)
-    dataset = {"type": "folder", "folder": clips, "sample_fps": made.fps, "repeat_frames": True}
+    dataset = {
+        "type": "folder",
+        "folder": clips,
+        "sample_fps": model_defaults.fps,
+        "repeat_frames": True,
+    }
     return {
         "task": "denoiser",
         "log_dir": RUNS / name,
@@ -125,8 +151,8 @@ def _defaults(clips: Path, name: str, model: str) -> dict[str, Any]:
         "train_dataset": dataset,
         "latents": RUNS / name / "latents",
         "encode_text": True,
-        "resolution": made.side,
-        "num_frames": made.frames,
+        "resolution": model_defaults.side,
+        "num_frames": model_defaults.frames,
         "lora": LORA.model_dump(exclude_unset=True),
         "num_steps": steps,
         "preview_prompts": [*dict.fromkeys(captions)][:2],
@@ -141,9 +167,9 @@ def _defaults(clips: Path, name: str, model: str) -> dict[str, Any]:
     }
 
 
-def _device_settings(model: str) -> dict[str, Any]:
-    """What depends on the machine's memory, which the built-in models never fill."""
-    if model in BUILT_IN or trains_on_cpu():
+def _choose_device_settings(model: str) -> dict[str, Any]:
+    """Choose settings that fit the available VRAM. The built-in models fit on any device."""
+    if built_in_folder(model) or trains_on_cpu():
         return {"batch_size": 2}
     memory = name_and_memory(process_device())[1] / 1e9
     size = max((size for size in GPU_SETTINGS if size <= memory), default=min(GPU_SETTINGS))

@@ -1,4 +1,4 @@
-"""The averaged weights in place of the current ones, for a look at what is saved."""
+"""Temporarily swap the EMA weights into the model, for example to generate previews."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from demo_t2v.training.distributed.base import Engine
 
 @contextmanager
 def averaged_weights(engine: Engine) -> Iterator[None]:
-    """Within this context, the model has the weights that `final/` would have.
+    """Swap in the EMA weights, which are the ones exported to `final/`, for the enclosed block.
 
-    Nothing is copied. Where several processes share the weights, the model stays as it is.
+    No tensors are copied. With FSDP or DeepSpeed, the model is left unchanged.
     """
-    _exchange(engine)
+    _swap_weights(engine)
     try:
         yield
     finally:
-        _exchange(engine)
+        _swap_weights(engine)
 
 
-def _exchange(engine: Engine) -> None:
+def _swap_weights(engine: Engine) -> None:
     if engine.average is not None and type(engine) is Engine:
         pairs = zip(engine.parameters.values(), engine.average.shadow_params, strict=True)
         for current, average in pairs:

@@ -1,4 +1,4 @@
-"""What ends a run before its last step, and how its processes agree on it."""
+"""Stop a run early and consistently across ranks, and explain why it stopped."""
 
 from __future__ import annotations
 
@@ -17,24 +17,24 @@ from demo_t2v.training.distributed.base import Engine
 
 
 class ShutdownHandler:
-    """A signal, an error, or a caller that takes no more log lines; a context manager.
+    """Context manager that tracks reasons to stop: a signal, an error or a closed log consumer.
 
-    It handles ENDING_SIGNALS. A second SIGINT has the previous handler. A second SIGTERM is
-    ignored, also while the program ends: launchers forward it to processes that have received it
-    already.
+    It handles `ENDING_SIGNALS`. A second SIGINT goes to the previous handler. Further SIGTERMs are
+    ignored, even during shutdown, because launchers forward the signal to processes that have
+    already received it.
     """
 
     def __init__(self, engine: Engine) -> None:
         self.agreed = False
-        """Whether the run ends after this step, as all processes know."""
+        """True once all ranks have agreed to stop after the current step."""
         self.signal = 0
-        """A signal that some process has received; 0 without one."""
+        """The signal received by any rank, or 0 if there was none."""
         self.error: Exception | None = None
-        """An error of this process."""
+        """The error raised on this rank, if any."""
         self.is_closed = False
-        """Whether the caller takes no more lines; known in the main process."""
+        """True if the caller on rank 0 has stopped consuming log records."""
         self.failed = False
-        """Whether some process has an error, so that the step does not count."""
+        """True if any rank had an error, in which case the current step is discarded."""
         self._engine = engine
         self._batch: Any = None
         self._received: set[int] = set()
@@ -58,10 +58,11 @@ class ShutdownHandler:
             signal.signal(kind, self._previous[kind])
 
     def micro_batches(self, step: Iterator[tuple[Any, bool]]) -> Iterator[tuple[Any, bool]]:
-        """The micro-batches of a step, and whether each is the last one.
+        """Yield `(micro_batch, is_last)` for one step, deferring data errors.
 
-        Where the data fail, `error` is set and the micro-batch before is repeated: other processes
-        wait for the gradients of this one. Raises the error where there is none before.
+        If loading fails, the error is stored and the previous micro-batch is repeated, because the
+        other ranks are waiting for this rank's gradients. The error is raised at once if there is
+        no previous micro-batch.
         """
         count = self._engine.config.gradient_accumulation
         for number in range(1, count + 1):
@@ -75,20 +76,21 @@ class ShutdownHandler:
             yield self._batch, number == count
 
     def fail(self, error: Exception) -> None:
-        """End the run by an error of this process, whose last step can still be saved.
+        """Record an error so that the last completed step can still be saved.
 
-        Raises the error where other processes wait for this one: they cannot save anything.
+        With several ranks the error is re-raised instead, because the others are blocked waiting
+        for this rank and cannot save anything.
         """
         if self._engine.world > 1:
             raise error
         self.error = error
-        clear_frames(error.__traceback__)  # which hold the tensors of the step
+        clear_frames(error.__traceback__)  # the frames keep the step's tensors alive
         self._engine.zero_grad()
 
     def agree(self, figures: Mapping[str, float]) -> dict[str, float]:
-        """The means of a step's figures over the processes, which learn what ends the run.
+        """Average the step's metrics across ranks and exchange stop flags (collective).
 
-        Collective, once a step: a signal ends the run after the step in which it arrives.
+        Call this once per step, so that a signal stops the run after the step in which it arrives.
         """
         flags = [float(kind in self._received) for kind in ENDING_SIGNALS]
         means = self._engine.mean(*figures.values(), *flags, float(self.error is not None))
@@ -108,49 +110,49 @@ def find_reason(
     resume: Resume,
     trained: bool,
 ) -> tuple[str, int] | None:
-    """Why a run is no success, and the exit code; None for a success.
+    """Return an error message and exit code for a failed run, or None if the run succeeded.
 
-    `trained`: whether this run has taken a step that was not skipped.
+    `trained` is True if this run applied at least one optimizer step.
     """
     config = checkpoints.config
 
-    def goes_on() -> str:
-        good = checkpoints.find("auto")
-        if good is None:
-            return "the same command starts over"
-        place = "there" if int(good.name) == state.step else good
-        return (
-            f"{'the same command' if resume == 'auto' else '--resume auto'} continues from {place}"
-        )
+    def resume_hint() -> str:
+        latest = checkpoints.find("auto")
+        if latest is None:
+            return "run the same command to start over"
+        command = "run the same command" if resume == "auto" else "run with --resume auto"
+        source = "that step" if int(latest.name) == state.step else latest
+        return f"{command} to resume from {source}"
 
+    stopped = f"Training stopped after step {state.step}"
     if ending.signal:
         name = signal.Signals(ending.signal).name
-        return f"{name}: stopped after step {state.step}; {goes_on()}", 128 + ending.signal
+        return f"{name}: {stopped}. You can {resume_hint()}.", 128 + ending.signal
     if ending.failed:
-        return f"stopped after step {state.step}, as another process failed; {goes_on()}", 1
-    problem = f"the loss is not finite after step {state.step}"
+        return f"{stopped} because another process failed. You can {resume_hint()}.", 1
+    problem = f"The loss is not finite after step {state.step}"
     if state.bad:
         first = state.step - state.bad + 1
-        problem = f"loss or gradient was not finite in steps {first} to {state.step}"
+        problem = f"The loss or gradient was not finite in steps {first} to {state.step}"
         problem += " (max_bad_steps)" * (state.bad >= config.max_bad_steps)
     if checkpoints.is_ruined:
         losses = _compare_losses(config.log_dir / "metrics.jsonl", checkpoints.find("auto"))
-        return f"{problem}; with a smaller lr than {config.lr:g}, {goes_on()}{losses}", 1
+        return f"{problem}. Set lr below {config.lr:g} and {resume_hint()}{losses}.", 1
     if state.bad and not trained:
-        return f"{problem}: the clips are damaged, or the weights that this run began with", 1
+        return f"{problem}. Either the clips or the initial weights are corrupt.", 1
     if state.step < config.num_steps:
-        return f"{problem}; with other clips it is finite, and {goes_on()}", 1
+        return f"{problem}. The loss is finite on other clips, so you can {resume_hint()}.", 1
     if 2 * state.all_skipped > state.step:
         return (
-            f"{state.all_skipped} of {state.step} steps were skipped, as loss or gradient was not "
-            f"finite; what the others learned is in {checkpoints.find('auto')}, and --resume none "
-            "starts over"
+            f"{state.all_skipped} of {state.step} steps were skipped because the loss or gradient "
+            f"was not finite. The weights are saved in {checkpoints.find('auto')}, or you can "
+            "start over with --resume none."
         ), 1
     return None
 
 
 def _compare_losses(metrics: Path, checkpoint: Path | None) -> str:
-    """The loss at a checkpoint beside the first one: it may have been too high for long."""
+    """Compare the checkpoint's loss with the initial loss, since divergence may predate it."""
     if checkpoint is None or not metrics.exists():
         return ""
     lines = map(json.loads, metrics.read_text(encoding="utf-8").splitlines())
@@ -158,5 +160,4 @@ def _compare_losses(metrics: Path, checkpoint: Path | None) -> str:
     losses = [line["loss"] for line in lines if "loss" in line and line["step"] <= until]
     if not losses:
         return ""
-    beside = f"{losses[-1]:.3g} ({losses[0]:.3g} at first)"
-    return f", with a loss of {beside}; --resume none starts over"
+    return f" (loss {losses[-1]:.3g}, initially {losses[0]:.3g}), or start over with --resume none"

@@ -1,7 +1,6 @@
-"""What a training shows on the way: curves and sample videos.
+"""Log metrics and preview videos to TensorBoard and Weights & Biases.
 
-The caller of the training loop passes its log lines to `RunLogger`. Curves are on TensorBoard and
-Weights & Biases, which show the sample videos, too.
+The caller of the training loop passes each log record to `RunLogger`.
 """
 
 from __future__ import annotations
@@ -26,11 +25,11 @@ _log = logging.getLogger(__name__)
 
 
 class RunLogger:
-    """Shows the curves and the sample videos of one run; a context manager.
+    """Context manager that logs the metrics and preview videos of one run.
 
-    Only the main process calls its methods. Entering it raises ConfigError for a missing package.
-    Later errors are warnings: no training ends for want of a curve or a sample. Leaving it after
-    the last step makes the videos of the trained model.
+    Only rank 0 calls its methods. Entering raises ConfigError if a logging package is missing.
+    Later errors become warnings, so a logging failure never stops training. Exiting after the last
+    step generates previews of the final model.
     """
 
     def __init__(self, task: Task, config: AnyTrainConfig) -> None:
@@ -53,12 +52,12 @@ class RunLogger:
         self._on_boards(lambda board: board.close())
 
     def begin(self, step: int) -> None:
-        """Show the samples of a new training. `step` is the number of steps taken earlier."""
+        """Generate the initial previews of a new run. `step` is the number of completed steps."""
         if self._samples:
             self._show(self._samples.begin(step))
 
     def log(self, line: Mapping[str, float]) -> None:
-        """Add each figure of a line to its curve, and show the samples that are due."""
+        """Log the metrics in a record and generate any previews that are due."""
         self._step = step = int(line["step"])
         figures = {f"train/{name}": value for name, value in line.items() if name != "step"}
         self._on_boards(lambda board: board.add(step, figures))
@@ -66,7 +65,7 @@ class RunLogger:
             self._show(self._samples.after(step))
 
     def seconds_left(self) -> float:
-        """The time that further samples will take."""
+        """Estimate the time in seconds that the remaining previews will take."""
         return self._samples.seconds_left() if self._samples else 0.0
 
     def _show(self, samples: Iterable[tuple[int, Preview]]) -> None:
@@ -74,13 +73,13 @@ class RunLogger:
             for step, video in samples:
                 self._show_video(step, video)
         except Exception as error:
-            _log.warning("sample videos are left out this time: %s", _first_line(error))
+            _log.warning("Skipping this round of previews: %s", _first_line(error))
 
     def _show_video(self, step: int, video: Preview) -> None:
         self._on_boards(lambda board: board.show(step, video))
 
     def _on_boards(self, action: Callable[[Board], None]) -> None:
-        """Do something on each board; one that fails is not used again."""
+        """Apply `action` to each logging backend, and disable any backend that fails."""
         for board in [*self._boards]:
             try:
                 action(board)
@@ -88,7 +87,12 @@ class RunLogger:
                 self._boards.remove(board)
                 file = self._config.log_dir / "metrics.jsonl"
                 name, reason = type(board).__name__, _first_line(error)
-                _log.warning("%s gets no more curves, but %s does: %s", name, file, reason)
+                _log.warning(
+                    "%s logging failed and was disabled, but metrics are still written to %s: %s",
+                    name,
+                    file,
+                    reason,
+                )
 
 
 def _first_line(error: Exception) -> str:
@@ -96,24 +100,24 @@ def _first_line(error: Exception) -> str:
 
 
 class Board(Protocol):
-    """Shows the curves of a run elsewhere. It is opened with the first figures."""
+    """Interface of a logging backend. Backends connect lazily, when the first metrics arrive."""
 
     def add(self, step: int, figures: Mapping[str, float]) -> None:
-        """Add a point to each curve."""
+        """Log scalar metrics for a step."""
 
     def show(self, step: int, video: Preview) -> None:
-        """Show a sample video and its measures."""
+        """Log a preview video and its metrics."""
 
     def close(self) -> None:
-        """Write what is left."""
+        """Flush pending data and close the backend."""
 
 
 class TensorBoard:
-    """A run on TensorBoard. Raises ConfigError without its package."""
+    """Logs to TensorBoard. Raises ConfigError if the package is not installed."""
 
     def __init__(self, config: AnyTrainConfig) -> None:
-        remedy = f"{install_command('train')}, or write null"
-        self._module = _import("torch.utils.tensorboard", remedy)
+        hint = f"Run `{install_command('train')}` or set tensorboard: null."
+        self._module = _import("torch.utils.tensorboard", hint)
         self._config = config
         self._writer: SummaryWriter | None = None
 
@@ -121,8 +125,8 @@ class TensorBoard:
         if self._writer is None:
             config = self._config
             assert config.tensorboard is not None
-            folder = _folder_of_deepspeed(config) or config.tensorboard / config.log_dir.name
-            # The curves of steps that a resumed run repeats are dropped.
+            folder = _get_deepspeed_log_dir(config) or config.tensorboard / config.log_dir.name
+            # `purge_step` discards the logged steps that a resumed run repeats.
             self._writer = self._module.SummaryWriter(str(folder), purge_step=step)
         return self._writer
 
@@ -139,10 +143,10 @@ class TensorBoard:
 
 
 class WeightsAndBiases:
-    """A run on Weights & Biases. Raises ConfigError without its package."""
+    """Logs to Weights & Biases. Raises ConfigError if the package is not installed."""
 
     def __init__(self, config: AnyTrainConfig) -> None:
-        self._module = _import("wandb", "pip install wandb, or leave it out")
+        self._module = _import("wandb", "Run `pip install wandb` or remove the wandb option.")
         self._config, self._step = config, 0
         self._run: Any = None
 
@@ -153,7 +157,7 @@ class WeightsAndBiases:
             self._run = self._module.init(
                 project=config.wandb, name=config.log_dir.name, config=settings
             )
-        self._step = max(self._step, step)  # earlier steps are refused
+        self._step = max(self._step, step)  # wandb rejects steps that go backwards
         self._run.log(figures, step=self._step)
 
     def show(self, step: int, video: Preview) -> None:
@@ -169,39 +173,39 @@ class WeightsAndBiases:
             self._run.finish()
 
 
-def _import(module: str, remedy: str) -> Any:
+def _import(module: str, hint: str) -> Any:
     try:
         return import_module(module)
     except ImportError:
         name = module.rpartition(".")[2]
-        raise ConfigError(f"{name}: is not installed; {remedy}") from None
+        raise ConfigError(f"{name} is not installed. {hint}") from None
 
 
-def _folder_of_deepspeed(config: AnyTrainConfig) -> Path | None:
-    """The folder in which DeepSpeed's JSON wants the run's curves; it adds some of its own."""
+def _get_deepspeed_log_dir(config: AnyTrainConfig) -> Path | None:
+    """Return the TensorBoard folder from the DeepSpeed JSON, where DeepSpeed also logs metrics."""
     settings = read_json(config.deepspeed_config) if config.deepspeed_config is not None else {}
-    given = settings.get("tensorboard", {})
-    if not given.get("enabled"):
+    section = settings.get("tensorboard", {})
+    if not section.get("enabled"):
         return None
-    return Path(given.get("output_path", ""), given.get("job_name", "DeepSpeedJobName"))
+    return Path(section.get("output_path", ""), section.get("job_name", "DeepSpeedJobName"))
 
 
 def show_previews(writer: SummaryWriter, previews: Sequence[Preview], step: int, fps: int) -> None:
-    """Write the videos to TensorBoard, as GIFs, and their figures as curves."""
-    # torch's `add_video` silently does nothing without moviepy.
+    """Log previews to TensorBoard as GIFs, along with their flow and flicker metrics."""
+    # PyTorch's `add_video` silently does nothing if moviepy is not installed.
     from tensorboard.compat.proto.summary_pb2 import Summary
 
     from demo_t2v.data.video.writing import gif_bytes
 
     for preview in previews:
         height, width = preview.frames.shape[1:3]
-        picture = Summary.Image(
+        image = Summary.Image(
             height=height,
             width=width,
             colorspace=3,
             encoded_image_string=gif_bytes(preview.frames, fps),
         )
-        video = Summary(value=[Summary.Value(tag=f"video/{preview.name}", image=picture)])
+        video = Summary(value=[Summary.Value(tag=f"video/{preview.name}", image=image)])
         writer._get_file_writer().add_summary(video, step)  # type: ignore[no-untyped-call]
         writer.add_scalar(f"flow/{preview.name}", preview.flow, step)
         writer.add_scalar(f"flicker/{preview.name}", preview.flicker, step)

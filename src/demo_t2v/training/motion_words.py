@@ -1,4 +1,4 @@
-"""Learning a motion word: textual inversion (arXiv 2208.01618) of DEMO's motion encoder."""
+"""Learn a motion token by textual inversion (arXiv 2208.01618) in DEMO's motion encoder."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ MAX_CLIPS: Final = 8
 
 
 class WordVectors(nn.Module):
-    """The vectors (K, D) of one motion word."""
+    """The trainable embeddings (K, D) of one motion token."""
 
     def __init__(self, initial: Tensor) -> None:
         super().__init__()
@@ -50,11 +50,11 @@ class WordVectors(nn.Module):
 
 
 class MotionWordTask(SimpleTask):
-    """Learns a motion word from the latents of N clips, (N, C, F, h, w).
+    """Learns a motion token from the latents (N, C, F, h, w) of N clips.
 
-    The loss is DEMO's diffusion loss (arXiv 2410.24219, eq. 2). The content encoder reads the
-    content prompt, so that the word need not tell the looks. Raises MotionWordError for a model
-    without a motion branch.
+    The loss is DEMO's diffusion loss (arXiv 2410.24219, eq. 2). The content prompt describes the
+    appearance, so the token only has to capture the motion. Raises MotionWordError if the model has
+    no motion branch.
     """
 
     def __init__(
@@ -63,13 +63,14 @@ class MotionWordTask(SimpleTask):
         encoder = pipeline.motion_encoder
         if encoder is None or not pipeline.unet.config.motion:
             raise MotionWordError(
-                "this model has no motion branch to learn a motion word for; use a DEMO model"
+                "This model has no motion branch, so it cannot learn a motion token. Use a DEMO "
+                "model."
             )
         for network in (pipeline.unet, pipeline.content_encoder, encoder):
             network.requires_grad_(False).eval()
         self.config, self.clips, self.unet = config, clips, pipeline.unet
-        null_text = pipeline.config.negative_prompt
-        states, _ = pipeline.encode_prompt(config.content or null_text)
+        unconditional_prompt = pipeline.config.negative_prompt
+        states, _ = pipeline.encode_prompt(config.content or unconditional_prompt)
         self.content = states.content  # (1, L, D)
         self.model = WordVectors(_initial_vectors(pipeline, config))
         self.encode = TextConditioner(
@@ -84,14 +85,15 @@ class MotionWordTask(SimpleTask):
         self.objective = Objective(self.noise_scheduler)
 
     def batch(self, numbers: range) -> DenoiserBatch:
-        """The samples with these numbers; the timesteps of a step are spread evenly."""
+        """Build the batch for the given sample indices, with timesteps stratified within a step."""
         size, count = self.config.batch_size, self.noise_scheduler.config.num_train_timesteps
         noises, draws = [], []
         for number in numbers:
             rng = torch.Generator().manual_seed(sample_seed(self.config.seed, number))
             noises.append(torch.randn(self.clips.shape[1:], generator=rng))
             draws.append((number % size + torch.rand((), generator=rng)) / size)
-        # Each clip meets all parts of the noise, also where its number divides the batch size.
+        # Rotate the clips so that each sees all noise levels, even if their count divides the batch
+        # size.
         rows = torch.tensor([(number + number // size) % len(self.clips) for number in numbers])
         ids = self.motion_ids.expand(len(rows), -1)
         return DenoiserBatch(
@@ -104,7 +106,7 @@ class MotionWordTask(SimpleTask):
         )
 
     def loss(self, batch: DenoiserBatch) -> tuple[Tensor, dict[str, float]]:
-        """The diffusion loss of the samples (eq. 2)."""
+        """Compute the diffusion loss (eq. 2)."""
         noisy = self.noise_scheduler.add_noise(batch.latents, batch.noise, batch.timesteps)
         content = self.content.expand(len(noisy), -1, -1)
         motion = self.encode.motion_states(self.motion_ids).expand(len(noisy), -1, -1)
@@ -112,16 +114,17 @@ class MotionWordTask(SimpleTask):
         return self.objective(batch, noisy, DenoiserOutput(prediction))
 
     def export(self, folder: Path) -> None:
-        """Save the word as `motion_word.safetensors`."""
+        """Save the token as `motion_word.safetensors`."""
         folder.mkdir(parents=True, exist_ok=True)
         word = MotionWord(self.config.name, self.model.vectors.detach(), self.null_state)
         word.save(folder / WEIGHT_NAME)
 
 
 def _initial_vectors(pipeline: DemoPipeline, config: MotionWordTrainConfig) -> Tensor:
-    """The vectors (K, D) of the content prompt's first tokens, then the vocabulary's mean.
+    """Initialize (K, D) embeddings from the content prompt's tokens, padded with the mean
+    embedding.
 
-    So the motion encoder begins with a text of a known kind that has no motion.
+    The motion encoder thus starts from a familiar text that describes no motion.
     """
     embeddings = pipeline.motion_encoder.embeddings.token_embedding.weight.detach().float().cpu()
     ids = pipeline.tokenizer(config.content or "", add_special_tokens=False).input_ids
@@ -136,26 +139,43 @@ def learn_motion_word(
     out: Path,
     overwrite: bool = False,
 ) -> Iterator[dict[str, float]]:
-    """Learn a motion word from one to eight clips and write it to the file `out`.
+    """Learn a motion token from one to eight clips and save it to `out`.
 
-    Each source is a video file or a folder of frames (`read_whole_clip`). Yields the log lines of
-    the training. `config.log_dir` has a folder for each run, which is deleted at the end; a run of
-    the same clips, settings and model resumes from it. Raises MotionWordError for a number of
-    clips, a name, a content prompt or a model that cannot be, UserError for an existing file
-    without `overwrite`, VideoError for a clip that does not decode or is shorter than the model's,
-    TrainingStopped after Ctrl-C, ConfigError, also under a launcher of several processes,
-    ModelError.
+    Each run uses a subfolder of `config.log_dir` that is deleted on success. An interrupted run
+    resumes if the clips, settings and model are unchanged.
+
+    Args:
+        config: Training options, including the token's name.
+        model: The DEMO model to learn the token for.
+        sources: Video files or folders of frames (see `read_whole_clip`).
+        out: Output file.
+        overwrite: Replace `out` if it exists.
+
+    Yields:
+        Training log records.
+
+    Raises:
+        MotionWordError: If the number of clips, the name, the content prompt or the model is
+            invalid.
+        UserError: If `out` exists and `overwrite` is False.
+        VideoError: If a clip cannot be decoded or has fewer frames than the model generates.
+        TrainingStopped: If the run is interrupted.
+        ConfigError: If the config is invalid or several processes were launched.
+        ModelError: If the model cannot be loaded.
     """
     if world_size() > 1:
-        raise ConfigError(f"a motion word is learned in one process, not in {world_size()}")
+        raise ConfigError(
+            f"Learning a motion token requires a single process, but {world_size()} were launched. "
+            "Run the command without a launcher."
+        )
     check_name(config.name)
     check_content_prompt(config.content or "", [config.name])
     if not 1 <= len(sources) <= MAX_CLIPS:
-        raise MotionWordError(f"{len(sources)} clips: give 1 to {MAX_CLIPS}")
+        raise MotionWordError(f"Expected 1 to {MAX_CLIPS} clips, but got {len(sources)}.")
     if out.is_dir() or not out.parent.is_dir():
-        raise UserError(f"{out}: give the name of a file in an existing folder")
+        raise UserError(f"Cannot write to {out}. Pass a file name in an existing folder.")
     if path_exists(out) and not overwrite:
-        raise UserError(f"{out}: already exists; give --overwrite, or another --out")
+        raise UserError(f"{out} already exists. Pass --overwrite or choose a different --out.")
     frames, side = model.defaults.frames, model.defaults.side
     clips = [read_whole_clip(source, frames, side) for source in sources]
     pipeline = model.load(process_device(), "float32")
@@ -171,7 +191,7 @@ def learn_motion_word(
 def _run_name(
     config: MotionWordTrainConfig, model: ModelInfo, clips: Sequence[NDArray[np.uint8]]
 ) -> str:
-    """A hash of everything that the result depends on."""
+    """Hash everything that affects the result."""
     settings = config.model_dump_json(exclude={"log_dir"})
     combined = hashlib.sha256(f"{model.fingerprint} {settings}".encode())
     for clip in clips:
@@ -181,7 +201,7 @@ def _run_name(
 
 @torch.no_grad()
 def _encode_clips(pipeline: DemoPipeline, clips: Sequence[NDArray[np.uint8]]) -> Tensor:
-    """The latents (N, C, F, h, w) of the clips, on the CPU."""
+    """Encode the clips and return their latents (N, C, F, h, w) on the CPU."""
     device = pipeline.vae.device
     vae, videos = pipeline.vae, (torch.tensor(clip[None], device=device) for clip in clips)
     return torch.cat([encode_clips(vae, video) for video in videos]).cpu()

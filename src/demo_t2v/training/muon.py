@@ -1,10 +1,10 @@
-"""Muon: updates of equal size in every direction of a weight matrix, and AdamW for the rest.
+"""The Muon optimizer for weight matrices, with AdamW for all other parameters.
 
-The momentum is replaced by the nearest matrix with orthonormal rows, so that the rare directions
-of a layer learn as fast as the common ones (Jordan et al. 2024,
-kellerjordan.github.io/posts/muon). The update has the root mean square of AdamW's, so AdamW's
-learning rates can be used (arXiv 2502.16982, eq. 4). torch's Muon supports no convolutions, and
-always computes in bfloat16, which is slow on processors without bfloat16 instructions.
+Muon replaces the momentum with the nearest semi-orthogonal matrix, so that rare directions of a
+layer are learned as quickly as common ones (Jordan et al. 2024, kellerjordan.github.io/posts/muon).
+Updates are scaled to match the RMS of AdamW's, so AdamW learning rates carry over (arXiv
+2502.16982, eq. 4). PyTorch's own Muon is not used because it does not support convolutions and
+always computes in bfloat16, which is slow on CPUs without bfloat16 instructions.
 """
 
 from __future__ import annotations
@@ -17,15 +17,16 @@ from torch import Tensor
 
 ITERATIONS: Final = 5
 _QUINTIC: Final = (3.4445, -4.7750, 2.0315)
-"""a x + b x^3 + c x^5 maps singular values in (0, 1] close to 1 in five iterations."""
+"""Coefficients of a x + b x^3 + c x^5, which maps singular values in (0, 1] to about 1 in five
+iterations."""
 _RMS: Final = 0.2
-"""Root mean square of AdamW's updates, in learning rates."""
+"""Typical RMS of an AdamW update, relative to the learning rate."""
 
 
 class Muon(torch.optim.Optimizer):
-    """Muon for the groups with `matrices=True`, AdamW for the others.
+    """Applies Muon to parameter groups with `matrices=True` and AdamW to the others.
 
-    A convolution's weight (O, I, ...) counts as a matrix (O, I * ...).
+    A convolution weight (O, I, ...) is treated as a matrix (O, I * ...).
     """
 
     def __init__(
@@ -37,14 +38,14 @@ class Muon(torch.optim.Optimizer):
         eps: float = 1e-8,
         precision: torch.dtype = torch.float32,
     ) -> None:
-        """`betas` and `eps` are AdamW's. Matrices are orthogonalised in `precision`."""
+        """Initialize the optimizer. `betas` and `eps` apply to AdamW, and `precision` to Muon."""
         defaults = {"lr": lr, "weight_decay": weight_decay, "momentum": 0.95}
         super().__init__(groups, defaults | {"betas": betas, "eps": eps, "matrices": False})
         self._precision = precision
 
     @torch.no_grad()
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
-        """Take one step; `closure`, if given, recomputes the loss first."""
+        """Perform one optimization step. If given, `closure` recomputes the loss first."""
         loss = None
         if closure is not None:
             with torch.enable_grad():
@@ -67,10 +68,10 @@ class Muon(torch.optim.Optimizer):
         matrices = [grad.flatten(1) for grad in nesterov]
         updates: dict[int, Tensor] = {}
         for shape in dict.fromkeys(matrix.shape for matrix in matrices):
-            alike = [number for number, matrix in enumerate(matrices) if matrix.shape == shape]
-            batch = torch.stack([matrices[number] for number in alike])
+            same_shape = [number for number, matrix in enumerate(matrices) if matrix.shape == shape]
+            batch = torch.stack([matrices[number] for number in same_shape])
             orthogonal = orthogonalise(batch.to(self._precision)).to(batch.dtype)
-            updates |= zip(alike, orthogonal.mul_(_RMS * max(shape) ** 0.5), strict=True)
+            updates |= zip(same_shape, orthogonal.mul_(_RMS * max(shape) ** 0.5), strict=True)
         return [updates[number].reshape(grad.shape) for number, grad in enumerate(grads)]
 
     def _adamw(
@@ -89,20 +90,20 @@ class Muon(torch.optim.Optimizer):
         return list(updates)
 
     def _states(self, key: str, weights: list[Tensor]) -> list[Tensor]:
-        """The state `key` of each weight; zero at first."""
+        """Return the state tensor `key` of each weight, initializing it to zero."""
         for weight in weights:
             if key not in self.state[weight]:
                 self.state[weight][key] = torch.zeros_like(weight)
         return [self.state[weight][key] for weight in weights]
 
     def _step(self, weight: Tensor) -> Tensor:
-        """The number of a weight's steps, on the CPU."""
+        """Return a weight's step counter, which is stored on the CPU."""
         count: Tensor = self.state[weight].setdefault("step", torch.zeros(()))
         return count
 
 
 def orthogonalise(matrices: Tensor) -> Tensor:
-    """matrices (K, N, M) -> (K, N, M) with singular values of about 1 (0.7 to 1.2)."""
+    """Orthogonalize matrices (K, N, M) so that their singular values lie between 0.7 and 1.2."""
     x = matrices / (matrices.flatten(1).norm(dim=1)[:, None, None] + 1e-7)
     tall = x.shape[1] > x.shape[2]
     x = x.mT if tall else x
@@ -116,16 +117,16 @@ def orthogonalise(matrices: Tensor) -> Tensor:
 
 
 def _polynomial(squares: Tensor) -> Tensor:
-    """b S + c S^2 of symmetric matrices S (K, N, N)."""
+    """Compute b S + c S^2 for symmetric matrices S (K, N, N)."""
     _, b, c = _QUINTIC
     return torch.baddbmm(squares, squares, squares, beta=b, alpha=c)
 
 
 def _factor(squares: Tensor) -> Tensor:
-    """The product (K, N, N) of all iterations' polynomials, from X X^T of matrices X.
+    """Compute the product (K, N, N) of all iterations' polynomials, given X X^T.
 
-    They commute, so only small matrices are multiplied: a third of the work for convolutions.
-    bfloat16 is too coarse for it.
+    The polynomials commute, so only small matrices are multiplied, which cuts the work for
+    convolutions to a third. This shortcut is not accurate enough in bfloat16.
     """
     step = factor = _multiplier(squares)
     for _ in range(ITERATIONS - 1):
@@ -136,7 +137,7 @@ def _factor(squares: Tensor) -> Tensor:
 
 
 def _multiplier(squares: Tensor) -> Tensor:
-    """The polynomial (K, N, N) by which one iteration multiplies X, from X X^T."""
+    """Compute the polynomial (K, N, N) that one iteration multiplies X by, given X X^T."""
     step = _polynomial(squares)
     step.diagonal(dim1=1, dim2=2).add_(_QUINTIC[0])
     return step

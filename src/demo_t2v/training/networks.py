@@ -1,4 +1,4 @@
-"""Checks of a training's configuration, and new networks from the sizes in `model`."""
+"""Validate training configs and build new models from the `model` section."""
 
 from __future__ import annotations
 
@@ -34,16 +34,17 @@ Network = TypeVar("Network")
 
 
 def check_config(config: AnyTrainConfig) -> None:
-    """Raise UserError for folders without the needed files, and for excluded combinations.
+    """Raise UserError if a model folder is incomplete or the options are incompatible.
 
-    The libraries would look for a missing folder on the hub.
+    Folders are checked here because diffusers and transformers would look for a missing one on the
+    Hub.
     """
     match config:
         case LargerAutoencoderTrainConfig():
             _check_component("teacher", config.teacher, "vae", AUTOENCODER)
             _check_component("base", config.base, "vae", AUTOENCODER)
         case DecoderTrainConfig():
-            _check("base", config.base, "model_index.json", "vae/config.json")
+            _require_files("base", config.base, "model_index.json", "vae/config.json")
         case ClipTrainConfig():
             _check_component("text", config.text, "content_encoder", TEXT_ENCODER)
         case MotionEncoderTrainConfig():
@@ -51,184 +52,214 @@ def check_config(config: AnyTrainConfig) -> None:
         case DenoiserTrainConfig():
             kinds = {dataset.type for dataset in config.datasets}
             if config.p_motion_phrase and not kinds <= {"sprites", "toys"}:
-                raise ConfigError("p_motion_phrase: is for sprites and toys only; write 0")
+                raise ConfigError(
+                    "p_motion_phrase is only supported for the sprites and toys datasets. Set it "
+                    "to 0."
+                )
             _check_component("autoencoder", config.autoencoder, "vae", AUTOENCODER)
             _check_component("clip", config.clip, "content_encoder", TEXT_ENCODER)
-            _check("base", config.base, "unet/config.json")
+            _require_files("base", config.base, "unet/config.json")
             _check_temporal_layers(config)
-            _check_adapted_network(config)
+            _check_lora_base(config)
             _check_motion_losses(config)
+            _check_motion_dropout(config)
             if config.distillation is not None:
                 _check_distillation(config, config.distillation)
 
 
 def _check_component(key: str, folder: Path | None, name: str, kinds: Sequence[str]) -> None:
-    """Raise ConfigError unless a model has this component, with its tokenizer, or is just it."""
+    """Raise ConfigError unless `folder` is or contains the component, plus its tokenizer if needed."""
     if folder is None:
         return
     file = component_folder(folder, name) / "config.json"
-    _check(key, folder, file.relative_to(folder).as_posix())
+    _require_files(key, folder, file.relative_to(folder).as_posix())
     try:
         check_component(folder, read_json(file), kinds)
     except ModelError as error:
         raise ConfigError(f"{key}: {error}") from None
     if kinds == TEXT_ENCODER:
         file = component_folder(folder, "tokenizer") / "tokenizer_config.json"
-        _check(key, folder, file.relative_to(folder).as_posix())
+        _require_files(key, folder, file.relative_to(folder).as_posix())
 
 
-def _check(key: str, folder: Path | None, *files: str) -> None:
+def _require_files(key: str, folder: Path | None, *files: str) -> None:
     for file in files:
         if folder is not None and not (folder / file).is_file():
-            problem = describe_broken_link(folder) or f"holds no {file}"
-            raise ConfigError(f"{key}: {folder}: {problem}; name the folder of a trained one")
+            problem = describe_broken_link(folder) or f"{file} is missing"
+            raise ConfigError(
+                f"{key}: {folder}: {problem}. Set {key} to the folder of a trained model."
+            )
 
 
-def _sees_single_frames(config: DenoiserTrainConfig) -> bool:
+def _uses_single_frames(config: DenoiserTrainConfig) -> bool:
     return config.stills or config.num_frames == 1
 
 
 def _check_temporal_layers(config: DenoiserTrainConfig) -> None:
-    """Raise ConfigError for clips and a network that denoises each frame separately."""
-    if _sees_single_frames(config) or _sizes(config).get("temporal", True):
+    """Raise ConfigError if a UNet without temporal layers would be trained on video clips."""
+    if _uses_single_frames(config) or _get_unet_config(config).get("temporal", True):
         return
-    where = "here" if "temporal" in config.model else f"in {config.base}, an image denoiser"
-    remedy = "write `temporal: true`" if config.lora is None else "take a video denoiser as base"
+    where = "in this config" if "temporal" in config.model else f"in the image model {config.base}"
+    hint = "Set `temporal: true`" if config.lora is None else "Use a video model as base"
     raise ConfigError(
-        f"model: temporal is false {where}, so the frames of a video would not fit together; "
-        f"{remedy}, or write `stills: true` to train on single frames"
+        f"model: temporal is false {where}, so frames would be denoised independently. {hint}, "
+        "or set `stills: true` to train on single frames."
     )
 
 
-def _check_adapted_network(config: DenoiserTrainConfig) -> None:
-    """Raise UserError for layers that the base lacks, and for a start that is no adapter."""
+def _check_lora_base(config: DenoiserTrainConfig) -> None:
+    """Raise UserError if a LoRA needs layers that the base lacks or `lora.pretrained` is invalid."""
     if config.lora is None or config.base is None:
         return
     if config.lora.pretrained is not None:
-        from demo_t2v.loaders.lora_files import adapter_file  # few trainings have an adapter
+        from demo_t2v.loaders.lora_files import adapter_file  # only needed for LoRA
 
         adapter_file(config.lora.pretrained)
     base = {"motion": True, "temporal": True} | DemoUNet.load_config(config.base / "unet")
     for key in ("motion", "temporal", "frame_embedding"):
         if config.model.get(key) and not base.get(key):
             raise ConfigError(
-                f"model: {key} is true, but {config.base} has no such layers, and an adapter "
-                "cannot add them; leave it out"
+                f"model: {key} is true, but {config.base} has no such layers and a LoRA cannot add "
+                f"them. Remove model.{key}."
             )
 
 
 def _check_motion_losses(config: DenoiserTrainConfig) -> None:
-    """Raise ConfigError for motion losses on single frames, which have no motion, and for frames
-    that are missing.
-    """
+    """Raise ConfigError if a motion loss needs frames that this config does not train on."""
     if (interval := config.frame_interval) is not None:
         if interval > config.num_frames // 2:
             raise ConfigError(
-                f"frame_interval: {interval} leaves fewer than 2 of {config.num_frames} frames; "
-                "write less, or `stills: true`"
+                f"frame_interval: {interval} leaves fewer than 2 of {config.num_frames} frames. "
+                "Use a smaller interval or set `stills: true`."
             )
         if config.text_motion_weight and has_motion_branch(config):
             raise ConfigError(
-                "text_motion_weight: needs the flow between neighbouring frames, which "
-                "frame_interval leaves out; write 0"
+                "text_motion_weight requires optical flow between consecutive frames, which "
+                "frame_interval skips. Set text_motion_weight: 0."
             )
-    if not _sees_single_frames(config) or not has_motion_branch(config):
+    if not _uses_single_frames(config) or not has_motion_branch(config):
         return
     if config.video_motion_weight:
-        raise ConfigError("video_motion_weight: single frames do not move; write 0")
-    if config.text_motion_weight and not config.stills:  # stills: the loss is left out
-        raise ConfigError("text_motion_weight: single frames do not move; write 0")
+        raise ConfigError("video_motion_weight must be 0 when training on single frames.")
+    if config.text_motion_weight and not config.stills:  # with stills, the loss is skipped
+        raise ConfigError("text_motion_weight must be 0 when training on single frames.")
+
+
+def _check_motion_dropout(config: DenoiserTrainConfig) -> None:
+    """Raise ConfigError if `p_motion_off` has no branch to skip or leaves nothing to train."""
+    if not config.p_motion_off:
+        return
+    if not has_motion_branch(config):
+        raise ConfigError(
+            "p_motion_off requires a model with a motion branch. Set it to 0, or set "
+            "`motion: true` in model."
+        )
+    motion_only = config.lora.target == "motion" if config.lora else config.freeze_unet
+    if motion_only:
+        option = "lora.target: motion" if config.lora else "freeze_unet"
+        raise ConfigError(
+            f"p_motion_off has no use with {option}, because samples that skip the motion "
+            "branch would train nothing. Set p_motion_off: 0."
+        )
 
 
 def check_crop(crop: int | None, factor: int, resolution: int) -> None:
-    """Raise ConfigError for frames or windows that are no whole latents of `factor` pixels."""
+    """Raise ConfigError unless `resolution` and `crop` are multiples of the downsampling `factor`."""
     if resolution % factor:
         raise ConfigError(
-            f"resolution: {resolution} should be a multiple of {factor}, the pixels of a latent"
+            f"resolution ({resolution}) must be a multiple of the VAE's downsampling factor "
+            f"({factor})."
         )
     if crop is not None and (crop % factor or crop > resolution):
         raise ConfigError(
-            f"crop: {crop} should be a multiple of {factor}, the pixels of a latent, "
-            f"and at most {resolution}"
+            f"crop ({crop}) must be a multiple of the VAE's downsampling factor ({factor}) and at "
+            f"most {resolution}."
         )
 
 
-def _check_distillation(config: DenoiserTrainConfig, student: Distillation) -> None:
-    """Raise ConfigError for a base that is no model, and for options that students do not have."""
-    _check("base", config.base, "model_index.json", "content_encoder/config.json")
+def _check_distillation(config: DenoiserTrainConfig, distillation: Distillation) -> None:
+    """Raise ConfigError if the base is not a full model or an option conflicts with distillation."""
+    _require_files("base", config.base, "model_index.json", "content_encoder/config.json")
     for key in ("text_motion_weight", "regularization_weight"):
         if getattr(config, key) and has_motion_branch(config):
-            raise ConfigError(f"{key}: is for denoisers, not for a distilled student; write 0")
+            raise ConfigError(f"{key} is not supported with distillation. Set it to 0.")
     if config.num_inference_steps is None:
-        raise ConfigError("num_inference_steps is missing; write the student's steps, such as 4")
+        raise ConfigError(
+            "Distillation requires num_inference_steps. Set it to the number of steps of the "
+            "distilled model, such as 4."
+        )
     if config.guidance_scale is None or config.guidance_scale > 1:
-        raise ConfigError("guidance_scale: a distilled student needs no guidance; write 1")
+        raise ConfigError("A distilled model does not use guidance. Set guidance_scale: 1.")
     if config.guidance_interval is not None:
-        raise ConfigError("guidance_interval: a distilled student needs no guidance; leave it out")
+        raise ConfigError("A distilled model does not use guidance. Remove guidance_interval.")
     if config.lora is not None and config.lora.target != "network":
         raise ConfigError(
-            f"lora.target: a distilled student needs network, not {config.lora.target}"
+            f"lora.target must be network for distillation, not {config.lora.target}."
         )
     micro_batches = world_size() * config.gradient_accumulation
-    one = config.batch_size <= micro_batches
-    if student.p_other_motion and one and has_motion_branch(config):
+    single_clip = config.batch_size <= micro_batches
+    if distillation.p_other_motion and single_clip and has_motion_branch(config):
         raise ConfigError(
-            "distillation.p_other_motion: takes the motion prompt of another clip, and a "
-            "micro-batch has only one; raise batch_size, or write 0"
+            "distillation.p_other_motion requires at least two clips per micro-batch. Increase "
+            "batch_size or set it to 0."
         )
-    low, high = student.motion_strength
+    low, high = distillation.motion_strength
     if low > high:
-        raise ConfigError(f"distillation.motion_strength: {low} should be at most {high}")
+        raise ConfigError(
+            f"distillation.motion_strength: The minimum ({low}) must not exceed the maximum "
+            f"({high})."
+        )
 
 
 def has_motion_branch(config: DenoiserTrainConfig) -> bool:
-    """Whether the configured network has motion transformers."""
-    return bool(_sizes(config).get("motion", True))
+    """Return True if the configured UNet has motion transformers."""
+    return bool(_get_unet_config(config).get("motion", True))
 
 
 def denoiser_multiple(config: DenoiserTrainConfig) -> int:
-    """The number of which the sides of the denoiser's latents are multiples."""
+    """Return the number that the latent height and width must be divisible by for the UNet."""
     levels = signature(DemoUNet).parameters["block_out_channels"].default
-    return latent_multiple({"block_out_channels": levels, **_sizes(config)})
+    return latent_multiple({"block_out_channels": levels, **_get_unet_config(config)})
 
 
-def _sizes(config: DenoiserTrainConfig) -> Mapping[str, Any]:
-    """The given sizes of the network: those of the base, replaced by those in `model`."""
+def _get_unet_config(config: DenoiserTrainConfig) -> Mapping[str, Any]:
+    """Return the base UNet's config with the overrides from `model` applied."""
     base = DemoUNet.load_config(config.base / "unet") if config.base else {}
     return {**base, **config.model}
 
 
 def build(kind: Callable[..., Network], sizes: Mapping[str, Any]) -> Network:
-    """A new network. Raises ConfigError for sizes that its class does not accept."""
+    """Instantiate a model, raising ConfigError if its constructor rejects the arguments."""
     try:
         return kind(**sizes)
     except (ArithmeticError, LookupError, RuntimeError, TypeError, ValueError) as error:
         text = str(error) if not isinstance(error, KeyError) else f"{error} is missing"
         problem = text.strip().partition("\n")[0]
-        raise ConfigError(f"model: these are no sizes of a network: {problem}") from None
+        raise ConfigError(f"Invalid `model` config: {problem}") from None
 
 
 def check_fit(
     config: DenoiserTrainConfig, unet: DemoUNet, content: CLIPTextModel, channels: int, side: int
 ) -> None:
-    """Raise ConfigError unless the denoiser accepts the latents and the content encoder's states.
+    """Raise ConfigError unless the UNet is compatible with the latents and content embeddings.
 
-    The latents have this number of channels, and of positions per side for `config.resolution`.
+    `channels` and `side` are the channel count and spatial size of the latents at
+    `config.resolution`.
     """
     multiple = latent_multiple(unet.config)
     if side < multiple or side % multiple or config.resolution % side:
         raise ConfigError(
-            f"resolution: {config.resolution} pixels are {side} latents a side; their number "
-            f"should be a multiple of {multiple}, and divide the pixels"
+            f"resolution: {config.resolution} pixels give a latent size of {side}, which must be a "
+            f"multiple of {multiple} and divide the resolution evenly."
         )
     if unet.config.in_channels != channels:
         raise ConfigError(
-            f"autoencoder: its latents have {channels} channels, but those of the denoiser "
-            f"{unet.config.in_channels}; use the autoencoder that the base was trained with"
+            f"autoencoder: The VAE has {channels} latent channels, but the UNet expects "
+            f"{unet.config.in_channels}. Use the VAE that the base model was trained with."
         )
-    width, states = unet.config.cross_attention_dim, content.config.hidden_size
-    if width != states:
+    width, hidden_size = unet.config.cross_attention_dim, content.config.hidden_size
+    if width != hidden_size:
         raise ConfigError(
-            f"model: cross_attention_dim is {width}, but should be {states}, "
-            "the width of the text's states"
+            f"model: cross_attention_dim ({width}) must equal the text encoder's hidden size "
+            f"({hidden_size})."
         )

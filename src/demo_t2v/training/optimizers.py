@@ -1,4 +1,4 @@
-"""Optimizers, learning-rate schedules and the average of the weights."""
+"""Optimizers, learning rate schedules and EMA."""
 
 from __future__ import annotations
 
@@ -14,15 +14,16 @@ from demo_t2v.training.config import TrainConfig
 
 
 def rate_factor(config: TrainConfig, step: int) -> float:
-    """The factor of the learning rates in a step: a pure function, without state.
+    """Return the learning rate multiplier for `step`.
 
-    Every schedule rises over `warmup_steps`. `cosine` then falls to zero, `constant` does so over
-    the last `decay_steps`. `one_cycle` rises from 1/25 and falls to 1/250,000 along cosines, as
-    torch's OneCycleLR; with `lr_floor` it rises from there and falls back linearly.
+    All schedules warm up over `warmup_steps`. After that, `cosine` decays to zero, and `constant`
+    decays to zero over the last `decay_steps`. `one_cycle` follows PyTorch's OneCycleLR, rising
+    from 1/25 and falling to 1/250,000 along cosine curves. With `lr_floor`, it instead rises
+    linearly from the floor and returns to it.
     """
     warm, floor = config.warmup_steps, config.lr_floor
     if config.lr_schedule == "one_cycle" and floor is not None:
-        distance = abs(step - warm) / max(1, warm)  # from the peak, in warm-ups
+        distance = abs(step - warm) / max(1, warm)  # from the peak, in units of warmup_steps
         return floor + (1 - floor) * max(0.0, 1 - distance)
     if config.lr_schedule == "one_cycle":
         first, peak, last = 0, max(0, warm - 1), max(1, config.num_steps - 1)
@@ -45,10 +46,10 @@ def _cosine(start: float, end: float, fraction: float) -> float:
 def make_optimizer(
     model: nn.Module, groups: list[dict[str, Any]], config: TrainConfig
 ) -> torch.optim.Optimizer:
-    """AdamW, the same with an 8-bit state (arXiv 2110.02861), or Muon with AdamW for the
-    embeddings, norms and biases of `model`.
+    """Create AdamW, 8-bit AdamW (arXiv 2110.02861) or Muon, as configured.
 
-    A training in bf16 orthogonalises in bf16.
+    Muon falls back to AdamW for embeddings, norms and biases. In bf16 training it also
+    orthogonalizes in bf16.
     """
     if config.optimizer != "muon":
         kind: Any = torch.optim.AdamW
@@ -80,10 +81,10 @@ def make_optimizer(
 
 
 def make_average(weights: Mapping[str, Tensor], config: TrainConfig) -> EMAModel | None:
-    """An exponential moving average that starts from the weights; None without `ema_decay`."""
+    """Create an EMA initialized from `weights`, or return None if `ema_decay` is None."""
     if config.ema_decay is None:
         return None
-    # foreach saves thousands of kernel launches on a GPU; on a CPU it rounds differently.
+    # foreach saves thousands of kernel launches on a GPU, but changes the rounding on a CPU.
     on_gpu = all(weight.is_cuda for weight in weights.values())
     return EMAModel(
         weights.values(), decay=config.ema_decay, use_ema_warmup=True, power=0.75, foreach=on_gpu

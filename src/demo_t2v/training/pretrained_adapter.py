@@ -1,4 +1,4 @@
-"""The adapter that a training adds to its networks. It may start from a finished one."""
+"""Add a trainable LoRA to the models, optionally initialized from an existing one."""
 
 from __future__ import annotations
 
@@ -20,42 +20,42 @@ from demo_t2v.training.config import Lora
 
 
 def add_adapter(unet: DemoUNet, motion_encoder: CLIPTextModel | None, lora: Lora) -> None:
-    """Add the adapter of a configuration, by `add_lora`, with the matrices of `lora.pretrained`."""
+    """Add the configured LoRA and load the weights from `lora.pretrained`, if set."""
     add_lora(unet, motion_encoder, lora.target, lora.rank, lora.alpha)
     if lora.pretrained is not None:
-        _start_from(lora.pretrained, {"unet": unet, "motion_encoder": motion_encoder}, lora)
+        _load_pretrained(lora.pretrained, {"unet": unet, "motion_encoder": motion_encoder}, lora)
 
 
-def _start_from(finished: Path, networks: Mapping[str, Any], lora: Lora) -> None:
-    """Copy the matrices of a finished adapter into the networks' new ones.
+def _load_pretrained(source: Path, networks: Mapping[str, Any], lora: Lora) -> None:
+    """Copy the weights of an existing LoRA into the newly added LoRA layers.
 
-    `networks` has the denoiser and the motion encoder by their names in a pipeline. Raises
-    UserError for a file that is no adapter, ConfigError for one of other layers, rank or alpha.
+    `networks` maps pipeline component names to the UNet and the motion encoder. Raises UserError if
+    the file is not a LoRA, and ConfigError if its layers, rank or alpha differ.
     """
     from peft.utils import get_peft_model_state_dict, set_peft_model_state_dict
 
     adapted: dict[str, nn.Module] = {
         name: network for name, network in networks.items() if getattr(network, "peft_config", None)
     }
-    label, tensors, settings = read_adapter(finished, WEIGHT_NAME, networks["unet"])
+    label, tensors, settings = read_adapter(source, WEIGHT_NAME, networks["unet"])
     rank, alpha = lora.rank, lora.alpha or lora.rank
-    for key, name, wanted in (("r", "rank", rank), ("lora_alpha", "alpha", alpha)):
+    for key, name, expected in (("r", "rank", rank), ("lora_alpha", "alpha", alpha)):
         for component in adapted:
-            found = settings.get(f"{component}.{key}", wanted)
-            if found != wanted:
+            found = settings.get(f"{component}.{key}", expected)
+            if found != expected:
                 raise ConfigError(
-                    f"lora.pretrained: {label} has the {name} {found:g}, not {wanted:g}; "
-                    f"write lora.{name}: {found:g}"
+                    f"lora.pretrained: {label} has {name} {found:g}, not {expected:g}. Set "
+                    f"lora.{name}: {found:g}."
                 )
     shapes = {
         f"{component}.{name}": tuple(tensor.shape)
         for component, network in adapted.items()
         for name, tensor in get_peft_model_state_dict(network).items()
     }
-    if shapes.keys() != tensors.keys() and (target := _target(tensors)) != lora.target:
+    if shapes.keys() != tensors.keys() and (target := _infer_target(tensors)) != lora.target:
         raise ConfigError(
-            f"lora.pretrained: {label} adapts the layers of the target {target}, not "
-            f"{lora.target}; write lora.target: {target}"
+            f"lora.pretrained: {label} was trained with target {target}, not {lora.target}. Set "
+            f"lora.target: {target}."
         )
     try:
         check_state_dict(tensors, shapes)
@@ -65,8 +65,8 @@ def _start_from(finished: Path, networks: Mapping[str, Any], lora: Lora) -> None
         set_peft_model_state_dict(network, select_component(component, tensors))
 
 
-def _target(tensors: Iterable[str]) -> LoraTarget:
-    """The first target that has all denoiser layers with these tensors."""
+def _infer_target(tensors: Iterable[str]) -> LoraTarget:
+    """Return the first LoRA target that covers all UNet layers named in `tensors`."""
     layers = [name.partition(".lora_")[0] for name in tensors if name.startswith("unet.")]
     names = [name.removeprefix("unet.") for name in layers]
     targets: tuple[LoraTarget, ...] = get_args(LoraTarget)

@@ -1,4 +1,4 @@
-"""What a training needs beside its files: packages, and a compiler for DeepSpeed."""
+"""Check that the packages and the compiler needed for a training run are installed."""
 
 from __future__ import annotations
 
@@ -11,30 +11,32 @@ from demo_t2v.core.extras import install_command
 from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
 
 _PACKAGES: Final = {
-    "accelerate": f"training needs accelerate: {install_command('train')}",
+    "accelerate": f"Training requires accelerate. Run `{install_command('train')}`.",
     "bitsandbytes": (
-        "optimizer: adamw8bit needs bitsandbytes: pip install bitsandbytes, or write adamw"
+        "optimizer: adamw8bit requires bitsandbytes. Run `pip install bitsandbytes` or set "
+        "optimizer: adamw."
     ),
     "deepspeed": (
-        f"deepspeed_config needs DeepSpeed: {install_command('deepspeed')}, or write "
-        "deepspeed_config: null"
+        f"deepspeed_config requires DeepSpeed. Run `{install_command('deepspeed')}` or set "
+        "deepspeed_config: null."
     ),
     "torchvision": (
-        f"flow: raft needs torchvision: {install_command('raft')}, or write flow: lucas_kanade"
+        f"flow: raft requires torchvision. Run `{install_command('raft')}` or set flow: "
+        "lucas_kanade."
     ),
 }
 
 
 def check_requirements(config: TrainConfig) -> None:
-    """Raise UserError for what is missing, before weights are converted or clips encoded."""
+    """Raise UserError for a missing dependency, before any slow conversion or encoding starts."""
     needed = ["accelerate"]
     if config.optimizer == "adamw8bit":
         needed.append("bitsandbytes")
     if config.deepspeed_config is not None:
         needed.append("deepspeed")
     if isinstance(config, DenoiserTrainConfig) and config.flow == "raft":
-        estimates = config.text_motion_weight and not config.stills
-        if estimates and config.model.get("motion", True):
+        needs_flow = config.text_motion_weight and not config.stills
+        if needs_flow and config.model.get("motion", True):
             needed.append("torchvision")
     for package in needed:
         if find_spec(package) is None:
@@ -44,7 +46,7 @@ def check_requirements(config: TrainConfig) -> None:
 
 
 def compiles_adam(config: TrainConfig) -> bool:
-    """Whether DeepSpeed will compile its Adam for the CPU, as it does once on a machine."""
+    """Return True if DeepSpeed will compile its CPU Adam, which happens once per machine."""
     if config.deepspeed_config is None:
         return False
     settings = read_json(config.deepspeed_config)

@@ -1,4 +1,4 @@
-"""One training at a time in a folder."""
+"""Prevent concurrent training runs in the same folder."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from demo_t2v.core.launch import rank
 
 @contextmanager
 def lock_run(log_dir: Path) -> Iterator[None]:
-    """Keep other trainings out of `log_dir`. Raises ConfigError if one runs there.
+    """Lock `log_dir`, raising ConfigError if another run holds the lock.
 
-    The main process has the lock, may take it again, and loses it when it ends in any way.
+    The lock is held by rank 0, is reentrant, and is released however the process exits.
     """
     try:
         import fcntl
-    except ImportError:  # Windows has none
+    except ImportError:  # not available on Windows
         fcntl = None  # type: ignore[assignment]
     if fcntl is None or rank() != 0:
         yield
@@ -33,28 +33,29 @@ def lock_run(log_dir: Path) -> Iterator[None]:
     while True:
         with file.open("w") as stream:
             try:
-                # Unlike `flock`, it is not shared with worker processes, which may live longer.
+                # Unlike `flock`, `lockf` is not inherited by workers, which may outlive this
+                # process.
                 fcntl.lockf(stream, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except OSError as error:
-                if error.errno in (errno.EAGAIN, errno.EACCES):  # else a disk without locks
+                if error.errno in (errno.EAGAIN, errno.EACCES):  # other errors: no lock support
                     raise ConfigError(
-                        f"{log_dir}: another training runs in this folder; wait for its end, or "
-                        "name another log_dir"
+                        f"Another training run is using {log_dir}. Wait for it to finish or use a "
+                        "different log_dir."
                     ) from None
             if _is_open(file, stream):
                 try:
                     yield
                 finally:
-                    with suppress(OSError):  # some shares delete no open file
+                    with suppress(OSError):  # some network shares cannot delete open files
                         file.unlink()
                     if is_new:
-                        with suppress(OSError):  # it has files of the training
+                        with suppress(OSError):  # fails if the run wrote any files
                             log_dir.rmdir()
                 return
 
 
 def _is_open(file: Path, stream: TextIO) -> bool:
-    """Whether the stream is still this file, which a training that just ended may have deleted."""
+    """Return True if `stream` still refers to `file`, which a finishing run may have deleted."""
     try:
         return os.path.samestat(file.stat(), os.fstat(stream.fileno()))
     except FileNotFoundError:

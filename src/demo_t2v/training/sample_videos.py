@@ -1,7 +1,7 @@
-"""Sample videos of a training: what the network makes of the same prompts and noise on the way.
+"""Generate preview videos during training, always from the same prompts and noise.
 
-They are files in `log_dir/samples`, whose names sort by the step. Each prompt has a video with the
-motion branch and one without it.
+Previews are written to `log_dir/samples` with file names that sort by step. Each prompt is rendered
+with the motion branch on and off.
 """
 
 from __future__ import annotations
@@ -36,75 +36,74 @@ _NAME_LENGTH: Final = 60
 
 @dataclass(frozen=True)
 class Preview:
-    """One sample video."""
+    """A preview video and its motion metrics."""
 
     name: str
     frames: NDArray[np.uint8]
-    """(F, H, W, 3) RGB"""
+    """RGB frames (F, H, W, 3)."""
     flow: float
-    """Mean length of the optical flow between neighbouring frames, in pixels."""
+    """Mean optical flow magnitude between consecutive frames, in pixels."""
     flicker: float
-    """Mean absolute difference of neighbouring frames, in grey levels (0 to 255)."""
+    """Mean absolute difference between consecutive frames, on a scale of 0 to 255."""
 
 
 class SampleVideos:
-    """The sample videos of one run: before its first step, at intervals, and of `final/`.
+    """Generates previews on rank 0 before the first step, at intervals and for the final model.
 
-    They show the averaged weights, as the checkpoint of the same step has them. Where several
-    processes share the weights, they show the last checkpoint, by a second copy of the networks.
-    Only the main process makes them.
+    Previews use the EMA weights, matching the checkpoint of the same step. With FSDP or DeepSpeed,
+    the latest checkpoint is loaded into a second copy of the model instead.
     """
 
     def __init__(self, task: Task, config: DenoiserTrainConfig) -> None:
         self._task, self._config = task, config
         self._sharded = config.deepspeed_config is not None or (config.fsdp and world_size() > 1)
         self._reached: int | None = None
-        """The step up to which all videos that were due are made; None: not known yet."""
+        """The step up to which all due previews have been generated, or None if not yet known."""
         self._shown = -1
-        """The step of the last videos."""
+        """Step of the most recent previews."""
         self._seconds = 0.0
-        """What the last videos took."""
+        """Time in seconds that the most recent previews took."""
 
     def begin(self, step: int) -> Iterator[tuple[int, Preview]]:
-        """The videos before the first step; a run that continues after `step` has them already.
+        """Yield the initial previews, unless the run is resuming from a `step` above 0.
 
-        Those that an earlier run made of later steps go into the folder `old`.
+        Previews of later steps from an earlier run are moved to the `old` subfolder.
         """
         self._reached = step
         for file in (self._config.log_dir / "samples").glob("*-*.mp4"):
-            made_after = file.name.partition("-")[0]
-            if made_after.isdecimal() and (not step or int(made_after) > step):
+            file_step = file.name.partition("-")[0]
+            if file_step.isdecimal() and (not step or int(file_step) > step):
                 make_folder(file.parent / "old")
                 file.replace(file.parent / "old" / file.name)
         if not step:
-            yield from self._make(step)
+            yield from self._generate(step)
 
     def after(self, step: int) -> Iterator[tuple[int, Preview]]:
-        """The videos that have become due since the last call, each with its step."""
+        """Yield `(step, preview)` for the previews that became due since the last call."""
         interval, before, self._reached = self._config.preview_interval, self._reached, step
         if before is None:
             before = max(0, step - self._config.log_interval)
         if step // interval > before // interval and step < self._config.num_steps:
-            yield from self._make(step)
+            yield from self._generate(step)
 
     def finish(self) -> Iterator[tuple[int, Preview]]:
-        """The videos of the trained model."""
-        yield from self._make(self._config.num_steps)
+        """Yield the previews of the final model."""
+        yield from self._generate(self._config.num_steps)
 
     def seconds_left(self) -> float:
-        """The time that all further videos will take, as far as it is known."""
+        """Estimate the time for the remaining previews from the duration of the last round."""
         config = self._config
         interval = max(config.preview_interval, config.log_interval)
         rounds = 1 + (config.num_steps - 1) // interval - (self._reached or 0) // interval
         return rounds * self._seconds
 
-    def _make(self, step: int) -> Iterator[tuple[int, Preview]]:
-        """Make the videos after `step`, and write each one before the next."""
+    def _generate(self, step: int) -> Iterator[tuple[int, Preview]]:
+        """Generate the previews for `step`, saving each one before starting the next."""
         if not self._config.preview_prompts:
             return
         start, task = time.monotonic(), self._task
         if self._sharded:
-            step, task = self._whole_task(step)
+            step, task = self._build_unsharded_task(step)
         if step == self._shown:
             return
         self._shown, network = step, task.model
@@ -120,14 +119,20 @@ class SampleVideos:
             free_memory()
         self._seconds = time.monotonic() - start
 
-    def _whole_task(self, step: int) -> tuple[int, Task]:
-        """A task on this process alone with the trained weights, or with those of the last
-        checkpoint, and the step that they are from.
+    def _build_unsharded_task(self, step: int) -> tuple[int, Task]:
+        """Build an unsharded task from the final weights or the latest checkpoint.
+
+        Returns the step that the weights come from, and the task.
         """
-        alone = {"fsdp": False, "deepspeed_config": None, "latents": None, "validation_clips": 0}
-        # Its clips are not used, and those of the training may take minutes to open.
+        unsharded = {
+            "fsdp": False,
+            "deepspeed_config": None,
+            "latents": None,
+            "validation_clips": 0,
+        }
+        # Use a dummy dataset: no clips are needed, and the real one may take minutes to open.
         clips = SpritesDataset(type="sprites", clips=1, data_seed=0)
-        task = make_task(self._config.model_copy(update=alone | {"train_dataset": clips}))
+        task = make_task(self._config.model_copy(update=unsharded | {"train_dataset": clips}))
         if step == self._config.num_steps:
             load_weights(task.model, dict(named_weights(self._task.model)))
         elif folder := Checkpoints(self._config).find("auto"):
@@ -157,9 +162,9 @@ class SampleVideos:
 
 
 def make_previews(pipeline: DemoPipeline, prompts: Sequence[str], seed: int) -> Iterator[Preview]:
-    """Each prompt's video with the motion branch and, where there is one, without it.
+    """Yield a preview of each prompt with the motion branch on, if there is one, and off.
 
-    The n-th prompt starts from the same noise, `seed` + n, in every call.
+    Prompt n always uses the seed `seed + n`.
     """
     strengths = {"base": 0.0}
     if pipeline.motion_encoder is not None:
@@ -175,7 +180,7 @@ def make_previews(pipeline: DemoPipeline, prompts: Sequence[str], seed: int) -> 
 
 
 def _measure(name: str, video: NDArray[np.float32]) -> Preview:
-    """`video` (F, H, W, 3) in [0, 1]; a single frame has neither flow nor flicker."""
+    """Measure the flow and flicker of a video (F, H, W, 3) in [0, 1]. Both are 0 for one frame."""
     frames = np.rint(video * 255).clip(0, 255).astype(np.uint8)
     if len(video) < 2:
         return Preview(name, frames, 0.0, 0.0)

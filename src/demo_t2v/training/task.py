@@ -1,4 +1,4 @@
-"""The interface between the training loop and a task, and what simple tasks share."""
+"""The interface between the training loop and a task."""
 
 from __future__ import annotations
 
@@ -12,35 +12,39 @@ if TYPE_CHECKING:
 
 
 class Task(Protocol):
-    """A model, its data, its loss and its export. Samples have numbers, from 0 at the beginning
-    of a run.
+    """Bundles a model with its data, loss and export. Samples are indexed from 0 at the start of a
+    run.
     """
 
     @property
     def model(self) -> nn.Module:
-        """The module whose parameters with `requires_grad` are trained."""
+        """The module to train. Only parameters with `requires_grad` are updated."""
 
     @property
     def samples(self) -> Stateful | None:
-        """The source of the samples where its position in a stream belongs into checkpoints."""
+        """The sample source, if its position must be saved in checkpoints."""
 
     def parameter_groups(self) -> list[dict[str, Any]]:
-        """Parameter groups for torch's optimizers. `lr` defaults to the configuration's; `rate` is
-        the name of the group's learning rate in the log (default: `lr`).
+        """Return the optimizer's parameter groups.
+
+        A group's `lr` defaults to the config's. Its optional `rate` key is the name under which the
+        learning rate is logged (default: `lr`).
         """
 
     def batch(self, numbers: range) -> Any:
-        """The samples with these numbers; the same ones in every call."""
+        """Build the batch for the given sample indices. The result must be deterministic."""
 
     def loss(self, batch: Any) -> tuple[Tensor, dict[str, float]]:
-        """The scalar to minimise and figures for the log, with the same keys in every process."""
+        """Return the scalar loss and the metrics to log, which must have the same keys on all
+        ranks.
+        """
 
     def export(self, folder: Path) -> None:
-        """Save the trained weights as diffusers and transformers folders."""
+        """Save the trained weights in diffusers or transformers format."""
 
 
 class SimpleTask:
-    """A task with one learning rate, whose samples are a function of their numbers."""
+    """Base class for tasks with a single learning rate and stateless sampling."""
 
     model: Any
     samples = None

@@ -1,11 +1,10 @@
-"""The training loop of every task.
+"""The training loop shared by all tasks.
 
-A step depends only on the state before it and on (seed, step): the random generators are seeded in
-every step, so interrupted runs resume bit-exactly. Samples have numbers; each process takes its
-numbers of every step.
+The RNGs are reseeded from (seed, step) at every step, and samples are addressed by index, so an
+interrupted run resumes bit-exactly.
 
-Whatever ends a run, its last step is saved, unless it ruined the weights: then the checkpoint
-before it stays the last one, and nothing is exported.
+When a run stops for any reason, its last step is saved. The exception is divergence, in which case
+the previous checkpoint remains the latest and nothing is exported.
 """
 
 from __future__ import annotations
@@ -61,17 +60,28 @@ def train(
     on_start: Callable[[int], None] | None = None,
     pauses: Callable[[], float] | None = None,
 ) -> Iterator[dict[str, float]]:
-    """Train from a checkpoint: the last one in `config.log_dir`, a given one, or none.
+    """Train a task, writing `checkpoints/`, `metrics.jsonl` and `final/` to `config.log_dir`.
 
-    Yields log lines in the main process, also after the last step: means over the steps since the
-    previous line. Writes `checkpoints/`, `metrics.jsonl` and `final/` (the averaged weights) in the
-    folder. `on_start` is called in the main process before the first step, with the number of steps
-    that were taken earlier. `pauses` tells the seconds that the caller will still need for its
-    own work between the steps; `seconds_left` includes them.
+    `final/` contains the EMA weights if EMA is enabled. Errors from the task or the data propagate
+    unchanged.
 
-    Raises TrainingStopped after SIGTERM or SIGINT, and where steps without a finite loss or
-    gradient end the run or were most of its steps. Errors of the task and of the data are raised as
-    they are. Raises ConfigError if another training runs in the folder.
+    Args:
+        task: The model, data and loss to train.
+        config: Training options.
+        resume: A checkpoint folder, "auto" for the latest checkpoint, or "none" to start from
+            scratch.
+        on_start: Called on rank 0 before the first step, with the number of completed steps.
+        pauses: Returns the time in seconds that the caller still expects to spend between steps,
+            for example on previews. This is added to `seconds_left`.
+
+    Yields:
+        On rank 0, a log record every `log_interval` steps and after the last step. Metrics are
+        averaged over the steps since the previous record.
+
+    Raises:
+        TrainingStopped: On SIGTERM or SIGINT, or if too many steps have a non-finite loss or
+            gradient.
+        ConfigError: If another run is using the same folder.
     """
     with lock_run(config.log_dir):
         yield from _train(task, config, resume, on_start, pauses)
@@ -92,73 +102,73 @@ def _train(
     engine.wrap()
     state = restore(source, engine) if source is not None else TrainState()
     _check_batch_size(task, config, state)
-    if state.bad >= config.max_bad_steps:  # they ended the run before
+    if state.bad >= config.max_bad_steps:  # reset the streak that stopped the previous run
         state.bad = 0
-    metrics = config.log_dir / "metrics.jsonl"
+    metrics_file = config.log_dir / "metrics.jsonl"
     if engine.main:
         make_folder(config.log_dir)
         if source is not None and state.step >= config.num_steps:
-            _log.warning(_nothing_left(source, state.step, config.num_steps))
+            _log.warning(_format_finished_warning(source, state.step, config.num_steps))
         checkpoints.begin(state.step)
-        _truncate_metrics(metrics, state.step)
+        _truncate_metrics(metrics_file, state.step)
         if on_start:
             on_start(state.step)
     checkpoints.last = state.step
     with (
-        ShutdownHandler(engine) as ending,
+        ShutdownHandler(engine) as shutdown,
         Prefetcher(engine, state.step, state.position) as batches,
     ):
-        pace = _Pace(engine, batches, state.step)
+        meter = _ThroughputMeter(engine, batches, state.step)
         data: Mapping[str, Any] | None = batches.data_state
-        proof: ProbeBatch | None = None
+        probe: ProbeBatch | None = None
         try:
             while (
                 state.step < config.num_steps
                 and state.bad < config.max_bad_steps
-                and not ending.agreed
+                and not shutdown.agreed
             ):
                 torch.manual_seed(_step_seed(engine, state.step))
                 rates = engine.set_learning_rates(state.step)
-                batch, figures = _compute_gradients(engine, ending.micro_batches(batches.step()))
-                figures = ending.agree(figures)
-                if ending.failed:
+                batch, metrics = _compute_gradients(engine, shutdown.micro_batches(batches.step()))
+                metrics = shutdown.agree(metrics)
+                if shutdown.failed:
                     break
-                data = None  # an error while the weights change leaves nothing to save
-                norm = engine.step(figures["loss"])
+                data = None  # if the update fails midway, the weights must not be saved
+                norm = engine.step(metrics["loss"])
                 if norm is not None:
                     engine.update_average()
-                    figures |= {"grad_norm": norm} | rates
-                    proof = proof or ProbeBatch(batch, engine.check(batch))
-                _count_step(state, None if norm is None else figures, config.batch_size)
+                    metrics |= {"grad_norm": norm} | rates
+                    probe = probe or ProbeBatch(batch, engine.check(batch))
+                _count_step(state, None if norm is None else metrics, config.batch_size)
                 data = batches.data_state
                 line, is_last = None, state.step == config.num_steps
                 if is_last or state.step % config.log_interval == 0:
-                    line = _take_means(state) | validation_loss(engine) | pace.figures(state.step)
+                    line = _pop_means(state) | validation_loss(engine) | meter.measure(state.step)
                     line["seconds_left"] += round(pauses()) if pauses else 0
                     if engine.main:
-                        _append(metrics, line)
-                ends = is_last or ending.agreed
-                if ends or state.step % config.save_ckp_interval == 0:
-                    checkpoints.save(engine, state, data, proof, goes_on=not ends)
+                        _append_record(metrics_file, line)
+                stopping = is_last or shutdown.agreed
+                if stopping or state.step % config.save_ckp_interval == 0:
+                    checkpoints.save(engine, state, data, probe, goes_on=not stopping)
                 if line is not None:
                     if engine.main:
                         with averaged_weights(engine):
-                            yield line  # after the checkpoint
-                    ending.is_closed = engine.any(False)
-                    if ending.is_closed:
+                            yield line  # only after the checkpoint is saved
+                    shutdown.is_closed = engine.any(False)
+                    if shutdown.is_closed:
                         break
-                    pace = _Pace(engine, batches, state.step)
-        except GeneratorExit:  # the caller has ended, perhaps by an error
-            ending.is_closed = engine.any(True)  # the other processes wait for it
+                    meter = _ThroughputMeter(engine, batches, state.step)
+        except GeneratorExit:  # the caller stopped iterating, possibly due to an error
+            shutdown.is_closed = engine.any(True)  # the other ranks are waiting for this flag
         except Exception as error:
-            ending.fail(error)
+            shutdown.fail(error)
         if data is not None:
-            checkpoints.save(engine, state, data, proof, goes_on=ending.error is not None)
-    if ending.error is not None:
-        raise ending.error
-    if ending.is_closed:
+            checkpoints.save(engine, state, data, probe, goes_on=shutdown.error is not None)
+    if shutdown.error is not None:
+        raise shutdown.error
+    if shutdown.is_closed:
         return
-    if reason := find_reason(ending, state, checkpoints, resume, proof is not None):
+    if reason := find_reason(shutdown, state, checkpoints, resume, probe is not None):
         raise engine.stopped(*reason)
     engine.finish()
     if engine.main:
@@ -166,36 +176,37 @@ def _train(
 
 
 def _step_seed(engine: Engine, step: int) -> int:
-    """The seed of this process's random generator in a step, for dropout and the like."""
+    """Return this rank's RNG seed for one step, which controls dropout and similar randomness."""
     seed = (engine.config.seed * 1_000_003 + step) * engine.world + engine.rank
-    return seed % 2**64  # torch takes no larger one
+    return seed % 2**64  # PyTorch seeds are limited to 64 bits
 
 
 def _compute_gradients(
     engine: Engine, micro_batches: Iterable[tuple[Any, bool]]
 ) -> tuple[Any, dict[str, float]]:
-    """Add the gradients of a step. Returns its last micro-batch and the means of its figures."""
+    """Accumulate one step's gradients and return its last micro-batch and mean metrics."""
     batch, means = None, dict[str, float]()
     for batch, last in micro_batches:
         with engine.micro_batch(last):
-            loss, figures = engine.loss(batch)
+            loss, metrics = engine.loss(batch)
             engine.backward(loss)
-        for name, value in {"loss": loss.item(), **figures}.items():
+        for name, value in {"loss": loss.item(), **metrics}.items():
             means[name] = means.get(name, 0.0) + value / engine.config.gradient_accumulation
     return batch, means
 
 
-def _append(metrics: Path, line: dict[str, float]) -> None:
-    """Append a log line to the file; a full disk does not end the training."""
+def _append_record(file: Path, line: dict[str, float]) -> None:
+    """Append a record to the metrics file. A full disk only causes a warning."""
     try:
-        append_line(metrics, json.dumps(line).encode())
+        append_line(file, json.dumps(line).encode())
     except OSError as error:
-        _log.warning("%s: lacks a line (%s)", metrics, error.strerror)
+        _log.warning("Could not append a record to %s: %s", file, error.strerror)
 
 
 def _check_batch_size(task: Task, config: TrainConfig, state: TrainState) -> None:
-    """Raise ConfigError for a resumed training with another batch size where the samples of a step
-    follow from it: on windows (`crop`), and on clips of several shapes.
+    """Raise ConfigError if a resumed run changes a batch size that its sampling depends on.
+
+    This applies during the `crop` phase and to datasets with more than one clip shape.
     """
     if state.position == state.step * config.batch_size:
         return
@@ -204,17 +215,17 @@ def _check_batch_size(task: Task, config: TrainConfig, state: TrainState) -> Non
     if in_buckets or not ended:
         before = state.position / state.step
         raise ConfigError(
-            f"batch_size: this training began with {before:g}, and keeps it because of "
-            f"{'its clips of several sizes' if in_buckets else 'crop'}; "
-            "a larger gradient_accumulation needs less memory"
+            f"batch_size must stay at {before:g} because this run uses "
+            f"{'clips of several sizes' if in_buckets else 'crop'}. To save memory, increase "
+            "gradient_accumulation instead."
         )
 
 
 def _export(task: Task, final: Path) -> None:
-    """Write the trained model into `final`, which is complete as soon as it exists.
+    """Export the trained model to `final` atomically.
 
-    What another program has written into it, such as a model card, stays. So does an equal adapter,
-    by whose hash its videos are known.
+    Other files in the folder, such as a model card, are kept. A LoRA file with identical weights is
+    not rewritten, because video manifests identify it by its hash.
     """
     with temporary_path(final) as partial:
         task.export(partial)
@@ -225,21 +236,21 @@ def _export(task: Task, final: Path) -> None:
         rename(partial, final)
 
 
-def _count_step(state: TrainState, figures: dict[str, float] | None, samples: int) -> None:
-    """Update the state after a step; `figures` is None for a skipped one."""
+def _count_step(state: TrainState, metrics: dict[str, float] | None, samples: int) -> None:
+    """Update the progress counters after a step. `metrics` is None if the step was skipped."""
     state.step += 1
     state.position += samples
-    if figures is None:
+    if metrics is None:
         state.bad, state.skipped = state.bad + 1, state.skipped + 1
         state.all_skipped += 1
         return
     state.bad, state.taken = 0, state.taken + 1
-    for name, value in figures.items():
+    for name, value in metrics.items():
         state.sums[name] = state.sums.get(name, 0.0) + value
 
 
-def _take_means(state: TrainState) -> dict[str, float]:
-    """The means since the previous log line; resets the sums."""
+def _pop_means(state: TrainState) -> dict[str, float]:
+    """Return the mean metrics since the previous log record and reset the sums."""
     line: dict[str, float] = {"step": state.step}
     line |= {name: total / state.taken for name, total in state.sums.items()}
     line["skipped"] = state.skipped
@@ -247,28 +258,29 @@ def _take_means(state: TrainState) -> dict[str, float]:
     return line
 
 
-def _nothing_left(source: Path, step: int, num_steps: int) -> str:
-    """The warning of a run that is resumed after its last step."""
-    reached = f"{source}: has taken all {num_steps} steps (num_steps), there is nothing to train"
+def _format_finished_warning(source: Path, step: int, num_steps: int) -> str:
+    """Build the warning for a run that resumes at or after its last step."""
+    reached = f"{source} has already completed all {num_steps} steps (num_steps)"
     if step > num_steps:
-        reached = f"{source}: is at step {step}, beyond num_steps {num_steps}; nothing is trained"
+        reached = f"{source} is at step {step}, past num_steps ({num_steps})"
     return (
-        f"{reached}, and final/ is written from it; a larger num_steps continues, "
-        "--resume none starts over"
+        f"{reached}, so it is only exported to final/. Increase num_steps to continue, or pass "
+        "--resume none to start over."
     )
 
 
-class _Pace:
-    """Speed and memory of the steps since its construction."""
+class _ThroughputMeter:
+    """Measures throughput and memory from the moment it is created."""
 
     def __init__(self, engine: Engine, batches: Prefetcher, step: int) -> None:
         self._engine, self._batches, self._step = engine, batches, step
         self._start, self._waited = time.monotonic(), batches.waited
 
-    def figures(self, step: int) -> dict[str, float]:
-        """Clips per second over all processes, the time that the remaining steps take at this
-        pace, the fraction of time in which this process waited for data, and its peak memory in
-        GiB (of the GPU, if there is one).
+    def measure(self, step: int) -> dict[str, float]:
+        """Return the performance metrics up to `step`.
+
+        Throughput covers all ranks. `data_wait` is the fraction of time this rank waited for data,
+        and `memory` is its peak memory in GiB (VRAM when training on a GPU).
         """
         seconds, steps = time.monotonic() - self._start, step - self._step
         clips = steps * self._engine.config.batch_size
@@ -282,7 +294,7 @@ class _Pace:
 
 
 def _truncate_metrics(file: Path, step: int) -> None:
-    """Drop the lines after `step`, and an incomplete one."""
+    """Remove records after `step` and any partially written record."""
     if file.exists():
         lines = file.read_text(encoding="utf-8").splitlines(keepends=True)
         complete = [line for line in lines if line.endswith("\n")]

@@ -1,7 +1,7 @@
-"""The validation loss: that of clips which are not trained on.
+"""Compute the validation loss on held-out clips.
 
-Noise and timesteps are the same each time, so that only the weights change it. Where it rises while
-the training's loss falls, the network learns its clips by heart.
+Noise and timesteps are fixed, so the loss depends only on the weights. If it rises while the
+training loss falls, the model is overfitting.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from demo_t2v.training.distributed.base import Engine
 
 @runtime_checkable
 class ValidatedTask(Protocol):
-    """A task with clips that are not trained on."""
+    """A task that provides validation clips."""
 
     @property
     def held_out(self) -> int:
-        """Their number."""
+        """Number of validation clips."""
 
     def held_out_batch(self, number: int) -> Any:
-        """The batch of one of them; the same one in every call."""
+        """Build a deterministic batch for validation clip `number`."""
 
 
 def validation_loss(engine: Engine) -> dict[str, float]:
-    """The mean loss of the clips that the task holds out; empty without any. Collective."""
+    """Return the mean validation loss, or an empty dict without validation clips (collective)."""
     task = engine.task
     if not isinstance(task, ValidatedTask) or not task.held_out:
         return {}
@@ -36,14 +36,15 @@ def validation_loss(engine: Engine) -> dict[str, float]:
     engine.module.eval()
     with torch.no_grad():
         for first in range(0, task.held_out, engine.world):
-            # Every process computes as many losses: where weights are sharded, all gather them.
+            # All ranks must run the same number of forward passes, because sharded weights are
+            # gathered collectively.
             number = first + engine.rank
-            torch.manual_seed(number)  # a distillation draws conditions in its loss
+            torch.manual_seed(number)  # the distillation loss samples random conditions
             loss, _ = engine.loss(task.held_out_batch(number % task.held_out))
             total += loss * (number < task.held_out)
     engine.module.train()
     for module in engine.module.modules():
         if isinstance(module, FSDPModule):
-            module.reshard()  # which a backward pass would have done
+            module.reshard()  # normally done by the backward pass
     mean = engine.mean(total)[0] * engine.world / task.held_out
-    return {"validation_loss": mean} if isfinite(mean) else {}  # JSON has no other numbers
+    return {"validation_loss": mean} if isfinite(mean) else {}  # JSON cannot store NaN or inf

@@ -1,6 +1,7 @@
-"""The configuration of a training: one YAML file per stage. Every default is defined here.
+"""Training config schemas and their defaults. Each stage is configured by one YAML file.
 
-Keys have diffusers' names where it has them; the names of the paper's release are aliases.
+Keys follow diffusers' naming where possible. The names used by the official code are accepted as
+aliases.
 """
 
 from __future__ import annotations
@@ -78,7 +79,7 @@ _COMPONENTS: Final[Mapping[str, Sequence[str]]] = {
     "clip": TEXT_ENCODER,
     "text": TEXT_ENCODER,
 }
-"""Keys for a model of which one component is used, which may also be alone in a repository."""
+"""Keys that need only one component of a model. They also accept a single-component repository."""
 
 AnyTrainConfig = Annotated[
     AutoencoderTrainConfig
@@ -92,12 +93,15 @@ AnyTrainConfig = Annotated[
 
 
 def find_models(config: AnyTrainConfig) -> AnyTrainConfig:
-    """The configuration with folders for the names of models, as `--model` takes them.
+    """Return a copy of the config with model names resolved to folders, as `--model` does.
 
-    A `resolution` that is not given is that of `base`. Raises ModelError.
+    If `resolution` is not set, it is taken from `base`.
+
+    Raises:
+        ModelError: If a model cannot be found.
     """
     named = {key: getattr(config, key, None) for key in (*_COMPONENTS, "base")}
-    find = cache(_find)  # `autoencoder` and `clip` are often `base`
+    find = cache(_resolve_folder)  # `autoencoder` and `clip` often equal `base`
     folders = {
         key: find(str(name), () if name == named["base"] else _COMPONENTS[key])
         for key, name in named.items()
@@ -117,16 +121,16 @@ def find_models(config: AnyTrainConfig) -> AnyTrainConfig:
     return found.model_copy(update={"resolution": read_defaults(base).side})
 
 
-def _find(name: str, kinds: Sequence[str]) -> Path:
-    """The folder of a model, or of a single component of one of these kinds."""
+def _resolve_folder(name: str, kinds: Sequence[str]) -> Path:
+    """Resolve a name to the folder of a model, or of a single component of one of `kinds`."""
     path = Path(name)
-    # As in Python, a folder with networks goes before the built-in model of its name.
+    # As in `from_pretrained`, a local model folder takes precedence over a built-in model.
     if is_published(name) or (name in BUILT_IN and not any(path.rglob("config.json"))):
         from demo_t2v.model_zoo.resolve import resolve
 
         return resolve(name, to_train=True).folder
     if path.exists() or not HUB_ID.fullmatch(name):
-        return path  # `check_config` says what it lacks
+        return path  # `check_config` reports any missing files
     from demo_t2v.model_zoo.hub_download import download
     from demo_t2v.model_zoo.model import check_kind
 
@@ -137,14 +141,14 @@ def _find(name: str, kinds: Sequence[str]) -> Path:
 
 
 def fit_device(config: AnyTrainConfig) -> AnyTrainConfig:
-    """The configuration for this machine: without a GPU float16 becomes float32.
+    """Adapt the config to this machine by falling back from fp16 to fp32 if there is no GPU.
 
-    A warning reports this, and a launcher that found no GPU.
+    Logs a warning if the precision changes or if a distributed launch found no GPU.
     """
     if not trains_on_cpu():
         return config
-    halved = config.mixed_precision == "fp16"
-    if rank() == 0 and (halved or is_launched()):
-        precision = ", in float32 instead of float16" if halved else ""
-        _log.warning("no GPU here: the training runs on the CPU%s", precision)
-    return config.model_copy(update={"mixed_precision": "no"}) if halved else config
+    uses_fp16 = config.mixed_precision == "fp16"
+    if rank() == 0 and (uses_fp16 or is_launched()):
+        precision = " in float32 instead of float16" if uses_fp16 else ""
+        _log.warning("No GPU found. Training on the CPU%s.", precision)
+    return config.model_copy(update={"mixed_precision": "no"}) if uses_fp16 else config

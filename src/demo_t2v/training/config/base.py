@@ -1,4 +1,4 @@
-"""What all stages of a training share."""
+"""Config keys shared by all training stages."""
 
 from __future__ import annotations
 
@@ -12,82 +12,88 @@ from demo_t2v.config.yaml_text import AnyKeys, ExpandedPath, OptionalPath, none_
 
 
 class TrainConfig(StrictConfig):
-    """The keys of every training stage."""
+    """Options common to every training task."""
 
     log_dir: ExpandedPath
-    """Checkpoints, the loss curve and at the end the trained weights (`final/`)."""
+    """Output folder for checkpoints, metrics and the trained weights (`final/`)."""
     seed: Annotated[int, Field(ge=0, lt=2**63)] = 0
-    """Seed of the weights, the noise and the order of the samples."""
+    """Random seed for weight initialization, noise and sample order."""
     num_steps: Annotated[int, Field(ge=1)]
-    """Steps of the whole training."""
+    """Total number of training steps."""
     batch_size: Annotated[int, Field(ge=1)]
-    """Samples per step, over all processes and micro-batches."""
+    """Global batch size: samples per step across all processes and micro-batches."""
     gradient_accumulation: Annotated[int, Field(ge=1)] = 1
-    """Micro-batches per step in each process."""
+    """Number of micro-batches per step on each process."""
     mixed_precision: Literal["no", "bf16", "fp16"] = "no"
-    """Precision of the network's computation; the weights are float32."""
+    """Autocast precision. Trainable weights stay in float32."""
     gradient_checkpointing: bool = False
-    """Recompute activations in the backward pass: less memory, a third more time."""
+    """Recompute activations in the backward pass. Saves memory but takes about a third longer."""
     deepspeed_config: OptionalPath = None
-    """DeepSpeed's JSON (`configs/deepspeed/`); None: no DeepSpeed."""
+    """Path to a DeepSpeed JSON config (see `configs/deepspeed/`). If None, DeepSpeed is not
+    used."""
     fsdp: bool = False
-    """Shard the weights over the processes (FSDP2) rather than replicate them (DDP)."""
+    """Shard the weights across processes with FSDP2 instead of replicating them with DDP."""
     optimizer: Literal["adamw", "adamw8bit", "muon"] = "adamw"
-    """`adamw8bit` is AdamW with a state of 2 bytes a weight in place of 8 (bitsandbytes)."""
+    """Optimizer. `adamw8bit` (bitsandbytes) stores 2 bytes of state per weight instead of 8."""
     lr: Annotated[float, Field(gt=0)]
-    """Largest learning rate."""
+    """Peak learning rate."""
     lr_schedule: Literal["cosine", "one_cycle", "constant"] = "cosine"
-    """The learning rate after `warmup_steps`: `cosine` and `one_cycle` fall to zero, `constant`
-    stays until `decay_steps`."""
+    """Learning rate schedule after warmup. `cosine` and `one_cycle` decay to zero, and `constant`
+    holds the rate until the final `decay_steps`."""
     warmup_steps: Annotated[int, Field(ge=0)] = 100
-    """Steps over which the learning rate rises."""
+    """Number of learning rate warmup steps."""
     decay_steps: Annotated[int, Field(ge=0)] = 0
-    """Number of last steps in which a constant learning rate falls linearly to zero."""
+    """With the `constant` schedule, decay the learning rate linearly to zero over this many final
+    steps."""
     lr_floor: Annotated[float, Field(ge=0, le=1)] | None = None
-    """Fraction of the learning rates at the start of `one_cycle`, and again from step
-    2 `warmup_steps` on, as in DeepSpeed's OneCycle. None: torch's OneCycleLR."""
+    """With `one_cycle`, the fraction of the peak learning rate used at the start and again after
+    twice `warmup_steps`, as in DeepSpeed's OneCycle. If None, follow PyTorch's OneCycleLR."""
     weight_decay: Annotated[float, Field(ge=0)] = 0.01
-    """Part of the learning rate by which each step shrinks the weights."""
+    """Decoupled weight decay (AdamW)."""
     betas: tuple[Annotated[float, Field(ge=0, lt=1)], Annotated[float, Field(ge=0, lt=1)]] = (
         0.9,
         0.99,
     )
-    """Decays of AdamW's averages of the gradient and of its square."""
+    """AdamW betas: decay rates of the first and second moment estimates."""
     eps: Annotated[float, Field(gt=0)] = 1e-8
-    """AdamW's smallest divisor."""
+    """AdamW epsilon."""
     grad_clip: Annotated[float, Field(gt=0)] = 1.0
-    """Largest norm of the gradients; larger ones are scaled down to it."""
+    """Maximum gradient norm for clipping."""
     ema_decay: Annotated[float, Field(ge=0, lt=1)] | None = 0.999
-    """Decay of the moving average of the weights, which is exported; None: no average."""
+    """EMA decay. The EMA weights are the ones exported. None disables EMA."""
     log_interval: Annotated[int, Field(ge=1)] = 50
-    """Steps between log lines; the last step has one, too."""
+    """Log every this many steps, and after the last step."""
     save_ckp_interval: Annotated[int, Field(ge=1)] = 500
-    """Steps between checkpoints."""
+    """Number of steps between checkpoints."""
     keep_last: Annotated[int, Field(ge=1)] = 3
-    """Number of checkpoints to keep; older ones are deleted."""
+    """Number of recent checkpoints to keep."""
     keep_every: Annotated[int, Field(ge=1)] | None = None
-    """Also keep every checkpoint whose step is a multiple of this."""
+    """Also keep checkpoints whose step is a multiple of this value."""
     max_bad_steps: Annotated[int, Field(ge=1)] = 10
-    """The run stops after this many consecutive steps whose loss or gradient is not finite."""
+    """Stop after this many consecutive steps with a non-finite loss or gradient."""
     tensorboard: OptionalPath = Path("tensorboard_log")
-    """Folder of TensorBoard's runs; this run has the name of its `log_dir`. off: no curves."""
+    """TensorBoard log folder. The run is named after `log_dir`. Set to `off` to disable."""
     wandb: Annotated[str | None, BeforeValidator(none_if_off)] = None
-    """Project on Weights & Biases for the curves."""
+    """Weights & Biases project to log to."""
     threads: Annotated[int, Field(ge=1)] | None = None
-    """CPU threads; None: torch's default."""
+    """Number of CPU threads. If None, use PyTorch's default."""
     num_workers: Annotated[int, Field(ge=0)] = 0
-    """Worker processes per training process that make its micro-batches; 0: a thread makes them.
-    The samples do not depend on it."""
+    """Number of data loader workers per training process. With 0, batches are loaded in a
+    background thread. This setting does not affect the samples."""
     resolution: Annotated[int, Field(ge=8)] = 64
-    """Side of the square frames in pixels."""
+    """Height and width of the frames in pixels."""
     num_frames: Annotated[int, Field(ge=1), Aliases("max_frames")] = 16
-    """Frames in a clip."""
+    """Number of frames per clip."""
     model: AnyKeys = Field(default_factory=dict)
-    """The sizes of the network: arguments of its class."""
+    """Architecture options, passed to the model's constructor."""
 
     def over(self, num_steps: int) -> Self:
-        """The same training with another number of steps and its phases in proportion."""
+        """Return a copy with `num_steps` steps and proportionally scaled warmup, decay and crop
+        phases.
+        """
         phases = ("warmup_steps", "decay_steps", "crop_steps")
         lengths = {name: getattr(self, name) for name in phases if hasattr(self, name)}
-        scaled = {name: round(each * num_steps / self.num_steps) for name, each in lengths.items()}
+        scaled = {
+            name: round(length * num_steps / self.num_steps) for name, length in lengths.items()
+        }
         return self.model_copy(update={"num_steps": num_steps, **scaled})

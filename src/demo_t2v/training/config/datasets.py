@@ -1,4 +1,4 @@
-"""Configuration of the data sets (`train_dataset`)."""
+"""Config schemas for `train_dataset`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def _check_names(emphasis: dict[str, int]) -> dict[str, int]:
     known = *THINGS, *MOTIONS
     for name in emphasis:
         if name not in known:
-            raise ValueError(f"there is no thing or motion {name!r}; there are {', '.join(known)}")
+            raise ValueError(f"Unknown object or motion {name!r}. Choose from: {', '.join(known)}.")
     return emphasis
 
 
@@ -25,7 +25,7 @@ def _check_figures(names: tuple[str, ...]) -> tuple[str, ...]:
 
     for name in names:
         if name not in FIGURES:
-            raise ValueError(f"there is no figure {name!r}; there are {', '.join(FIGURES)}")
+            raise ValueError(f"Unknown character {name!r}. Choose from: {', '.join(FIGURES)}.")
     return names
 
 
@@ -33,117 +33,120 @@ class Dataset(StrictConfig):
     """A source of captioned clips."""
 
     data_seed: int = Field(0, ge=0)
-    """Seed of the clips: where in a video each begins. `seed` is for the weights, the noise and the
-    order. For shards this seed sets the order too."""
+    """Seed that selects where each clip starts in its video. For shards it also sets the order. The
+    top-level `seed` controls weights, noise and sample order."""
     weight: Annotated[float, Field(gt=0)] = 1.0
-    """Number of samples from this data set relative to the others of a list."""
+    """Relative sampling weight when several datasets are mixed."""
 
 
 class SpritesDataset(Dataset):
-    """The sprite world, drawn on the fly."""
+    """The synthetic `sprites` dataset, rendered on the fly."""
 
     type: Literal["sprites"]
     clips: Annotated[int, Field(ge=1)] = 16_000
-    """Number of different clips."""
+    """Number of distinct clips."""
     emphasis: Annotated[dict[str, Annotated[int, Field(ge=1)]], AfterValidator(_check_names)] = (
         Field(default_factory=dict)
     )
-    """Relative frequency of a thing or a motion, by its name in `THINGS` or `MOTIONS`; others
-    have 1."""
+    """Relative sampling frequency of objects and motions, by name. Unlisted ones default to 1."""
     poses: Annotated[float, Field(ge=0, le=1)] = 0.0
-    """Fraction of the clips that show a thing at any angle and without motion."""
+    """Fraction of clips that show a static object at a random angle."""
 
 
 class ToysDataset(Dataset):
-    """The world of animated figures, drawn on the fly."""
+    """The synthetic `toys` dataset of animated characters, rendered on the fly."""
 
     type: Literal["toys"]
     clips: Annotated[int, Field(ge=1)] = 16_000
-    """Number of different clips."""
+    """Number of distinct clips."""
     figures: Annotated[tuple[str, ...], AfterValidator(_check_figures)] = ()
-    """Names of the figures that the clips show; none: all."""
+    """Characters to include. If empty, all are used."""
     small_pictures: bool = False
-    """The latents are small pictures of the clips, for which the recipe `toys` trains its
-    autoencoder. They are drawn, so no frame is encoded."""
+    """Render the latents directly instead of encoding frames. These latents are the low-resolution
+    images that the VAE of the `toys` recipe is trained on."""
     decomposed: bool = False
     """Captions name a random action or none, so that only the motion prompt describes the motion
     (use with `p_motion_phrase: 1`). A scene or direction that the prompts leave open is sampled."""
 
 
 class VideoDataset(Dataset):
-    """Clips cut from videos."""
+    """Clips sampled from videos."""
 
     sample_fps: Annotated[float, Field(gt=0)] = 3.0
-    """Frames of a clip per second of its video."""
+    """Frame rate at which clips are sampled from the videos."""
     repeat_frames: bool = False
-    """Whether a video with fewer frames than a clip repeats them evenly; else it counts as bad."""
+    """Stretch videos that are shorter than a clip by repeating frames evenly. If false, such videos
+    count as unusable."""
 
 
 class StoredDataset(VideoDataset):
-    """Videos with captions on disk, of which some may be bad."""
+    """Captioned videos on disk, some of which may be unusable."""
 
     max_bad_share: Annotated[float, Field(ge=0, le=1)] = 0.1
-    """The training fails when a larger fraction of the videos is bad; missing ones do not count."""
+    """Fail if more than this fraction of the videos is unusable. Missing files are not counted."""
 
 
 class FileDataset(StoredDataset):
-    """Files of videos and pictures; a picture is a clip of one frame."""
+    """Video and image files. An image is treated as a single-frame clip."""
 
     aspect_ratio_buckets: bool = False
-    """Keep the edges of wide and portrait videos: clips have about the video's aspect ratio, and at
-    most the area of the square. A batch has clips of one size."""
+    """Group videos by aspect ratio instead of cropping them to a square. Clips have at most the
+    area of the square, and each batch contains a single size."""
     frame_buckets: tuple[Annotated[int, Field(ge=1)], ...] = ()
-    """Other numbers of frames than `num_frames`: a video gets the largest that it fills at
-    `sample_fps`. A batch has clips of one length."""
+    """Clip lengths to use in addition to `num_frames`. Each video uses the longest one it can fill
+    at `sample_fps`, and each batch contains a single length."""
     split_videos: bool | None = None
-    """In each epoch, take as many clips from a video of more than two clips' length as show all of
-    it; else one clip. None: for `folder` true, for `webvid` false."""
+    """Split videos longer than two clips so that each epoch covers the whole video. If false,
+    sample one clip per video. Defaults to true for `folder` and false for `webvid`."""
 
 
 class FolderDataset(FileDataset):
-    """A folder of videos with their captions."""
+    """A folder of captioned videos."""
 
     type: Literal["folder"]
     folder: ExpandedPath
-    """Videos, also in folders below it, each with a `.txt` of the same name; or with a table."""
+    """Folder to search recursively for videos. Captions come from `.txt` files with matching names
+    or from a caption table."""
 
 
 class WebvidDataset(FileDataset):
-    """A caption CSV and a folder of videos; the defaults are the layout of WebVid-10M."""
+    """A caption CSV and a folder of videos. The defaults match the WebVid-10M layout."""
 
     type: Literal["webvid"]
     csv_path: ExpandedPath
-    """Table of the captions."""
+    """Path to the caption CSV."""
     video_dir: ExpandedPath
-    """Folder of the videos."""
+    """Folder that contains the videos."""
     path_column: str = "videoid"
-    """Column of the path below `video_dir`, with or without `.mp4`; slashes join columns."""
+    """Column with the video path relative to `video_dir`, with or without `.mp4`. Join several
+    column names with slashes to build the path from them."""
     caption_column: str = "name"
-    """Column of the caption."""
+    """Column with the caption."""
 
 
 class ShardsDataset(StoredDataset):
-    """A folder of WebDataset tar files, as `demo-t2v data shards` writes them."""
+    """A folder of WebDataset tar files, such as those written by `demo-t2v data shards`."""
 
     type: Literal["shards"]
     folder: ExpandedPath
-    """Folder of the tar files."""
+    """Folder that contains the tar files."""
     threads: Annotated[int, Field(ge=1)] = 1
-    """Clips decoded at a time."""
+    """Number of clips to decode in parallel."""
 
 
 def _check_class_path(source: str) -> str:
     if not re.fullmatch(r"[A-Za-z_][\w.]*:[A-Za-z_]\w*", source):
-        raise ValueError("should be package.module:Name")
+        raise ValueError("Expected the form package.module:Name.")
     return source
 
 
 class CustomDataset(VideoDataset):
-    """A user's data-set class (docs/own_dataset.md)."""
+    """A user-defined dataset class (see docs/own_dataset.md)."""
 
     type: Literal["custom"]
     source: Annotated[str, Field(alias="class"), AfterValidator(_check_class_path)]
-    """`package.module:Name`; it is called with `sampling` and the arguments in `args`."""
+    """Import path in the form `package.module:Name`. The class is called with `sampling` and the
+    keyword arguments in `args`."""
     args: AnyKeys = Field(default_factory=dict)
 
 
@@ -156,5 +159,5 @@ AnyDataset = Annotated[
 OneOrMoreDatasets = Annotated[
     Annotated[AnyDataset, Tag("one")]
     | Annotated[tuple[AnyDataset, ...], Field(min_length=1), Tag("several")],
-    Discriminator(lambda given: "several" if isinstance(given, (list, tuple)) else "one"),
+    Discriminator(lambda value: "several" if isinstance(value, (list, tuple)) else "one"),
 ]

@@ -1,4 +1,4 @@
-"""Configuration of the denoiser's training."""
+"""Config schema for denoiser training."""
 
 from __future__ import annotations
 
@@ -15,77 +15,82 @@ from demo_t2v.training.config.datasets import AnyDataset, OneOrMoreDatasets
 
 
 class Lora(StrictConfig):
-    """A LoRA adapter (arXiv 2106.09685), trained on a frozen base."""
+    """Options for training a LoRA (arXiv 2106.09685) on a frozen base model."""
 
     target: LoraTarget = "motion"
-    """Adapted layers: `motion` the motion transformers and the motion encoder, `all` also the other
-    transformers, `network` all layers of the denoiser."""
+    """Layers to adapt. `motion` covers the motion transformers and the motion encoder, `all` adds
+    the other transformers, and `network` covers every UNet layer."""
     rank: Annotated[int, Field(ge=1)] = 8
-    """Rank of the adapter's matrices."""
+    """LoRA rank."""
     alpha: Annotated[float, Field(gt=0)] | None = None
-    """The adapter's update is scaled by `alpha` / `rank`; None: by 1."""
+    """LoRA alpha. The update is scaled by `alpha / rank`. Defaults to `rank`."""
     pretrained: OptionalPath = None
-    """A finished adapter to start from, with the same layers, rank and alpha; None: no change."""
+    """An existing LoRA to initialize from. It must have the same target, rank and alpha."""
 
 
 class Distillation(StrictConfig):
-    """A student of a few steps without guidance, which learns from the frozen `base`.
+    """Options for distilling the frozen `base` model into a few-step model that needs no CFG.
 
-    The configuration's `num_inference_steps` are the student's steps, and its
-    `video_motion_weight` weighs the motion of real clips.
+    The top-level `num_inference_steps` sets the distilled model's step count, and
+    `video_motion_weight` weights the motion loss on real clips.
     """
 
     highest_noise_level: Annotated[float, Field(gt=0, le=1)] = 0.8
-    """Noise level of the first step, as a fraction of the training's timesteps: above it latents
-    are noise alone."""
+    """Noise level of the first step, as a fraction of the training timesteps. Latents above this
+    level are effectively pure noise."""
     solver_steps: Annotated[int, Field(ge=1)] = 3
-    """Steps of the teacher for one step of the student, by DPM-Solver++."""
+    """Number of DPM-Solver++ teacher steps per step of the distilled model."""
     guidance_scale: Annotated[float, Field(ge=0)] | None = None
-    """Guidance scale of the teacher; None: its default."""
+    """Guidance scale of the teacher. If None, use the teacher's default."""
     p_real: Annotated[float, Field(ge=0, le=1)] = 0.5
-    """Probability that a clip's noisy latents are the real clip's at every step. Otherwise they are
-    those that the student's own steps lead to, from noise alone (mixed trajectory distillation,
+    """Probability of using the noised real clip as the input at every step. Otherwise the input
+    follows the distilled model's own trajectory from pure noise (mixed trajectory distillation,
     arXiv 2406.06890)."""
     p_other_motion: Annotated[float, Field(ge=0, le=1)] = 0.1
-    """Probability that the motion prompt is another clip's caption."""
+    """Probability of replacing the motion prompt with that of another clip."""
     p_motion_strength: Annotated[float, Field(ge=0, le=1)] = 0.3
-    """Probability that a batch has a motion strength other than 1."""
+    """Probability that a batch uses a random motion strength instead of 1."""
     motion_strength: tuple[Annotated[float, Field(ge=0)], Annotated[float, Field(ge=0)]] = (
         0.5,
         1.5,
     )
-    """Lowest and highest of these motion strengths."""
+    """Range from which the random motion strength is sampled."""
 
 
 def _check_p_zero_content(p: float | None, info: ValidationInfo) -> float | None:
     if p is not None and info.data.get("p_zero_both"):
-        raise ValueError("is a key of another version than p_zero_both; leave one of them out")
+        raise ValueError("This legacy key cannot be combined with p_zero_both. Remove one of them.")
     return p
 
 
-def _take_base(folder: Any, info: ValidationInfo) -> Any:
+def _default_to_base(folder: Any, info: ValidationInfo) -> Any:
     if folder is None and info.data.get("base") is None:
-        raise ValueError("is missing; give it, or a base that has it")
+        raise ValueError("This key is required unless base is set.")
     return info.data["base"] if folder is None else folder
 
 
-NetworksOfBase = Annotated[ExpandedPath, BeforeValidator(_take_base)]
+NetworksOfBase = Annotated[ExpandedPath, BeforeValidator(_default_to_base)]
 
 
 def _check_lora(lora: Lora | None, info: ValidationInfo) -> Lora | None:
     if lora is not None:
         if info.data.get("base") is None:
-            raise ValueError("needs a trained denoiser to adapt: give base")
+            raise ValueError("LoRA training requires a pretrained model. Set base.")
         for key in ("freeze_unet", "stop_grad_index", "pretrained_motion_encoder"):
             if info.data.get(key):
-                raise ValueError(f"adapts the frozen networks of the base: leave out {key}")
+                raise ValueError(
+                    f"LoRA training keeps the base model frozen and does not support {key}. Remove "
+                    f"{key}."
+                )
     return lora
 
 
-def _check_distillation(student: Distillation | None, info: ValidationInfo) -> Distillation | None:
-    if student is not None:
+def _check_distillation(
+    distillation: Distillation | None, info: ValidationInfo
+) -> Distillation | None:
+    if distillation is not None:
         if info.data.get("base") is None:
-            raise ValueError("needs a trained model to learn from: give base")
+            raise ValueError("Distillation requires a teacher model. Set base.")
         for key in (
             "freeze_unet",
             "stop_grad_index",
@@ -93,134 +98,148 @@ def _check_distillation(student: Distillation | None, info: ValidationInfo) -> D
             "frame_interval",
             "min_snr_gamma",
             "pretrained_motion_encoder",
+            "p_motion_off",
         ):
             if info.data.get(key):
-                raise ValueError(f"trains the denoiser of the base alone: leave out {key}")
-    return student
+                raise ValueError(f"Distillation does not support {key}. Remove {key}.")
+    return distillation
 
 
 class DenoiserTrainConfig(TrainConfig):
-    """Stages 3 to 5: an image denoiser (`temporal: false` in `model`), the base denoiser
-    (`motion: false`), then DEMO, each on top of the one before.
+    """Trains the UNet (stages 3 to 5).
+
+    Each stage starts from the previous one: an image denoiser (`temporal: false` in `model`), the
+    base video model (`motion: false`), and finally DEMO.
     """
 
     task: Literal["denoiser"]
     base: OptionalPath = None
-    """A trained denoiser to start from; None: random weights. `base`, `autoencoder` and `clip` are
-    folders, or models as for `--model`. The last two may hold just that component."""
+    """Pretrained model to start from. If None, the UNet is initialized randomly. `base`,
+    `autoencoder` and `clip` accept the same values as `--model`, and the last two also accept a
+    single component."""
     autoencoder: NetworksOfBase = Field(None, validate_default=True)
-    """Folder of a trained autoencoder (`vae`); None: `base`."""
+    """Model that provides the VAE (`vae`). Defaults to `base`."""
     clip: NetworksOfBase = Field(None, validate_default=True)
-    """Folder of a trained CLIP (`tokenizer`, `content_encoder`; `clip` for regularization); None:
-    `base`."""
+    """Model that provides `tokenizer`, `content_encoder` and, for the regularization loss, `clip`.
+    Defaults to `base`."""
     pretrained_motion_encoder: OptionalPath = None
-    """A folder whose `motion_encoder` is the start; None: that of `base`, or, where it has none,
-    the `content_encoder` of `clip`."""
+    """Folder whose `motion_encoder` initializes the motion encoder. Defaults to the motion encoder
+    of `base` if there is one, otherwise to the content encoder."""
     train_dataset: OneOrMoreDatasets
-    """The captioned clips: a data set, or a list of several."""
+    """Training data: one dataset or a list of datasets."""
     latents: OptionalPath = None
-    """Folder of the feature cache: one clip per video, and a folder for each data set of a list.
-    None: every clip is encoded when it is used, and each epoch cuts new clips from the videos."""
+    """Folder for the feature cache, with one subfolder per dataset if there are several. Cached
+    clips are the same in every epoch. If None, clips are encoded on the fly and resampled from the
+    videos every epoch."""
     encode_in_step: bool = False
-    """Encode the frames of a micro-batch to latents in the training step, as one batch, rather than
-    clip by clip where the samples are made: for a GPU, which data workers cannot use."""
+    """Encode each micro-batch with the VAE inside the training step instead of clip by clip in the
+    data loader. Use this on a GPU, which data loader workers cannot access."""
     encode_text: bool = False
-    """Cache the content encoder's states too: large files, but no text encoder in the step."""
+    """Also cache the content embeddings. This needs much more disk space but removes the content
+    encoder from the training step."""
     stills: bool = False
-    """Train on one random frame of every clip: an image denoiser is the first stage, as Stable
-    Diffusion was for ModelScopeT2V. With `frame_embedding` in `model` it knows the frame's index,
-    and so learns what a caption's clip shows at which time."""
+    """Train on one random frame per clip. This produces an image denoiser to start from, as Stable
+    Diffusion was for ModelScopeT2V. With `frame_embedding` in `model`, the UNet also receives the
+    frame index and learns what a clip shows at each point in time."""
     frame_interval: Annotated[int, Field(ge=2)] | None = None
-    """Train on every n-th frame, from a random one on; None: on all. A step then sees more clips,
-    and a network with `frame_embedding` learns sooner where things go."""
+    """Train on every n-th frame, starting at a random offset. More clips then fit into a step, and
+    a UNet with `frame_embedding` learns trajectories faster. If None, use all frames."""
     prediction_type: Literal["epsilon", "v_prediction"] | None = None
-    """None: that of `base`; without a base v_prediction."""
+    """Prediction target. Defaults to the value in `base`, or to `v_prediction` without a base."""
     beta_end: Annotated[float, Field(gt=0, lt=1)] | None = None
-    """Last beta of the noise schedule; None: that of `base`, without a base 0.012. Small latents
-    with many similar frames need more noise: otherwise a clip's motion is visible at nearly every
-    timestep and is not learned from the caption (arXiv 2301.11093)."""
+    """Final beta of the noise schedule. Defaults to the value in `base`, or to 0.012 without a
+    base. Small latents with many similar frames need more noise, or else the motion is visible at
+    almost every timestep and is not learned from the caption (arXiv 2301.11093)."""
     timestep_shift: Annotated[float, Field(ge=1)] = 1.0
-    """Above 1, noisy timesteps are drawn more often (arXiv 2403.03206, eq. 23). They decide the
-    motion; a network that started from stills has learned the rest already."""
+    """Values above 1 sample high-noise timesteps more often (arXiv 2403.03206, eq. 23). These
+    timesteps determine the motion, and a UNet pretrained on still frames has already learned the
+    others."""
     negative_prompt: str | None = None
-    """The null text: it replaces dropped prompts (classifier-free guidance) and is the default
-    negative prompt of the saved pipeline. None: that of `base`, without a base the empty text."""
+    """The unconditional prompt. It replaces dropped prompts for CFG training and becomes the saved
+    pipeline's default negative prompt. Defaults to the value in `base`, or to the empty string
+    without a base."""
     p_zero: Annotated[float, Field(ge=0, le=1)] = 0.1
-    """Probability that a sample's content prompt is the null text."""
+    """Probability of replacing the content prompt with the unconditional prompt."""
     p_zero_motion: Annotated[float, Field(ge=0, le=1)] | None = None
-    """The same for the motion prompt, drawn independently; 0 never drops it, as in the published
-    training. None: both prompts are dropped in the same samples."""
+    """Probability of dropping the motion prompt, independently of the content prompt. The official
+    training uses 0. If None, both prompts are dropped together."""
     p_zero_both: Annotated[float, Field(ge=0, le=1)] = 0.0
-    """Probability that both prompts are the null text, in addition to these."""
+    """Additional probability of dropping both prompts."""
     p_zero_content: Annotated[
         Annotated[float, Field(ge=0, le=1)] | None, AfterValidator(_check_p_zero_content)
     ] = None
-    """With this key the three are read as in the first version: `p_zero` is the probability that
-    both prompts are the null text, `p_zero_content` and `p_zero_motion` (there 0 by default) that
-    one of them is in the other samples."""
+    """Legacy key. If set, `p_zero` is the probability of dropping both prompts, and
+    `p_zero_content` and `p_zero_motion` (default 0) are the probabilities of dropping each prompt
+    in the remaining samples."""
     p_motion_phrase: Annotated[float, Field(ge=0, le=1)] = 0.0
-    """Probability that the motion prompt is only what happens, without the background: in the
-    sprite world a phrase, in `toys` a text for each frame, as of a timeline."""
+    """Probability that the motion prompt describes only the action and omits the background. This
+    is one phrase per clip for `sprites` and a per-frame timeline for `toys`. Requires synthetic
+    datasets."""
     p_motion_off: Annotated[float, Field(ge=0, le=1)] = 0.0
     """Probability that a sample skips the motion transformers. This keeps the model usable with
-    `motion_strength=0` when the whole UNet is fine-tuned."""
+    `motion_strength=0` when the whole UNet is fine-tuned. Requires a motion branch and is not
+    supported with `distillation`."""
     noise_strength: Annotated[float, Field(ge=0)] = 0.0
-    """Strength of the noise that all pixels of a frame share, added to that of each pixel."""
+    """Strength of the offset noise, which is shared by all pixels of a frame."""
     min_snr_gamma: Annotated[float, Field(gt=0)] | None = None
-    """Weigh timesteps by min-SNR (arXiv 2303.09556; usually 5); None: equal weights."""
+    """Gamma for min-SNR loss weighting (arXiv 2303.09556), typically 5. If None, all timesteps are
+    weighted equally."""
     freeze_unet: bool = False
-    """Of the denoiser train only the motion transformers."""
+    """Freeze the UNet except for its motion transformers."""
     stop_grad_index: Annotated[int, Field(ge=0)] = 0
-    """The first layer of the motion encoder that is trained; from 1 on, its embeddings and its
-    final layer norm are frozen."""
+    """Index of the first trainable layer of the motion encoder. Values above 0 also freeze its
+    embeddings and final layer norm."""
     lora: Annotated[Lora | None, AfterValidator(_check_lora)] = None
-    """Train only an adapter: `final/` then holds the adapter's file instead of a model."""
+    """Train a LoRA instead of the full model. `final/` then contains only the LoRA file."""
     distillation: Annotated[Distillation | None, AfterValidator(_check_distillation)] = None
-    """Train a student that needs a few steps and no guidance, rather than a denoiser. With `lora`
-    it is an adapter of the target `network`."""
+    """Distill `base` into a few-step model that needs no CFG. Can be combined with `lora` if the
+    target is `network`."""
     motion_lr: Annotated[float, Field(gt=0)] | None = None
-    """Learning rate of the motion encoder; None: the same as `lr`."""
+    """Learning rate of the motion encoder. Defaults to `lr`."""
     video_motion_weight: Annotated[float, Field(ge=0)] = 0.1
-    """Weight of the video-motion loss (arXiv 2410.24219, eq. 10). A stage without motion
-    transformers ignores this weight and the next two."""
+    """Weight of the video-motion loss (arXiv 2410.24219, eq. 10). All three motion loss weights are
+    ignored if the UNet has no motion transformers."""
     text_motion_weight: Annotated[float, Field(ge=0)] = 0.1
     """Weight of the text-motion loss, which uses the optical flow of the real clips."""
     regularization_weight: Annotated[float, Field(ge=0)] = 0.1
-    """Weight of the regularization, which uses the middle frames' embeddings by the image tower in
-    `clip`."""
+    """Weight of the regularization loss, which uses the image encoder in `clip` to embed the middle
+    frame."""
     video_motion_space: Literal["x0", "eps"] | None = None
-    """Compare clean latents, as in the paper, or noise, as in the published code. None: noise for a
-    model that predicts it, since an error in its clean latents would count hundreds of times."""
+    """Space in which the video-motion loss is computed: clean latents (`x0`) as in the paper, or
+    noise (`eps`) as in the official code. Defaults to `eps` for epsilon-prediction models, whose
+    errors are amplified hundreds of times in `x0`, and to `x0` otherwise."""
     flow: Literal["lucas_kanade", "raft"] = "lucas_kanade"
-    """Estimator of optical flow: Lucas and Kanade, without weights, or RAFT-small."""
+    """Optical flow estimator: Lucas-Kanade, which needs no weights, or RAFT-small."""
     raft_weights: OptionalPath = None
-    """A file with RAFT-small's weights; None: torchvision's, downloaded once."""
+    """Path to RAFT-small weights. If None, torchvision's weights are downloaded once."""
     validation_clips: Annotated[int, Field(ge=0)] = 0
-    """Number of clips to hold out: they are not trained on, and each log line has their loss as
-    `validation_loss`, always at the same noise and timesteps."""
+    """Number of clips to hold out for validation. Their loss is logged as `validation_loss`, using
+    fixed noise and timesteps."""
     preview_prompts: tuple[str, ...] = ()
-    """Prompts of the sample videos, in `samples` in `log_dir` and on TensorBoard: before the first
-    step, on the way, and of the trained model, each with the motion branch on and off."""
+    """Prompts for preview videos, which are written to `log_dir/samples` and TensorBoard before,
+    during and after training, with the motion branch both on and off."""
     preview_interval: Annotated[int, Field(ge=1)] = 500
-    """Steps between sample videos, which are made with the next log line."""
+    """Number of steps between previews. A preview that is due is generated at the next logging
+    step."""
     num_inference_steps: Annotated[
         Annotated[int, Field(ge=1, le=1000)] | None, Aliases("ddim_timesteps")
     ] = None
-    """Denoising steps that the saved pipeline uses by default; None: the base's, or 20."""
+    """Default number of denoising steps of the saved pipeline. Defaults to the value in `base`, or
+    20."""
     guidance_scale: Annotated[Annotated[float, Field(ge=0)] | None, Aliases("guide_scale")] = None
-    """Guidance scale that the saved pipeline uses by default; None: the base's, or 4."""
+    """Default guidance scale of the saved pipeline. Defaults to the value in `base`, or 4."""
     guidance_interval: Interval | None = None
-    """Noise levels at which the saved pipeline guides by default (arXiv 2404.07724); None: the
-    base's, or all."""
+    """Range of noise levels in which the saved pipeline applies guidance by default (arXiv
+    2404.07724). Defaults to the value in `base`, or to all levels."""
 
     @property
     def datasets(self) -> tuple[AnyDataset, ...]:
-        """The data sets of `train_dataset`."""
-        given = self.train_dataset
-        return given if isinstance(given, tuple) else (given,)
+        """The datasets in `train_dataset`, as a tuple."""
+        datasets = self.train_dataset
+        return datasets if isinstance(datasets, tuple) else (datasets,)
 
     def for_each_dataset(self) -> list[Self]:
-        """The configuration with each data set alone, and with its folder of the feature cache."""
+        """Return one config per dataset, each pointing to that dataset's feature cache folder."""
         configs = []
         for number, dataset in enumerate(self.datasets, start=1):
             latents = self.latents
@@ -230,15 +249,18 @@ class DenoiserTrainConfig(TrainConfig):
         return configs
 
     def drop_probabilities(self) -> tuple[float, float | None, float]:
-        """Probabilities to drop the content prompt, the motion prompt and, besides, both. None: the
-        motion prompt is dropped where the content prompt is.
+        """Return the probabilities of dropping the content prompt, the motion prompt and both.
+
+        The second value is None if the motion prompt is dropped together with the content prompt.
         """
         if self.p_zero_content is None:
             return self.p_zero, self.p_zero_motion, self.p_zero_both
         return self.p_zero_content, self.p_zero_motion or 0.0, self.p_zero
 
     def dropped_prompts(self) -> tuple[float, float, float]:
-        """Shares of the samples without the content prompt alone, the motion prompt alone, both."""
+        """Return the fractions of samples that lose only the content prompt, only the motion
+        prompt, or both.
+        """
         content, motion, both = self.drop_probabilities()
         if motion is None:
             return 0.0, 0.0, 1 - (1 - content) * (1 - both)
@@ -251,7 +273,7 @@ class DenoiserTrainConfig(TrainConfig):
 
 
 def generate_command(config: DenoiserTrainConfig) -> list[str]:
-    """The command that makes a video with what a finished training wrote."""
+    """Build the command line that generates a video with the result of a training run."""
     prompt = config.preview_prompts[0] if config.preview_prompts else "PROMPT"
     final = str(config.log_dir / "final")
     if config.lora is None or config.distillation is not None:

@@ -1,9 +1,9 @@
-"""Configuration of the encoders' trainings: autoencoder, CLIP, motion encoder, motion word."""
+"""Config schemas for training the VAE, CLIP, the motion encoder and motion tokens."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from pydantic import AfterValidator, Field, ValidationInfo
 
@@ -11,110 +11,124 @@ from demo_t2v.config.yaml_text import ExpandedPath, OptionalPath
 from demo_t2v.synthetic import World
 from demo_t2v.training.config.base import TrainConfig
 
+TASK_ALIASES: Final = {"student": "vae_distillation", "decoder": "vae_decoder_finetune"}
+"""Former task names, which are still accepted, and their current names."""
+
+
+def _canonical_task(name: str) -> str:
+    return TASK_ALIASES.get(name, name)
+
 
 class SyntheticTrainConfig(TrainConfig):
-    """A training on clips that are drawn while it runs."""
+    """Options for tasks that train on synthetic clips rendered on the fly."""
 
     world: World = "sprites"
-    """The world of the clips: things that move, or animated figures."""
+    """Synthetic dataset: `sprites` (moving objects) or `toys` (animated characters)."""
 
 
 class AutoencoderTrainConfig(SyntheticTrainConfig):
-    """Stage 1: frames to latents and back."""
+    """Trains a VAE on single frames (stage 1)."""
 
     task: Literal["autoencoder"]
     kl_weight: Annotated[float, Field(ge=0)] = 1e-5
     """Weight of the KL divergence in the loss."""
     crop: Annotated[int, Field(ge=8)] | None = None
-    """Side in pixels of the squares about the thing that the first steps train on, for speed."""
+    """Size in pixels of the square crops around the object that speed up the first `crop_steps`
+    steps."""
     crop_steps: Annotated[int, Field(ge=0)] = 0
-    """Number of first steps that train on `crop`."""
+    """Number of initial steps that train on crops."""
 
 
 def _check_teacher(teacher: Path | None, info: ValidationInfo) -> Path | None:
     toys = info.data.get("world") == "toys"
     if teacher is None and not toys:
-        raise ValueError("is missing: the folder of a trained autoencoder")
+        raise ValueError("This key is required. Set it to the folder of a trained VAE.")
     if teacher is not None and toys:
-        raise ValueError("the latents of the world toys are small pictures: leave it out")
+        raise ValueError(
+            "The toys dataset renders its own latents and needs no teacher. Remove this key."
+        )
     return teacher
 
 
 class LargerAutoencoderTrainConfig(SyntheticTrainConfig):
-    """An autoencoder with given latents: in the sprite world, those of a trained one for smaller
-    frames, its teacher; in `toys`, small pictures.
+    """Trains a VAE to match a given latent space.
+
+    For `sprites`, the latents come from a teacher VAE trained at a lower resolution. For `toys`,
+    they are low-resolution images rendered by the dataset.
     """
 
-    task: Literal["student"]
+    task: Annotated[Literal["vae_distillation", "student"], AfterValidator(_canonical_task)]
     teacher: Annotated[OptionalPath, AfterValidator(_check_teacher)] = Field(
         None, validate_default=True
     )
-    """A model with the trained autoencoder (`vae`), or the autoencoder alone; `sample_size` is the
-    side of its frames. None in the world `toys`."""
+    """The teacher VAE, or a model that contains it as `vae`. Its `sample_size` sets the teacher's
+    input resolution. Must be None for `toys`."""
     base: OptionalPath = None
-    """A folder with such an autoencoder to continue from; None: a new one, which starts from the
-    teacher's tensors where names and shapes agree."""
+    """Folder of a VAE from an earlier run of this task to continue from. If None, a new VAE is
+    initialized from the teacher's tensors wherever names and shapes match."""
     train: Literal["decoder", "encoder"]
-    """The half that is trained; the other one is frozen."""
+    """Which half of the VAE to train. The other half is frozen."""
     latent_noise: Annotated[float, Field(ge=0)] = 0.15
-    """Largest noise on the decoder's latents, in standard deviations of the latents."""
+    """Maximum noise added to the decoder's input, relative to the standard deviation of the
+    latents."""
     thing_weight: Annotated[float, Field(ge=1)] = 5.0
-    """Weight of the thing's pixels in the decoder's loss; the background's is 1."""
+    """Weight of foreground pixels in the decoder loss, relative to the background."""
     crop: Annotated[int, Field(ge=8)] | None = None
-    """Side in pixels of the windows about the thing on which the decoder's first steps train, for
-    speed; a multiple of the pixels of one latent."""
+    """Size in pixels of the square crops around the object that speed up the decoder's first
+    `crop_steps` steps. Must be a multiple of the VAE's downsampling factor."""
     crop_steps: Annotated[int, Field(ge=0)] = 0
-    """Number of first steps that train on `crop`."""
+    """Number of initial steps that train on crops."""
 
 
 class DecoderTrainConfig(TrainConfig):
-    """The decoder of a trained model of the world `toys`, for latents that its denoiser makes."""
+    """Fine-tunes the VAE decoder of a `toys` model on latents generated by its UNet."""
 
-    task: Literal["decoder"]
+    task: Annotated[Literal["vae_decoder_finetune", "decoder"], AfterValidator(_canonical_task)]
     base: ExpandedPath
-    """The trained model. `resolution` is that of its videos."""
+    """The trained model. Set `resolution` to the resolution of its videos."""
     thing_weight: Annotated[float, Field(ge=1)] = 3.0
-    """Weight of the figure's pixels in the loss; the scene's is 1."""
+    """Weight of the character's pixels in the loss, relative to the background."""
 
 
 class ClipTrainConfig(SyntheticTrainConfig):
-    """Stage 2: contrastive training on captions and still frames."""
+    """Trains CLIP contrastively on captions and still frames (stage 2)."""
 
     task: Literal["clip"]
     vocab_size: Annotated[int, Field(ge=300)] = 700
-    """Number of tokens of a new tokenizer."""
+    """Vocabulary size when a new tokenizer is trained."""
     text: OptionalPath = None
-    """A folder with a trained `tokenizer` and `content_encoder`; then only the image tower is
+    """Folder with a pretrained `tokenizer` and `content_encoder`. If set, only the image encoder is
     trained."""
 
 
 class MotionEncoderTrainConfig(SyntheticTrainConfig):
-    """The start of the motion encoder: it predicts small clips from their captions."""
+    """Pretrains the motion encoder to predict low-resolution clips from their captions."""
 
     task: Literal["motion_encoder"]
     clip: OptionalPath = None
-    """Folder of a trained CLIP, for its `tokenizer` and the sizes of its `content_encoder`, which
-    `model` changes. None: a new tokenizer, and an encoder of the sizes in `model`, which both
-    branches start from."""
+    """Folder of a trained CLIP that provides the `tokenizer` and the encoder architecture, which
+    `model` can override. If None, a new tokenizer is trained, `model` defines the architecture, and
+    the result initializes both text encoders."""
     vocab_size: Annotated[int, Field(ge=300)] = 700
-    """Number of tokens of a new tokenizer."""
+    """Vocabulary size when a new tokenizer is trained."""
 
 
 class MotionWordTrainConfig(TrainConfig):
-    """Learns the vectors of a motion word; all networks are frozen.
+    """Learns the embeddings of a motion token while all models stay frozen.
 
-    The defaults are those of `demo-t2v learn-motion`, chosen on the built-in model.
+    The defaults are used by `demo-t2v learn-motion` and were tuned on `sprites`.
     """
 
     name: str
-    """The word is written `<name>`."""
+    """Name of the token, written as `<name>` in prompts."""
     content: str | None = None
-    """Content prompt of the clips, without a motion; None: the null text."""
+    """Content prompt that describes the clips without their motion. If None, use the unconditional
+    prompt."""
     num_vectors: Annotated[int, Field(ge=1, le=16)] = 8
-    """Number of token vectors that the word stands for."""
+    """Number of embedding vectors that the token expands to."""
     timestep_shift: Annotated[float, Field(ge=1)] = 4.0
-    """Above 1, noisy timesteps are drawn more often (arXiv 2403.03206, eq. 23): at these only the
-    motion prompt tells the motion."""
+    """Values above 1 sample high-noise timesteps more often (arXiv 2403.03206, eq. 23). At these
+    timesteps the motion can only be inferred from the motion prompt."""
     num_steps: Annotated[int, Field(ge=1)] = 100
     batch_size: Annotated[int, Field(ge=1)] = 4
     lr: Annotated[float, Field(gt=0)] = 5e-3

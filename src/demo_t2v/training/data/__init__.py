@@ -1,12 +1,11 @@
-"""From data sets to micro-batches.
+"""The denoiser's data pipeline, from datasets to micro-batches.
 
-sources         a configuration -> clips by their numbers; those of files are in `videos`
-overview        videos -> lines about them before the first step
-chunks          the clips in chunks, for the cache
-features        a clip -> the tensors that the denoiser's training uses
-feature_cache   the same tensors, computed once and stored chunk by chunk
-video_versions  a file of the cache -> the videos and captions that changed since
-order           a sample's number -> its data set, epoch and clip
-samples         a `sample`'s number -> its tensors: cached, computed now, or from a `stream`
-prefetch        the next micro-batch, made while a step is taken
+- `sources`, `videos`: open the configured datasets for random access.
+- `overview`: summarize the videos and warn about problems before training starts.
+- `features`: compute latents, token ids and other training inputs from a clip.
+- `feature_cache`, `chunks`: store those features on disk, one chunk of clips at a time.
+- `video_versions`: detect videos and captions that changed after they were cached.
+- `order`: map a sample index to a dataset, an epoch and a clip.
+- `sample`, `samples`, `stream`: load samples from the cache, on the fly or from shards.
+- `prefetch`: load the next micro-batch during the current step.
 """

@@ -1,4 +1,4 @@
-"""The clips of `train_dataset` in chunks, for the feature cache."""
+"""Split a dataset into chunks for the feature cache."""
 
 from __future__ import annotations
 
@@ -27,18 +27,19 @@ from demo_t2v.training.data.sources import epoch_seed, open_source
 from demo_t2v.training.data.videos import open_stream, splits
 
 CHUNK: Final = 500
-"""Clips in a chunk of the feature cache; a chunk of shards is one tar file."""
+"""Number of videos per cache chunk. For shards, each tar file is one chunk."""
 CAPTIONS: Final = "captions"
-"""The key of a checksum of paths and captions among the versions of videos."""
+"""Key in `versions` for the checksum of a chunk's paths and captions."""
 PATHS: Final = "paths"
-"""The key of a checksum of the paths alone."""
+"""Key in `versions` for the checksum of a chunk's paths."""
 
 
 @dataclass(frozen=True)
 class SourceChunks:
-    """A data set in chunks of `CHUNK` videos, with all clips of each.
+    """A dataset split into chunks of `CHUNK` videos, each with all of its clips.
 
-    The last chunk of an endless source is full, so that its files can serve a larger training.
+    For an endless (synthetic) source the last chunk is filled completely, so that a run with more
+    clips can reuse the cache.
     """
 
     source: ClipSource
@@ -47,35 +48,36 @@ class SourceChunks:
 
     @property
     def total(self) -> int | None:
-        """Number of clips to train on; None: all that the chunks have."""
+        """Number of clips to train on, or None to use all cached clips."""
         return None if isinstance(self.source, VideoClips) else len(self.source)
 
     @property
     def bad(self) -> BadVideos | None:
-        """The bad ones among videos; drawn clips have none."""
+        """The tracker of unusable videos, or None if the source does not read video files."""
         return self.source.bad if isinstance(self.source, VideoClips) else None
 
     def __len__(self) -> int:
         return -(-len(self.source) // CHUNK)
 
     def clips(self, number: int, split: bool = True) -> Iterator[CaptionedClip]:
-        """The clips of a chunk in the first epoch; a bad video is replaced by another one.
+        """Yield the first-epoch clips of a chunk, replacing unusable videos with others.
 
-        Without `split`, a long video has one clip, too.
+        If `split` is False, long videos also yield only one clip.
         """
         first, last = number * CHUNK, (number + 1) * CHUNK
         seed = epoch_seed(self.seed, 0)
         for index in range(first, last if self.endless else min(last, len(self.source))):
             if isinstance(self.source, VideoClips) and split:
-                pieces = range(self.source.pieces(index))
-                yield from (self.source.clip(index, seed, piece) for piece in pieces)
+                segments = range(self.source.pieces(index))
+                yield from (self.source.clip(index, seed, piece) for piece in segments)
             else:
                 yield self.source.clip(index, seed)
 
     def versions(self, number: int) -> dict[str, list[int]]:
-        """Size and modification time of a chunk's videos, and checksums of its paths and captions.
+        """Return the size and mtime of each video in a chunk, plus path and caption checksums.
 
-        Only a caption table has them: `clip_descriptions` has all of other sources.
+        The result is empty unless the source reads video files. Other sources are fully identified
+        by `clip_descriptions`.
         """
         if not isinstance(self.source, VideoClips):
             return {}
@@ -88,10 +90,10 @@ class SourceChunks:
 
 
 class ShardChunks:
-    """Shards as chunks, one per tar file; bad videos are left out."""
+    """Treats each tar file of a sharded dataset as one chunk. Unusable videos are skipped."""
 
     total = None
-    """All clips are trained on."""
+    """Always None, because all clips are used."""
 
     def __init__(self, config: DenoiserTrainConfig, dataset: ShardsDataset) -> None:
         self._files = shard_files(dataset.folder)
@@ -102,22 +104,22 @@ class ShardChunks:
         return len(self._files)
 
     def clips(self, number: int, split: bool = True) -> Iterator[CaptionedClip]:  # noqa: ARG002
-        """The clips of one file."""
+        """Iterate over the clips of one tar file."""
         stream = open_stream(self._config, self._dataset, self._files[number])
         stream.bad = self.bad
         return iter(stream)
 
     def versions(self, number: int) -> dict[str, list[int]]:  # noqa: ARG002
-        """Nothing: `clip_descriptions` has the sizes of the files."""
+        """Return an empty dict, because `clip_descriptions` already covers the file sizes."""
         return {}
 
 
 Chunks = SourceChunks | ShardChunks
-"""A data set's clips in chunks, which processes can encode in any order."""
+"""A dataset split into chunks that can be encoded in any order and by any process."""
 
 
 def open_chunks(config: DenoiserTrainConfig) -> Chunks:
-    """The only data set of a configuration in chunks. Raises ClipError, ConfigError."""
+    """Open the config's single dataset as chunks."""
     (dataset,) = config.datasets
     if isinstance(dataset, ShardsDataset):
         return ShardChunks(config, dataset)
@@ -129,47 +131,52 @@ _ALWAYS_DESCRIBED: Final = {
     *("type", "data_seed", "emphasis", "sample_fps", "folder", "source", "args"),
     *("video_dir", "path_column", "caption_column"),
 }
-"""Keys of a data set that its description has even where they have their defaults."""
-_OF_PLACES: Final = {"folder", "video_dir", "path_column", "caption_column"}
-"""Keys that say where videos and captions are, not what they are."""
+"""Dataset keys that are included in the description even when they have their default values."""
+_LOCATION_KEYS: Final = {"folder", "video_dir", "path_column", "caption_column"}
+"""Dataset keys that specify the location of the data rather than its content."""
 
 
 def clip_descriptions(config: DenoiserTrainConfig, chunks: Chunks) -> tuple[str, ...]:
-    """A text that differs where clips are cut differently, then those that earlier versions wrote.
+    """Return cache keys for the clip sampling settings: the current key, then legacy variants.
 
-    What the videos and captions are is not in it: see `Chunks.versions`. A key that a later version
-    adds is not in it as long as it has its default, so that existing caches stay valid.
+    The videos and captions themselves are tracked by `Chunks.versions`. Options added in later
+    versions are omitted while they have their default values, so existing caches stay valid.
     """
     (dataset,) = config.datasets
     excluded = {"clips", "csv_path", "max_bad_share", "threads", "weight", "split_videos"}
-    facts: dict[str, Any] = dataset.model_dump(mode="json", exclude=excluded)
+    settings: dict[str, Any] = dataset.model_dump(mode="json", exclude=excluded)
     changed = dataset.model_dump(mode="json", exclude=excluded, exclude_defaults=True)
-    facts = {key: facts[key] for key in facts if key in _ALWAYS_DESCRIBED or key in changed}
+    settings = {
+        key: settings[key] for key in settings if key in _ALWAYS_DESCRIBED or key in changed
+    }
     if isinstance(dataset, FileDataset) and dataset.aspect_ratio_buckets:
-        facts["multiple"] = side_multiple(config)
+        settings["multiple"] = side_multiple(config)
     match dataset:
         case ShardsDataset():
             files = shard_files(dataset.folder)
-            facts["files"] = [(file.name, file.stat().st_size) for file in files]
+            settings["files"] = [(file.name, file.stat().st_size) for file in files]
         case CustomDataset():
-            facts["videos"] = chunks.total
-    earlier = [facts]
+            settings["videos"] = chunks.total
+    legacy = [settings]
     if isinstance(dataset, SpritesDataset) and not dataset.poses:
-        earlier.append(facts | {"poses": 0.0})  # as format 2 of the cache has it
+        legacy.append(settings | {"poses": 0.0})  # as written by cache format 2
     for key in ("folder", "video_dir"):
-        if key in facts:  # caches of one place, which may be written in another way now
-            earlier += [facts | {key: name} for name in _spellings(Path(facts[key]))]
-    if isinstance(dataset, WebvidDataset):  # caches without checksums of the captions
+        if key in settings:  # older caches stored the path, which may now be spelled differently
+            legacy += [settings | {key: name} for name in _list_path_variants(Path(settings[key]))]
+    if isinstance(dataset, WebvidDataset):  # older caches hashed the whole caption file
         table = hashlib.sha256(dataset.csv_path.read_bytes()).hexdigest()
-        earlier.append(facts | {"captions": table})
-    present = {key: value for key, value in facts.items() if key not in _OF_PLACES}
+        legacy.append(settings | {"captions": table})
+    current = {key: value for key, value in settings.items() if key not in _LOCATION_KEYS}
     if isinstance(dataset, FileDataset):
-        present["split_videos"] = splits(dataset)
+        current["split_videos"] = splits(dataset)
     shape = [config.resolution, config.num_frames]
-    return tuple(json.dumps([each, *shape], sort_keys=True) for each in (present, *earlier))
+    return tuple(json.dumps([variant, *shape], sort_keys=True) for variant in (current, *legacy))
 
 
-def _spellings(path: Path) -> list[str]:
-    """The absolute path, and the one from the working directory if it is below."""
-    whole, here = path.absolute(), Path.cwd()
-    return [str(whole), *([str(whole.relative_to(here))] if whole.is_relative_to(here) else [])]
+def _list_path_variants(path: Path) -> list[str]:
+    """Return the absolute path and, if it is inside the working directory, the relative path."""
+    absolute, cwd = path.absolute(), Path.cwd()
+    return [
+        str(absolute),
+        *([str(absolute.relative_to(cwd))] if absolute.is_relative_to(cwd) else []),
+    ]

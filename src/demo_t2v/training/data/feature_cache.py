@@ -1,7 +1,6 @@
-"""A cache of features on disk: one file for each feature of each chunk of clips.
+"""On-disk feature cache, with one file per feature and chunk of clips.
 
-Missing files are computed, and those of a chunk whose videos or captions changed; others are not
-touched.
+A file is computed only if it is missing or if its videos or captions have changed.
 """
 
 from __future__ import annotations
@@ -39,15 +38,15 @@ from demo_t2v.training.networks import check_config
 POLL_SECONDS = 0.5
 _log = logging.getLogger(__name__)
 _OPEN_FILES: Final = 4096
-"""Files that are mapped into memory at once; Linux allows a process 65,530 of them."""
+"""Maximum number of memory-mapped files. Linux allows 65,530 mappings per process."""
 OnClip = Callable[[CaptionedClip], None]
 
 
 class FeatureCache:
-    """The cached clips of a folder; tensors are read from memory-mapped files on access.
+    """Reads cached features lazily from memory-mapped files.
 
-    `names` are the features to read and `total` is the number of clips; None: all in the files.
-    `shapes` has the shape of each clip's latents.
+    `names` selects the features to read, and `total` limits the number of clips (None for all). The
+    `shapes` attribute lists the latent shape of each clip.
     """
 
     def __init__(self, folder: Path, names: list[str], chunks: int, total: int | None) -> None:
@@ -57,7 +56,7 @@ class FeatureCache:
         self.shapes = [*chain(*shapes)][:total]
         self._total = len(self.shapes)
         if not self._total:
-            raise ClipError(f"{folder}: no clip could be used")
+            raise ClipError(f"The feature cache in {folder} contains no usable clips.")
         self._slices: dict[tuple[int, str], Sequence[Any]] = {}
         self._captions: dict[int, list[str]] = {}
 
@@ -65,35 +64,37 @@ class FeatureCache:
         return self._total
 
     def __getitem__(self, index: int) -> tuple[str, dict[str, Tensor]]:
-        """A clip's caption and its features by name, in the precision of the files."""
-        chunk, row = self._place(index)
+        """Return a clip's caption and its features by name, in their stored dtypes."""
+        chunk, row = self._locate(index)
         features = {name: self._rows(chunk, name)[row][:] for name in self._names}
         return self._captions[chunk][row], features
 
     def of_same_video(self, index: int) -> list[int]:
-        """The numbers of all clips of a clip's video. Those of earlier versions have one clip."""
-        chunk, row = self._place(index)
+        """Return the indices of all clips from the same video. Older caches have one clip per
+        video.
+        """
+        chunk, row = self._locate(index)
         metadata = _metadata(feature_file(self._folder, chunk, "tokens"))
         names = json.loads(metadata.get("videos_of_clips", "[]"))
         if not names:
             return [index]
         return [index - row + other for other, name in enumerate(names) if name == names[row]]
 
-    def _place(self, index: int) -> tuple[int, int]:
-        """The chunk of a clip, and its number there."""
+    def _locate(self, index: int) -> tuple[int, int]:
+        """Return the chunk that contains a clip and the clip's row in that chunk."""
         if not 0 <= index < self._total:
-            raise IndexError(f"there is no clip {index} of {self._total}")
+            raise IndexError(f"Clip index {index} is out of range for {self._total} clips.")
         chunk = bisect.bisect_right(self._ends, index)
         return chunk, index - (self._ends[chunk - 1] if chunk else 0)
 
     def _rows(self, chunk: int, name: str) -> Sequence[Any]:
-        """The tensors of a feature, which are read when they are sliced."""
+        """Return the lazily loaded rows of one feature in one chunk."""
         if (chunk, name) not in self._slices:
             if len(self._slices) == _OPEN_FILES:
-                del self._slices[next(iter(self._slices))]  # the oldest
+                del self._slices[next(iter(self._slices))]  # evict the oldest entry
             with safe_open(feature_file(self._folder, chunk, name), framework="pt") as stored:
                 names = _tensors(stored, name)
-                slices = [stored.get_slice(each) for each in names]
+                slices = [stored.get_slice(item) for item in names]
                 self._slices[chunk, name] = slices[0] if names == [name] else slices
                 if name == "tokens":
                     self._captions[chunk] = json.loads(stored.metadata()["captions"])
@@ -101,36 +102,38 @@ class FeatureCache:
 
 
 class _Cache:
-    """The files that a training needs in its folder `latents`.
+    """Tracks and writes the cache files that a run needs in its `latents` folder.
 
-    Those of earlier videos count as missing, unless `any_videos`. Raises ConfigError when files
-    there were made from other clips or networks.
+    Files of videos that have since changed count as missing, unless `any_videos` is set. Raises
+    ConfigError if the folder was built from different clips or models.
     """
 
     def __init__(self, config: DenoiserTrainConfig, *, any_videos: bool = False) -> None:
         if config.latents is None:
-            raise ConfigError("latents: is missing, the folder of the feature cache")
+            raise ConfigError("latents is not set. Set it to a folder for the feature cache.")
         check_config(config)
         if config.encode_in_step:
             raise ConfigError(
-                "encode_in_step: the clips in latents are encoded before; leave one out"
+                "encode_in_step cannot be combined with latents, which encodes the clips in "
+                "advance. Remove one of them."
             )
         self.folder, self._base, self._any_videos = config.latents, config.base, any_videos
         self.chunks = open_chunks(config)
         self.extractor = FeatureExtractor(required_features(config))
         clips = clip_descriptions(config, self.chunks)
         self.made_by = {
-            name: [_hash(f"{each} {feature.depends_on}") for each in clips]
+            name: [_hash(f"{item} {feature.depends_on}") for item in clips]
             for name, feature in self.extractor.features.items()
         }
-        """For each feature the hash of what it depends on, then those of earlier versions."""
+        """For each feature, the hash of its inputs followed by the hashes that older versions
+        wrote."""
         self._videos = VideoVersions(self.chunks)
         self.changed: dict[str, None] = {}
-        """The videos that were added or replaced, and `captions` or `paths`."""
+        """Ordered set of the added or replaced videos. May also contain `captions` or `paths`."""
         self.incomplete = [number for number in range(len(self.chunks)) if self.missing(number)]
 
     def missing(self, number: int) -> list[str]:
-        """The features of a chunk that have no file yet, or one of earlier videos."""
+        """Return the features of a chunk whose files are missing or out of date."""
         versions = {} if self._any_videos else self.chunks.versions(number)
         missing = []
         for name in self.made_by:
@@ -142,36 +145,36 @@ class _Cache:
         return missing
 
     def _changes(self, file: Path, name: str, versions: Mapping[str, list[int]]) -> list[str]:
-        """What changed since a file was written. Raises ConfigError for one of other clips."""
+        """List what changed since `file` was written, or raise ConfigError if it is for other data."""
         metadata, changes = _metadata(file), None
         if metadata.get("made_by") in self.made_by[name]:
             of_caption = self.extractor.features[name].of_caption
             changes = self._videos.changes(versions, metadata, of_caption)
         if changes is None:
             raise ConfigError(
-                f"{file}: made from other clips or another network than the configuration names; "
-                f"delete {self.folder}, or name another folder in latents"
+                f"{file} was computed from different clips or with a different model than this "
+                f"config uses. Delete {self.folder} or set latents to another folder."
             )
         return changes
 
     def complete(self, on_clip: OnClip | None) -> None:
         """Compute and write all missing features."""
         make_folder(self.folder)
-        if self.incomplete:  # else no video is needed
+        if self.incomplete:  # a complete cache does not need the videos
             look_at_videos(self.chunks, self._base)
         if self.changed:
             _log.warning(
-                "%s: changed since, and encoded again with their chunks: %s",
+                "%s: Re-encoding the chunks affected by changes to: %s",
                 self.folder,
                 first_few(list(self.changed)),
             )
         for number in random.sample(self.incomplete, len(self.incomplete)):
-            if missing := self.missing(number):  # another process may have written them
+            if missing := self.missing(number):  # another process may have encoded the chunk by now
                 self.encode(number, missing, on_clip)
 
     def encode(self, number: int, names: list[str], on_clip: OnClip | None) -> None:
         """Compute and write features of one chunk; each file is written atomically."""
-        made_from, version = self._videos.metadata(number), self._version(number, names)
+        source_metadata, version = self._videos.metadata(number), self._version(number, names)
         captions: list[str] = []
         videos: list[str] = []
         features: list[dict[str, Tensor]] = []
@@ -183,12 +186,12 @@ class _Cache:
                 on_clip(clip)
         if "tokens" not in names:
             self._check_captions(feature_file(self.folder, number, "tokens"), captions)
-        for name in sorted(names, key="tokens".__ne__):  # first the captions, for the check
-            metadata = {"made_by": self.made_by[name][version], **made_from}
+        for name in sorted(names, key="tokens".__ne__):  # captions first, for `_check_captions`
+            metadata = {"made_by": self.made_by[name][version], **source_metadata}
             if name == "tokens":
                 metadata["captions"] = json.dumps(captions)
                 metadata["videos_of_clips"] = json.dumps(videos)
-            tensors = [each[name] for each in features]
+            tensors = [item[name] for item in features]
             if len({tensor.shape for tensor in tensors}) > 1:
                 named = {f"{name}.{row}": tensor for row, tensor in enumerate(tensors)}
             else:
@@ -198,9 +201,9 @@ class _Cache:
                 save_file(named, partial, metadata=metadata)
 
     def _version(self, number: int, names: list[str]) -> int:
-        """The description that the chunk's other files have; 0: the present one, or no files.
+        """Return the index in `made_by` used by the chunk's existing files (0 if current or none).
 
-        Those of earlier versions have one clip of each video, and so do features that are added.
+        Older caches have one clip per video, so features that are added to them must match.
         """
         for name in self.made_by.keys() - {*names}:
             made_by = _metadata(feature_file(self.folder, number, name))["made_by"]
@@ -208,14 +211,14 @@ class _Cache:
         return 0
 
     def _check_captions(self, file: Path, captions: list[str]) -> None:
-        """Raise ConfigError where the features of `file` are those of other clips than now.
+        """Raise ConfigError if `file` was computed from different clips than the current ones.
 
-        Clips are replaced by others while their videos are missing.
+        This can happen because a missing video is replaced by another one until it appears.
         """
         if json.loads(_metadata(file)["captions"]) != captions:
             raise ConfigError(
-                f"{file}: has other clips than there are now, since videos were added or removed; "
-                f"delete {self.folder}, or name another folder in latents"
+                f"{file} no longer matches the dataset because videos were added or removed. "
+                f"Delete {self.folder} or set latents to another folder."
             )
 
     def open(self) -> FeatureCache:
@@ -223,29 +226,37 @@ class _Cache:
 
 
 def prepare(config: AnyTrainConfig, on_clip: OnClip | None = None) -> None:
-    """Encode what the feature caches of a denoiser's training lack; other trainings need nothing.
+    """Fill in the feature caches of a denoiser config. Does nothing for other tasks.
 
-    On each machine the first process encodes and the others wait. Raises as `encode_clips` does.
+    On each machine, local rank 0 encodes while the other ranks wait. Raises the same errors as
+    `encode_clips`.
     """
     if not isinstance(config, DenoiserTrainConfig) or config.latents is None:
         return
-    for cache in [_Cache(each) for each in config.for_each_dataset()]:
+    for cache in [_Cache(item) for item in config.for_each_dataset()]:
         if local_rank() == 0:
             if cache.chunks.bad is not None:
                 log_bad_videos(cache.chunks.bad)
             cache.complete(on_clip)
             continue
         for number in cache.incomplete:
-            while cache.missing(number):  # no barrier: it would time out during a long encoding
+            while cache.missing(number):  # poll, because a barrier could time out
                 time.sleep(POLL_SECONDS)
 
 
 def encode_clips(config: DenoiserTrainConfig, on_clip: OnClip | None = None) -> FeatureCache:
-    """Compute the missing features of the only data set in `latents`; returns the cache.
+    """Compute the missing features of the config's single dataset and return the cache.
 
-    An interrupted encoding continues. Several processes may encode at once: each has a random
-    order of chunks. `on_clip` is called for each encoded clip. Raises ConfigError for a folder of
-    other clips or networks, ClipError for bad clips.
+    Encoding resumes after an interruption. Several processes can encode at once, because each one
+    visits the chunks in a random order.
+
+    Args:
+        config: Training config with one dataset and `latents` set.
+        on_clip: Called with each clip after it has been encoded.
+
+    Raises:
+        ConfigError: If the cache was built from different clips or models.
+        ClipError: If too many clips are unusable.
     """
     cache = _Cache(config)
     cache.complete(on_clip)
@@ -253,23 +264,23 @@ def encode_clips(config: DenoiserTrainConfig, on_clip: OnClip | None = None) -> 
 
 
 def open_cache(config: DenoiserTrainConfig) -> FeatureCache:
-    """The complete cache of the only data set. Raises ConfigError if clips are not encoded yet."""
+    """Open the cache of the config's single dataset, raising ConfigError if it is incomplete."""
     cache = _Cache(config, any_videos=True)
     for number in cache.incomplete:
         file = feature_file(cache.folder, number, cache.missing(number)[0])
-        raise ConfigError(f"{file}: is missing; encode the clips with demo-t2v data encode")
+        raise ConfigError(f"{file} is missing. Encode the clips with `demo-t2v data encode`.")
     return cache.open()
 
 
 def cached_videos(folder: Path) -> dict[str, int]:
-    """The sizes in bytes of the videos in a cache's first chunk; none where there is no cache."""
+    """Return the size in bytes of each video in the cache's first chunk, if there is a cache."""
     files = sorted(folder.glob(feature_file(Path(), 0, "*").name))
     videos = json.loads(_metadata(files[0]).get("videos", "{}")) if files else {}
-    return {video: facts[0] for video, facts in videos.items() if video not in (CAPTIONS, PATHS)}
+    return {video: stats[0] for video, stats in videos.items() if video not in (CAPTIONS, PATHS)}
 
 
 def feature_file(folder: Path, number: int, name: str) -> Path:
-    """The file of one feature of chunk `number`."""
+    """Return the path of the cache file for feature `name` of chunk `number`."""
     return folder / f"{number:05d}.{name}.safetensors"
 
 
@@ -282,17 +293,19 @@ def _metadata(file: Path) -> dict[str, str]:
         with safe_open(file, framework="pt") as stored:
             return stored.metadata() or {}
     except SafetensorError:
-        raise ConfigError(f"{file}: is damaged; delete it") from None
+        raise ConfigError(
+            f"The cache file {file} is corrupt. Delete it so that it is computed again."
+        ) from None
 
 
 def _tensors(stored: Any, name: str) -> list[str]:
-    """The tensors of a file: one of all clips, or one for each where their shapes differ."""
+    """Return the tensor names in a file: one stacked tensor, or one per clip if shapes differ."""
     names = stored.keys()
     return [name] if name in names else [f"{name}.{row}" for row in range(len(names))]
 
 
 def _shapes(file: Path) -> list[tuple[int, ...]]:
-    """The shape of each clip's latents."""
+    """Read the latent shape of each clip in a file."""
     with safe_open(file, framework="pt") as stored:
         names = _tensors(stored, "latents")
         shapes = [tuple(stored.get_slice(name).get_shape()) for name in names]

@@ -1,6 +1,6 @@
-"""Features of a clip that the denoiser's training uses: latents, tokens, flow, an image embedding.
+"""Per-clip training inputs: latents, token ids, optical flow and image embeddings.
 
-They do not depend on trained weights, so they can be computed once and cached.
+These features do not depend on trainable weights, so they can be computed once and cached.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.networks import denoiser_multiple, has_motion_branch
 
 FLOW_SIDE: Final = 32
-"""Largest side of a flow in pixels; the text-motion loss compares it with small attention maps."""
+"""Maximum flow resolution in pixels. The text-motion loss only compares it with small attention
+maps."""
 
 Compute = Callable[[CaptionedClip], Tensor]
 _DTYPES: Final = {torch.int64: torch.int32, torch.uint8: torch.uint8}
@@ -44,10 +45,13 @@ _DTYPES: Final = {torch.int64: torch.int32, torch.uint8: torch.uint8}
 
 @dataclass(frozen=True)
 class Feature:
-    """One tensor of a clip.
+    """Describes how to compute one tensor from a clip.
 
-    The text `depends_on` changes when a clip's tensor changes. `load` loads the networks from
-    disk and returns the function that computes the tensor, `of_caption` from the caption alone.
+    Attributes:
+        name: Name of the feature.
+        depends_on: Cache key that changes whenever the tensor would change.
+        load: Loads any required models and returns the function that computes the tensor.
+        of_caption: True if the tensor depends only on the caption.
     """
 
     name: str
@@ -57,8 +61,9 @@ class Feature:
 
 
 class FeatureExtractor:
-    """Clips -> features: floating-point ones in half precision, token ids as int32, frames as
-    uint8. Networks are loaded when they are first needed.
+    """Computes features from clips, loading each model on first use.
+
+    Floating-point features are returned as float16, token ids as int32 and frames as uint8.
     """
 
     def __init__(self, features: list[Feature]) -> None:
@@ -67,7 +72,7 @@ class FeatureExtractor:
 
     @torch.no_grad()
     def __call__(self, clip: CaptionedClip, names: list[str]) -> dict[str, Tensor]:
-        """The features `names` of one clip, on the CPU."""
+        """Compute the features `names` for one clip and return them on the CPU."""
         tensors = {}
         for name in names:
             if name not in self._loaded:
@@ -79,8 +84,8 @@ class FeatureExtractor:
 
 
 def required_features(config: DenoiserTrainConfig) -> list[Feature]:
-    """The features that a training needs. Raises ConfigError for missing networks."""
-    if _has_drawn_latents(config):
+    """List the features that a config needs, raising ConfigError if a required model is missing."""
+    if _uses_rendered_latents(config):
         video = DRAWN_LATENTS
     else:
         video = FRAMES if config.encode_in_step else latents_feature(config)
@@ -88,7 +93,7 @@ def required_features(config: DenoiserTrainConfig) -> list[Feature]:
     if config.encode_text:
         features.append(content_feature(config))
     if has_motion_branch(config) and not config.stills:
-        if config.p_motion_phrase and all(each.type == "toys" for each in config.datasets):
+        if config.p_motion_phrase and all(dataset.type == "toys" for dataset in config.datasets):
             features.append(motions_feature(config))
         if config.text_motion_weight:
             features.append(flow_feature(config))
@@ -98,25 +103,25 @@ def required_features(config: DenoiserTrainConfig) -> list[Feature]:
 
 
 def latent_shape(config: DenoiserTrainConfig) -> tuple[int, int, int, int]:
-    """The shape (C, F, h, w) of a clip's latents."""
+    """Return the latent shape (C, F, h, w) of a clip."""
     sizes = AutoencoderKL.load_config(component_folder(config.autoencoder, "vae"))
     side = config.resolution // latent_pixels(config)
     return sizes["latent_channels"], config.num_frames, side, side
 
 
 def side_multiple(config: DenoiserTrainConfig) -> int:
-    """The pixels of which the sides of frames are multiples, for autoencoder and denoiser."""
+    """Return the number that frame height and width must be divisible by for the VAE and UNet."""
     return latent_pixels(config) * denoiser_multiple(config)
 
 
 def latent_pixels(config: DenoiserTrainConfig) -> int:
-    """Side of one latent in pixels."""
+    """Return the spatial downsampling factor of the VAE."""
     sizes = AutoencoderKL.load_config(component_folder(config.autoencoder, "vae"))
     return int(2 ** (len(sizes["block_out_channels"]) - 1))
 
 
 def latents_feature(config: DenoiserTrainConfig) -> Feature:
-    """The autoencoder's scaled posterior means (C, F, h, w)."""
+    """Define the latents feature: the VAE's scaled posterior mean, shape (C, F, h, w)."""
     folder = component_folder(config.autoencoder, "vae")
 
     def load() -> Compute:
@@ -131,38 +136,41 @@ def latents_feature(config: DenoiserTrainConfig) -> Feature:
 
 
 FRAMES: Final = Feature("frames", "", lambda: lambda clip: torch.from_numpy(clip.frames))
-"""The clip itself, uint8 (F, H, W, 3)."""
+"""The raw frames, uint8 (F, H, W, 3)."""
 
 
-def _has_drawn_latents(config: DenoiserTrainConfig) -> bool:
-    """Whether the clips have latents, small pictures. Raises ConfigError where these do not fit."""
-    drawn = {each.type == "toys" and each.small_pictures for each in config.datasets}
-    if drawn == {False}:
+def _uses_rendered_latents(config: DenoiserTrainConfig) -> bool:
+    """Return True if the datasets render their own latents, after checking that they are usable."""
+    rendered = {dataset.type == "toys" and dataset.small_pictures for dataset in config.datasets}
+    if rendered == {False}:
         return False
     from demo_t2v.synthetic.toys.latents import CHANNELS  # for this world alone
 
     channels = latent_shape(config)[0]
-    if len(drawn) > 1:
-        problem = "set it for all data sets, or name a folder in latents"
+    if len(rendered) > 1:
+        problem = "Set this option for all datasets, or cache the features by setting latents."
     elif channels != CHANNELS:
-        problem = f"needs latents of {CHANNELS} channels; {config.autoencoder} has {channels}"
+        problem = (
+            f"This option requires a VAE with {CHANNELS} latent channels, but {config.autoencoder} "
+            f"has {channels}."
+        )
     elif has_motion_branch(config) and config.regularization_weight:
-        problem = "the clips have no full-size frames to embed. Set regularization_weight: 0."
+        problem = "The clips have no full-size frames to embed. Set regularization_weight: 0."
     else:
         return True
     raise ConfigError(f"small_pictures: {problem}")
 
 
-def _drawn_latents(clip: CaptionedClip) -> Tensor:
+def _get_rendered_latents(clip: CaptionedClip) -> Tensor:
     assert clip.latents is not None
     return torch.from_numpy(clip.latents)
 
 
-DRAWN_LATENTS: Final = Feature("latents", "small pictures", lambda: _drawn_latents)
+DRAWN_LATENTS: Final = Feature("latents", "small pictures", lambda: _get_rendered_latents)
 
 
 def tokens_feature(config: DenoiserTrainConfig) -> Feature:
-    """The caption's token ids (L,), padded or truncated."""
+    """Define the tokens feature: the caption's padded or truncated token ids, shape (L,)."""
     folder = component_folder(config.clip, "tokenizer")
     encoder = CLIPTextConfig.from_pretrained(component_folder(config.clip, "content_encoder"))
 
@@ -170,12 +178,12 @@ def tokens_feature(config: DenoiserTrainConfig) -> Feature:
         tokenizer = load_tokenizer(folder)
         return lambda clip: token_ids(tokenizer, [clip.caption], encoder)[0]
 
-    made_by = f"{network_hash(folder)} {encoder.max_position_embeddings} {encoder.pad_token_id}"
-    return Feature("tokens", made_by, load, of_caption=True)
+    cache_key = f"{network_hash(folder)} {encoder.max_position_embeddings} {encoder.pad_token_id}"
+    return Feature("tokens", cache_key, load, of_caption=True)
 
 
 def motions_feature(config: DenoiserTrainConfig) -> Feature:
-    """The token ids (F, L) of what happens in each frame."""
+    """Define the motions feature: the token ids of each frame's motion prompt, shape (F, L)."""
     text = tokens_feature(config)
 
     def load() -> Compute:
@@ -193,12 +201,12 @@ def motions_feature(config: DenoiserTrainConfig) -> Feature:
 
 
 def load_tokenizer(folder: Path) -> CLIPTokenizer:
-    """A tokenizer of the saved class, OpenCLIP's or CLIP's.
+    """Load a tokenizer with the class it was saved as, either OpenCLIP's or CLIP's.
 
-    Raises ConfigError or ModelError where a file of it is missing.
+    Raises ConfigError or ModelError if one of its files is missing.
     """
     check_tokenizer(folder)
-    # AutoTokenizer does not know OpenCLIPTokenizer, and needs a tokenizer_config.json.
+    # AutoTokenizer cannot load OpenCLIPTokenizer and requires a tokenizer_config.json.
     saved = read_json(folder / "tokenizer_config.json").get("tokenizer_class")
     kind = OpenCLIPTokenizer if saved == OpenCLIPTokenizer.__name__ else CLIPTokenizer
     tokenizer: CLIPTokenizer = kind.from_pretrained(folder)
@@ -206,7 +214,7 @@ def load_tokenizer(folder: Path) -> CLIPTokenizer:
 
 
 def content_feature(config: DenoiserTrainConfig) -> Feature:
-    """The content encoder's states (L, D) of the caption."""
+    """Define the content feature: the caption's content embeddings, shape (L, D)."""
     folder, text = component_folder(config.clip, "content_encoder"), tokens_feature(config)
 
     def load() -> Compute:
@@ -215,14 +223,15 @@ def content_feature(config: DenoiserTrainConfig) -> Feature:
         encoder.requires_grad_(False).to(process_device())
         return lambda clip: penultimate_states(encoder, tokens(clip)[None].to(process_device()))[0]
 
-    made_by = f"{text.depends_on} {network_hash(folder)}"
-    return Feature("content", made_by, load, of_caption=True)
+    cache_key = f"{text.depends_on} {network_hash(folder)}"
+    return Feature("content", cache_key, load, of_caption=True)
 
 
 def flow_feature(config: DenoiserTrainConfig) -> Feature:
-    """The optical flow (F-1, 2, h, w) between neighbouring frames, in pixels of its own size.
+    """Define the flow feature: optical flow between consecutive frames, shape (F-1, 2, h, w).
 
-    Squares have the side `side`, other frames its area.
+    The flow is downscaled to at most `FLOW_SIDE` pixels per side, or the same area for non-square
+    frames, and is measured in pixels at that resolution.
     """
     side = min(FLOW_SIDE, config.resolution)
 
@@ -230,7 +239,7 @@ def flow_feature(config: DenoiserTrainConfig) -> Feature:
         estimator = flow_estimator(config)
 
         def flow(clip: CaptionedClip) -> Tensor:
-            # With the device's number: the current device of a new thread is the first GPU.
+            # Name the device explicitly, because a new thread defaults to the first GPU.
             frames = torch.from_numpy(clip.frames).to(process_device())
             # Clips with precomputed latents have frames smaller than `resolution`.
             resolution = config.resolution if clip.latents is None else frames.shape[1]
@@ -245,26 +254,31 @@ def flow_feature(config: DenoiserTrainConfig) -> Feature:
 
 
 def flow_estimator(config: DenoiserTrainConfig) -> FlowEstimator:
-    """The configured flow estimator. Raises ValueError for bad weights of RAFT."""
+    """Create the configured optical flow estimator. Raises ValueError for invalid RAFT weights."""
     return Raft(config.raft_weights) if config.flow == "raft" else lucas_kanade
 
 
 def image_feature(config: DenoiserTrainConfig) -> Feature:
-    """CLIP's embedding (D,) of the middle frame, which is compared with a motion state (D,).
+    """Define the image feature: the CLIP embedding of the middle frame, shape (D,).
 
-    Raises ConfigError where there is no image tower, and where the two widths differ.
+    Raises:
+        ConfigError: If there is no image encoder, or its output size differs from the text
+            encoder's hidden size.
     """
     folder = component_folder(config.clip, "clip")
     file = folder / "config.json"
     if not file.is_file() or read_json(file).get("model_type") != "clip":
-        raise ConfigError(f"regularization_weight: {folder} is missing, an image tower; write 0")
-    made_by = network_hash(folder)
+        raise ConfigError(
+            f"regularization_weight requires a CLIP image encoder, but there is none in {folder}. "
+            "Set regularization_weight: 0."
+        )
+    cache_key = network_hash(folder)
     sizes = CLIPConfig.from_pretrained(folder).to_dict()
     width, hidden_size = sizes["projection_dim"], sizes["text_config"]["hidden_size"]
     if width != hidden_size:
         raise ConfigError(
-            f"{folder}: projection_dim {width} should be the text's hidden_size, "
-            f"{hidden_size}; train it so, or write regularization_weight: 0"
+            f"{folder}: projection_dim ({width}) must equal the text encoder's hidden_size "
+            f"({hidden_size}). Retrain CLIP with matching sizes or set regularization_weight: 0."
         )
 
     def load() -> Compute:
@@ -283,30 +297,30 @@ def image_feature(config: DenoiserTrainConfig) -> Feature:
 
         return embed
 
-    return Feature("image", made_by, load)
+    return Feature("image", cache_key, load)
 
 
 def network_hash(folder: Path) -> str:
-    """A short hash of a saved network's or tokenizer's weights and settings.
+    """Return a short hash of the weights and config of a saved model or tokenizer.
 
-    The library's version and the origin are not included. Raises ConfigError for an empty folder.
+    The library version and the source path are ignored. Raises ConfigError for an empty folder.
     """
     weights = ".safetensors" if any(folder.glob("*.safetensors")) else ".bin"
     files = sorted(file for file in folder.glob("*") if file.suffix in (weights, ".json"))
     if not files:
-        raise ConfigError(f"{folder}: is no folder of a saved network or tokenizer")
+        raise ConfigError(f"{folder} does not contain a saved model or tokenizer.")
     hashed = hashlib.sha256()
     for file in files:
         hashed.update(file.name.encode())
         if file.suffix == ".json":
-            hashed.update(_settings(file))
+            hashed.update(_normalize_config(file))
         else:
             with file.open("rb") as stream:
                 hashed.update(hashlib.file_digest(stream, "sha256").digest())
     return hashed.hexdigest()[:16]
 
 
-def _settings(file: Path) -> bytes:
+def _normalize_config(file: Path) -> bytes:
     content: Any = json.loads(file.read_text(encoding="utf-8"))
     if isinstance(content, dict):
         origins = ("_", "name_or_path", "transformers_version")

@@ -1,4 +1,4 @@
-"""The order of a run's clips: a function of the seed and of a sample's number."""
+"""Deterministic sample order, computed from the seed and the sample index."""
 
 from __future__ import annotations
 
@@ -13,21 +13,26 @@ from numpy.typing import NDArray
 
 
 class Place(NamedTuple):
-    """The clip of a sample."""
+    """Identifies the clip that a sample comes from."""
 
     dataset: int
     epoch: int
-    """Number of earlier samples with this clip."""
+    """Number of times this clip was sampled before."""
     clip: int
 
 
 class ClipOrder:
-    """The clips of samples 0, 1, 2 ... of a run with one or several data sets.
+    """Maps sample indices to clips from one or more datasets.
 
-    `shapes` has the shape of each clip of each data set; None: the clip is not used. The samples of
-    a batch have one shape. `weights` are the data sets' relative numbers of samples. Clips of a
-    data set are equally frequent, and each epoch is another permutation. If all clips have one
-    shape, the order does not depend on `batch_size`.
+    All samples in a batch have the same shape. Within a dataset, all clips are sampled equally
+    often and are reshuffled every epoch. If all clips have the same shape, the order does not
+    depend on `batch_size`.
+
+    Args:
+        seed: Shuffling seed.
+        batch_size: Global batch size.
+        shapes: For each dataset, the shape of each clip, or None to exclude the clip.
+        weights: Relative sampling weight of each dataset.
     """
 
     def __init__(
@@ -38,38 +43,38 @@ class ClipOrder:
         weights: Sequence[float] = (1.0,),
     ) -> None:
         self._batch_size = batch_size
-        buckets: dict[Hashable, dict[_Clips, Fraction]] = {}
-        """By shape the data sets' clips, with their number of samples in an epoch of all."""
+        buckets: dict[Hashable, dict[_ShuffledClips, Fraction]] = {}
+        """For each shape, the clips of each dataset and their sample count per combined epoch."""
         number = 0
-        for dataset, groups in enumerate(map(_group, shapes)):
+        for dataset, groups in enumerate(map(_group_by_shape, shapes)):
             usable = sum(map(len, groups.values()))
-            share = Fraction(weights[dataset]) / sum(map(Fraction, weights))
+            fraction = Fraction(weights[dataset]) / sum(map(Fraction, weights))
             for shape, clips in groups.items():
-                part = _Clips(seed, number, dataset, clips)
-                often = share * sum(map(len, shapes)) * len(clips) / usable
-                buckets.setdefault(shape, {})[part] = often
+                part = _ShuffledClips(seed, number, dataset, clips)
+                count = fraction * sum(map(len, shapes)) * len(clips) / usable
+                buckets.setdefault(shape, {})[part] = count
                 number += 1
         self._buckets = [[*bucket] for bucket in buckets.values()]
         samples = [[*bucket.values()] for bucket in buckets.values()]
         batches = [sum(bucket, Fraction()) / batch_size for bucket in samples]
-        self._batches = _Turns(seed, 0, batches)
-        self._turns = [_Turns(seed, n, bucket) for n, bucket in enumerate(samples, start=1)]
+        self._batches = _Interleaver(seed, 0, batches)
+        self._turns = [_Interleaver(seed, n, bucket) for n, bucket in enumerate(samples, start=1)]
 
     @property
     def in_buckets(self) -> bool:
-        """Whether there are clips of several shapes."""
+        """True if the clips have more than one shape."""
         return len(self._buckets) > 1
 
     def __call__(self, number: int) -> Place:
-        """The clip of sample `number`."""
-        step, place = divmod(number, self._batch_size)
+        """Return the clip for sample `number`."""
+        step, position = divmod(number, self._batch_size)
         bucket, batch = self._batches(step)
-        part, sample = self._turns[bucket](batch * self._batch_size + place)
+        part, sample = self._turns[bucket](batch * self._batch_size + position)
         return self._buckets[bucket][part](sample)
 
 
-def _group(shapes: Sequence[Hashable | None]) -> dict[Hashable, Sequence[int]]:
-    """The clips of each shape."""
+def _group_by_shape(shapes: Sequence[Hashable | None]) -> dict[Hashable, Sequence[int]]:
+    """Group clip indices by shape."""
     kinds = dict.fromkeys(shapes)
     if None not in kinds and len(kinds) == 1:
         return {shapes[0]: range(len(shapes))}
@@ -80,8 +85,8 @@ def _group(shapes: Sequence[Hashable | None]) -> dict[Hashable, Sequence[int]]:
     return {**groups}
 
 
-class _Clips:
-    """The clips of one shape in a data set, in another order in every epoch."""
+class _ShuffledClips:
+    """The clips of one shape in one dataset, reshuffled every epoch."""
 
     def __init__(self, seed: int, number: int, dataset: int, clips: Sequence[int]) -> None:
         self._seed, self._number = seed, number
@@ -89,43 +94,45 @@ class _Clips:
         self._epoch, self._order = -1, np.empty(0, dtype=np.int64)
 
     def __call__(self, sample: int) -> Place:
-        """The clip of the n-th sample from these clips."""
-        epoch, place = divmod(sample, len(self._clips))
+        """Return the clip for the n-th sample taken from this group."""
+        epoch, position = divmod(sample, len(self._clips))
         if epoch != self._epoch:
             others = [self._number] if self._number else []
             rng = np.random.default_rng([self._seed, epoch, *others])
             self._epoch, self._order = epoch, rng.permutation(len(self._clips))
-        return Place(self._dataset, epoch, self._clips[int(self._order[place])])
+        return Place(self._dataset, epoch, self._clips[int(self._order[position])])
 
 
-class _Turns:
-    """Groups take turns in a random order, each as often as it should.
+class _Interleaver:
+    """Interleaves groups in random order at given frequencies.
 
-    `often` has the mean number of turns of each group in a round, perhaps a fraction. A group has
-    its first turn in the first round, and is never more than one turn ahead at the end of a round.
+    `frequencies` is the mean number of turns per round for each group and may be fractional. Every
+    group gets a turn in the first round and is at most one turn ahead at the end of any round.
     """
 
-    def __init__(self, seed: int, number: int, often: Sequence[Fraction]) -> None:
-        self._seed, self._number, self._often = seed, number, often
+    def __init__(self, seed: int, number: int, frequencies: Sequence[Fraction]) -> None:
+        self._seed, self._number, self._frequencies = seed, number, frequencies
         self._start = 0
         self._groups: NDArray[np.int64] = np.empty(0, dtype=np.int64)
-        """The group of each turn of a round, which begins with turn `_start`."""
+        """The group for each turn of the current round, which starts at turn `_start`."""
         self._earlier = self._groups
-        """The number of earlier turns of this group."""
+        """For each of those turns, the number of turns that its group had before."""
 
     def __call__(self, turn: int) -> tuple[int, int]:
-        """The group that has a turn, and the number of its earlier turns."""
-        if len(self._often) == 1:
+        """Return the group for `turn` and the number of turns that group had before."""
+        if len(self._frequencies) == 1:
             return 0, turn
         if not 0 <= turn - self._start < len(self._groups):
             self._begin_round(turn)
-        place = turn - self._start
-        return int(self._groups[place]), int(self._earlier[place])
+        position = turn - self._start
+        return int(self._groups[position]), int(self._earlier[position])
 
     def _begin_round(self, turn: int) -> None:
-        most = int(turn / sum(self._often)) + 1
-        number = bisect_right(range(1, most + 1), turn, key=lambda n: sum(self._taken(n)))
-        taken, following = self._taken(number), self._taken(number + 1)
+        max_rounds = int(turn / sum(self._frequencies)) + 1
+        number = bisect_right(
+            range(1, max_rounds + 1), turn, key=lambda n: sum(self._count_turns(n))
+        )
+        taken, following = self._count_turns(number), self._count_turns(number + 1)
         counts = [after - before for before, after in zip(taken, following, strict=True)]
         rng = np.random.default_rng([self._seed, number, self._number, 1])
         self._start = sum(taken)
@@ -134,6 +141,6 @@ class _Turns:
         for group, count in enumerate(counts):
             self._earlier[self._groups == group] = taken[group] + np.arange(count)
 
-    def _taken(self, rounds: int) -> list[int]:
-        """The turns of each group in the first rounds."""
-        return [math.ceil(rounds * often) for often in self._often]
+    def _count_turns(self, rounds: int) -> list[int]:
+        """Return the number of turns each group has had after `rounds` rounds."""
+        return [math.ceil(rounds * frequency) for frequency in self._frequencies]

@@ -1,6 +1,6 @@
-"""Micro-batches are made while the previous one is trained on.
+"""Load the next micro-batch while the current one is being trained on.
 
-A thread makes them, or takes them from `num_workers` processes.
+A background thread either builds the micro-batches or collects them from `num_workers` processes.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ from demo_t2v.training.distributed.base import Engine
 from demo_t2v.training.task import Task
 
 _DATA_ERRORS: Final = (ValueError, OSError)
-"""Errors that a user's clips raise."""
+"""Exception types that indicate a problem with the user's data."""
 
 
 class Prefetcher:
-    """This process's micro-batches from a step on; one micro-batch is prefetched.
+    """Provides this rank's micro-batches from a given step on, prefetching one ahead.
 
-    A context manager; leaving it waits for the micro-batch that is being made. Errors of the data
-    are raised when their micro-batch is due.
+    Use as a context manager. Exiting waits for the micro-batch in progress. A data error is raised
+    only when the affected micro-batch is requested.
     """
 
     def __init__(self, engine: Engine, step: int, position: int) -> None:
         self._task, workers = engine.task, engine.config.num_workers
         numbers = (numbers for numbers, _ in _micro_batches(engine, step, position))
-        self._lasts = (last for _, last in _micro_batches(engine, step, position))
+        self._is_last_flags = (last for _, last in _micro_batches(engine, step, position))
         self._batches = (
             _load(self._task, numbers, workers) if workers else map(self._task.batch, numbers)
         )
@@ -45,20 +45,18 @@ class Prefetcher:
         self.waited = 0.0
         """Seconds spent waiting for data."""
         self.data_state: dict[str, Any] = {}
-        """The source's state after the last micro-batch that was returned."""
-        self._next = self._pool.submit(self._make)
+        """State of the data source after the most recently returned micro-batch."""
+        self._next = self._pool.submit(self._load_next)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
         self._pool.shutdown(cancel_futures=True)
-        self._batches = iter(())  # this ends the workers
+        self._batches = iter(())  # dropping the iterator shuts down the workers
 
     def step(self) -> Iterator[tuple[Any, bool]]:
-        """The micro-batches of the next step, and whether each is the last one. The rest of an
-        aborted step is skipped.
-        """
+        """Yield `(micro_batch, is_last)` for the next step, skipping the rest of an aborted step."""
         while self._mid_step:
             self._take()
         self._mid_step = True
@@ -70,61 +68,64 @@ class Prefetcher:
         start = time.monotonic()
         batch, last, data_state = self._next.result()
         self.waited += time.monotonic() - start
-        self._next = self._pool.submit(self._make)
+        self._next = self._pool.submit(self._load_next)
         self._mid_step, self.data_state = not last, data_state
         return batch
 
-    def _make(self) -> tuple[Any, bool, dict[str, Any]]:
-        """A micro-batch, whether it is its step's last one, and the source's state after it."""
-        batch, last = next(self._batches, None), next(self._lasts, True)  # None after the run's end
+    def _load_next(self) -> tuple[Any, bool, dict[str, Any]]:
+        """Load a micro-batch and return it with its `is_last` flag and the data source's state."""
+        batch, last = (
+            next(self._batches, None),
+            next(self._is_last_flags, True),
+        )  # None after the last step
         if isinstance(batch, _DATA_ERRORS):
             raise batch
         return batch, last, self._task.samples.state_dict() if self._task.samples else {}
 
 
 def _micro_batches(engine: Engine, step: int, position: int) -> Iterator[tuple[range, bool]]:
-    """`Engine.micro_batches` of all steps from `step` on."""
+    """Yield `Engine.micro_batches` for every step from `step` on."""
     for start in range(engine.config.num_steps - step):
         yield from engine.micro_batches(position + start * engine.config.batch_size)
 
 
 @dataclass(frozen=True)
 class _Batches:
-    """A task's micro-batches by their samples' numbers, as torch's DataLoader reads them."""
+    """Adapts a task to the DataLoader interface, indexed by ranges of sample indices."""
 
     task: Task
 
     def __getitem__(self, numbers: range) -> Any:
         try:
             return self.task.batch(numbers)
-        except _DATA_ERRORS as error:  # returned: the loader would add a worker's traceback
+        except _DATA_ERRORS as error:  # if raised, DataLoader would append a traceback to it
             return error
 
 
 def _load(task: Task, numbers: Iterator[range], workers: int) -> Iterator[Any]:
-    """The micro-batches with these samples, in this order, from worker processes.
-
-    Raises ConfigError on Windows, where a process cannot be forked.
-    """
+    """Load the given micro-batches in order, using forked worker processes."""
     if not hasattr(os, "fork"):
-        raise ConfigError("num_workers: needs Linux or macOS; write 0, which uses a thread")
-    os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")  # else tokenizers warns of the fork
+        raise ConfigError(
+            "num_workers is only supported on Linux and macOS. Set num_workers: 0 to load data in "
+            "a thread."
+        )
+    os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")  # silences the fork warning
     loader: DataLoader[Any] = DataLoader(
         _Batches(task),  # type: ignore[arg-type]
         batch_size=None,
         sampler=numbers,
         num_workers=workers,
         collate_fn=_identity,
-        worker_init_fn=_leave_group,
-        multiprocessing_context="fork",  # the task need not be pickled
+        worker_init_fn=_init_worker,
+        multiprocessing_context="fork",  # avoids pickling the task
         generator=torch.Generator(),
     )
-    # A worker must not finalize this process's garbage: a process group's store joins its thread,
-    # which the worker does not have, and aborts.
-    frozen = gc.get_freeze_count() > 0  # by the program, which may fork, too
+    # Workers must not finalize the parent's garbage. A process group's store would try to join a
+    # thread that does not exist in the worker, and abort.
+    frozen = gc.get_freeze_count() > 0  # the caller may have frozen the GC for its own forks
     gc.freeze()
     try:
-        return iter(loader)  # this forks
+        return iter(loader)  # forks the workers
     finally:
         if not frozen:
             gc.unfreeze()
@@ -134,10 +135,11 @@ def _identity(batch: Any) -> Any:
     return batch
 
 
-def _leave_group(_: int) -> None:
-    """A signal to the process group ends the training process, which then ends its workers.
+def _init_worker(_: int) -> None:
+    """Move a worker into its own process group, so that group signals reach only the trainer.
 
-    torch ends a worker that does not stop in time by SIGTERM, which a worker must not ignore.
+    The trainer then shuts its workers down. Default signal handlers are restored because PyTorch
+    uses SIGTERM to stop workers that do not exit in time.
     """
     os.setpgid(0, 0)
     for kind in ENDING_SIGNALS:

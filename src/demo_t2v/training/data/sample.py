@@ -1,4 +1,4 @@
-"""One sample of the denoiser's training."""
+"""The training sample type of the denoiser."""
 
 from __future__ import annotations
 
@@ -14,36 +14,36 @@ from demo_t2v.training.data.features import FeatureExtractor
 
 
 def sample_seed(seed: int, number: int) -> int:
-    """The seed of one training sample, from the run's seed and the sample's number."""
+    """Derive the seed of one sample from the run's seed and the sample index."""
     return int(np.random.SeedSequence([seed, number]).generate_state(1, np.uint64)[0] >> 1)
 
 
 @dataclass(frozen=True)
 class Sample:
-    """The features of one clip; floating-point tensors are float32."""
+    """The features of one clip. Floating-point tensors are float32."""
 
     latents: Tensor | None
-    """(C, F, h, w), scaled; None where the step encodes `frames`."""
+    """Scaled latents (C, F, h, w), or None if `frames` are encoded in the training step."""
     caption: str
     tokens: Tensor
-    """(L,) the caption's token ids, int64."""
+    """Token ids (L,) of the caption, int64."""
     content: Tensor | None
-    """(L, D) the content encoder's states; None where they are not cached."""
+    """Content embeddings (L, D), or None if they are not cached."""
     flow: Tensor | None
-    """(F-1, 2, h, w) optical flow from each frame to the next, in pixels of its own size; None
-    where no loss needs it."""
+    """Optical flow (F-1, 2, h, w) between consecutive frames, in pixels at resolution (h, w). None
+    if no loss needs it."""
     image: Tensor | None
-    """(D,) CLIP's embedding of the middle frame; None where no loss needs it."""
+    """CLIP embedding (D,) of the middle frame, or None if no loss needs it."""
     frames: Tensor | None = None
-    """uint8 (F, H, W, 3), instead of `latents`."""
+    """Raw frames, uint8 (F, H, W, 3). Set instead of `latents`."""
     motions: Tensor | None = None
-    """(F, L) token ids of what happens in each frame, int64; None where it is not known."""
+    """Token ids (F, L) of each frame's motion prompt, int64, or None if unavailable."""
     places: Tensor | None = None
-    """(F,) index of each frame in its clip; None for a whole clip."""
+    """Index (F,) of each frame in the original clip, or None if the clip is complete."""
 
     @classmethod
     def of(cls, caption: str, features: Mapping[str, Tensor]) -> Sample:
-        """A sample from an extractor's features."""
+        """Build a sample from the output of a `FeatureExtractor`."""
         names = ("latents", "content", "flow", "image")
         floats = {name: features[name].float() if name in features else None for name in names}
         tokens, frames = features["tokens"].long(), features.get("frames")
@@ -51,7 +51,7 @@ class Sample:
         return cls(caption=caption, tokens=tokens, frames=frames, motions=motions, **floats)
 
     def at(self, places: Tensor) -> Sample:
-        """The frames with these indices (F,), which are no neighbours: without optical flow."""
+        """Select the frames at indices `places` (F,). Flow is dropped, as they are not consecutive."""
         return replace(
             self,
             latents=None if self.latents is None else self.latents[:, places],
@@ -63,26 +63,26 @@ class Sample:
 
 
 class SampleSource(Protocol):
-    """The samples of a run by their numbers, with a state for checkpoints."""
+    """Provides samples by index, with a state that can be saved in checkpoints."""
 
     @property
     def held_out(self) -> Sequence[Sample]:
-        """The samples that are not trained on."""
+        """The validation samples, which are excluded from training."""
         ...
 
     def sample(self, number: int) -> Sample:
-        """Sample `number`, counted from the beginning of the run; the same one in every call."""
+        """Return sample `number`, counted from the start of the run. The result is deterministic."""
         ...
 
     def state_dict(self) -> dict[str, Any]:
-        """The position of this process, as plain numbers and strings for JSON."""
+        """Return this rank's position as a JSON-serializable dict."""
         ...
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Continue from a state of a run with as many processes."""
+        """Restore a position that was saved with the same number of processes."""
         ...
 
 
 def extract(extractor: FeatureExtractor, clip: CaptionedClip) -> Sample:
-    """The sample of a clip."""
+    """Compute all features of a clip and return them as a sample."""
     return Sample.of(clip.caption, extractor(clip, list(extractor.features)))

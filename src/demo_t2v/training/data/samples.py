@@ -1,4 +1,4 @@
-"""The denoiser's training samples: from the feature cache, computed on access, or streamed."""
+"""Load denoiser samples from the feature cache, compute them on the fly, or stream them."""
 
 from __future__ import annotations
 
@@ -35,20 +35,20 @@ _log = logging.getLogger(__name__)
 
 
 class ClipSamples(NamedTuple):
-    """The samples of a data set with random access."""
+    """Random access to the samples of one dataset."""
 
     shapes: Sequence[Shape | None]
-    """The shape of each clip; None: it is not used."""
+    """Shape of each clip, or None for unused clips."""
     sample: Callable[[int, int], Sample]
-    """The sample of a clip, from the number of its epoch and its own number."""
+    """Returns the sample for an epoch and a clip index."""
     of_same_video: Callable[[int], Iterable[int]] = lambda clip: (clip,)
-    """The numbers of all clips of a clip's video, itself included; they show the same things."""
+    """Returns the indices of all clips from the same video as a given clip, including that clip."""
 
 
 class OrderedSamples:
-    """The samples of one or several data sets in the order of their clips; it has no state.
+    """A stateless sample source that reads one or more datasets in the given order.
 
-    `held_out` has the data set and the number of each clip that `order` leaves out for validation.
+    `held_out` lists the (dataset, clip) indices that `order` excludes for validation.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class OrderedSamples:
         self.held_out = [datasets[dataset].sample(0, clip) for dataset, clip in held_out]
 
     def sample(self, number: int) -> Sample:
-        """Sample `number`."""
+        """Return sample `number`."""
         dataset, epoch, clip = self._order(number)
         return self._datasets[dataset].sample(epoch, clip)
 
@@ -74,12 +74,13 @@ class OrderedSamples:
 
 
 def open_samples(config: DenoiserTrainConfig) -> SampleSource:
-    """The samples of a training. Feature caches must be complete (`feature_cache.prepare`).
+    """Open the sample source for a config.
 
-    Raises ConfigError and ClipError.
+    If the config uses a feature cache, call `feature_cache.prepare` first. Raises ConfigError for
+    unsupported options and ClipError for unusable data.
     """
     if config.latents is not None:
-        datasets = [_read_cached(each) for each in config.for_each_dataset()]
+        datasets = [_read_cached(dataset_config) for dataset_config in config.for_each_dataset()]
     else:
         extractor = FeatureExtractor(required_features(config))
         _check_computed(config, extractor)
@@ -88,7 +89,9 @@ def open_samples(config: DenoiserTrainConfig) -> SampleSource:
             from demo_t2v.training.data.stream import stream_samples
 
             return stream_samples(config, first, extractor)
-        datasets = [_compute(each, extractor) for each in config.for_each_dataset()]
+        datasets = [
+            _compute(dataset_config, extractor) for dataset_config in config.for_each_dataset()
+        ]
     shapes, held_out = hold_out(
         [dataset.shapes for dataset in datasets],
         config.validation_clips,
@@ -97,7 +100,7 @@ def open_samples(config: DenoiserTrainConfig) -> SampleSource:
     weights = [dataset.weight for dataset in config.datasets]
     order = ClipOrder(config.seed, config.batch_size, shapes, weights)
     if order.in_buckets and rank() == 0:
-        _log.warning("clips in buckets of width x height x frames: %s", _describe(shapes))
+        _log.warning("Clips per bucket (width x height x frames): %s", _describe(shapes))
     return OrderedSamples(datasets, order, held_out)
 
 
@@ -106,11 +109,16 @@ def hold_out(
     count: int,
     of_same_video: Sequence[Callable[[int], Iterable[int]]] = (),
 ) -> tuple[Sequence[Sequence[Shape | None]], Sequence[tuple[int, int]]]:
-    """The shapes of the clips to train on, and the data set and number of `count` other clips.
+    """Split off `count` validation clips, evenly spaced and independent of the seed.
 
-    These are evenly spaced among all clips, whatever the seed. Other clips of their videos are not
-    trained on, either: `of_same_video` finds them in each data set. Raises ConfigError if none is
-    left.
+    Other clips from the same videos, as found by `of_same_video`, are also excluded from training.
+
+    Returns:
+        `shapes` with the excluded clips set to None, and the (dataset, clip) indices of the
+        validation clips.
+
+    Raises:
+        ConfigError: If no clips remain for training.
     """
     if not count:
         return shapes, []
@@ -127,14 +135,14 @@ def hold_out(
             rest[dataset][same] = None
     if not any(shape is not None for clips in rest for shape in clips):
         raise ConfigError(
-            f"validation_clips: {count} of {len(usable)} clips leave none to train on; write fewer"
-            + ", or add videos" * (count < len(usable))
+            f"validation_clips: Holding out {count} of {len(usable)} clips leaves none to train "
+            f"on. Use a smaller value{' or add videos' * (count < len(usable))}."
         )
     return rest, held_out
 
 
 def _describe(shapes: Iterable[Iterable[Shape | None]]) -> str:
-    """The number of clips of each shape, the most frequent first."""
+    """Format the number of clips per shape, most frequent first."""
     counts = Counter(shape for shape in chain(*shapes) if shape is not None)
     return ", ".join(
         f"{count:,} of {width}x{height}x{frames}"
@@ -143,11 +151,11 @@ def _describe(shapes: Iterable[Iterable[Shape | None]]) -> str:
 
 
 def _read_cached(config: DenoiserTrainConfig) -> ClipSamples:
-    """The samples of the only data set of a configuration, the same in each epoch."""
+    """Open the cached samples of the config's single dataset, which are the same every epoch."""
     from demo_t2v.training.data.feature_cache import open_cache
 
     cache, pixels = open_cache(config), latent_pixels(config)
-    shapes = {  # one object for all clips of a shape: there may be millions
+    shapes = {  # share one object per shape, as there may be millions of clips
         latents: Shape(latents[1], latents[2] * pixels, latents[3] * pixels)
         for latents in {*cache.shapes}
     }
@@ -159,7 +167,7 @@ def _read_cached(config: DenoiserTrainConfig) -> ClipSamples:
 
 
 def _compute(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> ClipSamples:
-    """The samples of the only data set of a configuration, computed on access."""
+    """Open the config's single dataset with features computed on the fly."""
     (dataset,) = config.datasets
     assert not isinstance(dataset, ShardsDataset)
     if isinstance(dataset, FolderDataset | WebvidDataset):
@@ -181,36 +189,37 @@ def _compute(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> ClipSa
 def compute_samples(
     source: ClipSource, extractor: FeatureExtractor, data_seed: int
 ) -> Callable[[int, int], Sample]:
-    """The function that cuts and computes the sample of an epoch and a clip.
+    """Return a function that computes the sample for an epoch and a clip index.
 
-    Every epoch cuts other clips from the videos; those of the first epoch are the cache's.
+    Each epoch samples different clips from the videos. The first epoch matches the feature cache.
     """
     return lambda epoch, clip: extract(extractor, source.clip(clip, epoch_seed(data_seed, epoch)))
 
 
 def _check_computed(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> None:
-    """Raise ConfigError for what cannot be computed during the training."""
+    """Raise ConfigError for options that do not work without a feature cache."""
     streams = any(isinstance(dataset, ShardsDataset) for dataset in config.datasets)
     if streams and config.validation_clips:
         raise ConfigError(
-            "validation_clips: cannot be held out of a stream of shards; write 0, or cache the "
-            "clips in a folder, latents"
+            "validation_clips is not supported when streaming shards. Set it to 0, or cache the "
+            "clips by setting latents."
         )
     if streams and len(config.datasets) > 1:
         raise ConfigError(
-            "train_dataset: shards are a stream, which cannot be mixed with other data sets; cache "
-            "all of them in a folder, latents"
+            "train_dataset: Streamed shards cannot be mixed with other datasets. Cache all "
+            "datasets by setting latents."
         )
     if not config.num_workers:
         return
     if streams:
         raise ConfigError(
-            "num_workers: a stream of shards has one reader a process; write 0, and "
-            "train_dataset.threads for more"
+            "num_workers is not supported when streaming shards. Set it to 0 and use "
+            "train_dataset.threads to decode in parallel."
         )
-    on_gpu = [name for name in extractor.features if name not in ("frames", "tokens")]
+    on_gpu = [name for name, feature in extractor.features.items() if feature.uses_device]
     if on_gpu and process_device() != "cpu":
         raise ConfigError(
-            f"num_workers: workers cannot use the GPU, which computes {', '.join(on_gpu)}; write "
-            "encode_in_step: true for latents, or cache all of them in a folder, latents"
+            "num_workers: Data loader workers cannot use the GPU, which is needed to compute "
+            f"{', '.join(on_gpu)}. Set num_workers: 0, cache the features by setting latents, or, "
+            "if only latents are affected, set encode_in_step: true."
         )

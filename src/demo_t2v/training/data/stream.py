@@ -1,4 +1,4 @@
-"""The denoiser's training samples from a stream of shards."""
+"""Stream denoiser samples from WebDataset shards."""
 
 from __future__ import annotations
 
@@ -17,60 +17,60 @@ from demo_t2v.training.data.videos import log_bad_videos, open_stream
 
 
 class StreamedSamples:
-    """Samples of one process's part of a stream of shards; `world` is the number of processes.
+    """Reads one rank's part of a shard stream. `world` is the number of processes.
 
-    Numbers should rise: rank, rank + world, rank + 2 * world, ... Samples before the first number
-    are read and skipped, unless a state was loaded.
+    Samples should be requested in increasing order: rank, rank + world, rank + 2 * world, and so
+    on. Unless a state was loaded, samples before the first requested one are read and discarded.
     """
 
     held_out = ()
 
     def __init__(self, stream: ShardedClips, extractor: FeatureExtractor, world: int) -> None:
         self._stream, self._extractor, self._world = stream, extractor, world
-        self._beginning = {"given": 0, "stream": stream.state_dict()}
-        self._given = 0
+        self._initial_state = {"given": 0, "stream": stream.state_dict()}
+        self._num_consumed = 0
         self._clips = self._all_clips()
 
     def sample(self, number: int) -> Sample:
-        """Sample `number`."""
+        """Return sample `number`."""
         index = number // self._world
-        if index < self._given:
-            self.load_state_dict(self._beginning)
-        while self._given < index:
+        if index < self._num_consumed:
+            self.load_state_dict(self._initial_state)
+        while self._num_consumed < index:
             next(self._clips)
         return extract(self._extractor, next(self._clips))
 
     def state_dict(self) -> dict[str, Any]:
-        """The position after the last sample."""
-        return {"given": self._given, "stream": self._stream.state_dict()}
+        """Return the stream position after the most recent sample."""
+        return {"given": self._num_consumed, "stream": self._stream.state_dict()}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Continue from a state."""
+        """Resume from a saved position."""
         self._clips = self._all_clips()
-        self._given = state_dict["given"]
+        self._num_consumed = state_dict["given"]
         self._stream.load_state_dict(state_dict["stream"])
 
     def _all_clips(self) -> Iterator[CaptionedClip]:
-        """The rest of the stream's epoch and all later ones."""
+        """Yield the rest of the current epoch and then all following epochs."""
         empty_epochs = 0
-        while empty_epochs < 2:  # the rest of the first one may be empty
+        while empty_epochs < 2:  # the remainder of the first epoch may be empty
             empty_epochs += 1
             for clip in self._stream:
                 empty_epochs = 0
-                self._given += 1
+                self._num_consumed += 1
                 yield clip
-        raise ClipError(f"{self._stream.bad.where}: no clip could be used")
+        raise ClipError(f"{self._stream.bad.where} contains no usable clips.")
 
 
 def stream_samples(
     config: DenoiserTrainConfig, dataset: ShardsDataset, extractor: FeatureExtractor
 ) -> StreamedSamples:
-    """The samples of this process. Raises ConfigError, ClipError."""
+    """Open this rank's sample stream. Raises ConfigError or ClipError if that is not possible."""
     world = world_size()
     if config.batch_size % world:
         raise ConfigError(
-            f"batch_size: {config.batch_size} is no multiple of {world} processes, and each "
-            "process reads as many samples from the shards"
+            f"batch_size ({config.batch_size}) must be a multiple of the number of processes "
+            f"({world}) when streaming shards."
         )
     stream = open_stream(config, dataset, dataset.folder, rank(), world)
     log_bad_videos(stream.bad)

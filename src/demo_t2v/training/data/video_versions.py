@@ -1,4 +1,4 @@
-"""What a file of the feature cache was made from, and what changed since."""
+"""Detect videos and captions that changed after a cache file was written."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from demo_t2v.training.data.chunks import CAPTIONS, PATHS, Chunks, SourceChunks
 
 
 class VideoVersions:
-    """The videos and captions of a data set, compared with those of a file's metadata.
+    """Compares a dataset's videos and captions with the metadata of a cache file.
 
-    A video is the same if its content is, wherever it is and whenever it was copied. Its size and
-    time tell that of one that stayed in its folder; otherwise its SHA-256 does.
+    Videos are identified by content, so moving or copying them does not invalidate the cache. Size
+    and mtime are enough if the folder is unchanged. Otherwise the SHA-256 digests are compared.
     """
 
     def __init__(self, chunks: Chunks) -> None:
@@ -27,7 +27,7 @@ class VideoVersions:
         self._digests: dict[str, str] = {}
 
     def metadata(self, number: int) -> dict[str, str]:
-        """The present videos and captions of a chunk, for the metadata of its files."""
+        """Return the metadata that records the current videos and captions of a chunk."""
         self._digests.clear()
         versions: dict[str, list[Any]] = {**self._chunks.versions(number)}
         for video in versions.keys() - {CAPTIONS, PATHS}:
@@ -37,25 +37,32 @@ class VideoVersions:
     def changes(
         self, versions: Mapping[str, list[int]], metadata: Mapping[str, str], of_caption: bool
     ) -> list[str] | None:
-        """What changed since a chunk's file was written: videos, `CAPTIONS` or `PATHS`.
+        """List what changed since a cache file was written.
 
-        `versions` are the chunk's present ones, and `of_caption` says whether the file's features
-        depend on captions. None: it has none of the present videos, and may be of use for another
-        data set. A video that was removed since is not needed. Earlier releases stored no versions,
-        or none of the captions: what they lack is taken as it is.
+        Removed videos are ignored. Information that older versions did not store is assumed to be
+        unchanged.
+
+        Args:
+            versions: Current versions of the chunk's videos and captions.
+            metadata: Metadata of the cache file.
+            of_caption: True if the cached feature depends on the captions.
+
+        Returns:
+            The changed videos, possibly with `CAPTIONS` or `PATHS`. None if the file has no video
+            in common with the chunk and so probably belongs to another dataset.
         """
-        stored, present = json.loads(metadata.get("videos", "{}")), {**versions}
-        if not stored or not present:
+        stored, current = json.loads(metadata.get("videos", "{}")), {**versions}
+        if not stored or not current:
             return []
-        captions, paths = (present.pop(key) for key in (CAPTIONS, PATHS))
-        stayed = metadata.get("folder", str(self._folder)) == str(self._folder)
+        captions, paths = (current.pop(key) for key in (CAPTIONS, PATHS))
+        same_folder = metadata.get("folder", str(self._folder)) == str(self._folder)
         changed = [
             video
-            for video, facts in present.items()
-            if not self._is_same(video, facts, stored.get(video), stayed)
+            for video, stats in current.items()
+            if not self._is_same(video, stats, stored.get(video), same_folder)
         ]
-        ours = stored.keys() & present.keys() - ({} if stayed else {*changed})
-        if present and not ours and stored.keys() - {CAPTIONS, PATHS}:
+        shared = stored.keys() & current.keys() - ({} if same_folder else {*changed})
+        if current and not shared and stored.keys() - {CAPTIONS, PATHS}:
             return None
         if stored.get(CAPTIONS, captions) != captions:
             if of_caption:
@@ -65,14 +72,18 @@ class VideoVersions:
         return changed
 
     def _is_same(
-        self, video: str, facts: Sequence[int], known: Sequence[Any] | None, stayed: bool
+        self,
+        video: str,
+        stats: Sequence[int],
+        stored_stats: Sequence[Any] | None,
+        same_folder: bool,
     ) -> bool:
-        """Whether a video has the content that a file's metadata has facts about."""
-        if known is None or known[0] != facts[0]:
+        """Return True if a video's content matches the stored size, mtime or digest."""
+        if stored_stats is None or stored_stats[0] != stats[0]:
             return False
-        if stayed and known[1] == facts[1]:
+        if same_folder and stored_stats[1] == stats[1]:
             return True
-        return [*known[2:]] == [self._digest(video)]
+        return [*stored_stats[2:]] == [self._digest(video)]
 
     def _digest(self, video: str) -> str:
         if video not in self._digests:

@@ -1,4 +1,4 @@
-"""The videos of `train_dataset`, from files or as a stream of shards."""
+"""Open the video files or shards of `train_dataset`."""
 
 from __future__ import annotations
 
@@ -22,12 +22,13 @@ from demo_t2v.training.config import (
 from demo_t2v.training.data.features import side_multiple
 
 MAX_SPLIT_VIDEOS: Final = 2000
-"""Videos that are measured before a training to number their clips."""
+"""Long videos are split only in datasets up to this size, because each video must be probed
+first."""
 _log = logging.getLogger(__name__)
 
 
 def open_videos(config: DenoiserTrainConfig, dataset: FolderDataset | WebvidDataset) -> VideoClips:
-    """The videos of a caption table, or of a folder with captions."""
+    """Open a dataset defined by a caption table or by a folder of captioned videos."""
     columns: dict[str, Any] = {}
     if isinstance(dataset, FolderDataset):
         captions = videos = dataset.folder
@@ -50,13 +51,13 @@ def open_videos(config: DenoiserTrainConfig, dataset: FolderDataset | WebvidData
 
 
 def splits(dataset: FileDataset) -> bool:
-    """Whether long videos give several clips."""
+    """Return True if long videos in this dataset are split into several clips."""
     by_default = isinstance(dataset, FolderDataset)
     return by_default if dataset.split_videos is None else dataset.split_videos
 
 
 def split_videos(source: VideoClips) -> VideoClips | SegmentedClips:
-    """The source with a number for each clip of a long video, unless it has too many videos."""
+    """Index each segment of a long video as a separate clip, unless the dataset is too large."""
     if source.split and len(source) <= MAX_SPLIT_VIDEOS:
         return SegmentedClips(source)
     return source
@@ -65,7 +66,7 @@ def split_videos(source: VideoClips) -> VideoClips | SegmentedClips:
 def open_stream(
     config: DenoiserTrainConfig, dataset: ShardsDataset, shards: Path, rank: int = 0, world: int = 1
 ) -> ShardedClips:
-    """The part of process `rank` of `world` of a folder of shards, or of one shard."""
+    """Open the part of a shard folder or single shard that belongs to `rank` of `world` processes."""
     return ShardedClips(
         shards,
         frames=config.num_frames,
@@ -81,19 +82,19 @@ def open_stream(
 
 
 class _BadVideoLog:
-    """Logs the line of each bad video once, whichever worker process meets it."""
+    """Logs each unusable video once, even if several workers encounter it."""
 
     def __init__(self) -> None:
-        # Shared with forked processes: a byte for each checksum of a line.
+        # Shared with forked workers: one flag byte per message checksum.
         self._logged = mmap.mmap(-1, 1 << 20)
 
     def __call__(self, line: str) -> None:
-        place = zlib.crc32(line.encode("utf-8", "replace")) % len(self._logged)
-        if not self._logged[place]:
-            self._logged[place] = 1
-            _log.warning("left out %s", line, extra={"each": True})
+        slot = zlib.crc32(line.encode("utf-8", "replace")) % len(self._logged)
+        if not self._logged[slot]:
+            self._logged[slot] = 1
+            _log.warning("Skipped %s", line, extra={"each": True})
 
 
 def log_bad_videos(bad: BadVideos) -> None:
-    """From now on, log each bad video."""
+    """Log a warning for every unusable video that is found from now on."""
     bad.on_bad = _BadVideoLog()

@@ -1,6 +1,6 @@
-"""Engines for the training step: one process, DDP and FSDP2.
+"""Training engines for a single process, DDP and FSDP2.
 
-`deepspeed` has the engine for ZeRO, `engines` chooses one.
+The ZeRO engine is in `deepspeed`, and `engines` selects the engine for a config.
 """
 
 from __future__ import annotations
@@ -40,19 +40,16 @@ if TYPE_CHECKING:
 
 PRECISIONS: Final = {"no": None, "bf16": torch.bfloat16, "fp16": torch.float16}
 COLLECTIVE_TIMEOUT: Final = timedelta(days=1)
-"""How long processes wait for one another. NCCL's ten minutes would end a run in which the main
-process makes long previews, or writes a checkpoint to a slow disk."""
+"""Timeout for collective operations. NCCL's default of ten minutes is too short if rank 0 generates
+long previews or writes a checkpoint to a slow disk."""
 
 
 class TrainingStopped(Stopped):
-    """The run ended before its last step.
-
-    The message is empty in all processes but the main one.
-    """
+    """Raised when a run stops early. The message is empty on all ranks except rank 0."""
 
 
 class LossModule(nn.Module):
-    """A task's loss as a module's forward pass; distributed training wraps this module."""
+    """Exposes a task's loss as a module's forward pass, so that DDP, FSDP or DeepSpeed can wrap it."""
 
     def __init__(self, task: Task, device: torch.device, precision: torch.dtype | None) -> None:
         super().__init__()
@@ -62,22 +59,22 @@ class LossModule(nn.Module):
         self._precision = precision
 
     def forward(self, batch: Any) -> tuple[Tensor, dict[str, float]]:
-        """The loss in float32; the network computes in the mixed precision."""
+        """Compute the loss under autocast and return it in float32, along with the metrics."""
         mixed = self._precision is not None
         with torch.autocast(self._device, dtype=self._precision, enabled=mixed):
-            loss, figures = self._task.loss(batch)
-        return loss.float(), figures
+            loss, metrics = self._task.loss(batch)
+        return loss.float(), metrics
 
 
 class Engine:
-    """One process, or several with a full copy of the model each (DDP).
+    """Runs training steps in one process, or in several with a full model replica each (DDP).
 
-    Call `wrap` after loading the weights and before all other methods. Methods marked
-    "Collective" must be called by every process.
+    Call `wrap` after loading the weights and before any other method. Methods marked as collective
+    must be called on all ranks.
     """
 
     kind = "torch"
-    """Format of the optimizer's state in a checkpoint."""
+    """Format of the optimizer state in checkpoints."""
 
     def __init__(self, task: Task, config: TrainConfig, accelerator: Accelerator) -> None:
         self.task, self.config, self.accelerator = task, config, accelerator
@@ -94,13 +91,13 @@ class Engine:
         )
 
     def wrap(self) -> None:
-        """Distribute the loss module and make the optimizer. Collective."""
+        """Wrap the loss module for distributed training and create the optimizer (collective)."""
         self.task.model.to(self.device)
         self.module: Any = self.accelerator.prepare_model(self.loss_module).train()
         self._make_optimizer()
 
     def _make_optimizer(self) -> None:
-        """Make the optimizer and the average for the parameters, which `wrap` may replace."""
+        """Create the optimizer and EMA. Call this after wrapping, which may replace the parameters."""
         self.optimizer: Any = make_optimizer(
             self.task.model, self.task.parameter_groups(), self.config
         )
@@ -109,19 +106,20 @@ class Engine:
         self.average = make_average(self.parameters, self.config)
 
     def set_learning_rates(self, step: int) -> dict[str, float]:
-        """Set the learning rates of a step, and return them by name."""
+        """Set the learning rates for `step` and return them by name."""
         factor = rate_factor(self.config, step)
         for group, rate in zip(self.optimizer.param_groups, self.base_rates, strict=True):
             group["lr"] = rate * factor
         return self.learning_rates()
 
     def learning_rates(self) -> dict[str, float]:
-        """The current learning rates by name."""
+        """Return the current learning rates by name."""
         return {g.get("rate", "lr"): float(g["lr"]) for g in self.optimizer.param_groups}
 
     def micro_batches(self, position: int) -> Iterator[tuple[range, bool]]:
-        """This process's sample numbers of the step that begins at sample `position`: a range for
-        each micro-batch, and whether it is the step's last one.
+        """Yield `(sample_indices, is_last)` for each of this rank's micro-batches in one step.
+
+        `position` is the index of the step's first sample.
         """
         size = self.micro_batch_size
         numbers = range(position + self.rank, position + self.config.batch_size, self.world)
@@ -130,23 +128,25 @@ class Engine:
 
     @contextmanager
     def micro_batch(self, last: bool) -> Iterator[None]:
-        """Context of a micro-batch's forward and backward pass; the last one reduces gradients."""
+        """Enclose one forward and backward pass. Gradients are synced only if `last` is True."""
         with nullcontext() if last else self.accelerator.no_sync(self.module):
             yield
 
     def loss(self, batch: Any) -> tuple[Tensor, dict[str, float]]:
-        """The task's loss of a batch, which is moved to this process's device."""
-        loss, figures = self.module(to_device(batch, self.device))
-        return loss, figures
+        """Move a batch to this rank's device and compute the task's loss and metrics."""
+        loss, metrics = self.module(to_device(batch, self.device))
+        return loss, metrics
 
     def backward(self, loss: Tensor) -> None:
-        """Add a micro-batch's gradients."""
+        """Accumulate the gradients of one micro-batch."""
         scaled = self.scaler.scale(loss / self.config.gradient_accumulation)
         scaled.backward()  # type: ignore[no-untyped-call]
 
     def step(self, loss: float) -> float | None:
-        """Update the weights, and discard the gradients. Returns the gradients' norm, or None if it
-        is not finite, or the mean `loss` of all processes: then no weight is changed. Collective.
+        """Apply an optimizer step and clear the gradients (collective).
+
+        Returns the gradient norm. If the norm or `loss` (the mean over all ranks) is not finite,
+        the weights are left unchanged and None is returned.
         """
         norm = math.nan
         if math.isfinite(loss):
@@ -162,18 +162,16 @@ class Engine:
         return norm if math.isfinite(norm) else None
 
     def update_average(self) -> None:
-        """Add the present weights to their moving average, if there is one. Collective."""
+        """Update the EMA weights, if EMA is enabled (collective)."""
         if self.average is not None:
             self.average.step(list(self.parameters.values()))
 
     def zero_grad(self) -> None:
-        """Discard the gradients."""
+        """Clear the gradients."""
         self.optimizer.zero_grad(set_to_none=True)
 
     def check(self, batch: Any) -> float:
-        """The loss of a micro-batch with the present weights; NaN if its gradient is not finite.
-        Collective.
-        """
+        """Return the loss on `batch`, or NaN if its gradient is not finite (collective)."""
         with self.micro_batch(last=True):
             loss, _ = self.loss(batch)
             loss.backward()  # type: ignore[no-untyped-call]
@@ -183,7 +181,7 @@ class Engine:
         return mean if math.isfinite(norms) else math.nan
 
     def mean(self, *values: Tensor | float) -> list[float]:
-        """The mean of each value over the processes. Collective."""
+        """Average each value across ranks (collective)."""
         numbers = [float(value) for value in values]
         if self.world == 1:
             return numbers
@@ -192,57 +190,63 @@ class Engine:
         return means
 
     def any(self, flag: bool) -> bool:
-        """Whether the flag is set in any process. Collective."""
+        """Return True if `flag` is set on any rank (collective)."""
         return self.mean(float(flag))[0] > 0
 
     def stopped(self, message: str, code: int) -> TrainingStopped:
-        """The exception that every process raises to end the run."""
+        """Create the exception that each rank raises to stop the run."""
         return TrainingStopped(message if self.main else "", code)
 
     def weights(self, frozen: bool = True) -> dict[str, Tensor]:
-        """Full weights by name in the main process, an empty dict in others. Collective."""
+        """Gather the full weights by name on rank 0. Other ranks get an empty dict (collective)."""
         return self._gather(named_weights(self.task.model, frozen))
 
     def average_weights(self) -> dict[str, Tensor]:
-        """The averaged weights, as `weights`; empty without an average. Collective."""
+        """Gather the EMA weights on rank 0, or return an empty dict without EMA (collective)."""
         if self.average is None:
             return {}
         return self._gather(zip(self.parameters, self.average.shadow_params, strict=True))
 
     def optimizer_state(self) -> dict[str, Tensor]:
-        """The optimizer's state as `<parameter>.<key>`, as `weights`. Collective.
+        """Gather the optimizer state on rank 0, keyed as `<parameter>.<key>` (collective).
 
-        Of the 8-bit AdamW, the number of steps is an int, and all weights share two small tensors,
-        which a file has for each.
+        8-bit AdamW stores its step count as an int and shares two small tensors among all
+        parameters. These are converted and cloned so that safetensors can save them.
         """
         return self._gather(
-            (f"{name}.{key}", value if _is_like(value, weight) else torch.as_tensor(value).clone())
+            (
+                f"{name}.{key}",
+                value if _has_same_shape(value, weight) else torch.as_tensor(value).clone(),
+            )
             for name, weight in self.parameters.items()
             for key, value in self.optimizer.state.get(weight, {}).items()
         )
 
     def save_extra_state(self, folder: Path) -> None:
-        """Write state in a format of the engine. Collective."""
+        """Save any engine-specific state (collective)."""
 
     def load_extra_state(self, folder: Path) -> None:
-        """Read what `save_extra_state` wrote with the same number of processes. Collective."""
+        """Load the output of `save_extra_state`. The world size must be unchanged (collective)."""
 
     def load_optimizer(self, tensors: Mapping[str, Tensor]) -> None:
-        """Load what `optimizer_state` returned, with any number of processes.
+        """Load the output of `optimizer_state`. The world size may differ.
 
-        Raises ConfigError for the state of a parameter that is not trained.
+        Raises ConfigError if the state includes a parameter that is now frozen.
         """
         for full_name, tensor in tensors.items():
             name, _, key = full_name.rpartition(".")
             if name not in self.parameters:
-                raise ConfigError(f"the checkpoint's optimizer trained {name}, which is frozen now")
+                raise ConfigError(
+                    f"The checkpoint has optimizer state for {name}, which is frozen in this "
+                    "config. Restore the original config or pass --resume none."
+                )
             weight = self.parameters[name]
-            value = match_layout(weight, tensor) if _is_like(tensor, weight) else tensor
+            value = match_layout(weight, tensor) if _has_same_shape(tensor, weight) else tensor
             is_int = not value.ndim and not value.is_floating_point()
             self.optimizer.state[weight][key] = int(value) if is_int else value
 
     def load_average(self, tensors: Mapping[str, Tensor], steps: int) -> None:
-        """Load what `average_weights` returned after that many steps of averaging."""
+        """Load the output of `average_weights`, saved after `steps` EMA updates."""
         if self.average is not None:
             self.average.optimization_step = steps
             shadows = zip(self.parameters, self.average.shadow_params, strict=True)
@@ -250,8 +254,9 @@ class Engine:
                 shadow.copy_(match_layout(shadow, tensors[name]))
 
     def finish(self) -> None:
-        """Load the full averaged weights into the main process's model, for the export. The engine
-        cannot train afterwards. Collective.
+        """Load the full EMA weights into the model on rank 0 for export (collective).
+
+        The engine cannot be used for training afterwards.
         """
         final = self.weights() | self.average_weights()
         self._unwrap()
@@ -260,13 +265,14 @@ class Engine:
         self.task.model.eval().cpu()
 
     def _unwrap(self) -> None:
-        """Turn the model into a plain one; its weights are set afterwards."""
+        """Remove the distributed wrappers from the model. The caller restores the weights."""
 
     def _gather(self, named: Iterable[tuple[str, Tensor]]) -> dict[str, Tensor]:
-        """Full tensors by name on the CPU of the main process. Collective.
+        """Gather full tensors by name on the CPU of rank 0 (collective).
 
-        torch's `get_optimizer_state_dict` takes an optimizer step where state is missing, renames
-        the keys and holds all tensors at once; here one tensor at a time is on the device.
+        Only one full tensor is on the device at a time. PyTorch's `get_optimizer_state_dict` is
+        avoided because it holds all tensors at once, renames the keys and runs an optimizer step if
+        state is missing.
         """
         tensors = {}
         for name, tensor in named:
@@ -276,20 +282,20 @@ class Engine:
         return tensors
 
 
-def _is_like(value: Any, weight: Tensor) -> bool:
-    """Whether a value of the optimizer's state has a number for each of the weight's."""
+def _has_same_shape(value: Any, weight: Tensor) -> bool:
+    """Return True if `value` is a tensor with the same shape as `weight`."""
     return isinstance(value, Tensor) and value.shape == weight.shape
 
 
 class ShardedEngine(Engine):
-    """Several processes with a shard of weights, gradients and optimizer state each (FSDP2)."""
+    """Shards weights, gradients and optimizer state across processes with FSDP2."""
 
     def wrap(self) -> None:
-        # A block returns a view of its sum, which nothing changes in place.
+        # Blocks return a view of their output, which is safe because it is never modified in place.
         warnings.filterwarnings("ignore", "FSDP2-wrapped module .* returned a view tensor")
         model = self.task.model.to(self.device)
         mesh = init_device_mesh(self.device.type, (self.world,))
-        for block in repeated_blocks(model):  # the weights of only one are full at a time
+        for block in repeated_blocks(model):  # only one block is unsharded at a time
             fully_shard(block, mesh=mesh)
         fully_shard(self.loss_module.train(), mesh=mesh)
         self.module = self.loss_module
@@ -297,24 +303,24 @@ class ShardedEngine(Engine):
 
     @contextmanager
     def micro_batch(self, last: bool) -> Iterator[None]:  # noqa: ARG002
-        yield  # every micro-batch reduces its gradients: unreduced ones take a full model's memory
+        yield  # always sync, because unsynced gradients need as much memory as the full model
 
     def _unwrap(self) -> None:
         for module in self.loss_module.modules():
             if isinstance(module, FSDPModule):
-                module.reshard()  # a later call of `state_dict` would do it
-                module.__class__ = type(module).__bases__[1]  # the class before `fully_shard`
+                module.reshard()  # otherwise a later `state_dict` call would reshard
+                module.__class__ = type(module).__bases__[1]  # restore the original class
                 module._forward_pre_hooks.clear()
                 module._forward_hooks.clear()
         materialise(self.task.model)
 
 
 def micro_batch_size(config: TrainConfig, world: int) -> int:
-    """Samples in one micro-batch of one of `world` processes. Raises ConfigError."""
+    """Return the per-process micro-batch size, raising ConfigError if it is not an integer."""
     size, rest = divmod(config.batch_size, world * config.gradient_accumulation)
     if rest:
         raise ConfigError(
-            f"batch_size: {config.batch_size} clips cannot be divided evenly among "
-            f"{world} process(es) x gradient_accumulation {config.gradient_accumulation}"
+            f"batch_size ({config.batch_size}) must be divisible by the number of processes "
+            f"({world}) times gradient_accumulation ({config.gradient_accumulation})."
         )
     return size

@@ -1,4 +1,4 @@
-"""The engine for DeepSpeed's ZeRO."""
+"""Training engine for DeepSpeed ZeRO."""
 
 from __future__ import annotations
 
@@ -32,32 +32,36 @@ from demo_t2v.training.task import Task
 
 _log = logging.getLogger(__name__)
 TAG: Final = "deepspeed"
-"""DeepSpeed's folder in a checkpoint."""
+"""Name of DeepSpeed's subfolder in a checkpoint."""
 
 
 def make_deepspeed_engine(task: Task, config: TrainConfig) -> Engine:
-    """Join DeepSpeed's process group and make the engine. Raises ConfigError."""
+    """Join the process group and create a DeepSpeed engine. Raises ConfigError for invalid options."""
     from accelerate import Accelerator, DeepSpeedPlugin
     from accelerate.utils import InitProcessGroupKwargs
     from deepspeed.profiling.flops_profiler import profiler
 
     if config.fsdp:
-        raise ConfigError("fsdp and deepspeed_config: both shard the model; choose one")
+        raise ConfigError(
+            "fsdp and deepspeed_config both shard the model and cannot be combined. Remove one of "
+            "them."
+        )
     if config.optimizer != "adamw":
         raise ConfigError(
-            f"optimizer: {config.optimizer} needs full matrices, but DeepSpeed shards them; "
-            "write adamw"
+            f"optimizer: {config.optimizer} needs full weight matrices, but DeepSpeed shards them. "
+            "Set optimizer: adamw."
         )
     settings, schedule = complete_settings(config, world_size())
     stage = settings["zero_optimization"]["stage"]
     if stage == 3 and config.ema_decay is not None:
-        raise ConfigError("ema_decay: does not work with ZeRO stage 3; write ema_decay: null")
+        raise ConfigError("ema_decay is not supported with ZeRO stage 3. Set ema_decay: null.")
     set_default_environment()
     if local_rank() == 0:
         warn_of_locks()
-    os.environ.pop("ACCELERATE_USE_CPU", None)  # it would disable DeepSpeed
+    os.environ.pop("ACCELERATE_USE_CPU", None)  # this variable disables DeepSpeed
     count = profiler._attn_flops_compute
-    # diffusers names the arguments of an attention, which the profiler in the JSON does not expect.
+    # diffusers passes attention arguments by keyword, which DeepSpeed's FLOPs profiler does not
+    # expect.
     profiler._attn_flops_compute = lambda query, key, value, *_, **__: count(query, key, value)
     backend = get_default_backend_for_device(process_device())
     accelerator = Accelerator(
@@ -70,7 +74,7 @@ def make_deepspeed_engine(task: Task, config: TrainConfig) -> Engine:
 
 
 def full_precision(weight: Tensor) -> Tensor:
-    """A trained weight in float32, from all processes. Collective."""
+    """Gather the float32 master copy of a trainable weight (collective)."""
     from deepspeed.utils import safe_get_full_fp32_param
 
     full: Tensor = safe_get_full_fp32_param(weight)
@@ -78,7 +82,7 @@ def full_precision(weight: Tensor) -> Tensor:
 
 
 class DeepSpeedEngine(Engine):
-    """Several processes that shard the optimizer state (ZeRO-1), gradients (2) and weights (3)."""
+    """Shards optimizer state (ZeRO-1), gradients (ZeRO-2) and weights (ZeRO-3) across processes."""
 
     def __init__(
         self,
@@ -93,39 +97,40 @@ class DeepSpeedEngine(Engine):
         self.stage = stage
         self.schedule = schedule
         self.is_finite = True
-        """Whether the losses of the step are finite, so far."""
+        """True while all losses in the current step have been finite."""
 
     def wrap(self) -> None:
         from transformers.integrations.deepspeed import unset_hf_deepspeed_config
 
         self.task.model.to(self.device)
         self.parameters = dict(trained_parameters(self.task.model))
-        # DeepSpeed rounds all weights to the mixed precision. It keeps the trained ones in float32.
+        # DeepSpeed casts all weights to half precision and keeps float32 copies only of the
+        # trainable ones.
         self.rounds = self.config.mixed_precision != "no"
         self.frozen = {
             name: weight.detach().to("cpu", copy=True)
             for name, weight in named_weights(self.task.model)
             if self.rounds and self.main and name not in self.parameters
         }
-        self.average = make_average(self.parameters, self.config)  # before DeepSpeed rounds them
+        self.average = make_average(self.parameters, self.config)  # before DeepSpeed casts them
         groups = self.task.parameter_groups()
         optimizer = make_optimizer(self.task.model, groups, self.config)
         self.base_rates = [group["lr"] for group in optimizer.param_groups]
         if self.main and compiles_adam(self.config):
             _log.warning(
-                "DeepSpeed compiles its Adam for the CPU, once on this machine; this may take "
-                "five minutes"
+                "DeepSpeed is compiling its CPU Adam optimizer. This happens once per machine and "
+                "can take five minutes."
             )
         self.module, self.optimizer = self.accelerator.prepare(self.loss_module, optimizer)
         self.module.train()
-        # Else transformers would shard what it loads later, for the data.
+        # Otherwise transformers would also shard the feature extractors that are loaded later.
         unset_hf_deepspeed_config()  # type: ignore[no-untyped-call]
 
     def set_learning_rates(self, step: int) -> dict[str, float]:
         rates = super().set_learning_rates(step)
         if self.schedule is None:
             return rates
-        factor, betas = self.schedule(step)  # the JSON's scheduler replaces the YAML's
+        factor, betas = self.schedule(step)  # the JSON scheduler overrides the YAML schedule
         for group, rate in zip(self.optimizer.param_groups, self.base_rates, strict=True):
             group["lr"], group["betas"] = rate * factor, betas
         return self.learning_rates()
@@ -136,7 +141,7 @@ class DeepSpeedEngine(Engine):
         yield
 
     def backward(self, loss: Tensor) -> None:
-        # DeepSpeed cannot discard the gradients of a whole step, so the processes agree before.
+        # DeepSpeed cannot discard a step's gradients, so all ranks check the loss before backward.
         self.is_finite = self.is_finite and math.isfinite(self.mean(loss.detach())[0])
         if self.is_finite:
             self.module.backward(loss)  # divides by the number of micro-batches
@@ -153,19 +158,20 @@ class DeepSpeedEngine(Engine):
     def update_average(self) -> None:
         if self.average is not None:
             weights: list[Tensor] = list(self.parameters.values())
-            if self.rounds:  # EMAModel copies what has no gradient
+            # EMAModel copies tensors without requires_grad instead of averaging them.
+            if self.rounds:
                 weights = [full_precision(weight).requires_grad_() for weight in weights]
             self.average.step(weights)
 
     @torch.no_grad()
     def check(self, batch: Any) -> float:
-        loss, _ = self.loss(batch)  # without its gradient, which could not be discarded
+        loss, _ = self.loss(batch)  # no backward pass, because its gradients cannot be discarded
         return self.mean(loss)[0]
 
     def zero_grad(self) -> None:
         sharded = self.module.optimizer
         sharded.zero_grad(set_to_none=True)
-        if self.stage < 3:  # stages 1 and 2 would add to the gradients of earlier micro-batches
+        if self.stage < 3:  # stages 1 and 2 would keep accumulating earlier gradients
             sharded.all_grad_tensors.clear()
             sharded.micro_step_id = -1
 
@@ -177,7 +183,7 @@ class DeepSpeedEngine(Engine):
                 if name in self.parameters:
                     yield name, full_precision(weight)
                 elif self.rounds:
-                    yield name, self.frozen.get(name, weight)  # only the main process needs them
+                    yield name, self.frozen.get(name, weight)  # only rank 0 needs them
                 else:
                     with GatheredParameters([weight], enabled=self.stage == 3):
                         yield name, weight.detach().clone()

@@ -1,4 +1,4 @@
-"""The choice of the engine."""
+"""Select the training engine for a config."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from demo_t2v.training.task import Task
 
 
 def make_engine(task: Task, config: TrainConfig) -> Engine:
-    """Join the process group, where a launcher started several processes, and make the engine.
+    """Create the engine, joining the process group if a launcher started several processes.
 
-    Raises ConfigError for a missing package and for settings that exclude each other.
+    Raises ConfigError if a package is missing or the options are incompatible.
     """
     check_requirements(config)
     from accelerate import Accelerator
     from accelerate.utils import InitProcessGroupKwargs
 
     for name in ("ACCELERATE_USE_DEEPSPEED", "ACCELERATE_USE_FSDP"):
-        os.environ.pop(name, None)  # the YAML chooses the engine, not the launcher
+        os.environ.pop(name, None)  # the config selects the engine, not the launcher
     if config.threads:
         torch.set_num_threads(config.threads)
     if config.mixed_precision == "fp16" and trains_on_cpu():
-        raise ConfigError("mixed_precision: fp16 needs a GPU; write bf16 or no")
+        raise ConfigError("mixed_precision: fp16 requires a GPU. Set it to bf16 or no.")
     if config.deepspeed_config is not None:
         from demo_t2v.training.distributed.deepspeed import make_deepspeed_engine
 
@@ -42,10 +42,13 @@ def make_engine(task: Task, config: TrainConfig) -> Engine:
         return Engine(task, config, accelerator)
     if config.optimizer != "adamw":
         raise ConfigError(
-            f"optimizer: {config.optimizer} needs full matrices, but fsdp shards them; write adamw"
+            f"optimizer: {config.optimizer} needs full weight matrices, but FSDP shards them. Set "
+            "optimizer: adamw."
         )
     if any(weight.ndim == 0 for weight in task.model.parameters()):
-        raise ConfigError("fsdp: cannot shard single numbers, which CLIP has; write false")
+        raise ConfigError(
+            "FSDP cannot shard scalar parameters such as CLIP's logit scale. Set fsdp: false."
+        )
     if config.mixed_precision == "fp16":
-        raise ConfigError("mixed_precision: fp16 does not work with fsdp; write bf16 or no")
+        raise ConfigError("mixed_precision: fp16 is not supported with FSDP. Set it to bf16 or no.")
     return ShardedEngine(task, config, accelerator)

@@ -1,4 +1,4 @@
-"""A model's weights by name, on one device or sharded over several."""
+"""Utilities for accessing model weights, whether they are on one device or sharded."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ from demo_t2v.config import ConfigError
 
 
 def named_weights(model: nn.Module, frozen: bool = True) -> Iterator[tuple[str, Tensor]]:
-    """Parameters and persistent buffers by name, each once; without frozen ones if `frozen` is
-    False.
+    """Yield each parameter and persistent buffer once, with its name.
+
+    Frozen parameters are skipped if `frozen` is False.
     """
     yield from ((n, p) for n, p in model.named_parameters() if frozen or p.requires_grad)
     for prefix, module in model.named_modules():
@@ -25,8 +26,9 @@ def named_weights(model: nn.Module, frozen: bool = True) -> Iterator[tuple[str, 
 
 
 def store_frozen_weights(layers: Iterable[nn.Module], precision: torch.dtype | None) -> None:
-    """Store frozen weights of linear layers and convolutions in the precision that autocast
-    computes them in: the results are the same, with half of the memory. None: as they are.
+    """Cast frozen linear and convolution weights to the autocast dtype.
+
+    This halves their memory without changing the results. Does nothing if `precision` is None.
     """
     kinds = (nn.Linear, nn.Conv2d, nn.Conv3d)
     for module in (module for layer in layers for module in layer.modules()):
@@ -36,12 +38,12 @@ def store_frozen_weights(layers: Iterable[nn.Module], precision: torch.dtype | N
 
 
 def trained_parameters(model: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
-    """The parameters with `requires_grad`, by name."""
+    """Yield the trainable parameters with their names."""
     return ((name, p) for name, p in model.named_parameters() if p.requires_grad)
 
 
 def repeated_blocks(model: nn.Module) -> list[nn.Module]:
-    """The blocks that diffusers and transformers name as units of a network, inner ones first."""
+    """List the blocks that diffusers and transformers declare as sharding units, innermost first."""
     names = {
         name
         for network in model.modules()
@@ -53,22 +55,22 @@ def repeated_blocks(model: nn.Module) -> list[nn.Module]:
 
 @torch.no_grad()
 def load_weights(model: nn.Module, tensors: Mapping[str, Tensor]) -> None:
-    """Set the weights in `tensors` of a plain model, in place."""
+    """Copy `tensors` into the matching weights of an unsharded model."""
     for name, weight in named_weights(model):
         if name in tensors:
             weight.copy_(tensors[name])
 
 
 def full_tensor(tensor: Tensor) -> Tensor:
-    """The unsharded tensor on its device. Every process with a shard must call it."""
+    """Return the unsharded tensor. Must be called on every rank that holds a shard."""
     tensor = tensor.detach()
     return tensor.full_tensor() if isinstance(tensor, DTensor) else tensor
 
 
 def match_layout(weight: Tensor, tensor: Tensor) -> Tensor:
-    """The values of `tensor` with the layout, the device and the sharding of `weight`.
+    """Copy `tensor` to the memory layout, device and sharding of `weight`.
 
-    Where nothing is sharded its precision stays.
+    The dtype of `tensor` is preserved unless `weight` is sharded.
     """
     if isinstance(weight, DTensor):
         tensor = tensor.to(weight.device, weight.dtype)
@@ -77,7 +79,7 @@ def match_layout(weight: Tensor, tensor: Tensor) -> Tensor:
 
 
 def materialise(model: nn.Module) -> None:
-    """Replace every parameter by an uninitialised float32 one of its shape on the CPU."""
+    """Replace every parameter with an uninitialized float32 CPU parameter of the same shape."""
     plain: dict[int, nn.Parameter] = {}
     for module in model.modules():
         for name, weight in module._parameters.items():
@@ -90,7 +92,7 @@ def materialise(model: nn.Module) -> None:
 
 
 def to_device(batch: Any, device: torch.device) -> Any:
-    """The batch with its tensors (in tuples, lists, dicts, dataclasses) on `device`."""
+    """Move all tensors in a batch to `device`, recursing into containers and dataclasses."""
     if isinstance(batch, Tensor):
         return batch.to(device, non_blocking=True)
     if isinstance(batch, tuple | list):
@@ -104,9 +106,9 @@ def to_device(batch: Any, device: torch.device) -> Any:
 
 
 def checkpoint_activations(model: nn.Module) -> None:
-    """Make the networks in `model` recompute activations in the backward pass.
+    """Enable gradient checkpointing on every submodule that supports it.
 
-    Raises ConfigError if none of them supports it.
+    Raises ConfigError if no submodule does.
     """
     found = False
     for module in model.modules():
@@ -118,4 +120,4 @@ def checkpoint_activations(model: nn.Module) -> None:
             continue
         found = True
     if not found:
-        raise ConfigError("gradient_checkpointing: this network does not support it; leave it out")
+        raise ConfigError("This model does not support gradient_checkpointing. Remove the option.")

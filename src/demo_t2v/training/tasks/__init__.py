@@ -1,4 +1,4 @@
-"""The tasks: models, data and losses of the training stages."""
+"""Training tasks, which define the model, data and loss of each stage."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ __all__ = ["make_task"]
 
 
 def make_task(config: AnyTrainConfig) -> Task:
-    """The task of a training configuration; its seed initialises new weights.
+    """Create the task for a config, seeding new weights with `config.seed`.
 
-    A feature cache must be complete (`demo_t2v.training.data.feature_cache.prepare`). Of the tasks,
-    only this one is imported. Raises ConfigError.
+    If the config uses a feature cache, call `demo_t2v.training.data.feature_cache.prepare` first.
+    Only the selected task's module is imported. Raises ConfigError if the config is invalid.
     """
     check_config(config)
     torch.manual_seed(config.seed)

@@ -1,4 +1,4 @@
-"""An autoencoder, trained on frames of a drawn world."""
+"""Train a VAE on frames from a synthetic dataset."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from demo_t2v.training.task import SimpleTask
 
 
 def draw_stills(world: World, seed: int, numbers: range, resolution: int) -> list[DrawnClip]:
-    """Clips of one frame with these numbers; a function of (seed, number)."""
+    """Render one single-frame clip per sample index, determined by `seed` and the index."""
     return [
         draw_clip(world, np.random.default_rng([seed, number]), resolution, still=True)
         for number in numbers
@@ -29,35 +29,33 @@ def draw_stills(world: World, seed: int, numbers: range, resolution: int) -> lis
 
 
 def clip_pixels(clips: list[DrawnClip]) -> Tensor:
-    """All frames of all clips, one after another: (B*F, 3, H, W) in [-1, 1]."""
+    """Concatenate the frames of all clips into a tensor (B*F, 3, H, W) in [-1, 1]."""
     return to_pixels(torch.from_numpy(np.concatenate([clip.frames for clip in clips])))
 
 
 def crop_to_things(
     pixels: Tensor, clips: list[DrawnClip], side: int, seeds: Iterable[int]
 ) -> Tensor:
-    """Squares (B, 3, side, side) about the things of still clips, with random offsets."""
+    """Crop a square (B, 3, side, side) around the object in each frame, with random jitter."""
     resolution = pixels.shape[-1]
     squares = []
-    for picture, clip, seed in zip(pixels, clips, seeds, strict=True):
+    for image, clip, seed in zip(pixels, clips, seeds, strict=True):
         rng = torch.Generator().manual_seed(seed)
-        centre = torch.tensor([clip.truth.y[0], clip.truth.x[0]]) * resolution
-        corner = centre + (torch.rand(2, generator=rng) - 0.5) * side / 2 - side / 2
+        center = torch.tensor([clip.truth.y[0], clip.truth.x[0]]) * resolution
+        corner = center + (torch.rand(2, generator=rng) - 0.5) * side / 2 - side / 2
         top, left = corner.round().long().clamp(0, resolution - side).tolist()
-        squares.append(picture[:, top : top + side, left : left + side])
+        squares.append(image[:, top : top + side, left : left + side])
     return torch.stack(squares)
 
 
 def memory_layout(config: TrainConfig) -> torch.memory_format:
-    """The layout in which an autoencoder trains fastest: channels last, but first in bf16 on a
-    CPU.
-    """
+    """Return the fastest memory format for VAE training: channels-last, except for bf16 on a CPU."""
     channels_first = config.mixed_precision == "bf16" and not torch.cuda.is_available()
     return torch.contiguous_format if channels_first else torch.channels_last
 
 
 def windows(images: Tensor, corners: Tensor, side: int) -> Tensor:
-    """(B, C, H, W) -> (B, C, side, side), with upper left corners (y, x) (B, 2)."""
+    """Crop images (B, C, H, W) to (B, C, side, side) at the top-left `corners` (B, 2), as (y, x)."""
     if side == images.shape[-1]:
         return images
     steps = torch.arange(side, device=images.device)
@@ -69,15 +67,15 @@ def windows(images: Tensor, corners: Tensor, side: int) -> Tensor:
 
 
 def psnr(error: Tensor) -> float:
-    """The peak signal-to-noise ratio in dB of a squared error of pixels in [-1, 1]."""
-    return float(-10 * torch.log10(error.detach() / 4))  # the pixels' range is 2
+    """Convert the mean squared error of pixels in [-1, 1] to PSNR in dB."""
+    return float(-10 * torch.log10(error.detach() / 4))  # the peak-to-peak range is 2
 
 
 class AutoencoderTask(SimpleTask):
-    """Stage 1: an AutoencoderKL for single frames (squared error and a small KL term).
+    """Stage 1: trains an AutoencoderKL on single frames with MSE and a small KL term.
 
     Most of a frame is background, which is easy to learn. The first `crop_steps` steps therefore
-    train on squares about the thing, which is also faster, and the others on full frames.
+    train on crops around the object, which is also faster. The remaining steps use full frames.
     """
 
     def __init__(self, config: AutoencoderTrainConfig) -> None:
@@ -89,7 +87,7 @@ class AutoencoderTask(SimpleTask):
         check_crop(config.crop, factor, config.resolution)
 
     def batch(self, numbers: range) -> Tensor:
-        """The frames (B, 3, H, W) in [-1, 1] with these numbers."""
+        """Render the frames (B, 3, H, W) in [-1, 1] for the given sample indices."""
         config = self.config
         clips = draw_stills(config.world, config.seed, numbers, config.resolution)
         pixels = clip_pixels(clips)
@@ -100,17 +98,17 @@ class AutoencoderTask(SimpleTask):
         return pixels.contiguous(memory_format=self.layout)
 
     def loss(self, batch: Tensor) -> tuple[Tensor, dict[str, float]]:
-        """The squared error of the reconstruction and the weighted KL divergence."""
+        """Compute the reconstruction MSE plus the weighted KL divergence."""
         posterior = self.model.encode(batch).latent_dist
-        rebuilt = self.model.decode(posterior.sample()).sample
-        error = F.mse_loss(rebuilt, batch)
+        reconstruction = self.model.decode(posterior.sample()).sample
+        error = F.mse_loss(reconstruction, batch)
         divergence = posterior.kl().mean() / posterior.mean[0].numel()
-        figures = {"kl": divergence.item(), "psnr": psnr(error)}
-        return error + self.config.kl_weight * divergence, figures
+        metrics = {"kl": divergence.item(), "psnr": psnr(error)}
+        return error + self.config.kl_weight * divergence, metrics
 
     @torch.no_grad()
     def export(self, folder: Path) -> None:
-        """Save the autoencoder, with the scale that gives its latents unit variance."""
+        """Save the VAE with a scaling factor that gives its latents unit variance."""
         unseen = self.config.num_steps * self.config.batch_size
         pixels = self.batch(range(unseen, unseen + self.config.batch_size))
         latents = self.model.encode(pixels).latent_dist.mean

@@ -1,4 +1,4 @@
-"""The task of the denoiser's stages: an image denoiser, the base denoiser, DEMO."""
+"""Train the UNet as an image denoiser, a base video model or DEMO."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ from demo_t2v.training.tasks.pretrained import (
 )
 
 HELD_OUT_LEVELS: Final = (0.125, 0.375, 0.625, 0.875)
-"""Where a held-out clip's timesteps are among those that are drawn in the training."""
+"""Quantiles of the training timestep distribution at which validation clips are evaluated."""
 
 
 class DenoiserTask:
-    """Stages 3 to 5: images, the base denoiser, and DEMO on top of it (arXiv 2410.24219).
+    """Stages 3 to 5: trains the image denoiser, the base video model or DEMO (arXiv 2410.24219).
 
-    The base network (`motion: false`) has the content encoder only. DEMO starts from it, with
-    motion transformers and a motion encoder that are copies of the content ones.
+    The base model (`motion: false`) uses only the content encoder. DEMO adds motion transformers
+    and a motion encoder, both initialized as copies of their content counterparts.
     """
 
     def __init__(self, config: DenoiserTrainConfig) -> None:
@@ -66,7 +66,7 @@ class DenoiserTask:
         self._freeze()
         self.negative_prompt = null_text(config)
         self.null_ids = self.condition.tokens([self.negative_prompt])  # (1, L)
-        with torch.no_grad():  # the encoder is frozen: (1, L, D)
+        with torch.no_grad():  # (1, L, D), constant because the encoder is frozen
             self.null_states = penultimate_states(content, self.null_ids)
         self.model = nn.ModuleDict({"unet": self.unet})
         if motion is not None:
@@ -75,10 +75,10 @@ class DenoiserTask:
         self.objective = self._make_objective()
 
     def _freeze(self) -> None:
-        """Freeze what the configuration excludes from training, or add an adapter."""
+        """Freeze the parameters that the config excludes from training, or add a LoRA."""
         motion, lora = self.condition.motion_encoder, self.config.lora
         if lora is not None:
-            from demo_t2v.training.pretrained_adapter import add_adapter  # few trainings have one
+            from demo_t2v.training.pretrained_adapter import add_adapter  # imports peft
 
             add_adapter(self.unet, motion, lora)
             if not self.config.fsdp and self.config.deepspeed_config is None:
@@ -93,12 +93,16 @@ class DenoiserTask:
             for module in (motion.embeddings, motion.final_layer_norm):
                 module.requires_grad_(first == 0)
             motion.encoder.layers[:first].requires_grad_(False)
-            motion.encoder.layers[-1].requires_grad_(False)  # the penultimate states are used
+            # Only the penultimate layer's output is used.
+            motion.encoder.layers[-1].requires_grad_(False)
         elif self.config.freeze_unet:
-            raise ConfigError("freeze_unet: without motion transformers nothing is left to train")
+            raise ConfigError(
+                "freeze_unet leaves nothing to train in a model without motion transformers. "
+                "Remove the option."
+            )
 
     def _make_objective(self) -> Objective:
-        """Eq. 10; without a motion branch only the diffusion loss."""
+        """Build the objective of eq. 10, or only the diffusion loss without a motion branch."""
         config = self.config
         if self.condition.motion_encoder is None:
             return Objective(self.noise_scheduler, min_snr_gamma=config.min_snr_gamma)
@@ -114,17 +118,17 @@ class DenoiserTask:
         )
 
     def parameter_groups(self) -> list[dict[str, Any]]:
-        groups: list[dict[str, Any]] = [{"params": _trained(self.unet)}]
+        groups: list[dict[str, Any]] = [{"params": _trainable_parameters(self.unet)}]
         encoder = self.condition.motion_encoder
-        if encoder is not None and (trained := _trained(encoder)):
+        if encoder is not None and (trained := _trainable_parameters(encoder)):
             lr = self.config.motion_lr or self.config.lr
             groups.append({"params": trained, "lr": lr, "rate": "motion_lr"})
         return groups
 
     def batch(self, numbers: range) -> DenoiserBatch:
-        """The samples with these numbers.
+        """Build the batch for the given sample indices.
 
-        A sample's random numbers depend on its number, so it is the same in any batch and process.
+        Each sample is seeded by its index, so it is identical in any batch and on any rank.
         """
         return self._make_batch(
             self._draw(self.samples.sample(number), number) for number in numbers
@@ -132,19 +136,19 @@ class DenoiserTask:
 
     @property
     def held_out(self) -> int:
-        """Number of clips that are not trained on."""
+        """Number of validation clips."""
         return len(self.samples.held_out)
 
     def held_out_batch(self, number: int) -> DenoiserBatch:
-        """One of these clips with its prompts, at HELD_OUT_LEVELS; the same in every call."""
+        """Build a deterministic batch of one validation clip at each of `HELD_OUT_LEVELS`."""
         sample, draws = self.samples.held_out[number], []
-        for place, level in enumerate(HELD_OUT_LEVELS, start=number * len(HELD_OUT_LEVELS)):
-            frames, noise, _ = self._draw(sample, place)
-            draws.append((frames, noise, torch.tensor([1, 1, 1, level, 1, 1])))  # 1: not dropped
+        for index, level in enumerate(HELD_OUT_LEVELS, start=number * len(HELD_OUT_LEVELS)):
+            frames, noise, _ = self._draw(sample, index)
+            draws.append((frames, noise, torch.tensor([1, 1, 1, level, 1, 1])))  # no dropout
         return self._make_batch(draws)
 
     def _make_batch(self, draws: Iterable[tuple[Sample, Tensor, Tensor]]) -> DenoiserBatch:
-        """The batch of what `_draw` returned for each sample."""
+        """Collate the results of `_draw` into a batch."""
         samples, noise, uniforms = zip(*draws, strict=True)
         latents, uniform = _stack(sample.latents for sample in samples), torch.stack(uniforms)
         no_content, no_motion = self._dropped_prompts(uniform)
@@ -171,9 +175,9 @@ class DenoiserTask:
         )
 
     def _motion_ids(self, samples: Sequence[Sample], phrases: Tensor) -> Tensor:
-        """The motion encoder's token ids: those of the captions, or of what happens alone.
+        """Return motion token ids: the motion phrase where `phrases` is True, else the caption.
 
-        The latter are for each frame where the samples have them: (B, F, L), else (B, L).
+        The shape is (B, F, L) if the samples have per-frame motion prompts, and (B, L) otherwise.
         """
         ids = torch.stack([sample.tokens for sample in samples])
         if not phrases.any():
@@ -185,7 +189,10 @@ class DenoiserTask:
         return ids
 
     def motion_states(self, ids: Tensor) -> Tensor:
-        """The motion encoder's states (..., L, D) of token ids (..., L); equal texts count once."""
+        """Encode token ids (..., L) to motion embeddings (..., L, D).
+
+        Repeated per-frame prompts are encoded only once.
+        """
         assert self.condition.motion_encoder is not None
         if ids.ndim == 2:
             return penultimate_states(self.condition.motion_encoder, ids)
@@ -194,9 +201,9 @@ class DenoiserTask:
         return states[rows.view(ids.shape[:2])]
 
     def _draw(self, sample: Sample, number: int) -> tuple[Sample, Tensor, Tensor]:
-        """Sample `number`, its noise (C, F, h, w), and six uniform numbers (6,) in [0, 1).
+        """Return the sample with its noise (C, F, h, w) and six uniform random numbers in [0, 1).
 
-        A training on stills gets one frame of the sample, one with `frame_interval` some.
+        With `stills` or `frame_interval`, the returned sample contains only the selected frames.
         """
         rng = torch.Generator().manual_seed(sample_seed(self.config.seed, number))
         channels, length, *sides = self._latent_shape(sample)
@@ -210,7 +217,7 @@ class DenoiserTask:
         return sample, noise, torch.rand(6, generator=rng)
 
     def _latent_shape(self, sample: Sample) -> Sequence[int]:
-        """The shape (C, F, h, w) of a sample's latents, which the step may have to encode."""
+        """Return the latent shape (C, F, h, w) of a sample, even if it is not encoded yet."""
         if sample.latents is not None:
             return sample.latents.shape
         assert sample.frames is not None
@@ -219,9 +226,9 @@ class DenoiserTask:
         return self.latent_shape[0], frames, *(side // pixels for side in sides)
 
     def _dropped_prompts(self, uniform: Tensor) -> tuple[Tensor, Tensor]:
-        """Whether the content prompt and the motion prompt are dropped, (B,) bool each."""
+        """Return boolean masks (B,) of the samples whose content and motion prompts are dropped."""
         content, motion, both = self.config.drop_probabilities()
-        # `p_zero` has the first number, whatever it means.
+        # `p_zero` always uses the first random number, in both the current and the legacy scheme.
         first, second = (0, 1) if self.config.p_zero_content is None else (1, 0)
         no_content = uniform[:, first] < content
         no_motion = no_content if motion is None else uniform[:, 2] < motion
@@ -229,30 +236,30 @@ class DenoiserTask:
         return no_content | neither, no_motion | neither
 
     def timesteps(self, uniform: Tensor) -> Tensor:
-        """Timesteps (B,) for uniform draws (B,) in [0, 1), shifted towards the noise."""
+        """Map uniform samples (B,) in [0, 1) to timesteps (B,), shifted toward high noise."""
         count = self.noise_scheduler.config.num_train_timesteps
         return shifted_timesteps(uniform, self.config.timestep_shift, count)
 
     def loss(self, batch: DenoiserBatch) -> tuple[Tensor, dict[str, float]]:
-        """The loss of the samples and its terms (eq. 10)."""
+        """Compute the total loss (eq. 10) and its individual terms."""
         batch = self.with_latents(batch)
         noisy = self.noise_scheduler.add_noise(batch.latents, batch.noise, batch.timesteps)
         states = self.text_states(batch, batch.motion_ids)
-        ends = states.eot_index if self.objective.text_motion_weight else None
+        eot_index = states.eot_index if self.objective.text_motion_weight else None
         output = self.unet(
             noisy,
             batch.timesteps,
             states.content,
             states.motion,
             motion_strength=1.0 if batch.motion_strength is None else batch.motion_strength,
-            eot_index=ends,
+            eot_index=eot_index,
             places=batch.places,
         )
         maps = output.eot_attention or ()
         return self.objective(batch, noisy, DenoiserOutput(output.sample, maps, states.eot_state))
 
     def text_states(self, batch: DenoiserBatch, motion_ids: Tensor) -> TextStates:
-        """The states of both encoders, those of the content encoder without gradients."""
+        """Run both text encoders. Gradients flow only through the motion encoder."""
         motion = None
         if self.condition.motion_encoder is not None:
             motion = self.motion_states(motion_ids)
@@ -260,28 +267,26 @@ class DenoiserTask:
 
     @torch.no_grad()
     def with_latents(self, batch: DenoiserBatch) -> DenoiserBatch:
-        """The batch with the latents of its `frames`, encoded in float32 and rounded to half
-        precision as cached ones.
-        """
+        """Encode the batch's `frames` in float32, then round to float16 to match cached latents."""
         if self.vae is None or batch.frames is None:
             return batch
         device = batch.frames.device
-        vae = self.vae.to(device)  # the engine moves only trained networks
+        vae = self.vae.to(device)  # the engine only moves trainable models
         with torch.autocast(device.type, enabled=False):
             latents = encode_clips(vae, batch.frames).half().float()
         return replace(batch, latents=latents.contiguous())
 
     @torch.no_grad()
     def content_states(self, batch: DenoiserBatch) -> Tensor:
-        """The content encoder's states (B, L, D): those of the batch, or computed."""
+        """Return the content embeddings (B, L, D), computing them if they are not cached."""
         if batch.content is not None:
             return batch.content
-        # The engine moves only trained networks to the device.
+        # The engine only moves trainable models to the device.
         encoder = self.condition.content_encoder.to(batch.content_ids.device)  # type: ignore[arg-type]
         return penultimate_states(encoder, batch.content_ids)
 
     def pipeline(self) -> DemoPipeline:
-        """A pipeline of the networks with their current weights."""
+        """Build a pipeline from the current weights."""
         return DemoPipeline(
             unet=self.unet,
             vae=load_autoencoder(self.config).to(self.unet.device),
@@ -293,7 +298,7 @@ class DenoiserTask:
         )
 
     def export(self, folder: Path) -> None:
-        """Save the pipeline for `from_pretrained`, or the adapter for `load_lora_weights`."""
+        """Save the pipeline for `from_pretrained`, or the LoRA for `load_lora_weights`."""
         if self.config.lora is None:
             pipeline = self.pipeline()
             pipeline.vocabulary = seen_words(self.config)
@@ -303,10 +308,10 @@ class DenoiserTask:
 
 
 def _stack(tensors: Iterable[Tensor | None]) -> Tensor | None:
-    """Tensors (...) -> (B, ...); None if they are None."""
+    """Stack tensors along a new batch dimension, or return None if all of them are None."""
     present = [tensor for tensor in tensors if tensor is not None]
     return torch.stack(present) if present else None
 
 
-def _trained(network: nn.Module) -> list[nn.Parameter]:
+def _trainable_parameters(network: nn.Module) -> list[nn.Parameter]:
     return [weight for weight in network.parameters() if weight.requires_grad]

@@ -1,4 +1,4 @@
-"""The task of a student: a denoiser that needs a few steps and no guidance."""
+"""Distill a model into one that needs only a few steps and no CFG."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ from demo_t2v.training.tasks.denoiser import DenoiserTask
 
 
 class DistillationTask(DenoiserTask):
-    """Distils a student from a model (`demo_t2v.diffusion.distillation`).
+    """Trains a few-step student from a teacher model (see `demo_t2v.diffusion.distillation`).
 
-    A clip takes all of the student's steps in one training step. Its noisy latents are those of the
-    real clip, or those that the student's own steps lead to from noise alone, so that the student
-    learns to correct its own errors (backward simulation, arXiv 2405.14867, sec. 4.5). What a frame
-    shows is distilled; motion is also taught by real clips, as far as the noise shows them
-    (MCM, arXiv 2406.06890, teaches both apart, too).
+    Each clip goes through all of the student's denoising steps in one training step. The inputs are
+    either the noised real clip or the student's own trajectory from pure noise, which teaches the
+    student to correct its own errors (backward simulation, arXiv 2405.14867, sec. 4.5). Appearance
+    is distilled from the teacher, while motion is also learned from real clips at noise levels
+    where it is still visible. MCM (arXiv 2406.06890) separates the two in a similar way.
 
-    Only the denoiser is trained: the student has the encoders of its teacher.
+    Only the UNet is trained. The student shares the teacher's encoders.
     """
 
     def __init__(self, config: DenoiserTrainConfig) -> None:
@@ -62,15 +62,16 @@ class DistillationTask(DenoiserTask):
             raise ConfigError(f"base: {error}") from None
         if steps * self.options.solver_steps > self.scheduler.config.num_train_timesteps:
             raise ConfigError(
-                f"num_inference_steps: {steps} steps of {self.options.solver_steps} solver_steps "
-                f"are more than the {self.scheduler.config.num_train_timesteps} timesteps"
+                f"num_inference_steps ({steps}) times solver_steps ({self.options.solver_steps}) "
+                f"must not exceed the {self.scheduler.config.num_train_timesteps} available "
+                "timesteps."
             )
         self.scheduler.set_timesteps(steps)
         self.solver = make_scheduler("dpm++", self.scheduler.config)
         self.solver.set_timesteps(steps * self.options.solver_steps)
 
     def _freeze(self) -> None:
-        """Freeze the motion encoder; with `lora` the denoiser has an adapter."""
+        """Freeze the motion encoder and add a LoRA to the UNet if one is configured."""
         lora = self.config.lora
         if lora is not None:
             add_lora(self.unet, None, lora.target, lora.rank, lora.alpha)
@@ -78,45 +79,45 @@ class DistillationTask(DenoiserTask):
             self.condition.motion_encoder.requires_grad_(False)
 
     def loss(self, batch: DenoiserBatch) -> tuple[Tensor, dict[str, float]]:
-        """The mean over the student's steps of the distillation loss and of the motion loss.
+        """Average the distillation and motion losses over the student's steps.
 
-        The motion loss compares the clean latents at a step with the real clip's, where the noisy
-        latents are its own (DEMO, eq. 7 to 9). It is weighed by alpha_bar: where noise hides the
-        clip, many motions are possible, and a squared error would teach their mean.
+        For samples that start from the real clip, the motion loss compares the predicted clean
+        latents with the clip's (DEMO, eq. 7 to 9). It is weighted by alpha_bar because many motions
+        are plausible at high noise, where a squared error would teach their mean.
         """
         batch = self.with_latents(batch)
         other, real, strength = self._draw_conditions(len(batch.latents), batch.latents.device)
         states = self._states(batch, other)
-        teach, study = self._teacher(states, strength), self._student(states, strength)
+        teacher_fn, student_fn = self._teacher(states, strength), self._student(states, strength)
         latents, weight = batch.noise, self.config.video_motion_weight
-        distilled, moved = [], []
+        distillation_losses, motion_losses = [], []
         for step, timestep in enumerate(self.scheduler.timesteps):
             timesteps = timestep.to(latents.device).expand(len(latents))
             noised = self.noise_scheduler.add_noise(batch.latents, batch.noise, timesteps)
             latents = torch.where(real[:, None, None, None, None], noised, latents)
-            prediction = study(latents, timestep).float()
+            prediction = student_fn(latents, timestep).float()
             clean, _ = NoiseProcess(self.scheduler).clean_and_noise(prediction, latents, timesteps)
             alpha_bar = self.scheduler.alphas_cumprod[timestep]
             with torch.no_grad():
                 count = self.options.solver_steps
-                solution = solve(teach, latents, self.solver, step * count, count)
-                following = next_alpha_bar(self.scheduler, step)
-                target = clean_target(latents, solution, alpha_bar, following)
-            distilled.append(distillation_loss(clean, target, alpha_bar))
+                solution = solve(teacher_fn, latents, self.solver, step * count, count)
+                alpha_bar_next = next_alpha_bar(self.scheduler, step)
+                target = clean_target(latents, solution, alpha_bar, alpha_bar_next)
+            distillation_losses.append(distillation_loss(clean, target, alpha_bar))
             if weight and real.any() and latents.shape[2] > 1:
                 motion = video_motion(clean[real], batch.latents[real])
-                moved.append(alpha_bar * real.float().mean() * motion)
+                motion_losses.append(alpha_bar * real.float().mean() * motion)
             latents = self.scheduler.step(prediction.detach(), timestep, latents).prev_sample
-        loss = torch.stack(distilled).mean()
-        figures = {f"step_{step}": value.item() for step, value in enumerate(distilled, start=1)}
-        figures["distillation"] = loss.item()
-        motion_loss = torch.stack(moved).mean() if moved else loss.new_zeros(())
-        return loss + weight * motion_loss, figures | {"video_motion": motion_loss.item()}
+        loss = torch.stack(distillation_losses).mean()
+        metrics = {
+            f"step_{step}": value.item() for step, value in enumerate(distillation_losses, start=1)
+        }
+        metrics["distillation"] = loss.item()
+        motion_loss = torch.stack(motion_losses).mean() if motion_losses else loss.new_zeros(())
+        return loss + weight * motion_loss, metrics | {"video_motion": motion_loss.item()}
 
     def _draw_conditions(self, count: int, device: torch.device) -> tuple[Tensor, Tensor, float]:
-        """For each clip whether it has another's motion prompt and whether the latents are real
-        ones, (B,) bool each; and the motion strength of the batch.
-        """
+        """Sample masks (B,) for swapped motion prompts and real latents, and the motion strength."""
         options = self.options
         uniform = torch.rand(count + 1, 2)
         other = uniform[:count, 0] < options.p_other_motion
@@ -128,14 +129,14 @@ class DistillationTask(DenoiserTask):
 
     @torch.no_grad()
     def _states(self, batch: DenoiserBatch, other: Tensor) -> TextStates:
-        """The encoders' states of the prompts, with another clip's motion prompt where told."""
+        """Encode the prompts, using another clip's motion prompt where `other` is True."""
         ids = batch.motion_ids
         swapped = other.view(-1, *[1] * (ids.ndim - 1))
         ids = torch.where(swapped, ids.roll(1, dims=0), ids)
         return self.text_states(batch, ids)
 
     def _student(self, states: TextStates, strength: float) -> Denoiser:
-        """The student without guidance."""
+        """Return the student's denoising function, which uses no guidance."""
 
         def predict(latents: Tensor, timestep: Tensor) -> Tensor:
             output = self.unet(
@@ -147,16 +148,18 @@ class DistillationTask(DenoiserTask):
         return predict
 
     def _teacher(self, states: TextStates, strength: float) -> Denoiser:
-        """The teacher under guidance."""
+        """Return the teacher's denoising function, which uses guidance."""
         device = states.content.device
-        self.teacher.to(device)  # the engine moves only trained networks
+        self.teacher.to(device)  # the engine only moves trainable models
         ids = self.null_ids.to(device)
         with torch.no_grad():
             negative = self.teacher.text_conditioner().states(ids).repeat(len(states.content))
         return self.teacher.prepare_denoiser(states, negative, self.guider, strength)
 
     def pipeline(self) -> DemoPipeline:
-        """The teacher with the student's denoiser, scheduler and defaults."""
+        """Build a pipeline from the teacher's encoders and VAE and the student's UNet and
+        scheduler.
+        """
         device = self.unet.device
         components = {**self.teacher.to(device).components, "unet": self.unet}
         pipeline = DemoPipeline(
@@ -169,7 +172,7 @@ class DistillationTask(DenoiserTask):
         return pipeline
 
     def export(self, folder: Path) -> None:
-        """Save the pipeline, or what differs from its teacher where an adapter was trained."""
+        """Save the full pipeline or, for a LoRA, only the parts that differ from the teacher."""
         if self.config.lora is None:
             self.pipeline().save_pretrained(folder)
         else:

@@ -1,8 +1,8 @@
-"""An autoencoder with given latents.
+"""Train a VAE to match a given latent space.
 
-In the sprite world they are those of a trained autoencoder for smaller frames, its teacher, so a
-denoiser of the teacher's latents works with this one without changes. In the world `toys` they are
-small pictures.
+For `sprites`, the latents come from a lower-resolution teacher VAE, so a UNet trained on the
+teacher's latents works with the new VAE unchanged. For `toys`, the latents are low-resolution
+images rendered by the dataset.
 """
 
 from __future__ import annotations
@@ -28,31 +28,32 @@ from demo_t2v.training.task import SimpleTask
 from demo_t2v.training.tasks.autoencoder import memory_layout, psnr, windows
 
 THING_CONTRAST: Final = 0.08
-"""Pixels that differ from the background by more, in [0, 1], belong to the thing."""
+"""Pixels that differ from the background by more than this, on a scale of 0 to 1, are
+foreground."""
 LOGVAR_WEIGHT: Final = 0.01
 CERTAIN: Final = -6.0
-"""Log-variance of small pictures."""
+"""Target log-variance for rendered latents."""
 
 
 @dataclass(frozen=True)
 class FramePairs:
-    """B frames as the teacher sees them, and as this one does. Pixels are in [-1, 1]."""
+    """A batch of B frames at the teacher's resolution and at full resolution, in [-1, 1]."""
 
     taught: Tensor
-    """(B, 3, h, w), the teacher's; in the world `toys` the latents (B, C, h, w) themselves."""
+    """Teacher inputs (B, 3, h, w). For `toys`, the target latents (B, C, h, w)."""
     large: Tensor
-    """(B, 3, H, W), or a window of it."""
+    """Full-resolution frames (B, 3, H, W), or crops of them."""
     things: Tensor
-    """(B, 1, H, W), 1 where `large` shows the thing."""
+    """Foreground masks (B, 1, H, W) for `large`."""
     corners: Tensor
-    """(B, 2), the upper left corner of the window, y and x, in latents."""
+    """Top-left corner (y, x) of each crop in latent coordinates, shape (B, 2)."""
 
 
 class LargerAutoencoderTask(SimpleTask):
-    """Train the decoder or the encoder of an autoencoder with given latents.
+    """Trains the decoder or the encoder of a VAE against fixed target latents.
 
-    The decoder's inputs have a little noise, since a denoiser's latents have errors. The encoder
-    learns the latents' means and log-variances from the frames.
+    The decoder's inputs are slightly noised, because generated latents are imperfect. The encoder
+    learns to predict the means and log-variances of the target latents.
     """
 
     def __init__(self, config: LargerAutoencoderTrainConfig) -> None:
@@ -81,34 +82,37 @@ class LargerAutoencoderTask(SimpleTask):
         self.model.to(memory_format=self.layout)
 
     @property
-    def _taught_side(self) -> int:
-        """Side of what the latents are made from: the teacher's frames, or small pictures."""
+    def _target_size(self) -> int:
+        """Resolution of the teacher's input, or of the rendered latents if there is no teacher."""
         if self.teacher is None:
             return self.config.resolution // self.factor
         return int(self.teacher.config.sample_size)
 
     def _check_sizes(self, channels: int) -> None:
-        """Raise ConfigError for latents of different shapes and for wrong window sizes."""
-        side, taught = self.config.resolution // self.factor, self._taught_side
+        """Raise ConfigError if the latent shape does not match the target or `crop` is invalid."""
+        side, taught = self.config.resolution // self.factor, self._target_size
         if self.teacher is not None:
             taught //= 2 ** (len(self.teacher.config.block_out_channels) - 1)
-        if (own := self.model.config.latent_channels, side) != (channels, taught):
-            teacher = f"its teacher {self.config.teacher}" if self.teacher else "the world toys"
+        if (vae_channels := self.model.config.latent_channels, side) != (channels, taught):
+            teacher = f"the teacher {self.config.teacher}" if self.teacher else "the toys dataset"
             raise ConfigError(
-                f"model: makes latents of {own} channels and {side}x{side}, {teacher} of "
-                f"{channels} and {taught}x{taught}"
+                f"model: The VAE produces {vae_channels}x{side}x{side} latents, but {teacher} produces "
+                f"{channels}x{taught}x{taught}."
             )
         if self.config.crop is not None and self.config.train == "encoder":
-            raise ConfigError("crop: an encoder needs full frames; leave it out")
+            raise ConfigError(
+                "crop is not supported when training the encoder, which needs full frames. Remove "
+                "the option."
+            )
         check_crop(self.config.crop, self.factor, self.config.resolution)
 
     def batch(self, numbers: range) -> FramePairs:
-        """The frames with these numbers; windows of them in the first `crop_steps` steps."""
+        """Render the frames for the given sample indices, cropped during the first `crop_steps`."""
         cropped = self.config.crop_steps * self.config.batch_size
         crop = self.config.crop if numbers.start < cropped else None
         rngs = [np.random.default_rng([self.config.seed, number]) for number in numbers]
         world, resolution = self.config.world, self.config.resolution
-        pairs = [draw_pair(world, rng, resolution, self._taught_side) for rng in rngs]
+        pairs = [draw_pair(world, rng, resolution, self._target_size) for rng in rngs]
         side = crop or resolution
         corners = torch.tensor(
             [self._corner(pair, rng, side) for pair, rng in zip(pairs, rngs, strict=True)]
@@ -117,38 +121,38 @@ class LargerAutoencoderTask(SimpleTask):
         return FramePairs(
             taught=_pixels(taught) if self.teacher else torch.from_numpy(np.stack(taught)),
             large=windows(_pixels([pair.frame for pair in pairs]), corners * self.factor, side),
-            things=windows(_things(pairs), corners * self.factor, side),
+            things=windows(_compute_masks(pairs), corners * self.factor, side),
             corners=corners,
         )
 
     def _corner(self, pair: FramePair, rng: np.random.Generator, side: int) -> list[int]:
-        """The corner (y, x) in latents of a window of `side` pixels about the thing."""
+        """Sample the latent-space corner (y, x) of a `side`-pixel crop around the object."""
         latents, window = self.config.resolution // self.factor, side // self.factor
-        centre = np.array(pair.place[::-1]) * latents
-        corner = np.rint(centre - window / 2 + rng.uniform(-0.7, 0.7, 2))
+        center = np.array(pair.place[::-1]) * latents
+        corner = np.rint(center - window / 2 + rng.uniform(-0.7, 0.7, 2))
         clipped: list[int] = np.clip(corner, 0, latents - window).astype(int).tolist()
         return clipped
 
     def loss(self, batch: FramePairs) -> tuple[Tensor, dict[str, float]]:
-        """The encoder's error in the latents, or the decoder's error in the frames."""
+        """Compute the encoder's latent loss or the decoder's reconstruction loss."""
         mean, logvar = self._latents(batch.taught)
         if self.config.train == "encoder":
             large = batch.large.contiguous(memory_format=self.layout)
             posterior = self.model.encode(large).latent_dist
             scale = self.model.config.scaling_factor
             error = F.mse_loss(posterior.mean * scale, mean * scale)
-            spread = F.mse_loss(posterior.logvar, logvar)
-            figures = {"latent_error": error.item(), "logvar_error": spread.item()}
-            return error + LOGVAR_WEIGHT * spread, figures
-        rebuilt = self.model.decode(self._noisy(mean, batch)).sample
-        error = (rebuilt - batch.large).float().square()
+            logvar_error = F.mse_loss(posterior.logvar, logvar)
+            metrics = {"latent_error": error.item(), "logvar_error": logvar_error.item()}
+            return error + LOGVAR_WEIGHT * logvar_error, metrics
+        reconstruction = self.model.decode(self._noisy(mean, batch)).sample
+        error = (reconstruction - batch.large).float().square()
         weights = 1 + (self.config.thing_weight - 1) * batch.things
         return weighted_mean(error, weights), {
             "thing_psnr": psnr(weighted_mean(error, batch.things))
         }
 
     def _latents(self, taught: Tensor) -> tuple[Tensor, Tensor]:
-        """The given latents (B, C, h, w) and their log-variances."""
+        """Return the target latents (B, C, h, w) and their log-variances."""
         if self.teacher is None:
             return taught, torch.full_like(taught, CERTAIN)
         with torch.no_grad():
@@ -156,16 +160,16 @@ class LargerAutoencoderTask(SimpleTask):
         return posterior.mean, posterior.logvar
 
     def _noisy(self, latents: Tensor, batch: FramePairs) -> Tensor:
-        """The windows of the latents (B, C, h, w) with noise of a random strength per sample."""
+        """Add noise of a random strength per sample to latents (B, C, h, w), then crop them."""
         deviation = self.config.latent_noise / self.model.config.scaling_factor
         strength = deviation * torch.rand(len(latents), 1, 1, 1, device=latents.device)
         noisy = latents + strength * torch.randn_like(latents)
-        seen = windows(noisy, batch.corners, batch.large.shape[-1] // self.factor)
-        return seen.contiguous(memory_format=self.layout)
+        cropped = windows(noisy, batch.corners, batch.large.shape[-1] // self.factor)
+        return cropped.contiguous(memory_format=self.layout)
 
     @torch.no_grad()
     def export(self, folder: Path) -> None:
-        """Save the autoencoder."""
+        """Save the VAE."""
         self.model.save_pretrained(folder / "vae")
 
 
@@ -177,30 +181,34 @@ def _load(folder: Path) -> AutoencoderKL:
 
 
 def _copy_matching(source: AutoencoderKL, target: AutoencoderKL) -> None:
-    """Copy the source's tensors where names and shapes agree."""
-    own, others = target.state_dict(), source.state_dict()
-    matching = {k: v for k, v in others.items() if k in own and own[k].shape == v.shape}
+    """Copy every tensor from `source` whose name and shape match a tensor in `target`."""
+    target_state = target.state_dict()
+    matching = {
+        name: tensor
+        for name, tensor in source.state_dict().items()
+        if name in target_state and target_state[name].shape == tensor.shape
+    }
     target.load_state_dict(matching, strict=False)
 
 
 def _pixels(images: list[Any]) -> Tensor:
-    """uint8 (H, W, 3) each -> (B, 3, H, W) in [-1, 1]."""
+    """Stack uint8 images (H, W, 3) into a tensor (B, 3, H, W) in [-1, 1]."""
     pixels = to_pixels(torch.from_numpy(np.stack(images)))
     return pixels.contiguous(memory_format=torch.channels_last)
 
 
-def _things(pairs: list[FramePair]) -> Tensor:
-    """Masks (B, 1, H, W) of the things."""
+def _compute_masks(pairs: list[FramePair]) -> Tensor:
+    """Compute the foreground masks (B, 1, H, W)."""
     frames = torch.from_numpy(np.stack([pair.frame for pair in pairs]))
     return things_in(frames, torch.from_numpy(np.stack([pair.background for pair in pairs])))
 
 
 def things_in(frames: Tensor, backgrounds: Tensor) -> Tensor:
-    """Masks (N, 1, H, W): 1 where frames (N, H, W, 3) in [0, 255] are not their backgrounds."""
+    """Return masks (N, 1, H, W) of where frames (N, H, W, 3) in [0, 255] differ from backgrounds."""
     differences = (frames - backgrounds).abs().amax(-1)
     return (differences > THING_CONTRAST * 255).float()[:, None]
 
 
 def weighted_mean(errors: Tensor, weights: Tensor) -> Tensor:
-    """The mean of errors (N, 3, H, W) with the weights (N, 1, H, W) of their pixels."""
+    """Average errors (N, 3, H, W) using per-pixel weights (N, 1, H, W)."""
     return (errors * weights).sum() / (3 * weights.sum())

@@ -1,4 +1,4 @@
-"""A text encoder that knows the words of motion, from captions and small clips."""
+"""Pretrain a motion-aware text encoder on captions and low-resolution clips."""
 
 from __future__ import annotations
 
@@ -24,62 +24,64 @@ from demo_t2v.training.tasks.clip import new_tokenizer
 from demo_t2v.training.tasks.pretrained import load_encoder
 
 HIDDEN: Final = 256
-"""Width of the layer between a caption's state and the pixels."""
+"""Hidden size of the head that maps a caption embedding to pixels."""
 
 
 class MotionEncoderTask(SimpleTask):
-    """The start of the motion encoder: it predicts all pixels of a clip from the caption.
+    """Pretrains the motion encoder to predict every pixel of a clip from its caption.
 
-    The best prediction is the mean of all clips with the caption. It shows where the thing is in
-    each frame, so the [eot] state must tell motions apart. Still frames do not teach this, and
-    scenes, which fill most pixels, would hide it: the figures of the world `toys` are before grey,
-    and the scene is one more picture. Without a trained CLIP, both branches of DEMO start from this
-    encoder.
+    The optimal prediction is the mean of all clips with that caption. It shows where the object is
+    in each frame, so the [eot] state has to distinguish motions, which still frames cannot teach.
+    Backgrounds would dominate the loss, so `toys` characters are rendered on gray and the scene is
+    predicted as a separate image. If there is no pretrained CLIP, this encoder initializes both of
+    DEMO's text encoders.
     """
 
     def __init__(self, config: MotionEncoderTrainConfig) -> None:
         self.config = config
         if config.clip is None:
             if "max_position_embeddings" not in config.model:
-                raise ConfigError("model: max_position_embeddings is missing; or write a clip")
+                raise ConfigError("model: max_position_embeddings is required unless clip is set.")
             tokenizer, sizes = new_tokenizer(config, dict(config.model))
         else:
             tokenizer = load_tokenizer(component_folder(config.clip, "tokenizer"))
             encoder = load_encoder(component_folder(config.clip, "content_encoder"))
             sizes = {**encoder.config.to_dict(), **config.model}
         encoder = build(_text_encoder, sizes)
-        encoder.encoder.layers[-1].requires_grad_(False)  # the penultimate states are used
+        # Only the penultimate layer's output is used.
+        encoder.encoder.layers[-1].requires_grad_(False)
         self.condition = TextConditioner(tokenizer, encoder, None)
-        pictures = config.num_frames + (config.world == "toys")
-        pixels = 3 * pictures * config.resolution**2
+        num_images = config.num_frames + (config.world == "toys")
+        pixels = 3 * num_images * config.resolution**2
         head = nn.Sequential(nn.Linear(encoder.config.hidden_size, HIDDEN), nn.SiLU())
         head.append(nn.Linear(HIDDEN, pixels))
         self.encoder, self.model = encoder, nn.ModuleDict({"encoder": encoder, "head": head})
 
     def batch(self, numbers: range) -> tuple[Tensor, Tensor]:
-        """Token ids (B, L) and the pixels of the clips (B, 3*F*H*W) in [-1, 1].
+        """Return token ids (B, L) and flattened clips (B, 3*F*H*W) in [-1, 1].
 
-        In the world `toys`, those of the scenes (B, 3*H*W) follow.
+        For `toys`, the flattened scene (B, 3*H*W) is appended to each clip.
         """
         world, side, frames = self.config.world, self.config.resolution, self.config.num_frames
         rngs = [np.random.default_rng([self.config.seed, number]) for number in numbers]
         clips = [draw_clip(world, rng, side, frames, alone=True) for rng in rngs]
         ids = self.condition.tokens([clip.caption for clip in clips])
-        longest = int(self.condition.eot_index(ids).max()) + 1  # no token reads later ones
+        # Attention is causal, so padding can go.
+        longest = int(self.condition.eot_index(ids).max()) + 1
         pixels = clip_pixels(clips).reshape(len(clips), -1)
         if world == "toys":
             pixels = torch.cat([pixels, _scenes(clips, side)], dim=1)
         return ids[:, :longest], pixels
 
     def loss(self, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, dict[str, float]]:
-        """The squared error of the predicted pixels."""
+        """Compute the mean squared error of the predicted pixels."""
         ids, pixels = batch
         rows = torch.arange(len(ids), device=ids.device)
         states = penultimate_states(self.encoder, ids)[rows, self.condition.eot_index(ids)]
         return F.mse_loss(self.model["head"](states).float(), pixels), {}
 
     def export(self, folder: Path) -> None:
-        """Save the encoder; a new one with its tokenizer, as the `clip` of later stages."""
+        """Save the encoder. Without `clip`, save it with its tokenizer as `clip` for later stages."""
         if self.config.clip is not None:
             self.encoder.save_pretrained(folder / "motion_encoder")
             return
@@ -88,7 +90,7 @@ class MotionEncoderTask(SimpleTask):
 
 
 def _scenes(clips: list[DrawnClip], side: int) -> Tensor:
-    """The scenes of clips of the world `toys` without their figures: (B, 3*H*W) in [-1, 1]."""
+    """Render the backgrounds of `toys` clips, flattened to (B, 3*H*W) in [-1, 1]."""
     from demo_t2v.synthetic.toys.renderer import background
     from demo_t2v.synthetic.toys.sampling import ToyClip
 

@@ -1,4 +1,4 @@
-"""Networks and settings that a denoiser's training takes from trained models."""
+"""Load the pretrained models and settings that denoiser training starts from."""
 
 from __future__ import annotations
 
@@ -32,26 +32,26 @@ from demo_t2v.training.config import (
 )
 from demo_t2v.training.networks import build
 
-_NOISE: Final = {
+_DEFAULT_NOISE: Final = {
     "num_train_timesteps": 1000,
     "beta_start": 0.00085,
     "beta_end": 0.012,
     "beta_schedule": "scaled_linear",
     "prediction_type": "v_prediction",
 }
-"""The noise of a denoiser without a base, by diffusers' keys."""
-_CHOSEN: Final = ("prediction_type", "beta_end")
-"""Keys of the noise that a configuration can set."""
+"""Default noise schedule when there is no base model, using diffusers' keys."""
+_CONFIGURABLE_NOISE_KEYS: Final = ("prediction_type", "beta_end")
+"""Noise schedule keys that the training config can override."""
 
 
 def load_encoder(folder: Path) -> CLIPTextModel:
-    """A text encoder in float32, whatever its saved precision."""
+    """Load a text encoder in float32, regardless of the dtype it was saved in."""
     encoder: CLIPTextModel = load_network(CLIPTextModel, folder, dtype=torch.float32)
     return encoder
 
 
 def load_autoencoder(config: DenoiserTrainConfig) -> AutoencoderKL:
-    """The autoencoder of the latents in float32."""
+    """Load the configured VAE in float32."""
     autoencoder: AutoencoderKL = load_network(
         AutoencoderKL, component_folder(config.autoencoder, "vae"), dtype=torch.float32
     )
@@ -59,14 +59,17 @@ def load_autoencoder(config: DenoiserTrainConfig) -> AutoencoderKL:
 
 
 def load_motion_encoder(config: DenoiserTrainConfig) -> CLIPTextModel:
-    """The motion encoder to start from: the configured one, else that of a base with a motion
-    branch, else a copy of the content encoder. Raises ConfigError for missing folders.
+    """Load the initial motion encoder, raising ConfigError if its folder is missing.
+
+    The source is `pretrained_motion_encoder` if set, then the base model's motion encoder if it has
+    one, and otherwise a copy of the content encoder.
     """
     if config.pretrained_motion_encoder is not None:
         folder = config.pretrained_motion_encoder / "motion_encoder"
         if not folder.is_dir():
             raise ConfigError(
-                f"pretrained_motion_encoder: {folder} is no folder of a trained text encoder"
+                f"pretrained_motion_encoder: {folder} does not exist. Set this key to a folder "
+                "that contains a trained motion_encoder."
             )
         return load_encoder(folder)
     if config.base is None or not DemoUNet.load_config(config.base / "unet").get("motion", True):
@@ -74,13 +77,14 @@ def load_motion_encoder(config: DenoiserTrainConfig) -> CLIPTextModel:
     folder = config.base / "motion_encoder"
     if not folder.is_dir():
         raise ConfigError(
-            f"{folder}: is missing, but the base has motion transformers; get the base again"
+            f"{folder} is missing, although the base model has motion transformers. Download or "
+            "copy the base model again."
         )
     return load_encoder(folder)
 
 
 def make_denoiser(config: DenoiserTrainConfig, latents: Sequence[int]) -> DemoUNet:
-    """A denoiser for latents (C, F, h, w): a new one, or one that starts from `config.base`."""
+    """Create a UNet for latents (C, F, h, w), initialized from `config.base` if it is set."""
     channels, frames, side, _ = latents
     if config.base is None:
         fixed = {"in_channels": channels, "out_channels": channels}
@@ -94,15 +98,17 @@ def make_denoiser(config: DenoiserTrainConfig, latents: Sequence[int]) -> DemoUN
     unet: DemoUNet = build(DemoUNet, {**sizes, **config.model})
     try:
         return unet.start_from(base)
-    except RuntimeError as error:  # a headline, then a line for each tensor of another shape
+    except RuntimeError as error:  # the message has a header, then one line per mismatched tensor
         first = str(error).strip().splitlines()[1].strip()
-        raise ConfigError(f"model: does not fit the weights of {config.base}: {first}") from None
+        raise ConfigError(
+            f"The `model` config does not match the weights of {config.base}: {first}"
+        ) from None
 
 
 def null_text(config: DenoiserTrainConfig) -> str:
-    """The null text: the configured one, else the base's negative prompt.
+    """Return the unconditional prompt: `negative_prompt` if set, otherwise the base model's.
 
-    Raises ConfigError where an adapter's differs from that of its base.
+    Raises ConfigError if a LoRA config tries to change it.
     """
     base_text = ""
     if config.base and (config.base / "model_index.json").is_file():
@@ -112,44 +118,50 @@ def null_text(config: DenoiserTrainConfig) -> str:
     text = config.negative_prompt
     if config.lora and text not in (None, base_text):
         raise ConfigError(
-            f"negative_prompt: {text!r} is not the base's, {base_text!r}; an adapter has the base's"
+            f"negative_prompt: A LoRA must use the base model's value {base_text!r}, not {text!r}. "
+            "Remove this key."
         )
     return base_text if text is None else text
 
 
 def make_noise_scheduler(config: DenoiserTrainConfig) -> DDPMScheduler:
-    """The scheduler that adds noise: with the configured keys, else those of the base.
+    """Create the training noise scheduler from the base model's settings and any overrides.
 
-    Raises ConfigError where the noise of an adapter or a student differs from that of its base.
+    Raises ConfigError if a LoRA or distillation config tries to change the noise schedule.
     """
-    given = {key: value for key in _CHOSEN if (value := getattr(config, key)) is not None}
-    noise = _NOISE
+    overrides = {
+        key: value
+        for key in _CONFIGURABLE_NOISE_KEYS
+        if (value := getattr(config, key)) is not None
+    }
+    noise = _DEFAULT_NOISE
     if config.base:
         file = config.base / "scheduler" / "scheduler_config.json"
         saved = read_json(file) if file.is_file() else {}
-        if unknown := [key for key in _CHOSEN if key not in saved | given]:
+        if unknown := [key for key in _CONFIGURABLE_NOISE_KEYS if key not in saved | overrides]:
             raise ConfigError(
-                f"{file}: has no {' and no '.join(unknown)} for the base's noise; "
-                "get the base again, or write it in the configuration"
+                f"{file} does not define {' or '.join(unknown)}. Download the base model again, or "
+                "add the missing keys to the training config."
             )
         noise = noise | {key: saved[key] for key in noise if key in saved}
-    for key, value in given.items() if config.lora or config.distillation else ():
+    for key, value in overrides.items() if config.lora or config.distillation else ():
         if value != noise[key]:
-            kind = "an adapter" if config.lora else "a student"
+            kind = "A LoRA" if config.lora else "A distilled model"
             raise ConfigError(
-                f"{key}: {value} is not the base's, {noise[key]}; {kind} has the base's"
+                f"{key}: {kind} must use the base model's value {noise[key]}, not {value}. Remove "
+                "this key."
             )
-    return DDPMScheduler(**noise | given)
+    return DDPMScheduler(**noise | overrides)
 
 
 def seen_words(config: DenoiserTrainConfig) -> Vocabulary | None:
-    """The vocabulary of the trained model: that of the base, and of the captions.
+    """Return the trained model's vocabulary, based on the base model and the training captions.
 
-    None where the base knows more words than a list has, and for captions that are in a stream or
-    come from a class of the user.
+    Returns None if the base model has an open vocabulary, or if the captions come from shards or a
+    custom dataset class.
     """
-    own = Vocabulary.read(config.base) if config.base else None
-    if config.base and own is None:
+    base_vocabulary = Vocabulary.read(config.base) if config.base else None
+    if config.base and base_vocabulary is None:
         return None
     if all(isinstance(dataset, SpritesDataset) for dataset in config.datasets):
         return Vocabulary.read(BUILT_IN["sprites"])
@@ -166,7 +178,7 @@ def seen_words(config: DenoiserTrainConfig) -> Vocabulary | None:
             case _:
                 return None
     found = Vocabulary.of(caption for table in tables for _, caption in table)
-    return own.join(found) if own and found else found
+    return base_vocabulary.join(found) if base_vocabulary and found else found
 
 
 def _toy_vocabulary(datasets: Sequence[ToysDataset]) -> Vocabulary:
@@ -189,9 +201,10 @@ def _toy_vocabulary(datasets: Sequence[ToysDataset]) -> Vocabulary:
 
 
 def sampling_defaults(config: DenoiserTrainConfig, noise: DDPMScheduler) -> dict[str, Any]:
-    """The saved pipeline's scheduler, with this noise, and the defaults of a call.
+    """Return the scheduler and default sampling arguments for the exported pipeline.
 
-    What the configuration leaves out is the base's. Without a base the scheduler is DPM-Solver++.
+    Values that the config does not set come from the base model. Without a base, the scheduler is
+    DPM-Solver++.
     """
     defaults = {
         "num_inference_steps": 20,
@@ -206,8 +219,8 @@ def sampling_defaults(config: DenoiserTrainConfig, noise: DDPMScheduler) -> dict
         networks = ("unet", "vae", "content_encoder", "motion_encoder", "tokenizer")
         base = DemoPipeline.from_pretrained(config.base, **dict.fromkeys(networks))
         scheduler = base.scheduler.from_config(
-            base.scheduler.config, **{key: noise.config[key] for key in _NOISE}
+            base.scheduler.config, **{key: noise.config[key] for key in _DEFAULT_NOISE}
         )
         defaults = {key: base.config[key] for key in defaults}
-    given = {key: value for key in defaults if (value := getattr(config, key)) is not None}
-    return {"scheduler": scheduler, **defaults, **given}
+    overrides = {key: value for key in defaults if (value := getattr(config, key)) is not None}
+    return {"scheduler": scheduler, **defaults, **overrides}
