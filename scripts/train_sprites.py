@@ -41,7 +41,7 @@ from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.evaluation.synthetic.prompts import HELD_OUT, TRAINED
 from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.synthetic import World
-from demo_t2v.training.config import AnyTrainConfig, TrainConfig
+from demo_t2v.training.config import AnyTrainConfig, TrainConfig, find_models
 from demo_t2v.training.data.feature_cache import prepare
 from demo_t2v.training.distributed.base import TrainingStopped
 from demo_t2v.training.tasks import make_task
@@ -126,7 +126,7 @@ GPU: Final = (
     *("fast.batch_size=64", "fast.lr=2.0e-3", "fast.encode_in_step=true"),
 )
 """GPU overrides for the recipes that train from scratch."""
-TINY_GPU: Final = ("threads=4", "num_workers=0")
+TINY_GPU: Final = ("threads=4", "num_workers=0", "gradient_accumulation=1")
 """GPU overrides for `tiny`. The losses and batch size stay as configured. Its text-motion loss
 computes optical flow on the GPU, which data loader workers cannot do."""
 DATA: Final[Mapping[str, str]] = {
@@ -150,8 +150,8 @@ def overrides_for(device: str, stages: Sequence[Stage]) -> list[str]:
     """Return the config overrides for a GPU or for this CPU.
 
     CPUs with bf16 matrix instructions train in bf16, except for the text encoders, because the
-    backward pass of PyTorch's attention is slow in bf16. A precision set in a config file is never
-    lowered to float32.
+    backward pass of PyTorch's attention is slow in bf16. Otherwise each stage
+    keeps the precision from its config.
     """
     names = [stage.name for stage in stages]
     if device == "cuda" and stages[0].world == "tiny":
@@ -169,7 +169,7 @@ def overrides_for(device: str, stages: Sequence[Stage]) -> list[str]:
 
 
 def overrides_of(stage: Stage, out: Path, given: Sequence[str]) -> list[str]:
-    """Return a stage's overrides: its paths moved under `out`, then the applicable ones in `given`."""
+    """Return a stage's overrides: its paths under `out`, then the applicable ones in `given`."""
     keys: Mapping[str, Any] = yaml.safe_load(stage.config.read_text(encoding="utf-8"))
     runs = f"runs/{stage.world}/"  # path prefix in the configs that `--out` replaces
     overrides = [f"tensorboard={out / 'tensorboard'}"]
@@ -260,7 +260,8 @@ class Budget:
             complete = pace.keys() == {stage.name for stage in self._stages}
             for stage in () if complete else self._stages:
                 overrides = overrides_of(stage, Path(folder), self._overrides)
-                pace[stage.name] = measure(load(AnyTrainConfig, stage.config, overrides), steps)
+                config = find_models(load(AnyTrainConfig, stage.config, overrides))
+                pace[stage.name] = measure(config, steps)
                 log(f"Speed of {stage.name}: {json.dumps(pace[stage.name])}")
                 write_json(file, pace)
         return pace
@@ -294,7 +295,7 @@ class Budget:
         Later stages are planned using the most recent speed, in case other programs have slowed the
         machine down.
         """
-        config: TrainConfig = load(AnyTrainConfig, stage.config, overrides)
+        config: TrainConfig = find_models(load(AnyTrainConfig, stage.config, overrides))
         gc.collect()  # free the previous stage's memory
         try:
             prepare(config)
@@ -339,7 +340,8 @@ def train(
                 slowdown = left / (stage.minutes * (1 - done / steps))
             log(
                 f"  step {done} of {steps}, loss {loss:.4g}, {pace:.2f} s/step, "
-                f"{format_duration(left)} left in this stage, about {format_duration(left + later * slowdown)} in total"
+                f"{format_duration(left)} left in this stage, "
+                f"about {format_duration(left + later * slowdown)} in total"
             )
 
 

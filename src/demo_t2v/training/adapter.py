@@ -15,7 +15,7 @@ from demo_t2v.core.devices import name_and_memory, process_device, trains_on_cpu
 from demo_t2v.core.launch import world_size
 from demo_t2v.data.clips.captions import find_video
 from demo_t2v.data.clips.video_clips import VideoClips
-from demo_t2v.loaders.model_folder import DEFAULT_MODEL, built_in_folder
+from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, built_in_folder
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.training.config import AnyTrainConfig, Lora, find_models
 from demo_t2v.training.data.feature_cache import cached_videos
@@ -75,7 +75,7 @@ def adapter_config(
                 "another --name or delete the file."
             )
         return file
-    defaults = _build_defaults(clips, name, model or DEFAULT_MODEL)
+    defaults = _build_defaults(clips, name, model or _default_model())
     steps = load(AnyTrainConfig, None, overrides, defaults).num_steps
     defaults |= {"warmup_steps": steps // 10, "preview_interval": max(1, steps // 2)}
     defaults["keep_every"] = SAVED * max(1, steps // SAVED // 4)  # keep a few LoRAs to compare
@@ -88,6 +88,15 @@ def adapter_config(
         text = yaml.safe_dump(ordered, sort_keys=False, allow_unicode=True)
         partial.write_text(f"# demo-t2v train --config {file}\n{text}", encoding="utf-8")
     return file
+
+
+def _default_model() -> str:
+    """Return the default model's name, or its path if a local model folder shadows the name."""
+    return DEFAULT_MODEL if built_in_folder(DEFAULT_MODEL) else str(BUILT_IN[DEFAULT_MODEL])
+
+
+def _is_built_in(model: str) -> bool:
+    return (built_in_folder(model) or Path(model)) in BUILT_IN.values()
 
 
 def _derive_name(clips: Path) -> str:
@@ -135,7 +144,7 @@ def _build_defaults(clips: Path, name: str, model: str) -> dict[str, Any]:
     # Every process needs at least one clip per step, even if that repeats a clip.
     batch_size = -(-min(device["batch_size"], count) // world_size()) * world_size()
     # The values for other models are common LoRA settings and have not been tested.
-    epochs, lr = (20, 3e-3) if built_in_folder(model) else (100, 1e-4)
+    epochs, lr = (20, 3e-3) if _is_built_in(model) else (100, 1e-4)
     samples = max(epochs * len(videos), MIN_EPOCHS * count)
     steps = max(MIN_STEPS, samples // batch_size)
     dataset = {
@@ -169,7 +178,7 @@ def _build_defaults(clips: Path, name: str, model: str) -> dict[str, Any]:
 
 def _choose_device_settings(model: str) -> dict[str, Any]:
     """Choose settings that fit the available VRAM. The built-in models fit on any device."""
-    if built_in_folder(model) or trains_on_cpu():
+    if _is_built_in(model) or trains_on_cpu():
         return {"batch_size": 2}
     memory = name_and_memory(process_device())[1] / 1e9
     size = max((size for size in GPU_SETTINGS if size <= memory), default=min(GPU_SETTINGS))

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from demo_t2v.config import ConfigError, read_json
 from demo_t2v.core.extras import install_command
+from demo_t2v.data.video.writing import gif_bytes
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.sample_videos import PREVIEW_FPS, Preview, SampleVideos
 from demo_t2v.training.task import Task
@@ -161,8 +162,6 @@ class WeightsAndBiases:
         self._run.log(figures, step=self._step)
 
     def show(self, step: int, video: Preview) -> None:
-        from demo_t2v.data.video.writing import gif_bytes
-
         gif = self._module.Video(io.BytesIO(gif_bytes(video.frames, PREVIEW_FPS)), format="gif")
         name = video.name
         figures = {f"flow/{name}": video.flow, f"flicker/{name}": video.flicker}
@@ -194,8 +193,6 @@ def show_previews(writer: SummaryWriter, previews: Sequence[Preview], step: int,
     """Log previews to TensorBoard as GIFs, along with their flow and flicker metrics."""
     # PyTorch's `add_video` silently does nothing if moviepy is not installed.
     from tensorboard.compat.proto.summary_pb2 import Summary
-
-    from demo_t2v.data.video.writing import gif_bytes
 
     for preview in previews:
         height, width = preview.frames.shape[1:3]

@@ -27,6 +27,7 @@ from demo_t2v.core.launch import world_size
 from demo_t2v.data.clips.whole_clips import read_whole_clip
 from demo_t2v.diffusion.noise import shifted_timesteps
 from demo_t2v.diffusion.schedulers import make_scheduler
+from demo_t2v.loaders.base_model import get_base_model
 from demo_t2v.loaders.motion_token_files import MotionWord, null_state
 from demo_t2v.losses.objective import DenoiserBatch, DenoiserOutput, Objective
 from demo_t2v.model_zoo.model import ModelInfo
@@ -116,7 +117,12 @@ class MotionWordTask(SimpleTask):
     def export(self, folder: Path) -> None:
         """Save the token as `motion_word.safetensors`."""
         folder.mkdir(parents=True, exist_ok=True)
-        word = MotionWord(self.config.name, self.model.vectors.detach(), self.null_state)
+        word = MotionWord(
+            self.config.name,
+            self.model.vectors.detach(),
+            self.null_state,
+            get_base_model(self.unet),
+        )
         word.save(folder / WEIGHT_NAME)
 
 

@@ -12,6 +12,7 @@ from transformers import CLIPTextModel
 from demo_t2v.config import ConfigError, read_json
 from demo_t2v.core.atomic_io import describe_broken_link
 from demo_t2v.core.launch import world_size
+from demo_t2v.loaders.lora_files import adapter_file
 from demo_t2v.loaders.model_folder import (
     AUTOENCODER,
     TEXT_ENCODER,
@@ -68,7 +69,7 @@ def check_config(config: AnyTrainConfig) -> None:
 
 
 def _check_component(key: str, folder: Path | None, name: str, kinds: Sequence[str]) -> None:
-    """Raise ConfigError unless `folder` is or contains the component, plus its tokenizer if needed."""
+    """Raise ConfigError unless `folder` provides the component and any tokenizer it needs."""
     if folder is None:
         return
     file = component_folder(folder, name) / "config.json"
@@ -108,12 +109,10 @@ def _check_temporal_layers(config: DenoiserTrainConfig) -> None:
 
 
 def _check_lora_base(config: DenoiserTrainConfig) -> None:
-    """Raise UserError if a LoRA needs layers that the base lacks or `lora.pretrained` is invalid."""
+    """Raise UserError if the base lacks the adapted layers or `lora.pretrained` is invalid."""
     if config.lora is None or config.base is None:
         return
     if config.lora.pretrained is not None:
-        from demo_t2v.loaders.lora_files import adapter_file  # only needed for LoRA
-
         adapter_file(config.lora.pretrained)
     base = {"motion": True, "temporal": True} | DemoUNet.load_config(config.base / "unet")
     for key in ("motion", "temporal", "frame_embedding"):
@@ -164,7 +163,7 @@ def _check_motion_dropout(config: DenoiserTrainConfig) -> None:
 
 
 def check_crop(crop: int | None, factor: int, resolution: int) -> None:
-    """Raise ConfigError unless `resolution` and `crop` are multiples of the downsampling `factor`."""
+    """Raise ConfigError unless `resolution` and `crop` are multiples of the VAE's `factor`."""
     if resolution % factor:
         raise ConfigError(
             f"resolution ({resolution}) must be a multiple of the VAE's downsampling factor "
@@ -178,7 +177,7 @@ def check_crop(crop: int | None, factor: int, resolution: int) -> None:
 
 
 def _check_distillation(config: DenoiserTrainConfig, distillation: Distillation) -> None:
-    """Raise ConfigError if the base is not a full model or an option conflicts with distillation."""
+    """Raise ConfigError if the base is incomplete or an option conflicts with distillation."""
     _require_files("base", config.base, "model_index.json", "content_encoder/config.json")
     for key in ("text_motion_weight", "regularization_weight"):
         if getattr(config, key) and has_motion_branch(config):

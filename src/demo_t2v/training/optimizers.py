@@ -11,6 +11,7 @@ from diffusers.training_utils import EMAModel
 from torch import Tensor, nn
 
 from demo_t2v.training.config import TrainConfig
+from demo_t2v.training.muon import Muon
 
 
 def rate_factor(config: TrainConfig, step: int) -> float:
@@ -65,8 +66,6 @@ def make_optimizer(
             eps=config.eps,
         )
         return optimizer
-    from demo_t2v.training.muon import Muon
-
     embeddings = [m.weight for m in model.modules() if isinstance(m, nn.Embedding)]
     others = {id(weight) for weight in embeddings}
     split = []

@@ -21,6 +21,7 @@ from demo_t2v.core.atomic_io import atomic_write, make_folder
 from demo_t2v.core.devices import free_memory, process_device, trains_on_cpu
 from demo_t2v.core.file_names import slug
 from demo_t2v.core.launch import world_size
+from demo_t2v.data.video.writing import write_video
 from demo_t2v.losses.optical_flow import lucas_kanade, video_flow
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.checkpointing import Checkpoints, read_weights
@@ -152,8 +153,6 @@ class SampleVideos:
             yield from make_previews(pipeline, self._config.preview_prompts, self._config.seed)
 
     def _write(self, preview: Preview, step: int) -> None:
-        from demo_t2v.data.video.writing import write_video
-
         prompt, _, kind = preview.name.rpartition("/")
         folder = self._config.log_dir / "samples"
         make_folder(folder)

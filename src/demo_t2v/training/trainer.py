@@ -13,6 +13,7 @@ import json
 import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +31,6 @@ from demo_t2v.core.atomic_io import (
 from demo_t2v.core.devices import peak_memory
 from demo_t2v.core.weight_files import has_same_weights
 from demo_t2v.loaders.model_folder import WEIGHT_NAME
-from demo_t2v.training.averaged_weights import averaged_weights
 from demo_t2v.training.checkpointing import (
     Checkpoints,
     ProbeBatch,
@@ -173,6 +173,26 @@ def _train(
     engine.finish()
     if engine.main:
         _export(task, config.log_dir / "final")
+
+
+@contextmanager
+def averaged_weights(engine: Engine) -> Iterator[None]:
+    """Swap in the EMA weights, which are the ones exported to `final/`, for the enclosed block.
+
+    No tensors are copied. With FSDP or DeepSpeed, the model is left unchanged.
+    """
+    _swap_weights(engine)
+    try:
+        yield
+    finally:
+        _swap_weights(engine)
+
+
+def _swap_weights(engine: Engine) -> None:
+    if engine.average is not None and type(engine) is Engine:
+        pairs = zip(engine.parameters.values(), engine.average.shadow_params, strict=True)
+        for current, average in pairs:
+            current.data, average.data = average.data, current.data
 
 
 def _step_seed(engine: Engine, step: int) -> int:

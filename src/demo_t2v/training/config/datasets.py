@@ -9,11 +9,12 @@ from pydantic import AfterValidator, Discriminator, Field, Tag
 
 from demo_t2v.config import StrictConfig
 from demo_t2v.config.yaml_text import AnyKeys, ExpandedPath
-from demo_t2v.synthetic.sprites.renderer import MOTIONS, THINGS
+from demo_t2v.synthetic.dataset import get_dataset
 
 
 def _check_names(emphasis: dict[str, int]) -> dict[str, int]:
-    known = *THINGS, *MOTIONS
+    sprites = get_dataset("sprites")
+    known = *sprites.characters, *sprites.actions
     for name in emphasis:
         if name not in known:
             raise ValueError(f"Unknown object or motion {name!r}. Choose from: {', '.join(known)}.")
@@ -21,11 +22,10 @@ def _check_names(emphasis: dict[str, int]) -> dict[str, int]:
 
 
 def _check_figures(names: tuple[str, ...]) -> tuple[str, ...]:
-    from demo_t2v.synthetic.toys.renderer import FIGURES  # for this world alone
-
+    known = get_dataset("toys").characters
     for name in names:
-        if name not in FIGURES:
-            raise ValueError(f"Unknown character {name!r}. Choose from: {', '.join(FIGURES)}.")
+        if name not in known:
+            raise ValueError(f"Unknown character {name!r}. Choose from: {', '.join(known)}.")
     return names
 
 

@@ -6,6 +6,6 @@
 - `feature_cache`, `chunks`: store those features on disk, one chunk of clips at a time.
 - `video_versions`: detect videos and captions that changed after they were cached.
 - `order`: map a sample index to a dataset, an epoch and a clip.
-- `sample`, `samples`, `stream`: load samples from the cache, on the fly or from shards.
+- `samples`: load samples from the cache, on the fly or from shards.
 - `prefetch`: load the next micro-batch during the current step.
 """

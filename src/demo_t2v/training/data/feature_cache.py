@@ -145,7 +145,7 @@ class _Cache:
         return missing
 
     def _changes(self, file: Path, name: str, versions: Mapping[str, list[int]]) -> list[str]:
-        """List what changed since `file` was written, or raise ConfigError if it is for other data."""
+        """List what changed since `file` was written. Raise ConfigError if it is for other data."""
         metadata, changes = _metadata(file), None
         if metadata.get("made_by") in self.made_by[name]:
             of_caption = self.extractor.features[name].of_caption

@@ -22,6 +22,7 @@ from demo_t2v.config import ConfigError, read_json
 from demo_t2v.core.atomic_io import digest
 from demo_t2v.core.devices import process_device
 from demo_t2v.data.clips.source import CaptionedClip
+from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from demo_t2v.loaders.model_folder import check_tokenizer, component_folder, load_network
 from demo_t2v.losses.optical_flow import (
     FlowEstimator,
@@ -32,6 +33,7 @@ from demo_t2v.losses.optical_flow import (
 from demo_t2v.models.autoencoder import encode_clips
 from demo_t2v.models.text import penultimate_states, token_ids
 from demo_t2v.models.tokenizer import OpenCLIPTokenizer
+from demo_t2v.synthetic.dataset import extract_motion_phrase, get_dataset
 from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.networks import denoiser_multiple, has_motion_branch
 
@@ -52,12 +54,15 @@ class Feature:
         depends_on: Cache key that changes whenever the tensor would change.
         load: Loads any required models and returns the function that computes the tensor.
         of_caption: True if the tensor depends only on the caption.
+        uses_device: True if the tensor is computed on the training device. Data loader workers
+            cannot compute such features if that device is a GPU.
     """
 
     name: str
     depends_on: str
     load: Callable[[], Compute]
     of_caption: bool = False
+    uses_device: bool = True
 
 
 class FeatureExtractor:
@@ -93,7 +98,7 @@ def required_features(config: DenoiserTrainConfig) -> list[Feature]:
     if config.encode_text:
         features.append(content_feature(config))
     if has_motion_branch(config) and not config.stills:
-        if config.p_motion_phrase and all(dataset.type == "toys" for dataset in config.datasets):
+        if config.p_motion_phrase and any(dataset.type == "toys" for dataset in config.datasets):
             features.append(motions_feature(config))
         if config.text_motion_weight:
             features.append(flow_feature(config))
@@ -135,7 +140,9 @@ def latents_feature(config: DenoiserTrainConfig) -> Feature:
     return Feature("latents", network_hash(folder), load)
 
 
-FRAMES: Final = Feature("frames", "", lambda: lambda clip: torch.from_numpy(clip.frames))
+FRAMES: Final = Feature(
+    "frames", "", lambda: lambda clip: torch.from_numpy(clip.frames), uses_device=False
+)
 """The raw frames, uint8 (F, H, W, 3)."""
 
 
@@ -144,14 +151,12 @@ def _uses_rendered_latents(config: DenoiserTrainConfig) -> bool:
     rendered = {dataset.type == "toys" and dataset.small_pictures for dataset in config.datasets}
     if rendered == {False}:
         return False
-    from demo_t2v.synthetic.toys.latents import CHANNELS  # for this world alone
-
-    channels = latent_shape(config)[0]
+    channels, expected = latent_shape(config)[0], get_dataset("toys").latent_channels
     if len(rendered) > 1:
         problem = "Set this option for all datasets, or cache the features by setting latents."
-    elif channels != CHANNELS:
+    elif channels != expected:
         problem = (
-            f"This option requires a VAE with {CHANNELS} latent channels, but {config.autoencoder} "
+            f"This option requires a VAE with {expected} latent channels, but {config.autoencoder} "
             f"has {channels}."
         )
     elif has_motion_branch(config) and config.regularization_weight:
@@ -166,7 +171,9 @@ def _get_rendered_latents(clip: CaptionedClip) -> Tensor:
     return torch.from_numpy(clip.latents)
 
 
-DRAWN_LATENTS: Final = Feature("latents", "small pictures", lambda: _get_rendered_latents)
+DRAWN_LATENTS: Final = Feature(
+    "latents", "small pictures", lambda: _get_rendered_latents, uses_device=False
+)
 
 
 def tokens_feature(config: DenoiserTrainConfig) -> Feature:
@@ -179,7 +186,7 @@ def tokens_feature(config: DenoiserTrainConfig) -> Feature:
         return lambda clip: token_ids(tokenizer, [clip.caption], encoder)[0]
 
     cache_key = f"{network_hash(folder)} {encoder.max_position_embeddings} {encoder.pad_token_id}"
-    return Feature("tokens", cache_key, load, of_caption=True)
+    return Feature("tokens", cache_key, load, of_caption=True, uses_device=False)
 
 
 def motions_feature(config: DenoiserTrainConfig) -> Feature:
@@ -190,14 +197,22 @@ def motions_feature(config: DenoiserTrainConfig) -> Feature:
         tokens = text.load()
 
         def tokens_of_frames(clip: CaptionedClip) -> Tensor:
-            starts = torch.tensor([start for start, _ in clip.motions])
+            # In a mix of datasets, some clips have no timeline.
+            motions = clip.motions or ((0, motion_phrase_or_caption(clip.caption)),)
+            starts = torch.tensor([start for start, _ in motions])
             frames = torch.arange(len(clip.frames))
-            rows = torch.stack([tokens(replace(clip, caption=text)) for _, text in clip.motions])
+            rows = torch.stack([tokens(replace(clip, caption=text)) for _, text in motions])
             return rows[(frames[:, None] >= starts).sum(dim=1) - 1]
 
         return tokens_of_frames
 
-    return Feature("motions", text.depends_on, load)
+    return Feature("motions", text.depends_on, load, uses_device=False)
+
+
+def motion_phrase_or_caption(caption: str) -> str:
+    """Return the motion phrase of a synthetic caption, or the caption if it cannot be parsed."""
+    phrase = extract_motion_phrase(caption)
+    return caption if phrase is None else phrase
 
 
 def load_tokenizer(folder: Path) -> CLIPTokenizer:
@@ -282,8 +297,6 @@ def image_feature(config: DenoiserTrainConfig) -> Feature:
         )
 
     def load() -> Compute:
-        from demo_t2v.data.image_preprocessing import ImagePreprocessing
-
         clip_model = load_network(CLIPModel, folder, dtype=torch.float32)
         clip_model.requires_grad_(False).to(process_device())
         preprocess = ImagePreprocessing.read(folder, clip_model.vision_model.embeddings.image_size)

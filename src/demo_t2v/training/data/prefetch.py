@@ -56,7 +56,7 @@ class Prefetcher:
         self._batches = iter(())  # dropping the iterator shuts down the workers
 
     def step(self) -> Iterator[tuple[Any, bool]]:
-        """Yield `(micro_batch, is_last)` for the next step, skipping the rest of an aborted step."""
+        """Yield `(micro_batch, is_last)` for the next step, after draining any aborted step."""
         while self._mid_step:
             self._take()
         self._mid_step = True

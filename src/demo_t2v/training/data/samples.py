@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
+
+import numpy as np
+from torch import Tensor
 
 from demo_t2v.config import ConfigError
 from demo_t2v.core.devices import process_device
-from demo_t2v.core.launch import rank
-from demo_t2v.data.clips.source import ClipSource
+from demo_t2v.core.launch import rank, world_size
+from demo_t2v.data.clips.shards import ShardedClips
+from demo_t2v.data.clips.source import CaptionedClip, ClipSource
+from demo_t2v.data.errors import ClipError
 from demo_t2v.data.video.sampling import Shape
 from demo_t2v.training.config import (
     DenoiserTrainConfig,
@@ -19,19 +25,93 @@ from demo_t2v.training.config import (
     ShardsDataset,
     WebvidDataset,
 )
+from demo_t2v.training.data.feature_cache import open_cache
 from demo_t2v.training.data.features import (
     FeatureExtractor,
     latent_pixels,
     required_features,
 )
 from demo_t2v.training.data.order import ClipOrder
-from demo_t2v.training.data.sample import Sample as Sample
-from demo_t2v.training.data.sample import SampleSource as SampleSource
-from demo_t2v.training.data.sample import extract
-from demo_t2v.training.data.sample import sample_seed as sample_seed
+from demo_t2v.training.data.overview import look_at_videos
 from demo_t2v.training.data.sources import epoch_seed, open_source
+from demo_t2v.training.data.videos import log_bad_videos, open_stream, open_videos, split_videos
 
 _log = logging.getLogger(__name__)
+
+
+def sample_seed(seed: int, number: int) -> int:
+    """Derive the seed of one sample from the run's seed and the sample index."""
+    return int(np.random.SeedSequence([seed, number]).generate_state(1, np.uint64)[0] >> 1)
+
+
+@dataclass(frozen=True)
+class Sample:
+    """The features of one clip. Floating-point tensors are float32."""
+
+    latents: Tensor | None
+    """Scaled latents (C, F, h, w), or None if `frames` are encoded in the training step."""
+    caption: str
+    tokens: Tensor
+    """Token ids (L,) of the caption, int64."""
+    content: Tensor | None
+    """Content embeddings (L, D), or None if they are not cached."""
+    flow: Tensor | None
+    """Optical flow (F-1, 2, h, w) between consecutive frames, in pixels at resolution (h, w). None
+    if no loss needs it."""
+    image: Tensor | None
+    """CLIP embedding (D,) of the middle frame, or None if no loss needs it."""
+    frames: Tensor | None = None
+    """Raw frames, uint8 (F, H, W, 3). Set instead of `latents`."""
+    motions: Tensor | None = None
+    """Token ids (F, L) of each frame's motion prompt, int64, or None if unavailable."""
+    places: Tensor | None = None
+    """Index (F,) of each frame in the original clip, or None if the clip is complete."""
+
+    @classmethod
+    def of(cls, caption: str, features: Mapping[str, Tensor]) -> Sample:
+        """Build a sample from the output of a `FeatureExtractor`."""
+        names = ("latents", "content", "flow", "image")
+        floats = {name: features[name].float() if name in features else None for name in names}
+        tokens, frames = features["tokens"].long(), features.get("frames")
+        motions = features["motions"].long() if "motions" in features else None
+        return cls(caption=caption, tokens=tokens, frames=frames, motions=motions, **floats)
+
+    def at(self, places: Tensor) -> Sample:
+        """Select the frames at indices `places` (F,) and drop the flow, which no longer applies."""
+        return replace(
+            self,
+            latents=None if self.latents is None else self.latents[:, places],
+            frames=None if self.frames is None else self.frames[places],
+            motions=None if self.motions is None else self.motions[places],
+            flow=None,
+            places=places,
+        )
+
+
+class SampleSource(Protocol):
+    """Provides samples by index, with a state that can be saved in checkpoints."""
+
+    @property
+    def held_out(self) -> Sequence[Sample]:
+        """The validation samples, which are excluded from training."""
+        ...
+
+    def sample(self, number: int) -> Sample:
+        """Return sample `number`, counted from the start of the run. Must be deterministic."""
+        ...
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return this rank's position as a JSON-serializable dict."""
+        ...
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Restore a position that was saved with the same number of processes."""
+        ...
+
+
+def extract(extractor: FeatureExtractor, clip: CaptionedClip) -> Sample:
+    """Compute all features of a clip and return them as a sample."""
+    return Sample.of(clip.caption, extractor(clip, list(extractor.features)))
 
 
 class ClipSamples(NamedTuple):
@@ -73,6 +153,67 @@ class OrderedSamples:
         pass
 
 
+class StreamedSamples:
+    """Reads one rank's part of a shard stream. `world` is the number of processes.
+
+    Samples should be requested in increasing order: rank, rank + world, rank + 2 * world, and so
+    on. Unless a state was loaded, samples before the first requested one are read and discarded.
+    """
+
+    held_out = ()
+
+    def __init__(self, stream: ShardedClips, extractor: FeatureExtractor, world: int) -> None:
+        self._stream, self._extractor, self._world = stream, extractor, world
+        self._initial_state = {"given": 0, "stream": stream.state_dict()}
+        self._num_consumed = 0
+        self._clips = self._all_clips()
+
+    def sample(self, number: int) -> Sample:
+        """Return sample `number`."""
+        index = number // self._world
+        if index < self._num_consumed:
+            self.load_state_dict(self._initial_state)
+        while self._num_consumed < index:
+            next(self._clips)
+        return extract(self._extractor, next(self._clips))
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the stream position after the most recent sample."""
+        return {"given": self._num_consumed, "stream": self._stream.state_dict()}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Resume from a saved position."""
+        self._clips = self._all_clips()
+        self._num_consumed = state_dict["given"]
+        self._stream.load_state_dict(state_dict["stream"])
+
+    def _all_clips(self) -> Iterator[CaptionedClip]:
+        """Yield the rest of the current epoch and then all following epochs."""
+        empty_epochs = 0
+        while empty_epochs < 2:  # the remainder of the first epoch may be empty
+            empty_epochs += 1
+            for clip in self._stream:
+                empty_epochs = 0
+                self._num_consumed += 1
+                yield clip
+        raise ClipError(f"{self._stream.bad.where} contains no usable clips.")
+
+
+def stream_samples(
+    config: DenoiserTrainConfig, dataset: ShardsDataset, extractor: FeatureExtractor
+) -> StreamedSamples:
+    """Open this rank's sample stream. Raises ConfigError or ClipError if that is not possible."""
+    world = world_size()
+    if config.batch_size % world:
+        raise ConfigError(
+            f"batch_size ({config.batch_size}) must be a multiple of the number of processes "
+            f"({world}) when streaming shards."
+        )
+    stream = open_stream(config, dataset, dataset.folder, rank(), world)
+    log_bad_videos(stream.bad)
+    return StreamedSamples(stream, extractor, world)
+
+
 def open_samples(config: DenoiserTrainConfig) -> SampleSource:
     """Open the sample source for a config.
 
@@ -86,8 +227,6 @@ def open_samples(config: DenoiserTrainConfig) -> SampleSource:
         _check_computed(config, extractor)
         first = config.datasets[0]
         if isinstance(first, ShardsDataset):
-            from demo_t2v.training.data.stream import stream_samples
-
             return stream_samples(config, first, extractor)
         datasets = [
             _compute(dataset_config, extractor) for dataset_config in config.for_each_dataset()
@@ -152,8 +291,6 @@ def _describe(shapes: Iterable[Iterable[Shape | None]]) -> str:
 
 def _read_cached(config: DenoiserTrainConfig) -> ClipSamples:
     """Open the cached samples of the config's single dataset, which are the same every epoch."""
-    from demo_t2v.training.data.feature_cache import open_cache
-
     cache, pixels = open_cache(config), latent_pixels(config)
     shapes = {  # share one object per shape, as there may be millions of clips
         latents: Shape(latents[1], latents[2] * pixels, latents[3] * pixels)
@@ -171,9 +308,6 @@ def _compute(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> ClipSa
     (dataset,) = config.datasets
     assert not isinstance(dataset, ShardsDataset)
     if isinstance(dataset, FolderDataset | WebvidDataset):
-        from demo_t2v.training.data.overview import look_at_videos
-        from demo_t2v.training.data.videos import log_bad_videos, open_videos, split_videos
-
         videos = open_videos(config, dataset)
         log_bad_videos(videos.bad)
         look_at_videos(videos, config.base, config.num_steps * config.batch_size)

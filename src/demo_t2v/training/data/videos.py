@@ -66,7 +66,7 @@ def split_videos(source: VideoClips) -> VideoClips | SegmentedClips:
 def open_stream(
     config: DenoiserTrainConfig, dataset: ShardsDataset, shards: Path, rank: int = 0, world: int = 1
 ) -> ShardedClips:
-    """Open the part of a shard folder or single shard that belongs to `rank` of `world` processes."""
+    """Open one rank's part of a folder of shards or of a single shard."""
     return ShardedClips(
         shards,
         frames=config.num_frames,

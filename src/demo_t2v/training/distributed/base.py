@@ -49,7 +49,7 @@ class TrainingStopped(Stopped):
 
 
 class LossModule(nn.Module):
-    """Exposes a task's loss as a module's forward pass, so that DDP, FSDP or DeepSpeed can wrap it."""
+    """Exposes a task's loss as a forward pass, so that DDP, FSDP or DeepSpeed can wrap it."""
 
     def __init__(self, task: Task, device: torch.device, precision: torch.dtype | None) -> None:
         super().__init__()
@@ -97,7 +97,7 @@ class Engine:
         self._make_optimizer()
 
     def _make_optimizer(self) -> None:
-        """Create the optimizer and EMA. Call this after wrapping, which may replace the parameters."""
+        """Create the optimizer and EMA. Call this after wrapping, which may replace parameters."""
         self.optimizer: Any = make_optimizer(
             self.task.model, self.task.parameter_groups(), self.config
         )

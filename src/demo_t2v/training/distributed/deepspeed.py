@@ -36,7 +36,7 @@ TAG: Final = "deepspeed"
 
 
 def make_deepspeed_engine(task: Task, config: TrainConfig) -> Engine:
-    """Join the process group and create a DeepSpeed engine. Raises ConfigError for invalid options."""
+    """Validate the options, join the process group and create a DeepSpeed engine."""
     from accelerate import Accelerator, DeepSpeedPlugin
     from accelerate.utils import InitProcessGroupKwargs
     from deepspeed.profiling.flops_profiler import profiler

@@ -115,7 +115,7 @@ def complete_settings(config: TrainConfig, world: int) -> tuple[dict[str, Any], 
 
 
 def _without_auto(settings: dict[str, Any]) -> dict[str, Any]:
-    """Drop "auto" values so that DeepSpeed's defaults apply. An "auto" device disables offloading."""
+    """Drop "auto" values in favor of DeepSpeed's defaults. An "auto" device becomes "none"."""
     resolved: dict[str, Any] = {}
     for key, value in settings.items():
         if isinstance(value, dict):

@@ -10,6 +10,7 @@ from demo_t2v.config import ConfigError
 from demo_t2v.core.devices import trains_on_cpu
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.distributed.base import COLLECTIVE_TIMEOUT, Engine, ShardedEngine
+from demo_t2v.training.distributed.deepspeed import make_deepspeed_engine
 from demo_t2v.training.requirements import check_requirements
 from demo_t2v.training.task import Task
 
@@ -30,8 +31,6 @@ def make_engine(task: Task, config: TrainConfig) -> Engine:
     if config.mixed_precision == "fp16" and trains_on_cpu():
         raise ConfigError("mixed_precision: fp16 requires a GPU. Set it to bf16 or no.")
     if config.deepspeed_config is not None:
-        from demo_t2v.training.distributed.deepspeed import make_deepspeed_engine
-
         return make_deepspeed_engine(task, config)
     accelerator = Accelerator(
         cpu=trains_on_cpu(),

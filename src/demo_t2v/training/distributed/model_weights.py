@@ -43,7 +43,7 @@ def trained_parameters(model: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
 
 
 def repeated_blocks(model: nn.Module) -> list[nn.Module]:
-    """List the blocks that diffusers and transformers declare as sharding units, innermost first."""
+    """List the sharding units that diffusers and transformers declare, innermost first."""
     names = {
         name
         for network in model.modules()

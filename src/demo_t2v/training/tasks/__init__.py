@@ -15,6 +15,13 @@ from demo_t2v.training.config import (
 )
 from demo_t2v.training.networks import check_config
 from demo_t2v.training.task import Task
+from demo_t2v.training.tasks.autoencoder import AutoencoderTask
+from demo_t2v.training.tasks.clip import ClipTask
+from demo_t2v.training.tasks.decoder import DecoderTask
+from demo_t2v.training.tasks.denoiser import DenoiserTask
+from demo_t2v.training.tasks.distillation import DistillationTask
+from demo_t2v.training.tasks.larger_autoencoder import LargerAutoencoderTask
+from demo_t2v.training.tasks.motion_encoder import MotionEncoderTask
 
 __all__ = ["make_task"]
 
@@ -23,36 +30,22 @@ def make_task(config: AnyTrainConfig) -> Task:
     """Create the task for a config, seeding new weights with `config.seed`.
 
     If the config uses a feature cache, call `demo_t2v.training.data.feature_cache.prepare` first.
-    Only the selected task's module is imported. Raises ConfigError if the config is invalid.
+    Raises ConfigError if the config is invalid.
     """
     check_config(config)
     torch.manual_seed(config.seed)
     match config:
         case AutoencoderTrainConfig():
-            from demo_t2v.training.tasks.autoencoder import AutoencoderTask
-
             return AutoencoderTask(config)
         case LargerAutoencoderTrainConfig():
-            from demo_t2v.training.tasks.larger_autoencoder import LargerAutoencoderTask
-
             return LargerAutoencoderTask(config)
         case DecoderTrainConfig():
-            from demo_t2v.training.tasks.decoder import DecoderTask
-
             return DecoderTask(config)
         case ClipTrainConfig():
-            from demo_t2v.training.tasks.clip import ClipTask
-
             return ClipTask.prepare(config)
         case MotionEncoderTrainConfig():
-            from demo_t2v.training.tasks.motion_encoder import MotionEncoderTask
-
             return MotionEncoderTask(config)
         case DenoiserTrainConfig(distillation=None):
-            from demo_t2v.training.tasks.denoiser import DenoiserTask
-
             return DenoiserTask(config)
         case DenoiserTrainConfig():
-            from demo_t2v.training.tasks.distillation import DistillationTask
-
             return DistillationTask(config)

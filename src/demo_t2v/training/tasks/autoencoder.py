@@ -13,7 +13,7 @@ from torch.nn import functional as F
 
 from demo_t2v.models.autoencoder import to_pixels
 from demo_t2v.synthetic import World
-from demo_t2v.synthetic.dataset import DrawnClip, draw_clip
+from demo_t2v.synthetic.dataset import DrawnClip, get_dataset
 from demo_t2v.training.config import AutoencoderTrainConfig, TrainConfig
 from demo_t2v.training.data.samples import sample_seed
 from demo_t2v.training.networks import build, check_crop
@@ -22,8 +22,9 @@ from demo_t2v.training.task import SimpleTask
 
 def draw_stills(world: World, seed: int, numbers: range, resolution: int) -> list[DrawnClip]:
     """Render one single-frame clip per sample index, determined by `seed` and the index."""
+    dataset = get_dataset(world)
     return [
-        draw_clip(world, np.random.default_rng([seed, number]), resolution, still=True)
+        dataset.sample_clip(np.random.default_rng([seed, number]), resolution, still=True)
         for number in numbers
     ]
 
@@ -49,13 +50,13 @@ def crop_to_things(
 
 
 def memory_layout(config: TrainConfig) -> torch.memory_format:
-    """Return the fastest memory format for VAE training: channels-last, except for bf16 on a CPU."""
+    """Return the fastest memory format for a VAE: channels-last, except for bf16 on a CPU."""
     channels_first = config.mixed_precision == "bf16" and not torch.cuda.is_available()
     return torch.contiguous_format if channels_first else torch.channels_last
 
 
 def windows(images: Tensor, corners: Tensor, side: int) -> Tensor:
-    """Crop images (B, C, H, W) to (B, C, side, side) at the top-left `corners` (B, 2), as (y, x)."""
+    """Crop images (B, C, H, W) to (B, C, side, side), given top-left (y, x) `corners` (B, 2)."""
     if side == images.shape[-1]:
         return images
     steps = torch.arange(side, device=images.device)

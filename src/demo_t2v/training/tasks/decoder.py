@@ -13,8 +13,7 @@ from torch.nn import functional as F
 
 from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.models.autoencoder import encode_clips, to_pixels
-from demo_t2v.synthetic.toys.renderer import background
-from demo_t2v.synthetic.toys.sampling import draw_clip
+from demo_t2v.synthetic.dataset import get_dataset
 from demo_t2v.training.config import DecoderTrainConfig
 from demo_t2v.training.data.samples import sample_seed
 from demo_t2v.training.networks import check_crop
@@ -59,6 +58,7 @@ class DecoderTask(SimpleTask):
 
     def __init__(self, config: DecoderTrainConfig) -> None:
         self.config = config
+        self.dataset = get_dataset("toys")
         self.pipeline = load_pipeline(str(config.base), "cpu", "float32")
         self.pipeline.set_progress_bar_config(disable=True)
         self.pipeline.vocabulary = None  # the captions contain deliberate typos
@@ -77,10 +77,12 @@ class DecoderTask(SimpleTask):
         frames = self.pipeline.unet.config.sample_frames
         side = self.config.resolution
         clips = [
-            draw_clip(np.random.default_rng([self.config.seed, number]), side, frames)
+            self.dataset.sample_clip(
+                np.random.default_rng([self.config.seed, number]), side, frames
+            )
             for number in numbers
         ]
-        scenes = [background(clip.scene, clip.night, side) for clip in clips]
+        scenes = [clip.render_background(side) for clip in clips]
         generator = torch.Generator().manual_seed(sample_seed(self.config.seed, numbers.start))
         channels, latents = self.pipeline.unet.config.in_channels, side // self.factor
         # Sample clean latents twice as often as any noise level, so that encoded videos stay sharp.
@@ -120,6 +122,8 @@ class DecoderTask(SimpleTask):
     def _denoised(self, batch: NoisyClips) -> Tensor:
         """Add noise to the clips' latents and denoise them, returning (B, C, F, h, w)."""
         pipeline, first = self.pipeline, batch.first_step
+        if pipeline.unet.device != batch.frames.device:  # the engine only moves the VAE
+            pipeline.to(batch.frames.device)
         clean = encode_clips(pipeline.vae, batch.frames)
         if first == self.steps:
             return clean

@@ -12,23 +12,25 @@ from torch import Tensor, nn
 
 from demo_t2v.config import ConfigError
 from demo_t2v.diffusion.noise import offset_noise, shifted_timesteps
+from demo_t2v.loaders.base_model import set_base_model
 from demo_t2v.loaders.model_folder import component_folder
 from demo_t2v.losses.objective import DenoiserBatch, DenoiserOutput, Objective
 from demo_t2v.losses.optical_flow import lucas_kanade
 from demo_t2v.models.autoencoder import encode_clips
 from demo_t2v.models.text import TextConditioner, TextStates, penultimate_states
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.synthetic.sprites.captions import motion_phrase
 from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.data.features import (
     flow_estimator,
     latent_shape,
     load_tokenizer,
+    motion_phrase_or_caption,
 )
 from demo_t2v.training.data.samples import Sample, open_samples, sample_seed
 from demo_t2v.training.distributed.base import PRECISIONS
 from demo_t2v.training.distributed.model_weights import store_frozen_weights
 from demo_t2v.training.networks import check_fit
+from demo_t2v.training.pretrained_adapter import add_adapter
 from demo_t2v.training.tasks.pretrained import (
     load_autoencoder,
     load_encoder,
@@ -78,8 +80,8 @@ class DenoiserTask:
         """Freeze the parameters that the config excludes from training, or add a LoRA."""
         motion, lora = self.condition.motion_encoder, self.config.lora
         if lora is not None:
-            from demo_t2v.training.pretrained_adapter import add_adapter  # imports peft
-
+            assert self.config.base is not None
+            set_base_model(self.unet, self.config.base)
             add_adapter(self.unet, motion, lora)
             if not self.config.fsdp and self.config.deepspeed_config is None:
                 layers = [*self.unet.blocks, *(motion.encoder.layers if motion else ())]
@@ -177,16 +179,20 @@ class DenoiserTask:
     def _motion_ids(self, samples: Sequence[Sample], phrases: Tensor) -> Tensor:
         """Return motion token ids: the motion phrase where `phrases` is True, else the caption.
 
-        The shape is (B, F, L) if the samples have per-frame motion prompts, and (B, L) otherwise.
+        The shape is (B, F, L) if any sample has per-frame motion prompts, and (B, L) otherwise.
         """
         ids = torch.stack([sample.tokens for sample in samples])
         if not phrases.any():
             return ids
-        if (motions := _stack(sample.motions for sample in samples)) is not None:
-            return torch.where(phrases[:, None, None], motions.long(), ids[:, None])
+        rows = list(ids)  # each (L,) or (F, L)
         for row in torch.nonzero(phrases).flatten().tolist():
-            ids[row] = self.condition.tokens([motion_phrase(samples[row].caption)])[0]
-        return ids
+            if (motions := samples[row].motions) is not None:
+                rows[row] = motions
+            else:
+                phrase = motion_phrase_or_caption(samples[row].caption)
+                rows[row] = self.condition.tokens([phrase])[0]
+        timelines = [sample.motions for sample in samples if sample.motions is not None]
+        return torch.stack([row.expand_as(timelines[0]) for row in rows] if timelines else rows)
 
     def motion_states(self, ids: Tensor) -> Tensor:
         """Encode token ids (..., L) to motion embeddings (..., L, D).

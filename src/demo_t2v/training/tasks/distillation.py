@@ -117,7 +117,7 @@ class DistillationTask(DenoiserTask):
         return loss + weight * motion_loss, metrics | {"video_motion": motion_loss.item()}
 
     def _draw_conditions(self, count: int, device: torch.device) -> tuple[Tensor, Tensor, float]:
-        """Sample masks (B,) for swapped motion prompts and real latents, and the motion strength."""
+        """Sample masks (B,) for swapped motion prompts and real latents, and a motion strength."""
         options = self.options
         uniform = torch.rand(count + 1, 2)
         other = uniform[:count, 0] < options.p_other_motion

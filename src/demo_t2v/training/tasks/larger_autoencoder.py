@@ -20,8 +20,7 @@ from torch.nn import functional as F
 from demo_t2v.config import ConfigError
 from demo_t2v.loaders.model_folder import component_folder, load_network
 from demo_t2v.models.autoencoder import to_pixels
-from demo_t2v.synthetic.dataset import FramePair, draw_pair
-from demo_t2v.synthetic.toys.latents import CHANNELS
+from demo_t2v.synthetic.dataset import FramePair, get_dataset
 from demo_t2v.training.config import LargerAutoencoderTrainConfig
 from demo_t2v.training.networks import build, check_crop
 from demo_t2v.training.task import SimpleTask
@@ -59,7 +58,9 @@ class LargerAutoencoderTask(SimpleTask):
     def __init__(self, config: LargerAutoencoderTrainConfig) -> None:
         self.config = config
         self.teacher = _load(config.teacher) if config.teacher else None
-        channels = self.teacher.config.latent_channels if self.teacher else CHANNELS
+        self.dataset = get_dataset(config.world)
+        channels = (self.teacher.config if self.teacher else self.dataset).latent_channels
+        assert channels is not None
         if config.base is not None:
             self.model = _load(config.base)
         else:
@@ -96,7 +97,8 @@ class LargerAutoencoderTask(SimpleTask):
         if (vae_channels := self.model.config.latent_channels, side) != (channels, taught):
             teacher = f"the teacher {self.config.teacher}" if self.teacher else "the toys dataset"
             raise ConfigError(
-                f"model: The VAE produces {vae_channels}x{side}x{side} latents, but {teacher} produces "
+                f"model: The VAE produces {vae_channels}x{side}x{side} latents, but "
+                f"{teacher} produces "
                 f"{channels}x{taught}x{taught}."
             )
         if self.config.crop is not None and self.config.train == "encoder":
@@ -111,8 +113,8 @@ class LargerAutoencoderTask(SimpleTask):
         cropped = self.config.crop_steps * self.config.batch_size
         crop = self.config.crop if numbers.start < cropped else None
         rngs = [np.random.default_rng([self.config.seed, number]) for number in numbers]
-        world, resolution = self.config.world, self.config.resolution
-        pairs = [draw_pair(world, rng, resolution, self._target_size) for rng in rngs]
+        resolution = self.config.resolution
+        pairs = [self.dataset.sample_frame_pair(rng, resolution, self._target_size) for rng in rngs]
         side = crop or resolution
         corners = torch.tensor(
             [self._corner(pair, rng, side) for pair, rng in zip(pairs, rngs, strict=True)]
@@ -204,7 +206,7 @@ def _compute_masks(pairs: list[FramePair]) -> Tensor:
 
 
 def things_in(frames: Tensor, backgrounds: Tensor) -> Tensor:
-    """Return masks (N, 1, H, W) of where frames (N, H, W, 3) in [0, 255] differ from backgrounds."""
+    """Compute foreground masks (N, 1, H, W) from frames (N, H, W, 3) in [0, 255]."""
     differences = (frames - backgrounds).abs().amax(-1)
     return (differences > THING_CONTRAST * 255).float()[:, None]
 

@@ -14,7 +14,7 @@ from transformers import CLIPTextConfig, CLIPTextModel
 from demo_t2v.config import ConfigError
 from demo_t2v.loaders.model_folder import component_folder
 from demo_t2v.models.text import TextConditioner, penultimate_states
-from demo_t2v.synthetic.dataset import DrawnClip, draw_clip
+from demo_t2v.synthetic.dataset import DrawnClip, get_dataset
 from demo_t2v.training.config import MotionEncoderTrainConfig
 from demo_t2v.training.data.features import load_tokenizer
 from demo_t2v.training.networks import build
@@ -39,6 +39,7 @@ class MotionEncoderTask(SimpleTask):
 
     def __init__(self, config: MotionEncoderTrainConfig) -> None:
         self.config = config
+        self.dataset = get_dataset(config.world)
         if config.clip is None:
             if "max_position_embeddings" not in config.model:
                 raise ConfigError("model: max_position_embeddings is required unless clip is set.")
@@ -51,7 +52,7 @@ class MotionEncoderTask(SimpleTask):
         # Only the penultimate layer's output is used.
         encoder.encoder.layers[-1].requires_grad_(False)
         self.condition = TextConditioner(tokenizer, encoder, None)
-        num_images = config.num_frames + (config.world == "toys")
+        num_images = config.num_frames + self.dataset.has_detailed_scenes
         pixels = 3 * num_images * config.resolution**2
         head = nn.Sequential(nn.Linear(encoder.config.hidden_size, HIDDEN), nn.SiLU())
         head.append(nn.Linear(HIDDEN, pixels))
@@ -62,14 +63,14 @@ class MotionEncoderTask(SimpleTask):
 
         For `toys`, the flattened scene (B, 3*H*W) is appended to each clip.
         """
-        world, side, frames = self.config.world, self.config.resolution, self.config.num_frames
+        side, frames = self.config.resolution, self.config.num_frames
         rngs = [np.random.default_rng([self.config.seed, number]) for number in numbers]
-        clips = [draw_clip(world, rng, side, frames, alone=True) for rng in rngs]
+        clips = [self.dataset.sample_clip(rng, side, frames, alone=True) for rng in rngs]
         ids = self.condition.tokens([clip.caption for clip in clips])
         # Attention is causal, so padding can go.
         longest = int(self.condition.eot_index(ids).max()) + 1
         pixels = clip_pixels(clips).reshape(len(clips), -1)
-        if world == "toys":
+        if self.dataset.has_detailed_scenes:
             pixels = torch.cat([pixels, _scenes(clips, side)], dim=1)
         return ids[:, :longest], pixels
 
@@ -81,7 +82,7 @@ class MotionEncoderTask(SimpleTask):
         return F.mse_loss(self.model["head"](states).float(), pixels), {}
 
     def export(self, folder: Path) -> None:
-        """Save the encoder. Without `clip`, save it with its tokenizer as `clip` for later stages."""
+        """Save the encoder. If it was built from scratch, save it as a `clip` for later stages."""
         if self.config.clip is not None:
             self.encoder.save_pretrained(folder / "motion_encoder")
             return
@@ -91,10 +92,7 @@ class MotionEncoderTask(SimpleTask):
 
 def _scenes(clips: list[DrawnClip], side: int) -> Tensor:
     """Render the backgrounds of `toys` clips, flattened to (B, 3*H*W) in [-1, 1]."""
-    from demo_t2v.synthetic.toys.renderer import background
-    from demo_t2v.synthetic.toys.sampling import ToyClip
-
-    scenes = [background(c.scene, c.night, side) for c in clips if isinstance(c, ToyClip)]
+    scenes = [clip.render_background(side) for clip in clips]
     pixels = torch.from_numpy(np.stack(scenes)).permute(0, 3, 1, 2) / 127.5 - 1
     return pixels.reshape(len(clips), -1)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,13 +15,14 @@ from demo_t2v.config import ConfigError, read_json
 from demo_t2v.config.inference import ALL_NOISE_LEVELS
 from demo_t2v.data.clips.captions import read_captions
 from demo_t2v.loaders.model_folder import (
-    BUILT_IN,
     component_folder,
     init_arguments,
     load_network,
 )
+from demo_t2v.model_zoo.model import read_negative_prompt
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.synthetic.dataset import get_dataset
 from demo_t2v.training.config import (
     DenoiserTrainConfig,
     FolderDataset,
@@ -112,8 +112,6 @@ def null_text(config: DenoiserTrainConfig) -> str:
     """
     base_text = ""
     if config.base and (config.base / "model_index.json").is_file():
-        from demo_t2v.model_zoo.model import read_negative_prompt  # for a base alone
-
         base_text = read_negative_prompt(config.base)
     text = config.negative_prompt
     if config.lora and text not in (None, base_text):
@@ -164,10 +162,12 @@ def seen_words(config: DenoiserTrainConfig) -> Vocabulary | None:
     if config.base and base_vocabulary is None:
         return None
     if all(isinstance(dataset, SpritesDataset) for dataset in config.datasets):
-        return Vocabulary.read(BUILT_IN["sprites"])
+        return get_dataset("sprites").vocabulary()
     toys = [dataset for dataset in config.datasets if isinstance(dataset, ToysDataset)]
     if len(toys) == len(config.datasets):
-        return _toy_vocabulary(toys)
+        source = get_dataset("toys")
+        characters = {name for dataset in toys for name in dataset.figures or source.characters}
+        return source.vocabulary(characters)
     tables = []
     for dataset in config.datasets:
         match dataset:
@@ -179,25 +179,6 @@ def seen_words(config: DenoiserTrainConfig) -> Vocabulary | None:
                 return None
     found = Vocabulary.of(caption for table in tables for _, caption in table)
     return base_vocabulary.join(found) if base_vocabulary and found else found
-
-
-def _toy_vocabulary(datasets: Sequence[ToysDataset]) -> Vocabulary:
-    """The words about the figures that these data sets show."""
-    from demo_t2v.synthetic.toys import captions  # for this world alone
-    from demo_t2v.synthetic.toys import renderer as toys
-
-    shown = {name for dataset in datasets for name in dataset.figures or toys.FIGURES}
-    figures = [name for name in toys.FIGURES if name in shown]
-    known = Vocabulary.of(captions.wordings(figures))
-    assert known is not None
-    return replace(
-        known,
-        prompts=[*captions.plain_captions(figures)],
-        similar=captions.synonyms(),
-        note=f"It draws {len(figures)} animated figures. For any prompt: --model Ryan-PR/DEMO "
-        "(several GB, for a GPU).",
-        parts=captions.caption_parts(figures),
-    )
 
 
 def sampling_defaults(config: DenoiserTrainConfig, noise: DDPMScheduler) -> dict[str, Any]:
