@@ -1,4 +1,4 @@
-"""The scripts: DeepSpeed's launchers, the training of the built-in model, and its run on a GPU."""
+"""Tests for the DeepSpeed launchers, the built-in model recipes and the GPU run script."""
 
 import importlib
 import json
@@ -22,7 +22,9 @@ import compare_encoders
 from demo_t2v.config import load
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.training.config import AnyTrainConfig
+from demo_t2v.training.config import AnyTrainConfig, find_models
+from demo_t2v.training.data import samples
+from demo_t2v.training.tasks import make_task
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT
 from launch import split, with_free_port
 
@@ -31,10 +33,10 @@ STAGES = ["autoencoder", "clip", "motion-encoder", "stills", "base", "demo", "de
 STAGES += ["fast"]
 
 
-def run_script(name: str, *words: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    """Run a shell script of the folder `scripts`."""
+def run_script(name: str, *args: str, **environment: str) -> subprocess.CompletedProcess[str]:
+    """Run a shell script from `scripts/`."""
     return subprocess.run(
-        ["bash", str(ROOT / "scripts" / name), *words],
+        ["bash", str(ROOT / "scripts" / name), *args],
         env=ENVIRONMENT | environment,
         capture_output=True,
         text=True,
@@ -44,7 +46,7 @@ def run_script(name: str, *words: str, **environment: str) -> subprocess.Complet
 
 
 def write_program(file: Path, lines: str) -> None:
-    """Write a shell script that can be executed."""
+    """Write an executable shell script."""
     file.write_text(f"#!/bin/sh\n{lines}\n")
     file.chmod(0o755)
 
@@ -61,24 +63,27 @@ def write_program(file: Path, lines: str) -> None:
         ("train", "--num_gpus 2 -- --cfg a seed=1", "--num_gpus 2", "train --cfg a seed=1"),
     ],
 )
-def test_arguments_of_the_launcher(script: str, words: str, options: str, own: str) -> None:
+def test_launcher_arguments_are_split(
+    script: str, args: str, options: str, command_args: str
+) -> None:
     text = (ROOT / f"scripts/{script}_deepspeed.sh").read_text()
     first = shlex.split(text.splitlines()[-1])[1:-1]  # between `deepspeed` and "$@"
-    assert split([*first, *words.split()]) == (options.split(), own.split())
-    inside = ["--include=localhost:0", *first]  # written into the script
+    assert split([*first, *args.split()]) == (options.split(), command_args.split())
+    inside = ["--include=localhost:0", *first]  # as if added to the script itself
     assert split(inside)[0] == ["--include=localhost:0"]
 
 
-def test_a_second_launcher_takes_another_port() -> None:
+def test_second_launcher_uses_a_free_port() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])
         _, other, last = with_free_port(["--master_port", port, "--x"])
         assert (other != port, last) == (True, "--x")
     assert with_free_port(["--master_port", other]) == ["--master_port", other]
-    assert len({tuple(with_free_port(["--x"])) for _ in range(4)}) > 1  # at once, without a name
+    # Concurrent launches without --master_port.
+    assert len({tuple(with_free_port(["--x"])) for _ in range(4)}) > 1
 
 
-def test_without_deepspeed(tmp_path: Path) -> None:
+def test_launcher_reports_missing_deepspeed(tmp_path: Path) -> None:
     for program in ("bash", "dirname"):
         (tmp_path / program).symlink_to(str(shutil.which(program)))
     done = run_script("train_deepspeed.sh", PATH=str(tmp_path))
@@ -87,7 +92,7 @@ def test_without_deepspeed(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_stages_resume_after_sigterm_and_end_with_a_card(tmp_path: Path) -> None:
+def test_recipe_resumes_after_sigterm_and_writes_a_model_card(tmp_path: Path) -> None:
     out = tmp_path / "sprites"
     command = [PYTHON, "scripts/train_sprites.py", "--out", str(out), "--score", "1", "1"]
     command += ["num_steps=2", "batch_size=4", "num_frames=4", "log_interval=1", "warmup_steps=1"]
@@ -106,7 +111,7 @@ def test_the_stages_resume_after_sigterm_and_end_with_a_card(tmp_path: Path) -> 
         lines = [line for line in done.stderr.splitlines() if line.startswith(head)]
         assert [line.endswith(": finished") for line in lines] == [number == 1], stage
     assert "step 2 of 2, loss " in done.stderr
-    assert "min left here, about " in done.stderr
+    assert "min left in this stage, about " in done.stderr
     assert "demo 2" in (out / "final" / "README.md").read_text()
     for name in ("score", "score-fast"):
         scores = json.loads((out / f"{name}.json").read_text())
@@ -117,7 +122,7 @@ def test_the_stages_resume_after_sigterm_and_end_with_a_card(tmp_path: Path) -> 
 
 @pytest.fixture
 def script(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    """`scripts/train_sprites.py` as a module."""
+    """Import `scripts/train_sprites.py` as a module."""
     monkeypatch.syspath_prepend(ROOT / "scripts")
     return importlib.import_module("train_sprites")
 
@@ -131,34 +136,34 @@ CLIP = str(ROOT / "configs/sprites/clip.yaml")
         ("train_sprites", ("--device", "tpu"), "invalid choice: 'tpu'"),
         ("train_sprites", ("autoencoder.num_steps=0",), "num_steps"),
         ("train_sprites", ("nonsense=1",), "nonsense"),
-        ("train_sprites", ("--minutes", "0"), "--minutes: must be more than 0"),
-        ("train_sprites", ("--minutes", "2", "--processes", "2"), "is for one process"),
+        ("train_sprites", ("--minutes", "0"), "--minutes must be greater than 0"),
+        ("train_sprites", ("--minutes", "2", "--processes", "2"), "requires a single process"),
         ("train_sprites", ("--minutes", "2", "nonsense=1"), "nonsense"),
-        ("train_pace", (CLIP,), "give log_dir=FOLDER, a new folder"),
-        ("train_pace", (CLIP, "log_dir=trained"), "log_dir: trained has a training; name a new"),
-        ("train_pace", (CLIP, "log_dir=new", "num_stepz=1"), "unknown key num_stepz"),
+        ("train_pace", (CLIP,), "Pass log_dir=FOLDER with a new folder"),
+        ("train_pace", (CLIP, "log_dir=trained"), "log_dir: trained already contains a run"),
+        ("train_pace", (CLIP, "log_dir=new", "num_stepz=1"), "key num_stepz"),
     ],
 )
 @pytest.mark.usefixtures("script")
-def test_bad_arguments_end_with_2_and_one_line(
+def test_invalid_arguments_exit_with_code_2(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
     name: str,
-    words: tuple[str, ...],
+    args: tuple[str, ...],
     message: str,
 ) -> None:
     (tmp_path / "trained/final").mkdir(parents=True)
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")  # the program changes it
-    monkeypatch.setattr(sys, "argv", [name, *words])
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")  # restored afterwards, as the script sets it
+    monkeypatch.setattr(sys, "argv", [name, *args])
     with pytest.raises(SystemExit) as end:
         importlib.import_module(name).main()
     assert end.value.code == 2
     assert message in capsys.readouterr().err.splitlines()[-1]
 
 
-def test_the_pace_divides_the_minutes_among_the_stages(
+def test_time_budget_is_divided_among_stages(
     tmp_path: Path, script: ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stages = [replace(stage, minutes=1) for stage in script.SPRITES[:3]]
@@ -167,15 +172,15 @@ def test_the_pace_divides_the_minutes_among_the_stages(
     clock = [100.0]
     monkeypatch.setattr(script.time, "monotonic", lambda: clock[0])
     budget = script.Budget(stages, tmp_path, "cpu", 3, [])
-    # 58 s of steps. As in the configuration, 2000 of 2600 steps see windows, and 100 warm up.
+    # 58 s remain for steps. The config's ratios hold: 2000 of 2600 steps on crops, 100 for warmup.
     assert {"num_steps=116", "warmup_steps=4", "crop_steps=89"} <= set(budget.plan(0))
-    # The first stage took two minutes: the others have half a minute each.
+    # The first stage took two minutes, which leaves half a minute for each of the others.
     clock[0] += 120
     assert budget.plan(1)[0] == "num_steps=56"
-    # A stage that was stopped has the same steps when it continues.
+    # An interrupted stage keeps its step count.
     clock[0] += 1000
     assert script.Budget(stages, tmp_path, "cpu", 3, []).plan(1) == budget.plan(1)
-    # A finished stage takes no time again. 320 of 800 steps are the last phase.
+    # A finished stage gets no time. The decay phase covers 320 of 800 steps.
     (tmp_path / "autoencoder" / "final").mkdir(parents=True)
     later = script.Budget(stages, tmp_path, "cpu", 3, []).plan(2)
     assert {"num_steps=236", "decay_steps=94"} <= set(later)
@@ -189,13 +194,55 @@ def test_gpu_overrides_apply_to_every_stage(tmp_path: Path, script: ModuleType) 
             config = load(AnyTrainConfig, stage.config, overrides)
             assert config.mixed_precision == "bf16"
             assert config.num_workers == 14
-            # Clips that a step encodes are not cached, or the training is refused.
+            # encode_in_step cannot be combined with a feature cache.
             assert not (getattr(config, "encode_in_step", False) and config.latents)
         assert sum(stage.gpu_percent for stage in stages) == 100
 
 
+@pytest.mark.parametrize("name", ["toys/stills", "toys/paths", "toys/demo", "tiny/demo"])
+def test_denoiser_stages_accept_the_gpu_overrides(
+    tmp_path: Path, script: ModuleType, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    """The built-in `toys` replaces the earlier stages, and only the device check sees a GPU."""
+    monkeypatch.setattr(samples, "process_device", lambda: "cuda:0")
+    recipe, stage_name = name.split("/")
+    stages = script.RECIPES[recipe]
+    (stage,) = [stage for stage in stages if stage.name == stage_name]
+    given = ["num_workers=14", *script.overrides_for("cuda", stages)]
+    given += ["autoencoder=toys", "clip=toys", "train_dataset.clips=2"]
+    given += [] if stage_name == "stills" else ["base=toys"]
+    overrides = script.overrides_of(stage, tmp_path, given)
+    task = make_task(find_models(load(AnyTrainConfig, stage.config, overrides)))
+    with torch.no_grad(), torch.autocast("cpu", torch.bfloat16):
+        assert task.loss(task.batch(range(1)))[0].isfinite()
+
+
+@pytest.mark.parametrize("device", ["cpu", "cuda"])
+def test_tiny_recipe_keeps_its_precision_and_losses(
+    tmp_path: Path, script: ModuleType, monkeypatch: pytest.MonkeyPatch, device: str
+) -> None:
+    monkeypatch.setattr(torch.cpu, "get_capabilities", dict)
+    (stage,) = script.RECIPES["tiny"]
+    overrides = script.overrides_of(stage, tmp_path, script.overrides_for(device, [stage]))
+    config, shipped = (load(AnyTrainConfig, stage.config, keys) for keys in (overrides, []))
+    assert (config.mixed_precision, config.log_dir) == ("bf16", tmp_path / "demo")
+    for key in ("text_motion_weight", "video_motion_weight", "batch_size", "lr"):
+        assert getattr(config, key) == getattr(shipped, key)
+
+
+@pytest.mark.slow
+def test_tiny_recipe_runs_end_to_end(tmp_path: Path) -> None:
+    command = [PYTHON, "scripts/train_sprites.py", "--world", "tiny", "--out", str(tmp_path)]
+    command += ["--processes", "1", "--score", "1", "1"]
+    command += ["num_steps=1", "batch_size=2", "tensorboard=null"]
+    done = subprocess.run(command, cwd=ROOT, env=ENVIRONMENT, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    assert "--world tiny" in (tmp_path / "final/README.md").read_text()
+    assert json.loads((tmp_path / "score.json").read_text())["subjects"]
+
+
 @pytest.mark.parametrize("amx", [False, True])
-def test_a_cpu_with_products_in_bf16_uses_them(
+def test_cpu_with_amx_trains_in_bf16(
     tmp_path: Path, script: ModuleType, monkeypatch: pytest.MonkeyPatch, amx: bool
 ) -> None:
     monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"amx_bf16": amx})
@@ -210,42 +257,42 @@ def test_a_cpu_with_products_in_bf16_uses_them(
 
 
 def gpu_run(out: Path, **variables: str) -> subprocess.CompletedProcess[str]:
-    """Rehearse the run on the CPU."""
+    """Run the GPU script on the CPU."""
     known = {"PYTHON": PYTHON, "DEVICE": "cpu", "WHEELS": str(out / "none")}
     known |= {"MODEL": str(BUILT_IN["sprites"])}
     return run_script("gpu/run.sh", str(out), **known | variables)
 
 
-def ends(report: str) -> dict[str, str]:
-    """How each part ended, by its name."""
+def parse_outcomes(report: str) -> dict[str, str]:
+    """Parse the outcome of each part from the report."""
     return dict(re.findall(r"^(\S+) +\d+  (.+)$", report, re.MULTILINE))
 
 
-def test_a_part_of_the_gpu_run_that_takes_too_long_is_cut(tmp_path: Path) -> None:
-    """Here `timeout` gives each part one second, and the check of the environment takes longer."""
+def test_gpu_run_stops_a_part_that_times_out(tmp_path: Path) -> None:
+    """A fake `timeout` allows each part one second, and the environment check takes longer."""
     write_program(tmp_path / "timeout", f'shift 2; exec {shutil.which("timeout")} 1 "$@"')
     slow = f'case "$*" in *gpu/check*) sleep 300 ;; *) exec {PYTHON} "$@" ;; esac'
     write_program(tmp_path / "python", slow)
     path = f"{tmp_path}:{ENVIRONMENT['PATH']}"
     done = gpu_run(tmp_path / "out", PARTS="environment", PYTHON=f"{tmp_path}/python", PATH=path)
     assert done.stdout == (tmp_path / "out" / "report.txt").read_text()
-    assert ends(done.stdout) == {"environment": "cut after 60 s"}
+    assert parse_outcomes(done.stdout) == {"environment": "cut after 60 s"}
 
 
-def test_without_time_no_part_of_the_gpu_run_begins(tmp_path: Path) -> None:
+def test_gpu_run_starts_no_part_without_time_left(tmp_path: Path) -> None:
     done = gpu_run(tmp_path, LIMIT="10", PARTS="environment fp16")
     parts = ("environment", "fp16")
-    assert ends(done.stdout) == dict.fromkeys(parts, "not begun: no time left")
+    assert parse_outcomes(done.stdout) == dict.fromkeys(parts, "not begun: no time left")
 
 
 def test_the_gpu_run_checks_the_environment(tmp_path: Path) -> None:
-    """The whole run has one with nothing missing."""
+    """The slow end-to-end test covers an environment with nothing missing."""
     done = gpu_run(tmp_path, PARTS="environment", DEVICE="cuda", CUDA_VISIBLE_DEVICES="")
-    assert ends(done.stdout)["environment"].startswith("failed with code 1")
+    assert parse_outcomes(done.stdout)["environment"].startswith("failed with code 1")
     assert "\nmissing: a GPU that torch sees\n" in done.stdout
 
 
-def test_the_gpu_run_has_wheels_of_the_tested_versions() -> None:
+def test_gpu_run_wheels_match_the_constraints() -> None:
     script = (ROOT / "scripts" / "gpu/wheels.sh").read_text()
     lines = (ROOT / "constraints.txt").read_text().splitlines()
     known = {line.lower().partition("==")[0] for line in lines}
@@ -256,8 +303,8 @@ def test_the_gpu_run_has_wheels_of_the_tested_versions() -> None:
 
 
 @pytest.mark.slow
-def test_the_whole_gpu_run_in_small_where_one_part_fails(tmp_path: Path) -> None:
-    """The limits of the parts are for a GPU; a slow processor gets more time."""
+def test_gpu_run_continues_after_a_failed_part(tmp_path: Path) -> None:
+    """The time limits assume a GPU, so this test extends them."""
     out = tmp_path / "out"
     write_program(tmp_path / "timeout", f'shift 2; exec {shutil.which("timeout")} 1500 "$@"')
     done = gpu_run(
@@ -273,7 +320,7 @@ def test_the_whole_gpu_run_in_small_where_one_part_fails(tmp_path: Path) -> None
         DENOISER="--widths 64 64 --side 8 --frames 2 --dtype float32",
         PARTS="environment bf16 8GB train-step training pack denoiser",
     )
-    found = ends(done.stdout)
+    found = parse_outcomes(done.stdout)
     assert found.pop("train-step").startswith("failed with code 2: ")
     assert set(found) == {"environment", "bf16", "8GB", "training", "pack", "denoiser"}
     assert set(found.values()) == {"well"}, done.stdout
@@ -309,8 +356,8 @@ def test_the_whole_gpu_run_in_small_where_one_part_fails(tmp_path: Path) -> None
     assert "real clips, trained pairs: motion 100.0%, thing 100.0% of 1 videos" in done.stdout
 
 
-def test_programs_keep_their_bytecode_in_a_container(tmp_path: Path) -> None:
-    """Images of Python turn it off, and `make` installs packages without it."""
+def test_venv_writes_bytecode_in_a_container(tmp_path: Path) -> None:
+    """Python's Docker images disable bytecode, and `make` installs packages without compiling."""
     (tmp_path / "package.py").touch()
     container = ENVIRONMENT | {"PYTHONDONTWRITEBYTECODE": "1", "PYTHONPATH": str(tmp_path)}
     python = f"{tmp_path}/venv/bin/python"
@@ -321,11 +368,11 @@ def test_programs_keep_their_bytecode_in_a_container(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_comparison_of_encoders_in_small(
+def test_encoder_comparison_runs_at_small_scale(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
-    monkeypatch.setattr(compare_encoders, "THREADS", 1)  # others have the cores of the tests
+    monkeypatch.setattr(compare_encoders, "THREADS", 1)  # leave the other cores to parallel tests
     monkeypatch.setattr(compare_encoders, "THINGS", ("car",))
     monkeypatch.setattr(compare_encoders, "MOTIONS", ("left", "up"))
     networks = {
@@ -333,12 +380,12 @@ def test_the_comparison_of_encoders_in_small(
         for name in ("one encoder", "two encoders, all losses")
     }
     monkeypatch.setattr(compare_encoders, "NETWORKS", networks)
-    words = "--out", str(tmp_path), "--steps", "1", "--seeds", "1"
-    monkeypatch.setattr(sys, "argv", ["compare_encoders.py", *words])
+    args = "--out", str(tmp_path), "--steps", "1", "--seeds", "1"
+    monkeypatch.setattr(sys, "argv", ["compare_encoders.py", *args])
     compare_encoders.main()
     log, table = capsys.readouterr().out.split("| network |")
     assert "two encoders, all losses, seed 0: step 1, loss" in log
     rows = [line.split(" | ") for line in table.splitlines()[2:]]
     assert [row[0] for row in rows] == [f"| {name}" for name in networks]
     compare_encoders.main()
-    assert capsys.readouterr().out == f"| network |{table}"  # nothing is trained again
+    assert capsys.readouterr().out == f"| network |{table}"  # nothing is retrained

@@ -1,4 +1,4 @@
-"""Checkpoints: complete or absent, and runs that resume from one bit-exactly."""
+"""Tests for atomic checkpoints and bit-exact resumption."""
 
 import json
 import os
@@ -37,10 +37,10 @@ from helpers.tiny_training import checkpointed as config
 
 BITSANDBYTES = REFERENCES / "bitsandbytes"
 FILES = {
-    "weights.safetensors": "the weights",
-    "optimizer.safetensors": "the optimizer's state",
-    "average.safetensors": "the averaged weights",
-    "state.json": "the state of the run",
+    "weights.safetensors": "model weights",
+    "optimizer.safetensors": "optimizer state",
+    "average.safetensors": "EMA weights",
+    "state.json": "training state",
 }
 GROUP = """
 import os, signal
@@ -50,11 +50,11 @@ signal.signal(signal.SIGHUP, signal.SIG_DFL)  # `nohup` may have started the tes
 print(os.getpid(), flush=True)
 main()
 """
-"""The program, in a process group that has its number and that it prints."""
+"""Runs the CLI in a new process group and prints the group's id."""
 
 
-def saved(wanted: Any) -> list[str]:
-    return sorted(place.name for place in (wanted.log_dir / "checkpoints").iterdir())
+def saved(run_config: Any) -> list[str]:
+    return sorted(place.name for place in (run_config.log_dir / "checkpoints").iterdir())
 
 
 def assert_same_run(one: Any, other: Any) -> None:
@@ -64,12 +64,12 @@ def assert_same_run(one: Any, other: Any) -> None:
 
 @pytest.mark.slow
 def test_a_run_killed_at_random_moments_resumes_bit_exactly(tmp_path: Path) -> None:
-    """Also in the middle of writing a checkpoint."""
-    whole, parts = (config(tmp_path / name, num_steps=80) for name in ("whole", "parts"))
-    run(whole)
-    parts.log_dir.parent.mkdir()
+    """The kill may also happen while a checkpoint is being written."""
+    reference, interrupted = (config(tmp_path / name, num_steps=80) for name in ("whole", "parts"))
+    run(reference)
+    interrupted.log_dir.parent.mkdir()
     file = tmp_path / "parts.json"
-    file.write_text(parts.model_copy(update={"pause": 0.005}).model_dump_json())
+    file.write_text(interrupted.model_copy(update={"pause": 0.005}).model_dump_json())
     rng = random.Random(0)
     for _ in range(3):
         with started([PYTHON, WORKER, file], env=ENVIRONMENT, stdout=subprocess.PIPE) as process:
@@ -78,15 +78,15 @@ def test_a_run_killed_at_random_moments_resumes_bit_exactly(tmp_path: Path) -> N
             process.kill()
             process.communicate(timeout=TIMEOUT)
         assert process.returncode == -signal.SIGKILL
-        assert not (parts.log_dir / "final").exists()
-        for place in (parts.log_dir / "checkpoints").glob("[0-9]*"):
+        assert not (interrupted.log_dir / "final").exists()
+        for place in (interrupted.log_dir / "checkpoints").glob("[0-9]*"):
             assert {file.name for file in place.iterdir()} == FILES.keys()
-    run(parts)
-    assert_same_run(parts, whole)
+    run(interrupted)
+    assert_same_run(interrupted, reference)
 
 
-def test_a_folder_has_one_training_at_a_time(tmp_path: Path) -> None:
-    """Until its process ends, also where a worker process outlives it."""
+def test_log_dir_allows_one_run_at_a_time(tmp_path: Path) -> None:
+    """The lock is released when the process dies, even if a worker outlives it."""
     first = load(tmp_path, AUTOENCODER | {"num_steps": 100_000, "num_workers": 1}, "run")
     words = ("train", "--config", "run.yaml")
     command = [PYTHON, "-c", GROUP, *words, "--json"]
@@ -94,10 +94,10 @@ def test_a_folder_has_one_training_at_a_time(tmp_path: Path) -> None:
         program = int(process.stdout.readline())
         assert process.stdout.readline()
         refused = in_process.run(tmp_path, *words)
-        assert_one_line(refused, 2, f"{first.log_dir}: another training runs in this folder")
-        with pytest.raises(ConfigError, match="another training runs"):
+        assert_one_line(refused, 2, f"Another training run is using {first.log_dir}")
+        with pytest.raises(ConfigError, match="Another training run is using"):
             run(config(tmp_path))
-        assert process.stdout.readline()  # it goes on
+        assert process.stdout.readline()  # the first run continues
         os.kill(program, signal.SIGKILL)
         process.wait(TIMEOUT)
         done = in_process.run(tmp_path, *words, "num_steps=1", "--resume", "none")
@@ -106,10 +106,10 @@ def test_a_folder_has_one_training_at_a_time(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1])
-def test_a_signal_to_all_processes_ends_the_program_after_a_checkpoint(
+def test_signal_to_the_process_group_saves_a_checkpoint_and_exits(
     tmp_path: Path, kind: signal.Signals
 ) -> None:
-    """The program has ended when all processes that hold its output have: workers, too."""
+    """Stdout only closes once all processes, including the workers, have exited."""
     endless = load(tmp_path, AUTOENCODER | {"num_steps": 100_000, "num_workers": 2}, "endless")
     command = [PYTHON, "-c", GROUP, "train", "--config", "endless.yaml", "--json"]
     place = {"cwd": tmp_path, "env": ENVIRONMENT}
@@ -120,23 +120,23 @@ def test_a_signal_to_all_processes_ends_the_program_after_a_checkpoint(
         group = int(process.stdout.readline())
         steps = [json.loads(process.stdout.readline())["step"]]
         os.killpg(group, kind)
-        if kind == signal.SIGTERM:  # a launcher passes on what the whole group has had
+        if kind == signal.SIGTERM:  # a launcher forwards the signal a second time
             time.sleep(0.05)
             with suppress(ProcessLookupError):
                 os.killpg(group, kind)
         steps += [json.loads(line)["step"] for line in process.stdout]
         code = process.wait(TIMEOUT)
-    said = (tmp_path / "errors").read_text()
-    assert code == 128 + kind, said
-    assert said.splitlines()[-1].startswith(f"demo-t2v: {kind.name}: stopped after step")
-    assert said.count("demo-t2v: ") == 1
+    stderr = (tmp_path / "errors").read_text()
+    assert code == 128 + kind, stderr
+    assert stderr.splitlines()[-1].startswith(f"demo-t2v: {kind.name}: Training stopped after step")
+    assert stderr.count("demo-t2v: ") == 1
     (last,) = (endless.log_dir / "checkpoints").iterdir()
     assert {file.name for file in last.iterdir()} == FILES.keys()
     assert steps == list(range(1, int(last.name) + 1))
 
 
-def test_a_full_disk_leaves_earlier_checkpoints_whole(tmp_path: Path) -> None:
-    """As a full disk, a limit on the size of files lets a write begin and then fail."""
+def test_full_disk_leaves_earlier_checkpoints_intact(tmp_path: Path) -> None:
+    """A file size limit simulates a full disk: the write starts and then fails."""
     full = load(tmp_path, AUTOENCODER, "full", "num_steps=1")
     run_stage(full)
     place = full.log_dir / "checkpoints/00000001"
@@ -150,13 +150,15 @@ def test_a_full_disk_leaves_earlier_checkpoints_whole(tmp_path: Path) -> None:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     assert done.returncode == 1
     assert re.search(
-        r"resumes after step 1 of 2\n.*optimizer\.safetensors.*File too large.*\n\Z", done.stderr
+        r"Resuming after step 1 of 2\.\n.*optimizer\.safetensors.*File too large.*\n\Z", done.stderr
     )
     assert saved(full) == ["00000001"]
     assert {file.name: file.read_bytes() for file in place.iterdir()} == before
 
 
-def test_a_poor_disk_keeps_checkpoints(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checkpoints_work_on_a_limited_file_system(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     use_poor_disk(monkeypatch)
     first = config(tmp_path, num_steps=4)
     run(first)
@@ -166,112 +168,112 @@ def test_a_poor_disk_keeps_checkpoints(tmp_path: Path, monkeypatch: pytest.Monke
     assert [line["step"] for line in metrics(first.log_dir)] == [1, 2, 3, 4, 5, 6]
 
 
-def test_a_checkpoint_that_cannot_be_written_ends_no_training_before_its_last_step(
+def test_failed_checkpoint_is_fatal_only_at_the_last_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Here another process cannot write the second and the third one."""
-    wanted = config(tmp_path, keep_last=1, log_interval=9)
-    anywhere, calls = Engine.any, count(1)
-    # Two agreements for each checkpoint.
-    monkeypatch.setattr(Engine, "any", lambda self, flag: anywhere(self, flag) or next(calls) > 3)
-    with pytest.raises(OSError, match=r"00000006.*: a process could not write its position"):
-        run(wanted)
+    """Simulates another rank failing to write the second and third checkpoints."""
+    run_config = config(tmp_path, keep_last=1, log_interval=9)
+    original_any, calls = Engine.any, count(1)
+    # Each checkpoint calls `Engine.any` twice.
+    monkeypatch.setattr(
+        Engine, "any", lambda self, flag: original_any(self, flag) or next(calls) > 3
+    )
+    with pytest.raises(OSError, match=r"00000006.*: Another process could not save its data"):
+        run(run_config)
     (warning,) = caplog.messages
-    assert warning.endswith("its position; the training goes on without this checkpoint")
-    assert saved(wanted) == ["00000002"]
+    assert warning.endswith("position. Training continues without this checkpoint.")
+    assert saved(run_config) == ["00000002"]
     monkeypatch.undo()
-    run(wanted)
-    assert saved(wanted) == ["00000006"]
+    run(run_config)
+    assert saved(run_config) == ["00000006"]
 
 
-def test_old_checkpoints_make_room_for_a_new_one(
+def test_old_checkpoints_are_deleted_when_the_disk_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    wanted = config(tmp_path, num_steps=10, keep_every=4)
-    spaces = iter([10**9] * 3 + [1000] * 9)  # before each but the first one
+    run_config = config(tmp_path, num_steps=10, keep_every=4)
+    spaces = iter([10**9] * 3 + [1000] * 9)  # checked before every save but the first
     monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(free=next(spaces)))
-    run(wanted)
-    assert saved(wanted) == ["00000004", "00000008", "00000010"]
+    run(run_config)
+    assert saved(run_config) == ["00000004", "00000008", "00000010"]
 
 
-def test_a_line_comes_after_the_checkpoint_of_its_step(tmp_path: Path) -> None:
-    """So an error of its reader does not lose the checkpoint."""
-    wanted = config(tmp_path, log_interval=2)
-    for line in train(TinyTask(wanted), wanted):
-        assert saved(wanted)[-1] == f"{line['step']:08d}"
+def test_log_record_is_yielded_after_its_checkpoint(tmp_path: Path) -> None:
+    """An error in the caller therefore cannot lose the checkpoint."""
+    run_config = config(tmp_path, log_interval=2)
+    for line in train(TinyTask(run_config), run_config):
+        assert saved(run_config)[-1] == f"{line['step']:08d}"
 
 
-def test_the_trained_model_is_complete_or_absent(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_export_is_atomic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def cut(_: TinyTask, folder: Path) -> None:
         folder.mkdir(parents=True)
         (folder / "part").touch()
         raise KeyboardInterrupt
 
-    wanted = config(tmp_path)
-    final = wanted.log_dir / "final"
+    run_config = config(tmp_path)
+    final = run_config.log_dir / "final"
     with monkeypatch.context() as patch:
         patch.setattr(TinyTask, "export", cut)
         with pytest.raises(KeyboardInterrupt):
-            run(wanted)
-    assert [path.name for path in wanted.log_dir.glob("*final*")] == []
-    run(wanted)
+            run(run_config)
+    assert [path.name for path in run_config.log_dir.glob("*final*")] == []
+    run(run_config)
     (final / "README.md").write_text("a model card")
-    run(wanted)
+    run(run_config)
     assert {file.name for file in final.iterdir()} == {"model.safetensors", "README.md"}
 
 
-def test_the_last_ones_and_every_so_many_are_kept(tmp_path: Path) -> None:
-    """What an interruption left is cleared away."""
-    wanted = config(tmp_path, num_steps=12, keep_last=2, keep_every=4)
-    left = wanted.log_dir / "checkpoints/.00000008.partial"
+def test_keep_last_and_keep_every(tmp_path: Path) -> None:
+    """Partial checkpoints from an interrupted run are deleted too."""
+    run_config = config(tmp_path, num_steps=12, keep_last=2, keep_every=4)
+    left = run_config.log_dir / "checkpoints/.00000008.partial"
     left.mkdir(parents=True)
     (left / "weights.safetensors").write_bytes(b"half")
-    run(wanted)
-    assert saved(wanted) == ["00000004", "00000008", "00000010", "00000012"]
+    run(run_config)
+    assert saved(run_config) == ["00000004", "00000008", "00000010", "00000012"]
 
 
 @pytest.fixture(scope="module")
-def whole(tmp_path_factory: pytest.TempPathFactory) -> TinyConfig:
-    """A run of six steps with checkpoints after two, four and six, not to be changed."""
-    wanted = config(tmp_path_factory.mktemp("whole"))
-    run(wanted)
-    return wanted
+def reference(tmp_path_factory: pytest.TempPathFactory) -> TinyConfig:
+    """A shared, read-only run of six steps with a checkpoint every two."""
+    run_config = config(tmp_path_factory.mktemp("whole"))
+    run(run_config)
+    return run_config
 
 
 @pytest.fixture
-def copy(whole: TinyConfig, tmp_path: Path) -> TinyConfig:
-    shutil.copytree(whole.log_dir, tmp_path / "run")
+def copy(reference: TinyConfig, tmp_path: Path) -> TinyConfig:
+    shutil.copytree(reference.log_dir, tmp_path / "run")
     return config(tmp_path)
 
 
 @pytest.fixture
 def broken(copy: TinyConfig) -> Path:
-    """The last of the copy's checkpoints, after four steps, to be damaged."""
+    """The copy's latest checkpoint, at step 4, for tests to corrupt."""
     shutil.rmtree(copy.log_dir / "checkpoints/00000006")
     return copy.log_dir / "checkpoints/00000004"
 
 
-def test_later_checkpoints_than_the_given_one_or_none_are_put_aside(
-    whole: TinyConfig, copy: TinyConfig
+def test_checkpoints_after_the_resume_point_are_renamed(
+    reference: TinyConfig, copy: TinyConfig
 ) -> None:
     lines = run(copy, resume=copy.log_dir / "checkpoints/00000002")
     assert [line["step"] for line in lines] == [3, 4, 5, 6]
     later = ["00000004", "00000004.old", "00000006", "00000006.old"]
     assert saved(copy) == ["00000002", *later]
-    assert_same_run(copy, whole)
+    assert_same_run(copy, reference)
     assert len(run(copy, resume="none")) == 6
     assert "00000002.old" in saved(copy)
-    assert_same_run(copy, whole)
+    assert_same_run(copy, reference)
 
 
-def test_a_checkpoint_of_another_training_is_refused(whole: TinyConfig) -> None:
-    message = r"00000006: holds another architecture: 0.weight is \(16, 4\), .* \(20, 4\)"
+def test_incompatible_checkpoint_is_rejected(reference: TinyConfig) -> None:
+    message = r"00000006 .* different architecture: 0.weight is \(16, 4\) .* \(20, 4\)"
     with pytest.raises(ConfigError, match=message):
-        run(whole.model_copy(update={"width": 20}))
-    with pytest.raises(ConfigError, match="was made with optimizer adamw, not muon"):
-        run(whole.model_copy(update={"optimizer": "muon"}))
+        run(reference.model_copy(update={"width": 20}))
+    with pytest.raises(ConfigError, match="was saved with optimizer adamw, not muon"):
+        run(reference.model_copy(update={"optimizer": "muon"}))
 
 
 @pytest.mark.parametrize(
@@ -287,36 +289,36 @@ def test_a_checkpoint_of_another_training_is_refused(whole: TinyConfig) -> None:
         ),
     ],
 )
-def test_a_resumed_run_has_the_losses_of_an_uninterrupted_one(
+def test_resumed_run_matches_an_uninterrupted_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, optimizer: str, stop: int
 ) -> None:
-    """With bad steps, averaging and accumulation; checkpoints lie between the log lines."""
+    """Covers skipped steps, EMA, gradient accumulation and checkpoints between log records."""
     settings = {"optimizer": optimizer, "poison": (9, 23), "log_interval": 3, "num_steps": 10}
     settings |= {"gradient_accumulation": 2}
     if optimizer == "adamw8bit":
-        (tmp_path / "bitsandbytes").symlink_to(BITSANDBYTES)  # without the packages beside it
+        (tmp_path / "bitsandbytes").symlink_to(BITSANDBYTES)  # expose only this package
         monkeypatch.syspath_prepend(tmp_path)
-        settings["width"] = 1024  # smaller weights have a state of 32 bits
-    whole, parts = (config(tmp_path / name, **settings) for name in ("whole", "parts"))
-    for wanted in (whole, parts):
-        wanted.log_dir.parent.mkdir()
-    run(whole)
-    stopped = train(TinyTask(parts), parts)
+        settings["width"] = 1024  # smaller weights keep 32-bit state
+    reference, interrupted = (config(tmp_path / name, **settings) for name in ("whole", "parts"))
+    for run_config in (reference, interrupted):
+        run_config.log_dir.parent.mkdir()
+    run(reference)
+    stopped = train(TinyTask(interrupted), interrupted)
     list(islice(stopped, stop // 3))
     interrupt(stopped)
-    with (parts.log_dir / "metrics.jsonl").open("a") as stream:
-        stream.write('{"step": 4, "lo')  # a line that was cut short
-    torch.manual_seed(99)  # whatever was drawn in between
-    run(parts)
-    assert_same_run(parts, whole)
-    assert sum(line["skipped"] for line in metrics(whole.log_dir)) == 2
+    with (interrupted.log_dir / "metrics.jsonl").open("a") as stream:
+        stream.write('{"step": 4, "lo')  # a truncated record
+    torch.manual_seed(99)  # the global RNG state must not matter
+    run(interrupted)
+    assert_same_run(interrupted, reference)
+    assert sum(line["skipped"] for line in metrics(reference.log_dir)) == 2
 
 
 class Streaming(TinyTask):
-    """Reads its samples from a stream, whatever it is asked for; the stream is the task itself."""
+    """A task that acts as its own sample stream and ignores the requested indices."""
 
-    def __init__(self, wanted: TinyConfig) -> None:
-        super().__init__(wanted)
+    def __init__(self, run_config: TinyConfig) -> None:
+        super().__init__(run_config)
         self.samples, self.place, self.seen = self, 0, list[int]()
 
     def state_dict(self) -> dict[str, int]:
@@ -332,17 +334,17 @@ class Streaming(TinyTask):
 
 
 def test_a_stream_resumes_after_the_last_trained_sample(tmp_path: Path) -> None:
-    """Not behind the micro-batch that was made ahead, nor from the beginning."""
-    wanted = config(tmp_path, num_steps=4, gradient_accumulation=2)
-    list(train(Streaming(wanted), wanted))
-    data = wanted.log_dir / "checkpoints/00000002/data-0.json"
+    """The prefetched micro-batch is not skipped, and the stream does not restart."""
+    run_config = config(tmp_path, num_steps=4, gradient_accumulation=2)
+    list(train(Streaming(run_config), run_config))
+    data = run_config.log_dir / "checkpoints/00000002/data-0.json"
     assert json.loads(data.read_text()) == {"place": 8}
-    task = Streaming(wanted)
-    list(train(task, wanted, data.parent))
+    task = Streaming(run_config)
+    list(train(task, run_config, data.parent))
     assert [place for place in task.seen if place < 16] == [8, 10, 12, 14]
 
 
-def test_another_batch_size_goes_on_with_the_next_sample(copy: TinyConfig) -> None:
+def test_changed_batch_size_resumes_at_the_next_sample(copy: TinyConfig) -> None:
     bigger = copy.model_copy(update={"num_steps": 8, "batch_size": 6})
     task = TinyTask(bigger)
     task.batch = Mock(wraps=task.batch)
@@ -350,7 +352,7 @@ def test_another_batch_size_goes_on_with_the_next_sample(copy: TinyConfig) -> No
     assert task.batch.call_args_list == [call(range(24, 30)), call(range(30, 36))]
 
 
-def test_the_next_batch_is_made_while_a_step_is_taken(tmp_path: Path) -> None:
+def test_next_batch_is_prefetched_during_a_step(tmp_path: Path) -> None:
     made = [threading.Event() for _ in range(3)]
     waits: list[bool] = []
 
@@ -365,8 +367,8 @@ def test_the_next_batch_is_made_while_a_step_is_taken(tmp_path: Path) -> None:
             waits.append(made[min(number + 1, 2)].wait(TIMEOUT))
             return super().loss(samples)
 
-    wanted = config(tmp_path, num_steps=3)
-    list(train(Waiting(wanted), wanted))
+    run_config = config(tmp_path, num_steps=3)
+    list(train(Waiting(run_config), run_config))
     assert all(waits)
 
 
@@ -374,76 +376,79 @@ def cut(file: Path) -> None:
     file.write_bytes(file.read_bytes()[:-10])
 
 
-@pytest.mark.parametrize(("kind", "damage"), [("missing", Path.unlink), ("damaged", cut)])
+@pytest.mark.parametrize(("kind", "damage"), [("missing", Path.unlink), ("corrupt", cut)])
 @pytest.mark.parametrize("name", FILES)
-def test_the_last_whole_checkpoint_is_taken_and_a_given_one_should_be_whole(
+def test_corrupt_checkpoint_is_skipped_unless_requested(
     name: str,
     kind: str,
     damage: Callable[[Path], None],
-    whole: TinyConfig,
+    reference: TinyConfig,
     broken: Path,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     damage(broken / name)
     copy, before = config(broken.parents[2]), broken.with_name("00000002")
-    flaw = f"{broken / name}: is {kind}; it holds {FILES[name]}"
-    with pytest.raises(ConfigError, match=re.escape(f"{flaw}; the last complete one is {before}")):
+    problem = f"{broken / name} ({FILES[name]}) is {kind}"
+    hint = f"The latest complete checkpoint is {before}."
+    with pytest.raises(ConfigError, match=re.escape(f"{problem}. {hint}")):
         run(copy, resume=broken)
     run(copy)
-    assert caplog.messages == [f"{flaw}; the steps after {before} are repeated"]
-    assert_same_run(copy, whole)
-    assert broken.with_name("00000004.old").is_dir()  # what is left of it
+    assert caplog.messages == [f"{problem}. Resuming from {before} instead."]
+    assert_same_run(copy, reference)
+    assert broken.with_name("00000004.old").is_dir()  # the corrupt checkpoint is kept
 
 
-def test_no_checkpoint_is_whole(copy: TinyConfig, broken: Path) -> None:
+def test_error_if_all_checkpoints_are_corrupt(copy: TinyConfig, broken: Path) -> None:
     for place in broken.parent.iterdir():
         file = place / "optimizer.safetensors"
         file.write_bytes(b"\0" * file.stat().st_size)
-    line = f"{broken}/optimizer.safetensors: is damaged; it holds the optimizer's state; no"
-    with pytest.raises(ConfigError, match=f"{re.escape(line)}.*--resume none starts over"):
+    line = f"{broken}/optimizer.safetensors (optimizer state) is corrupt. There is no"
+    with pytest.raises(
+        ConfigError, match=f"{re.escape(line)}.*--resume none to start from scratch"
+    ):
         run(copy)
-    with pytest.raises(ConfigError, match="no other one is complete"):
+    with pytest.raises(ConfigError, match="No other checkpoint is complete"):
         run(copy, resume=broken)
-    with pytest.raises(ConfigError, match=f"{copy.log_dir}: is no checkpoint"):
+    with pytest.raises(ConfigError, match=f"{copy.log_dir} is not a checkpoint"):
         run(copy, resume=copy.log_dir)
 
 
-def test_what_other_processes_write_is_missed_too(broken: Path) -> None:
+def test_missing_files_of_other_ranks_are_detected(broken: Path) -> None:
     state = json.loads((broken / "state.json").read_text())
     assert state["files"] == sorted(FILES.keys() - {"state.json"})
     for name, what, file in (
-        ("data-1.json", "the position in the data", "data-1.json"),
-        ("deepspeed", "DeepSpeed's optimizer state", "deepspeed/bf16_zero_pp_rank_0.pt"),
+        ("data-1.json", "data stream position", "data-1.json"),
+        ("deepspeed", "DeepSpeed optimizer state", "deepspeed/bf16_zero_pp_rank_0.pt"),
     ):
         (broken / "state.json").write_text(json.dumps(state | {"files": [name]}))
         (broken / file).parent.mkdir(exist_ok=True)
-        assert validate_checkpoint(broken) == f"{broken / name}: is missing; it holds {what}"
+        assert validate_checkpoint(broken) == f"{broken / name} ({what}) is missing"
         (broken / file).write_text("{}")
         assert validate_checkpoint(broken) is None
 
 
-def test_a_checkpoint_of_version_2_resumes(whole: TinyConfig, broken: Path) -> None:
-    """It does not say how many steps were skipped in all."""
+def test_a_checkpoint_of_version_2_resumes(reference: TinyConfig, broken: Path) -> None:
+    """Version 2 does not store the total number of skipped steps."""
     file = broken / "state.json"
     state = json.loads(file.read_text()) | {"version": 2}
     del state["progress"]["all_skipped"]
     file.write_text(json.dumps(state))
     copy = config(broken.parents[2])
     assert len(run(copy)) == 2
-    assert_same_run(copy, whole)
+    assert_same_run(copy, reference)
 
 
 def test_a_finished_run_is_only_exported_again(
-    whole: TinyConfig, copy: TinyConfig, caplog: pytest.LogCaptureFixture
+    reference: TinyConfig, copy: TinyConfig, caplog: pytest.LogCaptureFixture
 ) -> None:
     shutil.rmtree(copy.log_dir / "final")
     assert run(copy) == []
-    assert_same_run(copy, whole)
+    assert_same_run(copy, reference)
     assert run(copy.model_copy(update={"num_steps": 4})) == []
     finished, shorter = caplog.messages
     assert finished == (
-        f"{copy.log_dir}/checkpoints/00000006: has taken all 6 steps (num_steps), there is "
-        "nothing to train, and final/ is written from it; a larger num_steps continues, "
-        "--resume none starts over"
+        f"{copy.log_dir}/checkpoints/00000006 has already completed all 6 steps (num_steps), so it "
+        "is only exported to final/. Increase num_steps to continue, or pass --resume none to "
+        "start over."
     )
-    assert "00000006: is at step 6, beyond num_steps 4; nothing is trained" in shorter
+    assert "00000006 is at step 6, past num_steps (4), so it is only exported" in shorter

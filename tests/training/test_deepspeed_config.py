@@ -1,4 +1,4 @@
-"""What a training and a generation take from DeepSpeed's JSON."""
+"""Tests for how training and inference read DeepSpeed JSON configs."""
 
 import json
 from pathlib import Path
@@ -35,35 +35,37 @@ PUBLISHED: dict[str, Any] = {
 INFERENCE = InferenceConfig(device="cpu", batch_size=3)
 
 
-def test_the_json_s_settings_are_taken(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_json_settings_override_the_config(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     file = zero(tmp_path, **PUBLISHED)
-    taken = apply_deepspeed_config(config(tmp_path, deepspeed_config=file), 2)
-    assert (taken.batch_size, taken.gradient_accumulation, taken.grad_clip) == (32, 4, 0.5)
-    assert (taken.lr, taken.betas, taken.eps) == (5e-5, (0.9, 0.999), 1e-7)
-    assert taken.weight_decay == 0  # the default of DeepSpeed's Adam
-    assert taken.num_steps == 8
-    settings, rates = complete_settings(taken, 2)
+    merged = apply_deepspeed_config(config(tmp_path, deepspeed_config=file), 2)
+    assert (merged.batch_size, merged.gradient_accumulation, merged.grad_clip) == (32, 4, 0.5)
+    assert (merged.lr, merged.betas, merged.eps) == (5e-5, (0.9, 0.999), 1e-7)
+    assert merged.weight_decay == 0  # the default of DeepSpeed's Adam
+    assert merged.num_steps == 8
+    settings, rates = complete_settings(merged, 2)
     assert settings["train_batch_size"] == 32
     assert settings["train_micro_batch_size_per_gpu"] == 4
     assert settings["bf16"] == {"enabled": False}
     assert not {"optimizer", "scheduler"} & settings.keys()
     assert rates is not None
     on_gpu = torch.cuda.is_available()
-    assert taken.mixed_precision == ("fp16" if on_gpu else "no")
+    assert merged.mixed_precision == ("fp16" if on_gpu else "no")
     assert settings["fp16"]["enabled"] is on_gpu
-    warning = f"{file}: fp16 needs a GPU; this training runs in float32"
+    warning = f"{file} enables fp16, which requires a GPU. Training in float32 instead."
     assert (warning in caplog.messages) is not on_gpu
 
 
-def test_what_the_yaml_says_otherwise_is_named_once(
+def test_overridden_yaml_keys_are_reported_in_one_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     file = zero(tmp_path, **PUBLISHED | {"fp16": {"enabled": False}, "bf16": {"enabled": True}})
     same = {"weight_decay": 0.0, "betas": (0.9, 0.999), "lr_schedule": "one_cycle"}
     apply_deepspeed_config(config(tmp_path, batch_size=16, deepspeed_config=file, **same), 1)
     assert caplog.messages == [
-        f"{file} overrides the YAML: lr 5e-05 for 0.01, "
-        "OneCycle for lr_schedule one_cycle, OneCycle for warmup_steps 2"
+        f"{file} overrides the YAML: lr 5e-05 instead of 0.01, OneCycle instead of lr_schedule "
+        "one_cycle, OneCycle instead of warmup_steps 2"
     ]
     caplog.clear()
     auto = {key: "auto" for key in PUBLISHED if key.startswith(("train", "gradient"))}
@@ -72,26 +74,24 @@ def test_what_the_yaml_says_otherwise_is_named_once(
     assert caplog.messages == []
 
 
-def test_one_cycle_is_deepspeed_s(tmp_path: Path) -> None:
-    taken = apply_deepspeed_config(
+def test_one_cycle_schedule_matches_deepspeed(tmp_path: Path) -> None:
+    merged = apply_deepspeed_config(
         config(tmp_path, deepspeed_config=zero(tmp_path, **PUBLISHED)), 1
     )
-    _, rates = complete_settings(taken, 1)
+    _, rates = complete_settings(merged, 1)
     assert rates is not None
     expected = {  # from 1e-5 to 5e-5 and back, then a slow decay
         0: (0.2, 0.99), 1000: (0.6, 0.92), 2000: (1.0, 0.85), 3000: (0.6, 0.92),
         4000: (0.2, 0.99), 14_000: (0.2 / 1.001, 0.99), 1: (0.2, 0.99),
     }  # fmt: skip
-    for step, (factor, momentum) in expected.items():  # in any order: a function of the step
+    for step, (factor, momentum) in expected.items():  # the schedule is stateless
         found, betas = rates(step)
         assert found == pytest.approx(factor), step
         assert betas == pytest.approx((momentum, 0.99)), step
 
 
-def test_what_is_auto_follows_from_the_yaml(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """As in the JSON of Transformers' documentation; the rest has DeepSpeed's defaults."""
+def test_auto_values_come_from_the_yaml(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """Uses the example from the transformers docs. Other keys get DeepSpeed's defaults."""
     auto = dict.fromkeys(("lr", "betas", "eps", "weight_decay"), "auto")
     warmup = dict.fromkeys(("warmup_min_lr", "warmup_max_lr", "warmup_num_steps"), "auto")
     offload = {"device": "auto", "pin_memory": True}
@@ -108,9 +108,9 @@ def test_what_is_auto_follows_from_the_yaml(
     linear = {"params": warmup | {"warmup_type": "linear"}, "type": "WarmupLR"}
     for scheduler, last in ((whole, 0.4), (linear, 1.0)):
         file = zero(tmp_path, **settings, scheduler=scheduler)
-        wanted = config(tmp_path, deepspeed_config=file, warmup_steps=3)
-        assert apply_deepspeed_config(wanted, 1) == wanted
-        completed, rates = complete_settings(wanted, 1)
+        run_config = config(tmp_path, deepspeed_config=file, warmup_steps=3)
+        assert apply_deepspeed_config(run_config, 1) == run_config
+        completed, rates = complete_settings(run_config, 1)
         assert "auto" not in json.dumps(completed)
         assert completed["zero_optimization"] == {
             "stage": 2, "overlap_comm": True,
@@ -128,39 +128,44 @@ def adam(**params: Any) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"zero_optimization": {"stage": 0}}, "zero_optimization.stage should be 1, 2 or 3"),
-        ({"train_batch_size": "8"}, 'train_batch_size should be a whole number or "auto"'),
+        ({"zero_optimization": {"stage": 0}}, "zero_optimization.stage must be 1, 2 or 3"),
+        ({"train_batch_size": "8"}, 'train_batch_size must be an integer or "auto"'),
         (
             {"train_batch_size": 9, "train_micro_batch_size_per_gpu": 2},
             "train_batch_size is 9, but .* x 2 process.* is 8",
         ),
         ({"gradient_accumulation_steps": 0}, "gradient_accumulation: .*greater than or equal to 1"),
         ({"gradient_clipping": 0}, "grad_clip: .*greater than 0"),
-        ({"optimizer": []}, "optimizer and its params should be objects"),
-        ({"optimizer": {"type": "Lion"}}, "optimizer.type should be Adam or AdamW, not 'Lion'"),
-        (adam(momentum=1), "optimizer.params.momentum is unknown: lr, betas, eps, weight_decay"),
-        (adam(adam_w_mode=False, weight_decay=1), "optimizer.params.adam_w_mode should be true"),
-        (adam(bias_correction=False), "optimizer.params.bias_correction should be true"),
+        ({"optimizer": []}, "optimizer and its params must be JSON objects"),
+        ({"optimizer": {"type": "Lion"}}, "optimizer.type must be Adam or AdamW, not 'Lion'"),
+        (
+            adam(momentum=1),
+            "optimizer.params.momentum is not supported.*: lr, betas, eps, weight_decay",
+        ),
+        (adam(adam_w_mode=False, weight_decay=1), "optimizer.params.adam_w_mode must be true"),
+        (adam(bias_correction=False), "optimizer.params.bias_correction must be true"),
         (adam(lr="fast"), "lr: .*valid number"),
     ],
 )
-def test_settings_that_are_refused(tmp_path: Path, settings: dict[str, Any], message: str) -> None:
+def test_invalid_settings_are_rejected(
+    tmp_path: Path, settings: dict[str, Any], message: str
+) -> None:
     file = zero(tmp_path, **settings)
-    wanted = config(tmp_path, gradient_accumulation=2, deepspeed_config=file)
+    run_config = config(tmp_path, gradient_accumulation=2, deepspeed_config=file)
     with pytest.raises(ConfigError, match=f"{file}: {message}"):
-        apply_deepspeed_config(wanted, 2)
+        apply_deepspeed_config(run_config, 2)
 
 
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"scheduler": {"type": "Cosine"}}, "scheduler.type 'Cosine' should be one of .*OneCycle"),
+        ({"scheduler": {"type": "Cosine"}}, "scheduler.type 'Cosine' must be one of .*OneCycle"),
         ({"scheduler": {"type": "OneCycle"}}, "scheduler.params: .*cycle_min_lr"),
         (
             {"scheduler": {"type": "WarmupLR", "params": {"warmup_num_steps": 0}}},
             "scheduler.params: .*positive",
         ),
-        (PUBLISHED, ".* is .*, but .* in the configuration"),  # `apply_deepspeed_config` is missing
+        (PUBLISHED, ".* is .*, but the training config sets"),  # without `apply_deepspeed_config`
     ],
 )
 def test_settings_that_cannot_be_completed(
@@ -171,18 +176,18 @@ def test_settings_that_cannot_be_completed(
         complete_settings(config(tmp_path, deepspeed_config=file), 1)
 
 
-def test_a_file_without_an_object_is_refused(tmp_path: Path) -> None:
+def test_json_that_is_not_an_object_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "list.json").write_text("[]")
-    with pytest.raises(ConfigError, match="should be 1, 2 or 3"):
+    with pytest.raises(ConfigError, match="must be 1, 2 or 3"):
         apply_deepspeed_config(config(tmp_path, deepspeed_config=tmp_path / "list.json"), 1)
 
 
 @pytest.mark.parametrize("name", ["train_zero1", "train_zero2_offload", "train_zero3"])
 def test_the_shipped_settings_are_completed(tmp_path: Path, name: str) -> None:
     file = ROOT / f"configs/deepspeed/{name}.json"
-    wanted = config(tmp_path, batch_size=24, deepspeed_config=file)
-    assert apply_deepspeed_config(wanted, 3) == wanted
-    settings, rates = complete_settings(wanted, 3)
+    run_config = config(tmp_path, batch_size=24, deepspeed_config=file)
+    assert apply_deepspeed_config(run_config, 3) == run_config
+    settings, rates = complete_settings(run_config, 3)
     assert settings["train_micro_batch_size_per_gpu"] == 8
     assert "auto" not in json.dumps(settings)
     assert rates is None
@@ -191,14 +196,14 @@ def test_the_shipped_settings_are_completed(tmp_path: Path, name: str) -> None:
 @pytest.mark.parametrize(
     ("name", "stage"), [("inference", 0), ("inference_zero3", 3), ("inference_zero3_offload", 3)]
 )
-def test_the_shipped_settings_of_a_generation_are_read(name: str, stage: int) -> None:
+def test_shipped_inference_settings_are_read(name: str, stage: int) -> None:
     settings = read_settings(ROOT / f"configs/deepspeed/{name}.json", INFERENCE)
     assert settings["zero_optimization"]["stage"] == stage
     assert settings["train_micro_batch_size_per_gpu"] == 3
     assert "bf16" not in settings
 
 
-def test_a_generation_has_the_precision_of_its_configuration(tmp_path: Path) -> None:
+def test_inference_uses_the_configured_dtype(tmp_path: Path) -> None:
     file = tmp_path / "plain.json"
     file.write_text('{"bf16": {"enabled": "auto"}, "train_batch_size": "auto"}')
     settings = read_settings(file, INFERENCE.model_copy(update={"dtype": "bfloat16"}))
@@ -217,7 +222,7 @@ def test_a_generation_has_the_precision_of_its_configuration(tmp_path: Path) -> 
         ({"bf16": True}, "bf16: should be an object"),
     ],
 )
-def test_files_that_a_generation_refuses(tmp_path: Path, content: Any, line: str) -> None:
+def test_invalid_inference_settings_are_rejected(tmp_path: Path, content: Any, line: str) -> None:
     file = tmp_path / "bad.json"
     file.write_text(json.dumps(content))
     with pytest.raises(ConfigError, match=f"^{file}: .*{line}"):
@@ -225,7 +230,9 @@ def test_files_that_a_generation_refuses(tmp_path: Path, content: Any, line: str
 
 
 @pytest.mark.parametrize("change", [{"offload": "model"}, {"max_memory": 1}, {"lora": "a"}])
-def test_options_that_exclude_deepspeed_are_refused(change: dict[str, object]) -> None:
+def test_inference_options_incompatible_with_deepspeed_are_rejected(
+    change: dict[str, object],
+) -> None:
     file = ROOT / "configs" / "deepspeed" / "inference.json"
     with pytest.raises(ConfigError, match="leave out lora, offload and max_memory"):
         read_settings(file, INFERENCE.model_copy(update=change))
@@ -233,7 +240,7 @@ def test_options_that_exclude_deepspeed_are_refused(change: dict[str, object]) -
 
 @compiles
 @pytest.mark.slow
-def test_deepspeed_s_one_cycle_takes_the_steps_of_ours(tmp_path: Path) -> None:
+def test_deepspeed_one_cycle_matches_the_built_in_schedule(tmp_path: Path) -> None:
     cycle = {"cycle_first_step_size": 3, "cycle_min_lr": 2e-3, "cycle_max_lr": 1e-2}
     scheduler = {"type": "OneCycle", "params": cycle | {"cycle_momentum": False}}
     file = zero(tmp_path, **adam(lr=1e-2), scheduler=scheduler, train_micro_batch_size_per_gpu=4)
@@ -247,5 +254,5 @@ def test_deepspeed_s_one_cycle_takes_the_steps_of_ours(tmp_path: Path) -> None:
     rates = [0.002, 0.014 / 3, 0.022 / 3, 0.01, 0.022 / 3, 0.014 / 3, 0.002, 0.002]
     for curve_of in (lines, alone):
         assert [line["lr"] for line in curve_of] == pytest.approx(rates, rel=1e-3)
-    for step, figures in curve(lines).items():
-        assert figures == pytest.approx(curve(alone)[step], rel=1e-3), step
+    for step, metrics in curve(lines).items():
+        assert metrics == pytest.approx(curve(alone)[step], rel=1e-3), step

@@ -1,4 +1,4 @@
-"""The denoiser's training: its configuration, what it sees of a sample, and what it trains."""
+"""Tests for the denoiser task: config, batches and trainable parameters."""
 
 import json
 import shutil
@@ -29,11 +29,11 @@ pytestmark = pytest.mark.usefixtures("small_chunks")
 
 
 @pytest.mark.parametrize("cached", [True, False])
-def test_content_states_are_those_of_the_prompt_or_of_the_null_text(
+def test_content_embeddings_match_the_prompt_or_the_unconditional_prompt(
     stages: Path, cached: bool
 ) -> None:
-    words = f"encode_text={cached}", "negative_prompt=a car spins", "p_zero=0.5", "batch_size=6"
-    task = prepared_task(load(stages, DENOISER, "base", *words))
+    args = f"encode_text={cached}", "negative_prompt=a car spins", "p_zero=0.5", "batch_size=6"
+    task = prepared_task(load(stages, DENOISER, "base", *args))
     batch = task.batch(range(6))
     dropped = (batch.content_ids == task.null_ids).all(1)
     assert dropped.any()
@@ -44,7 +44,7 @@ def test_content_states_are_those_of_the_prompt_or_of_the_null_text(
     assert torch.allclose(task.content_states(batch), expected, atol=tolerance)
 
 
-def test_dropped_prompts_are_the_null_text(stages: Path) -> None:
+def test_dropped_prompts_become_the_unconditional_prompt(stages: Path) -> None:
     given = "p_zero=0.3", "p_zero_motion=0.2", "negative_prompt=a car spins"
     task = prepared_task(load(stages, DENOISER, "base", *given))
     batch = task.batch(range(1000))
@@ -56,48 +56,46 @@ def test_dropped_prompts_are_the_null_text(stages: Path) -> None:
     assert found == pytest.approx([0.3, 0.2, 0.06], abs=0.04)
 
 
-def test_the_motion_encoder_reads_the_bare_phrase_in_a_share_of_the_samples(stages: Path) -> None:
+def test_p_motion_phrase_sets_the_fraction_of_bare_phrases(stages: Path) -> None:
     share = "p_zero=0", "p_motion_phrase=0.3"
     task = prepared_task(load(stages, DENOISER, "base", *share))
     batch = task.batch(range(400))
     bare = (batch.content_ids != batch.motion_ids).any(1)
     assert abs(bare.float().mean().item() - 0.3) < 0.07
-    words = task.condition.tokenizer.batch_decode(batch.motion_ids, skip_special_tokens=True)
+    args = task.condition.tokenizer.batch_decode(batch.motion_ids, skip_special_tokens=True)
     whole = task.condition.tokenizer.batch_decode(batch.content_ids, skip_special_tokens=True)
-    for phrase, caption, short in zip(words, whole, bare.tolist(), strict=True):
+    for phrase, caption, short in zip(args, whole, bare.tolist(), strict=True):
         caption = caption.strip().replace(" ,", ",")
         read = phrase.strip().replace(" ,", ",")
         assert read == (motion_phrase(caption) if short else caption)
 
 
 @pytest.mark.parametrize(("predicts", "space"), [("epsilon", "eps"), ("v_prediction", "x0")])
-def test_motion_is_compared_in_the_space_that_fits_the_model(
+def test_video_motion_space_defaults_to_match_the_prediction_type(
     stages: Path, predicts: str, space: str
 ) -> None:
-    words = (
+    args = (
         f"prediction_type={predicts}",
         "model.motion=true",
         "model.dropout=0",
         "model.temporal=true",
     )
-    own = "text_motion_weight=0", "regularization_weight=0", "seed=4"
+    losses = "text_motion_weight=0", "regularization_weight=0", "seed=4"
     terms = []
     for given in ((), (f"video_motion_space={space}",)):
         torch.manual_seed(0)
-        task = prepared_task(load(stages, DENOISER, "space", *words, *own, *given))
+        task = prepared_task(load(stages, DENOISER, "space", *args, *losses, *given))
         terms.append(task.loss(task.batch(range(2)))[1]["video_motion"])
     assert terms[0] == pytest.approx(terms[1], rel=1e-5)
     other = "x0" if space == "eps" else "eps"
     torch.manual_seed(0)
     task = prepared_task(
-        load(stages, DENOISER, "space", *words, *own, f"video_motion_space={other}")
+        load(stages, DENOISER, "space", *args, *losses, f"video_motion_space={other}")
     )
     assert task.loss(task.batch(range(2)))[1]["video_motion"] != pytest.approx(terms[0], rel=0.01)
 
 
-def test_the_null_text_goes_from_a_training_to_its_model_and_on(
-    stages: Path, tmp_path: Path
-) -> None:
+def test_unconditional_prompt_is_exported_and_inherited(stages: Path, tmp_path: Path) -> None:
     defaults = "negative_prompt=ugly", "guidance_interval=0.5-1"
     prepared_task(load(stages, DENOISER, "null", *defaults)).export(tmp_path)
     assert read_defaults(tmp_path).negative_prompt == "ugly"
@@ -111,7 +109,9 @@ def test_the_null_text_goes_from_a_training_to_its_model_and_on(
         ((base, adapter), "ugly"),
     ):
         assert null_text(load(stages, DENOISER, "next", *overrides)) == expected, overrides
-    with pytest.raises(ConfigError, match="negative_prompt: 'static' is not the base's, 'ugly'"):
+    with pytest.raises(
+        ConfigError, match=r"negative_prompt: .* base model's value 'ugly', not 'static'"
+    ):
         null_text(load(stages, DENOISER, "next", base, adapter, "negative_prompt=static"))
 
 
@@ -123,27 +123,27 @@ def test_a_sample_is_the_same_in_any_batch(stages: Path) -> None:
     whole, odd = task.batch(range(10, 16)), task.batch(range(11, 16, 2))
     for name in ("latents", "noise", "timesteps", "content_ids", "motion_ids", "has_motion_prompt"):
         assert torch.equal(getattr(whole, name)[1::2], getattr(odd, name)), name
-    # The positions of a frame share the offset noise.
+    # Offset noise is constant within a frame.
     difference = whole.noise - plain.batch(range(10, 16)).noise  # (B, C, F, h, w)
     assert difference.std(dim=(3, 4)).max() < 1e-6
     assert 0.35 < difference.std() < 0.65
 
 
-def test_a_timestep_shift_draws_noisy_timesteps_more_often(stages: Path) -> None:
+def test_timestep_shift_favors_high_noise(stages: Path) -> None:
     task = prepared_task(load(stages, DENOISER, "base", "timestep_shift=3"))
     # 3 * 0.25 / 1.5 and 3 * 0.5 / 2
     uniform = torch.tensor([0.0, 0.25, 0.5, 0.9999])
     assert task.timesteps(uniform).tolist() == [0, 500, 750, 999]
 
 
-def test_what_is_frozen_is_not_trained(stages: Path) -> None:
+def test_frozen_parameters_are_not_trained(stages: Path) -> None:
     overrides = f"base={stages}/base/final", "model={motion: true}", "freeze_unet=true"
     task = prepared_task(load(stages, DENOISER, "frozen", *overrides, "stop_grad_index=1"))
     trained = {name for name, weight in task.model.named_parameters() if weight.requires_grad}
     unet = {name for name in trained if name.startswith("unet.")}
     assert unet
     assert all(".motion_attentions." in name for name in unet)
-    # Two layers: the first is below stop_grad_index, the states after the second are not read.
+    # Of the encoder's two layers, the first is below stop_grad_index and the last is unused.
     assert trained == unet
     (group,) = task.parameter_groups()
     assert len(group["params"]) == len(trained)
@@ -155,31 +155,31 @@ def test_what_is_frozen_is_not_trained(stages: Path) -> None:
 @pytest.mark.parametrize(
     ("overrides", "message"),
     [
-        (("freeze_unet=true",), "freeze_unet: without motion transformers nothing is left"),
-        (("stills=true", "model={motion: true}"), "video_motion_weight: single frames do not move"),
-        (("model={block_out_channels: [16]}",), "model: does not fit the weights .* size mismatch"),
+        (("freeze_unet=true",), "freeze_unet leaves nothing to train"),
+        (("stills=true", "model={motion: true}"), "video_motion_weight must be 0"),
+        (("model={block_out_channels: [16]}",), "does not match the weights .* size mismatch"),
         (
             ("pretrained_motion_encoder=/nowhere", "model={motion: true}"),
-            "pretrained_motion_encoder: /nowhere/motion_encoder is no folder",
+            "pretrained_motion_encoder: /nowhere/motion_encoder does not exist",
         ),
     ],
 )
-def test_configurations_that_do_not_fit_the_base_are_refused(
+def test_configs_incompatible_with_the_base_are_rejected(
     stages: Path, overrides: tuple[str, ...], message: str
 ) -> None:
     with pytest.raises(ConfigError, match=message):
         prepared_task(load(stages, DENOISER, "nothing", f"base={stages}/base/final", *overrides))
 
 
-def test_an_autoencoder_with_other_latents_is_refused(stages: Path, tmp_path: Path) -> None:
+def test_vae_with_other_latent_channels_is_rejected(stages: Path, tmp_path: Path) -> None:
     other = AutoencoderKL.load_config(stages / "autoencoder/final/vae") | {"latent_channels": 2}
     AutoencoderKL.from_config(other).save_pretrained(tmp_path / "vae")
-    words = f"autoencoder={tmp_path}", f"latents={tmp_path}/latents", "train_dataset.clips=1"
-    with pytest.raises(ConfigError, match=r"autoencoder: its latents have 2 channels, but .* 4"):
-        prepared_task(load(stages, DENOISER, "fit", f"base={stages}/base/final", *words))
+    args = f"autoencoder={tmp_path}", f"latents={tmp_path}/latents", "train_dataset.clips=1"
+    with pytest.raises(ConfigError, match=r"autoencoder: The VAE has 2 latent channels, but .* 4"):
+        prepared_task(load(stages, DENOISER, "fit", f"base={stages}/base/final", *args))
 
 
-def test_the_noise_is_as_the_base_was_trained_with(stages: Path, tmp_path: Path) -> None:
+def test_noise_schedule_is_inherited_from_the_base(stages: Path, tmp_path: Path) -> None:
     new = DENOISER | {"train_dataset": {"type": "sprites", "clips": 1}}
     assert noise(load(stages, new, "new")) == ("v_prediction", 0.012)
     base = tmp_path / "base"
@@ -192,14 +192,14 @@ def test_the_noise_is_as_the_base_was_trained_with(stages: Path, tmp_path: Path)
     assert noise(load(stages, new, "new", on, "beta_end=0.02")) == ("epsilon", 0.02)
     adapter = (on, "lora={target: all}")
     assert noise(load(stages, new, "new", *adapter, "beta_end=0.04")) == ("epsilon", 0.04)
-    with pytest.raises(ConfigError, match=r"beta_end: 0\.02 is not the base's, 0\.04"):
+    with pytest.raises(ConfigError, match=r"beta_end: A LoRA must use .* 0\.04, not 0\.02"):
         noise(load(stages, new, "new", *adapter, "beta_end=0.02"))
 
 
 @pytest.mark.parametrize(
     "kind", [DDIMScheduler, ModelScopeDDIMScheduler, DPMSolverMultistepScheduler]
 )
-def test_the_final_model_has_the_base_s_sampler(stages: Path, tmp_path: Path, kind: Any) -> None:
+def test_exported_model_keeps_the_base_scheduler(stages: Path, tmp_path: Path, kind: Any) -> None:
     spacing = {"timestep_spacing": "leading", "steps_offset": 1, "prediction_type": "epsilon"}
     scheduler = kind.from_config(modelscope_scheduler().config, **spacing)
     networks = dict.fromkeys(("unet", "vae", "content_encoder", "motion_encoder", "tokenizer"))
@@ -214,11 +214,11 @@ def test_the_final_model_has_the_base_s_sampler(stages: Path, tmp_path: Path, ki
 
 
 def noise(config: Any) -> tuple[str, float]:
-    made = make_noise_scheduler(config).config
-    return made.prediction_type, made.beta_end
+    scheduler_config = make_noise_scheduler(config).config
+    return scheduler_config.prediction_type, scheduler_config.beta_end
 
 
-def test_demo_is_trained_with_the_motion_losses_that_have_a_weight(stages: Path) -> None:
+def test_only_motion_losses_with_a_weight_are_computed(stages: Path) -> None:
     overrides = f"base={stages}/base/final", "model={motion: true}", "text_motion_weight=0"
     task = prepared_task(load(stages, DENOISER, "losses", *overrides))
     loss, figures = task.loss(task.batch(range(2)))
@@ -229,7 +229,7 @@ def test_demo_is_trained_with_the_motion_losses_that_have_a_weight(stages: Path)
     assert base.loss(base.batch(range(2)))[1].keys() == {"diffusion"}
 
 
-def test_a_training_on_every_second_frame_knows_which_ones_it_sees(stages: Path) -> None:
+def test_frame_interval_passes_frame_indices(stages: Path) -> None:
     keys = "frame_interval=2", "text_motion_weight=0", "model={motion: true, frame_embedding: true}"
     overrides = f"base={stages}/base/final", *keys, "batch_size=6"
     task = prepared_task(load(stages, DENOISER, "seconds", *overrides))
@@ -240,13 +240,13 @@ def test_a_training_on_every_second_frame_knows_which_ones_it_sees(stages: Path)
     assert task.loss(batch)[0].isfinite()
     for wrong, message in (
         ("frame_interval=3", "frame_interval: 3 leaves fewer than 2 of 4 frames"),
-        ("text_motion_weight=0.1", "text_motion_weight: needs the flow between neighbouring"),
+        ("text_motion_weight=0.1", "text_motion_weight requires optical flow between consecutive"),
     ):
         with pytest.raises(ConfigError, match=f"^{message}"):
             prepared_task(load(stages, DENOISER, "wrong", *overrides, wrong))
 
 
-def test_an_image_denoiser_sees_single_frames_and_the_base_starts_from_it(stages: Path) -> None:
+def test_image_denoiser_trains_on_stills_and_initializes_the_video_model(stages: Path) -> None:
     still = "stills=true", "model.temporal=false", "batch_size=6", "p_zero=0", "num_steps=1"
     task = prepared_task(load(stages, DENOISER, "stills", *still))
     batch = task.batch(range(24, 30))
@@ -306,24 +306,24 @@ NEEDED |= {"num_steps": 1, "batch_size": 1, "lr": 1, "train_dataset": {"type": "
         ({"p_zero": 0.1, "p_zero_content": 0.2}, (0.18, 0, 0.1)),
     ],
 )
-def test_as_many_prompts_are_dropped_as_is_said(
-    keys: dict[str, float], shares: tuple[float, float, float]
+def test_prompt_dropout_matches_the_reported_rates(
+    keys: dict[str, float], rates: tuple[float, float, float]
 ) -> None:
-    """The content prompt alone, the motion prompt alone, both."""
+    """The rates are for the content prompt only, the motion prompt only, and both."""
     config = DenoiserTrainConfig(**NEEDED, **keys)
-    assert config.dropped_prompts() == pytest.approx(shares)
+    assert config.dropped_prompts() == pytest.approx(rates)
     task: Any = SimpleNamespace(config=config)
     content, motion = DenoiserTask._dropped_prompts(task, torch.rand(100_000, 5))
     drawn = [(content & ~motion), (motion & ~content), (content & motion)]
-    assert [each.float().mean().item() for each in drawn] == pytest.approx(shares, abs=0.01)
+    assert [each.float().mean().item() for each in drawn] == pytest.approx(rates, abs=0.01)
 
 
-def test_keys_of_two_versions_are_refused() -> None:
-    with pytest.raises(ValidationError, match="is a key of another version than p_zero_both"):
+def test_legacy_and_current_dropout_keys_cannot_be_combined() -> None:
+    with pytest.raises(ValidationError, match="cannot be combined with p_zero_both"):
         DenoiserTrainConfig(**NEEDED, p_zero_both=0.1, p_zero_content=0.1)
 
 
-def test_the_resolution_is_that_of_the_base(tiny_folder: Path) -> None:
+def test_resolution_defaults_to_the_base(tiny_folder: Path) -> None:
     needed = NEEDED | {"base": tiny_folder}
     assert find_models(DenoiserTrainConfig(**needed)).resolution == 32
     assert find_models(DenoiserTrainConfig(**needed, resolution=64)).resolution == 64
@@ -333,13 +333,17 @@ def test_the_resolution_is_that_of_the_base(tiny_folder: Path) -> None:
 @pytest.mark.parametrize(
     ("package", "keys", "message"),
     [
-        ("accelerate", {}, "training needs accelerate"),
-        ("bitsandbytes", {"optimizer": "adamw8bit"}, "pip install bitsandbytes, or write adamw"),
-        ("torchvision", {"flow": "raft"}, "write flow: lucas_kanade"),
-        ("deepspeed", {"deepspeed_config": "zero.json"}, "write deepspeed_config: null"),
+        ("accelerate", {}, "Training requires accelerate"),
+        (
+            "bitsandbytes",
+            {"optimizer": "adamw8bit"},
+            "pip install bitsandbytes` or set optimizer: adamw",
+        ),
+        ("torchvision", {"flow": "raft"}, "set flow: lucas_kanade"),
+        ("deepspeed", {"deepspeed_config": "zero.json"}, "set deepspeed_config: null"),
     ],
 )
-def test_a_missing_package_is_named_with_its_remedy(
+def test_missing_package_error_includes_a_fix(
     monkeypatch: pytest.MonkeyPatch, package: str, keys: dict[str, Any], message: str
 ) -> None:
     found = {"accelerate", "bitsandbytes", "torchvision", "deepspeed"} - {package}
@@ -348,7 +352,7 @@ def test_a_missing_package_is_named_with_its_remedy(
         requirements.check_requirements(DenoiserTrainConfig(**NEEDED, **keys))
 
 
-def test_missing_published_files_are_those_that_were_downloaded(
+def test_missing_official_files_resolve_to_the_download_cache(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     here = tmp_path / "demo.pth"

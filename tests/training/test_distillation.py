@@ -1,4 +1,4 @@
-"""Distillation of a few-step student: targets, training, the saved model."""
+"""Tests for few-step distillation: targets, training and the exported model."""
 
 import importlib
 import json
@@ -43,7 +43,7 @@ NOISE |= {"beta_start": 0.00085, "beta_end": 0.04, "beta_schedule": "scaled_line
 STUDENT = {"num_inference_steps": 2, "guidance_scale": 1, "distillation": {"solver_steps": 2}}
 
 
-def test_the_student_steps_evenly_through_the_first_part_of_the_teachers_noise() -> None:
+def test_student_timesteps_are_evenly_spaced_below_the_highest_noise_level() -> None:
     scheduler = student_scheduler(NOISE, 0.8, 4)
     check_scheduler(scheduler)
     scheduler.set_timesteps(4)
@@ -64,7 +64,10 @@ def test_the_student_steps_evenly_through_the_first_part_of_the_teachers_noise()
 
 
 def gaussian_velocity(scheduler: Any, deviation: float) -> Any:
-    """The exact denoiser of data from N(0, deviation^2): E[x0 | x] = a d^2 / (a^2 d^2 + s^2) x."""
+    """Return the exact denoiser for N(0, d^2) data: E[x0
+
+    x] = a d^2 / (a^2 d^2 + s^2) x.
+    """
 
     def predict(latents: torch.Tensor, timestep: torch.Tensor) -> torch.Tensor:
         alpha_bar = scheduler.alphas_cumprod[timestep]
@@ -76,7 +79,7 @@ def gaussian_velocity(scheduler: Any, deviation: float) -> Any:
 
 
 @pytest.mark.parametrize("step", range(4))
-def test_for_gaussian_data_the_target_is_the_solution_of_the_ode(step: int) -> None:
+def test_target_solves_the_ode_for_gaussian_data(step: int) -> None:
     """The flow of N(0, d^2) scales x by the ratio of the standard deviations at both ends."""
     deviation, solver_steps = 0.7, 50
     scheduler = student_scheduler(NOISE, 0.8, 4)
@@ -90,18 +93,18 @@ def test_for_gaussian_data_the_target_is_the_solution_of_the_ode(step: int) -> N
     alpha_bar, following = scheduler.alphas_cumprod[timestep], next_alpha_bar(scheduler, step)
     spread = [math.sqrt(a * deviation**2 + 1 - a) for a in (alpha_bar.item(), following.item())]
     torch.testing.assert_close(solution, latents * spread[1] / spread[0], rtol=0.01, atol=0)
-    # A student that predicts the target steps to where the teacher's solution ends.
+    # A student that predicts the target lands on the teacher's solution.
     target = clean_target(latents, solution, alpha_bar, following)
     velocity = (alpha_bar.sqrt() * latents - target) / (1 - alpha_bar).sqrt()
     after = scheduler.step(velocity, timestep, latents).prev_sample
     torch.testing.assert_close(after, solution, rtol=1e-4, atol=1e-5)
-    # The loss is the squared error over the noise's variance.
+    # The loss is the squared error divided by the noise variance.
     loss = distillation_loss(target + 2, target, alpha_bar)
     torch.testing.assert_close(loss, 4 / (1 - alpha_bar))
 
 
 def student_stage(stages: Path, name: str, *overrides: str, **more: Any) -> Any:
-    """Two steps of a student of the DEMO in `stages`."""
+    """Configure two steps of distillation from the DEMO model in `stages`."""
     times = {"num_steps": 2, "ema_decay": 0.5}
     weights = {"p_zero": 0, "text_motion_weight": 0, "regularization_weight": 0}
     base = {"base": str(stages / "demo/final"), "model": {"motion": True}}
@@ -110,15 +113,17 @@ def student_stage(stages: Path, name: str, *overrides: str, **more: Any) -> Any:
 
 
 @pytest.mark.usefixtures("small_chunks")
-def test_only_the_denoiser_learns(stages: Path) -> None:
+def test_only_the_unet_is_trained(stages: Path) -> None:
     whole = student_stage(stages, "student")
     task = prepared_task(whole)
     start = {name: weight.clone() for name, weight in task.model.state_dict().items()}
     teacher = {name: weight.clone() for name, weight in task.teacher.unet.state_dict().items()}
     lines = list(train(task, whole))
     assert {"step_1", "step_2", "distillation", "video_motion"} <= lines[0].keys()
-    moved = {name for name, w in task.model.state_dict().items() if not torch.equal(start[name], w)}
-    assert {name.partition(".")[0] for name in moved} == {"unet"}
+    changed = {
+        name for name, w in task.model.state_dict().items() if not torch.equal(start[name], w)
+    }
+    assert {name.partition(".")[0] for name in changed} == {"unet"}
     assert all(torch.equal(w, teacher[n]) for n, w in task.teacher.unet.state_dict().items())
 
     saved = load_pipeline(str(whole.log_dir / "final"), dtype="float32")
@@ -127,15 +132,15 @@ def test_only_the_denoiser_learns(stages: Path) -> None:
     assert saved.scheduler.timesteps.tolist() == [799, 399]
     assert not torch.equal(latents_of(saved), latents_of(saved, motion_strength=0.0))
 
-    # Further training adds the noise that the student knows.
+    # Further training uses the distilled model's noise schedule.
     further = load(stages, {**DENOISER, "base": str(whole.log_dir / "final")}, "further")
     alphas_cumprod = make_noise_scheduler(further).alphas_cumprod
     torch.testing.assert_close(alphas_cumprod, saved.scheduler.alphas_cumprod)
 
 
 @pytest.mark.usefixtures("small_chunks")
-def test_the_loss_is_zero_where_the_student_agrees_with_its_teacher(stages: Path) -> None:
-    """One step of the solver, which is DDIM's, without guidance. A changed student learns back."""
+def test_loss_is_zero_if_the_student_matches_the_teacher(stages: Path) -> None:
+    """One unguided solver step equals a DDIM step. A perturbed student recovers in training."""
     options = {"solver_steps": 1, "guidance_scale": 1, "p_real": 0.5, "p_other_motion": 0.5}
     sizes = "model={motion: true, dropout: 0}"
     task = prepared_task(student_stage(stages, "agrees", sizes, distillation=options))
@@ -155,7 +160,7 @@ def test_the_loss_is_zero_where_the_student_agrees_with_its_teacher(stages: Path
 
 
 @pytest.mark.usefixtures("small_chunks")
-def test_an_adapter_is_saved_alone_and_is_a_model(
+def test_distilled_lora_is_saved_as_a_small_loadable_model(
     stages: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
@@ -166,7 +171,7 @@ def test_an_adapter_is_saved_alone_and_is_a_model(
     layers = {name.partition(".lora_")[0] for name in trained}
     assert {"unet.conv_in", "unet.conv_out", "unet.down_blocks.0.temp_convs.0.conv1.2"} <= layers
     for name, weight in task.model.named_parameters():
-        if ".lora_B." in name:  # zero at first
+        if ".lora_B." in name:  # initialized to zero
             torch.nn.init.normal_(weight, std=0.1)
     list(train(task, config))
     folder = config.log_dir / "final"
@@ -178,29 +183,29 @@ def test_an_adapter_is_saved_alone_and_is_a_model(
     merged, adapted = latents_of(model.load(dtype="float32")), latents_of(task.pipeline())
     torch.testing.assert_close(merged, adapted, rtol=1e-3, atol=1e-3)
     assert differ(merged, latents_of(task.teacher, num_inference_steps=2, guidance_scale=1))
-    # A training reads all networks from one folder, also elsewhere, and it is the same model.
+    # For training, even a moved copy resolves to an equivalent self-contained folder.
     shutil.copytree(folder, tmp_path / "copy")
     complete = resolve(str(tmp_path / "copy"), to_train=True)
     assert complete.base is None
     assert complete.fingerprint == resolve(str(folder)).fingerprint == model.fingerprint
     assert torch.equal(latents_of(complete.load(dtype="float32")), merged)
-    # What the caller gives stays as it is.
+    # Components passed by the caller are left unchanged.
     network, scheduler = deepcopy(task.teacher.unet), DDIMScheduler()
     before = network.conv_in.weight.clone()
     given = {"unet": network, "scheduler": scheduler, "num_inference_steps": 9}
-    own = DemoPipeline.from_pretrained(folder, **given)
-    assert own.unet is network
+    customized = DemoPipeline.from_pretrained(folder, **given)
+    assert customized.unet is network
     assert torch.equal(network.conv_in.weight, before)
-    assert own.scheduler is scheduler
-    assert own.config.num_inference_steps == 9
-    # Shipped, it is half as large, and its base is the built-in model.
+    assert customized.scheduler is scheduler
+    assert customized.config.num_inference_steps == 9
+    # The shipped version is float16 and refers to the built-in base.
     monkeypatch.syspath_prepend(ROOT / "scripts/assets")
     importlib.import_module("ship_sprites").ship_adapter(folder, tmp_path / "shipped")
     shipped = json.loads((tmp_path / "shipped/model_index.json").read_text())
     assert (tmp_path / "shipped" / shipped["base_model"]).samefile(BUILT_IN["sprites"])
     tensors = load_file(tmp_path / "shipped/unet" / WEIGHT_NAME)
     assert {tensor.dtype for tensor in tensors.values()} == {torch.float16}
-    # Errors: a network that is not the adapter's, and a base that is nowhere.
+    # Errors: a LoRA for another component, and a missing base.
     with pytest.raises(UserError, match="surplus: unet"):
         merge_lora(task.condition.motion_encoder, folder / "unet", "unet")
     index = json.loads((folder / "model_index.json").read_text())
@@ -214,45 +219,49 @@ def test_an_adapter_is_saved_alone_and_is_a_model(
 @pytest.mark.parametrize(
     ("word", "message"),
     [
-        ("base=null", "distillation: needs a trained model to learn from: give base"),
-        ("freeze_unet=true", "distillation: .*leave out freeze_unet"),
-        ("min_snr_gamma=5", "distillation: .*leave out min_snr_gamma"),
+        ("base=null", "distillation: Distillation requires a teacher model. Set base"),
+        ("freeze_unet=true", "distillation: .*Remove freeze_unet"),
+        ("min_snr_gamma=5", "distillation: .*Remove min_snr_gamma"),
+        ("p_motion_off=0.3", "distillation: .*Remove p_motion_off"),
         ("distillation.solver_steps=0", "distillation.solver_steps: Input should be greater"),
         ("distillation.highest_noise_level=0", "highest_noise_level: Input should be greater"),
         ("distillation.p_real=2", "distillation.p_real: Input should be less"),
-        ("distillation.motion_strength=[2, 1]", "motion_strength: 2.0 should be at most 1.0"),
+        (
+            "distillation.motion_strength=[2, 1]",
+            r"motion_strength: The minimum \(2.0\) must not exceed the maximum \(1.0\)",
+        ),
         ("seed=-1", "seed: Input should be greater"),
-        ("guidance_scale=4", "guidance_scale: a distilled student needs no guidance; write 1"),
-        ("guidance_scale=null", "guidance_scale: a distilled student needs no guidance; write 1"),
-        ("guidance_interval=[0.5, 1]", "guidance_interval: a distilled student needs no guidance"),
-        ("num_inference_steps=null", "num_inference_steps is missing; write the student's steps"),
-        ("num_inference_steps=900", "900 steps of 2 solver_steps are more than the 800 timesteps"),
-        ("batch_size=1", "distillation.p_other_motion: takes the motion prompt of another clip"),
-        ("text_motion_weight=0.1", "text_motion_weight: is for denoisers"),
-        ("regularization_weight=0.1", "regularization_weight: is for denoisers"),
-        ("lora={target: all}", "lora.target: a distilled student needs network, not all"),
-        ("beta_end=0.01", "is not the base's, .*; a student has the base's"),
+        ("guidance_scale=4", "does not use guidance. Set guidance_scale: 1"),
+        ("guidance_scale=null", "does not use guidance. Set guidance_scale: 1"),
+        ("guidance_interval=[0.5, 1]", "does not use guidance. Remove guidance_interval"),
+        ("num_inference_steps=null", "Distillation requires num_inference_steps"),
+        ("num_inference_steps=900", r"\(900\) times solver_steps \(2\) must not exceed the 800 "),
+        ("batch_size=1", "distillation.p_other_motion requires at least two clips"),
+        ("text_motion_weight=0.1", "text_motion_weight is not supported with distillation"),
+        ("regularization_weight=0.1", "regularization_weight is not supported with distillation"),
+        ("lora={target: all}", "lora.target must be network for distillation, not all"),
+        ("beta_end=0.01", "beta_end: A distilled model must use the base model's value"),
     ],
 )
-def test_configurations_that_are_refused(stages: Path, word: str, message: str) -> None:
+def test_invalid_configs_are_rejected(stages: Path, word: str, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         prepared_task(student_stage(stages, "refused", word))
 
 
 @pytest.mark.slow
-def test_the_built_in_student_is_quiet_and_takes_four_steps_without_guidance(
+def test_sprites_fast_runs_four_unguided_steps_without_warnings(
     tmp_path: Path,
 ) -> None:
-    """Also while a new interpreter imports what it needs, and where there can be no cache."""
+    """This also holds in a fresh interpreter and without a writable cache."""
     (tmp_path / "file").touch()
-    words = ["generate", "a frog falls", "--model", "sprites-fast", "--frames", "1"]
-    words += ["--motion-prompt", "it rises"]
+    args = ["generate", "a frog falls", "--model", "sprites-fast", "--frames", "1"]
+    args += ["--motion-prompt", "it rises"]
     options = {"cwd": tmp_path, "env": ENVIRONMENT | {"XDG_CACHE_HOME": str(tmp_path / "file")}}
     options |= {"capture_output": True, "text": True, "timeout": TIMEOUT}
     for out, python in (("first", sys.executable), ("second", PYTHON)):
-        done = subprocess.run([python, "-m", "demo_t2v", *words, "--out", out], **options)
+        done = subprocess.run([python, "-m", "demo_t2v", *args, "--out", out], **options)
         assert done.returncode == 0, done.stderr
-        report = r"1 made \(sprites-fast, \d+ s, peak memory [\d.]+[GM]iB\)\n"
+        report = r"1 generated \(sprites-fast, \d+ s, peak memory [\d.]+ ?[GM]iB\)\n"
         assert re.fullmatch(report, done.stderr)
         assert len(done.stdout.splitlines()) == 1
         (entry,) = read_manifest(tmp_path / out).values()
@@ -260,8 +269,8 @@ def test_the_built_in_student_is_quiet_and_takes_four_steps_without_guidance(
         assert (settings["num_inference_steps"], settings["guidance_scale"]) == (4, 1)
 
 
-def test_an_adapted_folder_without_its_adapter_is_refused(tmp_path: Path) -> None:
-    """Else the base model would pass for its student."""
+def test_incomplete_distilled_folder_is_rejected(tmp_path: Path) -> None:
+    """Otherwise the base model would be loaded silently in place of the distilled one."""
     index = json.loads((BUILT_IN["sprites-fast"] / "model_index.json").read_text())
     index["base_model"] = str(BUILT_IN["sprites"])
     (tmp_path / "model_index.json").write_text(json.dumps(index))
@@ -269,12 +278,12 @@ def test_an_adapted_folder_without_its_adapter_is_refused(tmp_path: Path) -> Non
         DemoPipeline.from_pretrained(tmp_path)
 
 
-def test_toys_needs_no_adapter_for_four_steps(tmp_path: Path) -> None:
+def test_toys_fast_needs_no_lora(tmp_path: Path) -> None:
     fast = DemoPipeline.from_pretrained("toys-fast")
     assert (fast.config.num_inference_steps, fast.config.guidance_scale) == (4, 1.0)
     assert fast.vocabulary is not None
-    words = ["generate", "a dog runs", "--model", "toys-fast", "--frames", "4", "--out", "fast"]
-    done = in_process.run(tmp_path, *words)
+    args = ["generate", "a dog runs", "--model", "toys-fast", "--frames", "4", "--out", "fast"]
+    done = in_process.run(tmp_path, *args)
     assert done.returncode == 0, done.stderr
     (entry,) = read_manifest(tmp_path / "fast").values()
     assert entry["model"] == "toys-fast"

@@ -1,4 +1,4 @@
-"""The engines: one process, several, DeepSpeed; schedules, precision, accumulation."""
+"""Tests for the training engines, learning rate schedules, precision and accumulation."""
 
 import math
 import signal
@@ -25,25 +25,27 @@ ZERO = {
     name: {"deepspeed_config": ROOT / f"configs/deepspeed/{name}.json"}
     for name in ("train_zero1", "train_zero2_offload", "train_zero3")
 }
-WITHOUT_AVERAGE = {**ZERO["train_zero3"], "ema_decay": None}  # ZeRO stage 3 has none
+WITHOUT_EMA = {**ZERO["train_zero3"], "ema_decay": None}  # ZeRO stage 3 does not support EMA
 
 
 @pytest.mark.parametrize(
     "engines",
     [
         {"ddp": {}, "fsdp": {"fsdp": True}},
-        pytest.param({**ZERO, "train_zero3": WITHOUT_AVERAGE}, marks=[compiles, pytest.mark.slow]),
+        pytest.param({**ZERO, "train_zero3": WITHOUT_EMA}, marks=[compiles, pytest.mark.slow]),
     ],
     ids=["torch", "deepspeed"],
 )
-def test_two_processes_train_and_resume_as_one_does(
+def test_two_processes_match_one_process(
     tmp_path: Path, engines: dict[str, dict[str, Any]]
 ) -> None:
-    """Sample 23 is the second process's, in the third step's second micro-batch."""
+    """Sample 23 belongs to rank 1, in the second micro-batch of step 3."""
     shared = {"gradient_accumulation": 2, "lr_schedule": "constant", "poison": (23,)}
-    wanted = [config(tmp_path / name, **shared, **engine) for name, engine in engines.items()]
-    begun = [each.model_copy(update={"num_steps": 5}) for each in wanted]
-    for two, lines in zip(wanted, launch(*begun, *wanted)[len(begun) :], strict=True):
+    run_config = [config(tmp_path / name, **shared, **engine) for name, engine in engines.items()]
+    shortened = [each.model_copy(update={"num_steps": 5}) for each in run_config]
+    for two, lines in zip(
+        run_config, launch(*shortened, *run_config)[len(shortened) :], strict=True
+    ):
         alone = {"log_dir": two.log_dir.with_name("one"), "fsdp": False, "deepspeed_config": None}
         one = two.model_copy(update=alone)
         expected = curve(run(one))
@@ -58,14 +60,14 @@ def test_two_processes_train_and_resume_as_one_does(
 
 @compiles
 @pytest.mark.slow
-def test_deepspeed_keeps_full_precision_beside_bf16(tmp_path: Path) -> None:
-    """Frozen weights stay as they are; trained and averaged ones have more digits than bf16."""
-    engines = {"zero1": ZERO["train_zero1"], "zero3": WITHOUT_AVERAGE}
+def test_deepspeed_bf16_keeps_full_precision_weights(tmp_path: Path) -> None:
+    """Frozen weights are unchanged, and trained and EMA weights are more precise than bf16."""
+    engines = {"zero1": ZERO["train_zero1"], "zero3": WITHOUT_EMA}
     shared = {"mixed_precision": "bf16", "frozen": True, "num_steps": 2}
-    wanted = [config(tmp_path / name, **shared, **engine) for name, engine in engines.items()]
-    start = {name: w.clone() for name, w in TinyTask(wanted[0]).model.state_dict().items()}
-    launch(*wanted)
-    for each in wanted:
+    run_config = [config(tmp_path / name, **shared, **engine) for name, engine in engines.items()]
+    start = {name: w.clone() for name, w in TinyTask(run_config[0]).model.state_dict().items()}
+    launch(*run_config)
+    for each in run_config:
         final = load_file(each.log_dir / "final/model.safetensors")
         for key in ("0.weight", "0.bias"):
             assert torch.equal(final[key], start[key])
@@ -75,7 +77,7 @@ def test_deepspeed_keeps_full_precision_beside_bf16(tmp_path: Path) -> None:
 
 
 def test_fsdp_shards_whole_blocks() -> None:
-    """Nearly all of the full-size denoiser, of which one block at a time is whole."""
+    """The blocks cover nearly all of the full-size UNet, and each one is small."""
     with torch.device("meta"):
         network = DemoUNet()
     whole = sum(weight.numel() for weight in network.parameters())
@@ -86,19 +88,19 @@ def test_fsdp_shards_whole_blocks() -> None:
 
 
 def test_a_signal_to_one_process_stops_both_after_a_checkpoint(tmp_path: Path) -> None:
-    wanted = config(tmp_path, num_steps=10_000, pause=0.01)
-    with two_workers(wanted) as workers:
+    run_config = config(tmp_path, num_steps=10_000, pause=0.01)
+    with two_workers(run_config) as workers:
         workers[1].send_signal(signal.SIGTERM)
-        said = [worker.communicate(timeout=TIMEOUT)[1] for worker in workers]
-    assert [worker.returncode for worker in workers] == [128 + signal.SIGTERM] * 2, said
-    (saved,) = (wanted.log_dir / "checkpoints").iterdir()
-    assert f"SIGTERM: stopped after step {int(saved.name)}" in said[0]
-    assert "SIGTERM" not in said[1]
-    lines = run(wanted.model_copy(update={"num_steps": int(saved.name) + 1, "pause": 0.0}))
+        stderr = [worker.communicate(timeout=TIMEOUT)[1] for worker in workers]
+    assert [worker.returncode for worker in workers] == [128 + signal.SIGTERM] * 2, stderr
+    (saved,) = (run_config.log_dir / "checkpoints").iterdir()
+    assert f"SIGTERM: stopped after step {int(saved.name)}" in stderr[0]
+    assert "SIGTERM" not in stderr[1]
+    lines = run(run_config.model_copy(update={"num_steps": int(saved.name) + 1, "pause": 0.0}))
     assert [line["step"] for line in lines] == [int(saved.name) + 1]
 
 
-def test_accumulation_changes_nothing_but_memory(tmp_path: Path) -> None:
+def test_gradient_accumulation_does_not_change_the_result(tmp_path: Path) -> None:
     whole = curve(run(config(tmp_path)))
     parts = run(config(tmp_path / "parts", gradient_accumulation=4))
     assert all(line["size"] == 2 for line in parts)
@@ -106,20 +108,20 @@ def test_accumulation_changes_nothing_but_memory(tmp_path: Path) -> None:
         assert figures == pytest.approx(whole[step], rel=1e-5)
 
 
-def test_the_last_step_is_in_the_log(tmp_path: Path) -> None:
+def test_last_step_is_logged(tmp_path: Path) -> None:
     lines = run(config(tmp_path, log_interval=3, num_steps=4))
     assert [line["step"] for line in lines] == [3, 4]
     assert [line["loss"] for line in metrics(tmp_path / "run")] == [line["loss"] for line in lines]
 
 
-def test_a_training_takes_every_seed_of_a_generation(tmp_path: Path) -> None:
+def test_training_accepts_the_largest_inference_seed(tmp_path: Path) -> None:
     largest = 2**63 - 1
     assert InferenceConfig(seed=largest).seed == largest
     (line,) = run(config(tmp_path, seed=largest, num_steps=1))
     assert math.isfinite(line["loss"])
 
 
-def test_steps_that_are_not_finite_are_skipped(tmp_path: Path) -> None:
+def test_non_finite_steps_are_skipped(tmp_path: Path) -> None:
     clean = config(tmp_path / "clean", num_steps=2, lr_schedule="constant")
     run(clean)
     bad = config(tmp_path, poison=(17, 30), num_steps=4, log_interval=2, lr_schedule="constant")
@@ -139,18 +141,18 @@ def test_too_many_bad_steps_in_a_row_stop_the_run(tmp_path: Path) -> None:
     assert stopped.value.code == 1
 
 
-def test_a_gradient_that_is_not_finite_changes_no_weight(tmp_path: Path) -> None:
+def test_non_finite_gradient_leaves_weights_unchanged(tmp_path: Path) -> None:
     class Steep(TinyTask):
         def loss(self, batch: Any) -> Any:
             error, figures = super().loss(batch)
             bias = self.model[2].bias
             return error + (bias - bias.detach()).abs().sqrt().sum(), figures  # infinite slope
 
-    wanted = config(tmp_path, max_bad_steps=2)
-    task = Steep(wanted)
+    run_config = config(tmp_path, max_bad_steps=2)
+    task = Steep(run_config)
     before = {name: p.detach().clone() for name, p in task.model.named_parameters()}
     with pytest.raises(Exception, match="not finite"):
-        list(train(task, wanted))
+        list(train(task, run_config))
     assert all(torch.equal(before[name], p) for name, p in task.model.named_parameters())
 
 
@@ -167,48 +169,48 @@ def test_a_gradient_that_is_not_finite_changes_no_weight(tmp_path: Path) -> None
     ],
 )
 def test_schedules(settings: dict[str, Any], factors: dict[int, float]) -> None:
-    wanted = config(Path(), **{"num_steps": 10, "warmup_steps": 2, **settings})
-    assert {step: rate_factor(wanted, step) for step in factors} == pytest.approx(factors)
+    run_config = config(Path(), **{"num_steps": 10, "warmup_steps": 2, **settings})
+    assert {step: rate_factor(run_config, step) for step in factors} == pytest.approx(factors)
 
 
-def test_one_cycle_is_torchs() -> None:
-    wanted = config(Path(), num_steps=20, warmup_steps=6, lr_schedule="one_cycle")
+def test_one_cycle_matches_pytorch() -> None:
+    run_config = config(Path(), num_steps=20, warmup_steps=6, lr_schedule="one_cycle")
     optimizer = torch.optim.SGD([nn.Parameter(torch.zeros(1))], lr=1.0)
     theirs = torch.optim.lr_scheduler.OneCycleLR(optimizer, 1.0, total_steps=20, pct_start=0.3)
     for step in range(20):
-        assert rate_factor(wanted, step) == pytest.approx(theirs.get_last_lr()[0]), step
+        assert rate_factor(run_config, step) == pytest.approx(theirs.get_last_lr()[0]), step
         optimizer.step()
         if step < 19:
             theirs.step()
 
 
-def test_without_an_average_the_weights_are_exported_as_they_are(tmp_path: Path) -> None:
-    wanted = config(tmp_path, ema_decay=None, num_steps=3)
-    run(wanted)
-    (last,) = (wanted.log_dir / "checkpoints").iterdir()
+def test_raw_weights_are_exported_without_ema(tmp_path: Path) -> None:
+    run_config = config(tmp_path, ema_decay=None, num_steps=3)
+    run(run_config)
+    (last,) = (run_config.log_dir / "checkpoints").iterdir()
     assert {file.name for file in last.iterdir()} == {
         *("weights.safetensors", "optimizer.safetensors", "state.json")
     }
-    final = load_file(wanted.log_dir / "final/model.safetensors")
+    final = load_file(run_config.log_dir / "final/model.safetensors")
     for name, tensor in load_file(last / "weights.safetensors").items():
         assert torch.equal(final[name], tensor)
 
 
 def test_bf16_computes_in_bf16_and_keeps_float32_weights(tmp_path: Path) -> None:
     full = curve(run(config(tmp_path / "full")))
-    wanted = config(tmp_path, mixed_precision="bf16")
-    mixed = curve(run(wanted))
+    run_config = config(tmp_path, mixed_precision="bf16")
+    mixed = curve(run(run_config))
     differences = [abs(mixed[step][0] / full[step][0] - 1) for step in full]
     assert 1e-6 < max(differences) < 0.05
-    last = wanted.log_dir / "checkpoints/00000008"
+    last = run_config.log_dir / "checkpoints/00000008"
     for name in ("weights", "optimizer", "average"):
         tensors = load_file(last / f"{name}.safetensors").values()
         assert {tensor.dtype for tensor in tensors} == {torch.float32}
 
 
-def test_activations_computed_anew_give_the_same_steps(stages: Path) -> None:
-    anew = load(stages, AUTOENCODER, "anew", "gradient_checkpointing=true")
-    steps = train(prepared_task(anew), anew)
+def test_gradient_checkpointing_does_not_change_the_result(stages: Path) -> None:
+    recomputed = load(stages, AUTOENCODER, "anew", "gradient_checkpointing=true")
+    steps = train(prepared_task(recomputed), recomputed)
     first = [next(steps), next(steps)]
     steps.close()
     assert curve(first) == curve(metrics(stages / "autoencoder")[:2])
@@ -217,26 +219,31 @@ def test_activations_computed_anew_give_the_same_steps(stages: Path) -> None:
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"gradient_accumulation": 3}, "batch_size: 8 clips cannot be divided evenly"),
-        ({"gradient_accumulation": 16}, "batch_size: 8 clips cannot be divided evenly"),
-        ({"gradient_checkpointing": True}, "gradient_checkpointing: this network does not support"),
+        ({"gradient_accumulation": 3}, r"batch_size \(8\) must be divisible"),
+        ({"gradient_accumulation": 16}, r"batch_size \(8\) must be divisible"),
+        ({"gradient_checkpointing": True}, "does not support gradient_checkpointing"),
         pytest.param(
             {"mixed_precision": "fp16"},
-            "mixed_precision: fp16 needs a GPU",
+            "mixed_precision: fp16 requires a GPU",
             marks=pytest.mark.skipif(torch.cuda.is_available(), reason="fp16 is for GPUs"),
         ),
-        ({"optimizer": "muon", **ZERO["train_zero1"]}, "optimizer: muon needs full matrices"),
+        (
+            {"optimizer": "muon", **ZERO["train_zero1"]},
+            "optimizer: muon needs full weight matrices",
+        ),
         ({"fsdp": True, **ZERO["train_zero1"]}, "fsdp and deepspeed_config"),
-        (ZERO["train_zero3"], "ema_decay: does not work with ZeRO stage 3"),
+        (ZERO["train_zero3"], "ema_decay is not supported with ZeRO stage 3"),
     ],
 )
-def test_settings_that_are_refused(tmp_path: Path, settings: dict[str, Any], message: str) -> None:
+def test_invalid_settings_are_rejected(
+    tmp_path: Path, settings: dict[str, Any], message: str
+) -> None:
     with pytest.raises(ConfigError, match=message):
         run(config(tmp_path, **settings))
 
 
-def test_the_average_of_the_weights_warms_up(tmp_path: Path) -> None:
-    """Its decays are 0, 1 - 2^-0.75 and at most `ema_decay`."""
+def test_ema_decay_warms_up(tmp_path: Path) -> None:
+    """The decays are 0, 1 - 2^-0.75, and then capped at `ema_decay`."""
     weight = nn.Parameter(torch.zeros(1))
     average = make_average({"weight": weight}, config(tmp_path, ema_decay=0.5))
     assert average is not None

@@ -1,4 +1,4 @@
-"""`demo-t2v data`, and the feature cache: what is computed again, and what is refused."""
+"""Tests for `demo-t2v data` and for feature cache invalidation."""
 
 import contextlib
 import os
@@ -24,8 +24,8 @@ pytestmark = pytest.mark.usefixtures("small_chunks")
 
 
 @pytest.fixture(scope="module")
-def kept(world: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The encoded clips of the plain configuration, not to be changed."""
+def shared_cache(world: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A shared, read-only feature cache for the default config."""
     folder = tmp_path_factory.mktemp("kept")
     encode_clips(configure(world, folder))
     return folder / "latents"
@@ -35,16 +35,16 @@ def times(folder: Path) -> dict[str, int]:
     return {file.name: file.stat().st_mtime_ns for file in folder.iterdir()}
 
 
-def test_videos_and_captions_that_changed_are_encoded(
+def test_changed_videos_and_captions_are_reencoded(
     world: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """With their chunk of five; the other chunk stays."""
+    """Only the affected chunk of five clips is re-encoded."""
     videos = Path(shutil.copytree(world / "data/videos", tmp_path / "videos"))
     first, second, *_, last = sorted(videos.iterdir())
     later = last.rename(tmp_path / "later.mp4")
     table = Path(shutil.copy(world / "data/captions.csv", tmp_path / "captions.csv"))
-    own = {"csv_path": str(table), "video_dir": str(videos)}
-    config = configure(world, tmp_path, dataset(world, "webvid") | own)
+    paths = {"csv_path": str(table), "video_dir": str(videos)}
+    config = configure(world, tmp_path, dataset(world, "webvid") | paths)
     latents = encode_clips(config)[0][1]["latents"]
 
     def encode_again() -> set[str]:
@@ -56,9 +56,9 @@ def test_videos_and_captions_that_changed_are_encoded(
 
     later.rename(last)
     assert encode_again() == {"00001"}
-    assert f"changed since, and encoded again with their chunks: {last.stem}" in caplog.text
+    assert f"Re-encoding the chunks affected by changes to: {last.stem}" in caplog.text
     shutil.copy(second, first)
-    os.utime(first, (0, 0))  # perhaps of the same size
+    os.utime(first, (0, 0))  # the size may be unchanged
     assert encode_again() == {"00000"}
     assert not torch.equal(open_cache(config)[0][1]["latents"], latents)
     *lines, line = table.read_text().splitlines()
@@ -69,7 +69,7 @@ def test_videos_and_captions_that_changed_are_encoded(
     assert encode_again() == {"00000"}
     assert len(open_cache(config)) == 3
     table.write_text("\n".join([lines[0], *lines[4:6]]))
-    with pytest.raises(ConfigError, match="made from other clips"):
+    with pytest.raises(ConfigError, match="computed from different clips"):
         encode_clips(config)
     table.write_text("\n".join([lines[0], line, lines[1], lines[2]]))
     shutil.rmtree(videos)
@@ -77,8 +77,8 @@ def test_videos_and_captions_that_changed_are_encoded(
     assert encode_again() == set()
 
 
-def test_contents_count_and_not_places(world: Path, tmp_path: Path) -> None:
-    """A caption changes the features of texts alone."""
+def test_cache_depends_on_content_not_location(world: Path, tmp_path: Path) -> None:
+    """A changed caption invalidates only the text features."""
     clips = tmp_path / "clips"
     for number in range(3):
         video = write_numbered(clips.parent / f"{number}.mp4", 20 + number, 10)
@@ -105,18 +105,18 @@ def test_contents_count_and_not_places(world: Path, tmp_path: Path) -> None:
     assert encode_again(clips.rename(tmp_path / "footage")) == set()
     others = tmp_path / "others"
     others.mkdir()
-    for number in range(3):  # of the same names
+    for number in range(3):  # same file names, different content
         write_numbered(others / f"{number}.mp4", 30, 10).with_suffix(".txt").write_text("a dog")
-    with pytest.raises(ConfigError, match="made from other clips"):
+    with pytest.raises(ConfigError, match="computed from different clips"):
         encode_again(others)
 
 
-def test_features_of_other_clips_do_not_mix(
+def test_features_of_different_clips_are_not_mixed(
     world: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A clip whose video is missing is replaced by another one, until the video is there.
+    """A missing video is replaced by another one until it appears.
 
-    The versions of videos are unknown, as in caches of earlier releases.
+    Video versions are not recorded here, as in caches from older releases.
     """
     monkeypatch.setattr(SourceChunks, "versions", lambda *_: {})
     videos = Path(shutil.copytree(world / "data/videos", tmp_path / "videos"))
@@ -125,26 +125,26 @@ def test_features_of_other_clips_do_not_mix(
     webvid = dataset(world, "webvid") | {"video_dir": str(videos)}
     encode_clips(configure(world, tmp_path, webvid, *LATENTS))
     later.rename(video)
-    with pytest.raises(ConfigError, match="has other clips than there are now"):
+    with pytest.raises(ConfigError, match="no longer matches the dataset"):
         encode_clips(configure(world, tmp_path, webvid))
 
 
-def test_clips_are_encoded_once_and_only_what_is_missing(world: Path, tmp_path: Path) -> None:
+def test_only_missing_features_are_encoded(world: Path, tmp_path: Path) -> None:
     encoded: list[str] = []
     base, folder = configure(world, tmp_path, "sprites", *LATENTS), tmp_path / "latents"
     assert len(encode_clips(base, lambda clip: encoded.append(clip.key))) == CLIPS
-    assert len(encoded) == 10  # whole chunks, of use for more clips
+    assert len(encoded) == 10  # full chunks, reusable by larger runs
     names = [f"0000{n}.{part}.safetensors" for n in range(2) for part in ("latents", "tokens")]
     before = times(folder)
     assert sorted(before) == names
-    # DEMO needs more of the same clips; nothing that is there is made again.
+    # DEMO needs more features of the same clips, and existing files are reused.
     demo = configure(world, tmp_path, "sprites", "train_dataset.clips=9")
     clips = encode_clips(demo)
     assert (len(clips), sorted(clips[8][1])) == (9, PARTS)
     after = times(folder)
     assert len(after) == 2 * len(PARTS)
     assert {name: after[name] for name in names} == before
-    # A file that an interrupted run left behind is no obstacle, and a lost one is made again.
+    # A partial file from an interrupted run is ignored, and a deleted file is recomputed.
     lost = folder / "00001.flow.safetensors"
     flows = load_file(lost)["flow"]
     lost.unlink()
@@ -168,44 +168,48 @@ def test_clips_are_encoded_once_and_only_what_is_missing(world: Path, tmp_path: 
         "tokenizer/tokenizer.json",
     ],
 )
-def test_what_other_clips_or_networks_made_is_refused(
-    world: Path, kept: Path, tmp_path: Path, change: str
+def test_cache_from_other_clips_or_models_is_rejected(
+    world: Path, shared_cache: Path, tmp_path: Path, change: str
 ) -> None:
     overrides = [change]
-    if "=" not in change:  # a file of a network or of the tokenizer
+    if "=" not in change:  # a model or tokenizer file
         for name in ("vae", "clip", "content_encoder", "tokenizer"):
             shutil.copytree(world / name, tmp_path / name)
         (tmp_path / change).write_text("{}")
         overrides = [f"autoencoder={tmp_path}", f"clip={tmp_path}"]
-    changed = configure(world, tmp_path, "sprites", f"latents={kept}", *overrides)
-    with pytest.raises(ConfigError, match=r"made from other .*; delete .*latents, or name"):
+    changed = configure(world, tmp_path, "sprites", f"latents={shared_cache}", *overrides)
+    with pytest.raises(ConfigError, match=r"computed from different .* Delete .*latents or set"):
         encode_clips(changed)
 
 
-def test_saving_a_network_again_changes_nothing(world: Path, kept: Path, tmp_path: Path) -> None:
+def test_resaving_a_model_keeps_the_cache_valid(
+    world: Path, shared_cache: Path, tmp_path: Path
+) -> None:
     AutoencoderKL.from_pretrained(world / "vae").save_pretrained(tmp_path / "vae")
-    before = times(kept)
-    again = (f"latents={kept}", f"autoencoder={tmp_path}")
+    before = times(shared_cache)
+    again = (f"latents={shared_cache}", f"autoencoder={tmp_path}")
     assert len(encode_clips(configure(world, tmp_path, "sprites", *again))) == CLIPS
-    assert times(kept) == before
+    assert times(shared_cache) == before
 
 
-def test_missing_and_damaged_files(world: Path, kept: Path, tmp_path: Path) -> None:
+def test_missing_and_corrupt_files_are_reported(
+    world: Path, shared_cache: Path, tmp_path: Path
+) -> None:
     config = configure(world, tmp_path)
-    with pytest.raises(ConfigError, match=r"00000\..*: is missing; encode .* demo-t2v data encode"):
+    with pytest.raises(ConfigError, match=r"00000\..* is missing. Encode .*demo-t2v data encode"):
         open_cache(config)
-    shutil.copytree(kept, tmp_path / "latents")
+    shutil.copytree(shared_cache, tmp_path / "latents")
     (tmp_path / "latents/00001.flow.safetensors").write_bytes(b"x")
-    with pytest.raises(ConfigError, match=r"00001\.flow\.safetensors: is damaged; delete it"):
+    with pytest.raises(ConfigError, match=r"00001\.flow\.safetensors is corrupt. Delete it"):
         encode_clips(config)
-    with pytest.raises(ConfigError, match="latents: is missing"):
+    with pytest.raises(ConfigError, match="latents is not set"):
         encode_clips(config.model_copy(update={"latents": None}))
 
 
-def test_a_cache_of_any_size_has_few_open_files(
-    world: Path, kept: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_number_of_open_files_is_limited(
+    world: Path, shared_cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    config = configure(world, tmp_path, "sprites", f"latents={kept}")
+    config = configure(world, tmp_path, "sprites", f"latents={shared_cache}")
     whole = [open_cache(config)[number] for number in range(CLIPS)]
     monkeypatch.setattr(feature_cache, "_OPEN_FILES", 1)
     cache = open_cache(config)
@@ -216,7 +220,7 @@ def test_a_cache_of_any_size_has_few_open_files(
         assert len(cache._slices) == 1
 
 
-def test_other_processes_of_a_machine_wait_for_the_first(
+def test_other_local_ranks_wait_for_rank_0(
     world: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = configure(world, tmp_path, "sprites", *LATENTS)
@@ -231,7 +235,9 @@ def test_other_processes_of_a_machine_wait_for_the_first(
     assert len(open_cache(config)) == CLIPS
 
 
-def test_the_commands(world: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_data_commands_end_to_end(
+    world: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     size = ("--resolution", 32, "--frames", 8, "--fps", 5, "--seed", 3)
     done = run(tmp_path, "data", "sprites", "--clips", 3, "--out", "made", *size)
     assert (done.returncode, done.stdout, done.stderr) == (0, "made/captions.csv\n", "")
@@ -256,7 +262,7 @@ def test_the_commands(world: Path, tmp_path: Path, caplog: pytest.LogCaptureFixt
     assert len(list((tmp_path / "kept").iterdir())) == len(PARTS)
     assert run(tmp_path, *encode).stderr == "4 clips, 0 of them encoded now\n"
     refused = run(tmp_path, *encode, "num_frames=3")
-    assert_one_line(refused, 2, "made from other clips", "delete kept")
+    assert_one_line(refused, 2, "computed from different clips", "Delete kept")
     done = run(tmp_path, "train", "--config", "train.yaml", "latents=kept", "num_steps=1")
     assert done.returncode == 0, done.stderr
     assert "step 1" in done.stderr
@@ -273,7 +279,7 @@ def test_the_commands(world: Path, tmp_path: Path, caplog: pytest.LogCaptureFixt
         ("encode --config clip.yaml", "clip.yaml: task: only the clips of a denoiser"),
     ],
 )
-def test_bad_input(tmp_path: Path, words: str, line: str) -> None:
+def test_bad_input(tmp_path: Path, args: str, line: str) -> None:
     clip = "{task: clip, log_dir: a, num_steps: 1, batch_size: 1, lr: 1}"
     (tmp_path / "clip.yaml").write_text(clip)
-    assert_one_line(run(tmp_path, "data", *words.split()), 2, line)
+    assert_one_line(run(tmp_path, "data", *args.split()), 2, line)

@@ -1,4 +1,4 @@
-"""Curves and sample videos of a run on TensorBoard: real event files, read back."""
+"""Tests for metrics and previews, read back from real TensorBoard event files."""
 
 import errno
 import io
@@ -47,7 +47,7 @@ def denoiser(folder: Path, **keys: Any) -> DenoiserTrainConfig:
 
 
 def log(config: Any, lines: Iterable[dict[str, float]], task: Any = None) -> EventAccumulator:
-    """The events of a run after these lines."""
+    """Log the given records and return the resulting TensorBoard events."""
     with RunLogger(task, config) as logger:
         for line in lines:
             logger.log(line)
@@ -55,10 +55,10 @@ def log(config: Any, lines: Iterable[dict[str, float]], task: Any = None) -> Eve
 
 
 def test_a_resumed_run_replaces_the_points_of_repeated_steps(tmp_path: Path) -> None:
-    """Each figure of a line is a point of its curve."""
+    """Each metric in a record becomes a point on its curve."""
     config = denoiser(tmp_path)
     log(config, ({"step": step, "loss": 1.0, "lr": 1e-3} for step in (2, 4, 6)))
-    time.sleep(1)  # the files are read in the order of the seconds in their names
+    time.sleep(1)  # event files are ordered by the timestamp in their names
     events = log(config, ({"step": step, "loss": 0.5, "lr": 1e-3} for step in (4, 6)))
     assert set(events.Tags()["scalars"]) == {"train/loss", "train/lr"}
     points = events.Scalars("train/loss")
@@ -68,12 +68,12 @@ def test_a_resumed_run_replaces_the_points_of_repeated_steps(tmp_path: Path) -> 
 @pytest.mark.parametrize(
     ("keys", "steps", "shown"),
     [
-        ({"fsdp": True}, (2, 4, 5, 6), [4, 6]),  # with the line behind; one process shards nothing
-        ({"log_interval": 1}, (5, 6, 7), [6]),  # a run that goes on: not before they are due
+        ({"fsdp": True}, (2, 4, 5, 6), [4, 6]),  # generated at the next logged step
+        ({"log_interval": 1}, (5, 6, 7), [6]),  # a resumed run waits until they are due
         ({"preview_interval": 99}, (2, 9), [9]),  # the last step
     ],
 )
-def test_previews_are_made_after_every_interval(
+def test_previews_are_generated_at_each_interval(
     tiny_pipeline: DemoPipeline,
     tmp_path: Path,
     keys: dict[str, Any],
@@ -97,20 +97,24 @@ def test_previews_are_made_after_every_interval(
         assert [p.step for p in events.Scalars(f"flow/a car falls/{name}")] == shown
 
 
-def test_nothing_is_opened_without_a_line(tmp_path: Path) -> None:
+def test_no_event_file_is_created_before_the_first_record(tmp_path: Path) -> None:
     with RunLogger(None, denoiser(tmp_path)):  # type: ignore[arg-type]
         pass
     assert not (tmp_path / "tensorboard_log").exists()
 
 
-def test_a_missing_package_is_one_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_logging_package_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setitem(sys.modules, "wandb", None)
-    with pytest.raises(ConfigError, match="wandb: is not installed; pip install wandb"):
+    with pytest.raises(ConfigError, match=r"wandb is not installed. Run `pip install wandb`"):
         log(denoiser(tmp_path, wandb="videos"), [])
 
 
-def test_weights_and_biases_shows_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It takes no figures of an earlier step, which samples of a checkpoint have."""
+def test_wandb_receives_metrics_and_previews(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """wandb rejects earlier steps, which the previews of a checkpoint can have."""
     logged: list[tuple[int, dict[str, Any]]] = []
     run = SimpleNamespace(log=lambda figures, step: logged.append((step, figures)))
     module = SimpleNamespace(init=lambda **_: run, Video=lambda file, **_: file.read()[:3])
@@ -123,7 +127,7 @@ def test_weights_and_biases_shows_the_same(tmp_path: Path, monkeypatch: pytest.M
 
 
 class OneVideo:
-    """A pipeline without a motion branch whose every video is the same."""
+    """A fake pipeline without a motion branch that always returns the same video."""
 
     motion_encoder = None
 
@@ -135,7 +139,7 @@ class OneVideo:
 
 
 def preview_of(video: np.ndarray) -> Preview:
-    """The preview of a video (F, H, W, 3) in [0, 1]."""
+    """Build the preview of a video (F, H, W, 3) in [0, 1]."""
     (preview,) = make_previews(OneVideo(video.astype(np.float32)), ["a"], 0)  # type: ignore[arg-type]
     return preview
 
@@ -149,7 +153,7 @@ def test_flow_and_flicker_measure_the_motion_of_a_video() -> None:
         preview_of(render("pig", "at night", path, 64) / np.float32(255))
         for path in (moving, standing)
     )
-    # The pig covers some 15 % of the picture: 2 pixels there, none elsewhere.
+    # The pig covers about 15% of the frame and moves 2 pixels per frame. The rest is static.
     assert 0.1 < moved.flow < 1
     assert moved.flicker > 1
     assert stood.flow == pytest.approx(0, abs=1e-6)
@@ -169,13 +173,13 @@ def test_every_prompt_is_shown_with_and_without_motion(tiny_pipeline: DemoPipeli
 
 
 def sampled(model: Path, folder: Path, **keys: Any) -> DenoiserTrainConfig:
-    """A training with samples of one prompt after four steps."""
+    """Configure a run that previews one prompt every four steps."""
     prompts = {"preview_prompts": ("a pig falls",), "preview_interval": 4, "save_ckp_interval": 4}
     return adapter_training(model, folder, **prompts | keys)
 
 
 def trained(config: DenoiserTrainConfig) -> list[dict[str, float]]:
-    """The log lines of a training whose samples are made."""
+    """Train with previews and return the log records."""
     task, lines = make_task(config), []
     with RunLogger(task, config) as logger:
         for line in train(task, config, "auto", logger.begin, logger.seconds_left):
@@ -189,33 +193,31 @@ def samples(config: DenoiserTrainConfig) -> dict[str, bytes]:
 
 
 @pytest.mark.slow
-def test_samples_are_files_also_where_weights_are_sharded(
-    tiny_folder: Path, tmp_path: Path
-) -> None:
-    """Before the first step, of the checkpoint on the way, and of the adapter in `final/`."""
+def test_previews_are_saved_with_and_without_sharding(tiny_folder: Path, tmp_path: Path) -> None:
+    """Previews cover the initial weights, an intermediate checkpoint and the final LoRA."""
     config = sampled(tiny_folder, tmp_path, ema_decay=0.9)
     trained(config)
-    made, kinds = samples(config), ("base", "motion")
+    previews, kinds = samples(config), ("base", "motion")
     names = [f"0000000{step}-a-pig-falls-{kind}.mp4" for step in (0, 4, 8) for kind in kinds]
-    assert [*made] == names
-    assert len(set(made.values())) == 4  # the adapter changes the motion branch alone
+    assert [*previews] == names
+    assert len(set(previews.values())) == 4  # the LoRA only changes the motion branch
     for step, adapter in (("00000004", "checkpoints/00000004"), ("00000008", "final")):
         pipeline = load_saved(tiny_folder)
         pipeline.load_lora_weights(config.log_dir / adapter)
         first = next(make_previews(pipeline, config.preview_prompts, config.seed))
         write_video(first.frames, tmp_path / "first.mp4", PREVIEW_FPS, "mp4")
-        assert (tmp_path / "first.mp4").read_bytes() == made[f"{step}-a-pig-falls-motion.mp4"]
+        assert (tmp_path / "first.mp4").read_bytes() == previews[f"{step}-a-pig-falls-motion.mp4"]
 
     for name in names[4:]:
         (config.log_dir / "samples" / name).unlink()
     sharded = config.model_copy(update={"deepspeed_config": zero(tmp_path)})
     shown = SampleVideos(make_task(config), sharded).after(5)
     assert [step for step, _ in shown] == [8, 8]  # the last checkpoint
-    assert samples(config) == made
+    assert samples(config) == previews
 
 
 @pytest.mark.slow
-def test_processes_that_share_the_weights_have_samples(tiny_folder: Path, tmp_path: Path) -> None:
+def test_fsdp_run_generates_previews(tiny_folder: Path, tmp_path: Path) -> None:
     config = sampled(tiny_folder, tmp_path, num_steps=2, fsdp=True)
     file = tmp_path / "train.yaml"
     file.write_text(config.model_dump_json(exclude_unset=True))
@@ -225,7 +227,7 @@ def test_processes_that_share_the_weights_have_samples(tiny_folder: Path, tmp_pa
     assert {name[:8] for name in samples(config)} == {"00000000", "00000002"}, done.stderr
 
 
-def test_a_training_that_goes_on_has_its_first_samples(tiny_folder: Path, tmp_path: Path) -> None:
+def test_resumed_run_skips_the_initial_previews(tiny_folder: Path, tmp_path: Path) -> None:
     trained(sampled(tiny_folder, tmp_path, num_steps=4))
     longer = sampled(tiny_folder, tmp_path)
     for file in longer.log_dir.glob("samples/*"):
@@ -234,7 +236,7 @@ def test_a_training_that_goes_on_has_its_first_samples(tiny_folder: Path, tmp_pa
     assert {name[:8] for name in samples(longer)} == {"00000008"}
 
 
-def test_samples_of_steps_that_are_repeated_are_set_aside(tmp_path: Path) -> None:
+def test_previews_of_repeated_steps_are_moved_aside(tmp_path: Path) -> None:
     config = denoiser(tmp_path)
     folder = config.log_dir / "samples"
     folder.mkdir(parents=True)
@@ -247,10 +249,10 @@ def test_samples_of_steps_that_are_repeated_are_set_aside(tmp_path: Path) -> Non
     assert len([*(folder / "old").iterdir()]) == 3
 
 
-def test_the_remaining_time_counts_the_samples(
+def test_remaining_time_includes_previews(
     tiny_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They take 100 s each time here: after four steps, and at the end."""
+    """Each round of previews takes 100 s here, after step 4 and at the end."""
     now = 0.0
 
     def make(*_: object) -> Iterator[Preview]:
@@ -264,7 +266,7 @@ def test_the_remaining_time_counts_the_samples(
     assert [line["seconds_left"] // 100 for line in lines] == [2, 2, 1, 1]
 
 
-def test_no_training_ends_for_want_of_a_sample_or_a_curve(
+def test_logging_failures_do_not_stop_training(
     tiny_folder: Path,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -284,11 +286,13 @@ def test_no_training_ends_for_want_of_a_sample_or_a_curve(
     config = sampled(tiny_folder, tmp_path, tensorboard=tmp_path / "file/logs")
     assert [line["step"] for line in trained(config)] == [2, 4, 6, 8]
     assert (config.log_dir / "final").is_dir()
-    said = [record.getMessage() for record in caplog.records if record.name.endswith(".logging")]
-    assert [line.partition("left out this time: ")[2] for line in said if "left" in line] == [
+    messages = [
+        record.getMessage() for record in caplog.records if record.name.endswith(".logging")
+    ]
+    assert [line.partition("previews: ")[2] for line in messages if "Skipping" in line] == [
         "CUDA out of memory.",
         "[Errno 28] No space left on device: 'a.mp4'",
         "MemoryError",
     ]
-    (board,) = [line for line in said if "left" not in line]
-    assert board.startswith("TensorBoard gets no more curves, but ")
+    (board,) = [line for line in messages if "Skipping" not in line]
+    assert board.startswith("TensorBoard logging failed and was disabled, but ")

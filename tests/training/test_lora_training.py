@@ -1,4 +1,4 @@
-"""Training of an adapter alone, on a base that stays as it is."""
+"""Tests for training a LoRA on a frozen base model."""
 
 import json
 import subprocess
@@ -23,7 +23,7 @@ from helpers.tiny_training import TORCHRUN
 
 @pytest.fixture(scope="module")
 def base(tiny_pipeline: DemoPipeline, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A model whose denoiser has one level."""
+    """A model whose UNet has a single level."""
     folder = tmp_path_factory.mktemp("base")
     unet = tiny_unet(block_out_channels=(16,), attention=(True,))
     changed(tiny_pipeline, unet=unet).save_pretrained(folder)
@@ -31,7 +31,7 @@ def base(tiny_pipeline: DemoPipeline, tmp_path_factory: pytest.TempPathFactory) 
 
 
 def adapter_stage(base: Path, folder: Path, name: str, *overrides: str) -> Any:
-    """Four steps of an adapter on the model in `base`, a checkpoint after two."""
+    """Configure four steps of LoRA training on `base`, with a checkpoint every two."""
     times = {"num_steps": 4, "save_ckp_interval": 2, "ema_decay": 0.5, "log_interval": 1}
     stage = {**stages.DENOISER, **times, "model": {}, "regularization_weight": 0}
     stage |= {"text_motion_weight": 0}
@@ -40,19 +40,19 @@ def adapter_stage(base: Path, folder: Path, name: str, *overrides: str) -> Any:
     return stages.load(folder, stage, name, *overrides)
 
 
-def test_training_changes_the_adapter_only_and_resumes_bit_exactly(
-    base: Path, tmp_path: Path
-) -> None:
+def test_only_the_lora_is_trained_and_resumes_bit_exactly(base: Path, tmp_path: Path) -> None:
     whole = adapter_stage(base, tmp_path, "whole")
     task = stages.prepared_task(whole)
     start = {name: weight.clone() for name, weight in task.model.state_dict().items()}
     list(train(task, whole))
-    moved = {name for name, w in task.model.state_dict().items() if not torch.equal(start[name], w)}
-    assert moved == {name for name in start if ".lora_" in name}
-    assert {name.partition(".")[0] for name in moved} == {"unet", "motion_encoder"}
+    updated = {
+        name for name, w in task.model.state_dict().items() if not torch.equal(start[name], w)
+    }
+    assert updated == {name for name in start if ".lora_" in name}
+    assert {name.partition(".")[0] for name in updated} == {"unet", "motion_encoder"}
     assert [file.name for file in (whole.log_dir / "final").iterdir()] == [WEIGHT_NAME]
     stored = load_file(whole.log_dir / "checkpoints/00000004/weights.safetensors")
-    assert stored.keys() == moved
+    assert stored.keys() == updated
 
     checkpoint = whole.log_dir / "checkpoints/00000004" / WEIGHT_NAME
     assert checkpoint.read_bytes() == (whole.log_dir / "final" / WEIGHT_NAME).read_bytes()
@@ -66,8 +66,8 @@ def test_training_changes_the_adapter_only_and_resumes_bit_exactly(
     assert not torch.equal(latents_of(pipeline), before)
 
 
-def test_a_training_starts_from_a_finished_adapter(base: Path, tmp_path: Path) -> None:
-    """Of the same layers, rank and alpha."""
+def test_lora_can_start_from_a_pretrained_lora(base: Path, tmp_path: Path) -> None:
+    """The layers, rank and alpha must match."""
     first = adapter_stage(base, tmp_path, "first", "num_steps=1")
     list(train(stages.prepared_task(first), first))
     start = f"lora.pretrained={first.log_dir}/final"
@@ -76,17 +76,17 @@ def test_a_training_starts_from_a_finished_adapter(base: Path, tmp_path: Path) -
     assert ours.keys() == theirs.keys()
     assert all(torch.equal(ours[name], theirs[name]) for name in ours)
     for override, message in (
-        ("lora.rank=3", r"lora\.pretrained: .* has the rank 2, not 3; write lora\.rank: 2"),
-        ("lora.alpha=2", "has the alpha 4, not 2; write lora.alpha: 4"),
-        ("lora.target=network", "layers of the target motion, not network; write lora.target: mot"),
+        ("lora.rank=3", r"lora\.pretrained: .* has rank 2, not 3\. Set lora\.rank: 2"),
+        ("lora.alpha=2", "has alpha 4, not 2. Set lora.alpha: 4"),
+        ("lora.target=network", "with target motion, not network. Set lora.target: motion"),
         (f"lora.pretrained={tmp_path}/none", "none"),
     ):
         with pytest.raises(UserError, match=message):
             stages.prepared_task(adapter_stage(base, tmp_path, "other", start, override))
 
 
-def test_a_deleted_checkpoint_s_adapter_can_still_be_read(base: Path, tmp_path: Path) -> None:
-    """Until the next checkpoint, as a program has found it and loads its model first."""
+def test_lora_of_a_pruned_checkpoint_remains_readable(base: Path, tmp_path: Path) -> None:
+    """It is kept until the next checkpoint, because another process may be about to load it."""
     often = ("save_ckp_interval=1", "keep_last=1")
     config = adapter_stage(base, tmp_path, "often", *often)
     for line in train(stages.prepared_task(config), config):
@@ -97,8 +97,8 @@ def test_a_deleted_checkpoint_s_adapter_can_still_be_read(base: Path, tmp_path: 
     assert len([*(saved / there[0]).iterdir()]) == 1
 
 
-def test_an_equal_adapter_stays_as_it_is(base: Path, tmp_path: Path) -> None:
-    """Earlier versions ordered its metadata at random, and videos know it by its hash."""
+def test_identical_lora_file_is_not_rewritten(base: Path, tmp_path: Path) -> None:
+    """Older versions wrote metadata in random order, and manifests identify a LoRA by its hash."""
     config = adapter_stage(base, tmp_path, "again", "num_steps=1")
     stages.run(config)
     file = config.log_dir / "final" / WEIGHT_NAME
@@ -119,53 +119,55 @@ def test_an_equal_adapter_stays_as_it_is(base: Path, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("override", "message"),
     [
-        ("base=null", "lora: needs a trained denoiser to adapt: give base"),
-        ("freeze_unet=true", "lora: .*leave out freeze_unet"),
-        ("stop_grad_index=1", "lora: .*leave out stop_grad_index"),
-        ("pretrained_motion_encoder=a", "lora: .*leave out pretrained_motion_encoder"),
+        ("base=null", "lora: LoRA training requires a pretrained model. Set base"),
+        ("freeze_unet=true", "lora: .*Remove freeze_unet"),
+        ("stop_grad_index=1", "lora: .*Remove stop_grad_index"),
+        ("pretrained_motion_encoder=a", "lora: .*Remove pretrained_motion_encoder"),
     ],
 )
-def test_what_contradicts_an_adapter_is_refused(
+def test_options_incompatible_with_lora_are_rejected(
     tmp_path: Path, override: str, message: str
 ) -> None:
     with pytest.raises(ConfigError, match=message):
         adapter_stage(tmp_path, tmp_path, "adapter", override)
 
 
-def test_an_adapter_of_single_frames_has_no_motion_losses(base: Path, tmp_path: Path) -> None:
+def test_motion_losses_are_rejected_for_single_frames(base: Path, tmp_path: Path) -> None:
     adapter_stage(base, tmp_path, "still")
-    for key, words in (
+    for key, args in (
         ("video_motion_weight", "train stills=true"),
         ("text_motion_weight", "train num_frames=1 video_motion_weight=0 text_motion_weight=0.1"),
         ("video_motion_weight", "data encode num_frames=1 latents=new"),
     ):
-        done = in_process.run(tmp_path, *words.split(), "--config", "still.yaml")
-        assert_one_line(done, 2, f"{key}: single frames do not move; write 0")
+        done = in_process.run(tmp_path, *args.split(), "--config", "still.yaml")
+        assert_one_line(done, 2, f"{key} must be 0 when training on single frames")
     assert {file.name for file in tmp_path.iterdir()} == {"still.yaml"}
 
 
-def test_frozen_weights_take_two_bytes_in_mixed_precision(base: Path, tmp_path: Path) -> None:
-    """The loss is that of float32 weights, which autocast rounds."""
+def test_frozen_weights_are_stored_in_bf16_under_mixed_precision(
+    base: Path, tmp_path: Path
+) -> None:
+    """The loss equals the loss with float32 weights, which autocast would round anyway."""
     task = stages.prepared_task(adapter_stage(base, tmp_path, "half", "mixed_precision=bf16"))
     task.model.eval()
-    halved = [weight for weight in task.model.parameters() if weight.dtype == torch.bfloat16]
-    assert len(halved) > 50
+    bf16_weights = [weight for weight in task.model.parameters() if weight.dtype == torch.bfloat16]
+    assert len(bf16_weights) > 50
     batch = task.batch(range(2))
     with torch.autocast("cpu", torch.bfloat16):
         loss = task.loss(batch)[0]
-        for weight in halved:
+        for weight in bf16_weights:
             weight.data = weight.data.float()
         assert task.loss(batch)[0] == loss
 
 
 @pytest.mark.parametrize("word", ["stills=true", "num_frames=1"])
-def test_an_adapter_is_trained_on_single_frames(base: Path, tmp_path: Path, word: str) -> None:
+def test_lora_trains_on_single_frames(base: Path, tmp_path: Path, word: str) -> None:
     single = ("video_motion_weight=0", "num_steps=1", word)
     (line,) = stages.run(adapter_stage(base, tmp_path, "single", *single))
     assert line["step"] == 1
 
 
-def test_a_base_without_motion_is_adapted_as_a_whole_or_not(
+def test_base_without_motion_branch_rejects_motion_lora(
     tiny_pipeline: DemoPipeline, tmp_path: Path
 ) -> None:
     still = tmp_path / "still"
@@ -179,12 +181,12 @@ def test_a_base_without_motion_is_adapted_as_a_whole_or_not(
     assert {(name.partition(".")[0], ".lora_" in name) for name in trained} == {("unet", True)}
 
 
-def test_two_processes_train_the_adapter_that_one_does(base: Path, tmp_path: Path) -> None:
+def test_two_processes_match_one_process(base: Path, tmp_path: Path) -> None:
     same = ("model={dropout: 0}", "num_steps=2", "train_dataset.clips=5", "validation_clips=3")
     one, two = (adapter_stage(base, tmp_path, name, *same) for name in ("one", "two"))
-    words = [*TORCHRUN, str(free_port()), "-m", "demo_t2v", "train", "--config", "two.yaml", *same]
+    args = [*TORCHRUN, str(free_port()), "-m", "demo_t2v", "train", "--config", "two.yaml", *same]
     done = subprocess.run(
-        words, cwd=tmp_path, env=ENVIRONMENT, capture_output=True, text=True, timeout=TIMEOUT
+        args, cwd=tmp_path, env=ENVIRONMENT, capture_output=True, text=True, timeout=TIMEOUT
     )
     assert done.returncode == 0, done.stderr
     stages.run(one)

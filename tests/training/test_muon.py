@@ -1,4 +1,4 @@
-"""Muon: what its steps are, by their definition; AdamW for the rest, against torch's own."""
+"""Tests for Muon against its definition, and for its AdamW fallback against PyTorch."""
 
 from pathlib import Path
 
@@ -16,17 +16,19 @@ from demo_t2v.training.optimizers import make_optimizer
 
 @given(st.integers(1, 24), st.integers(1, 24), st.integers(0, 10_000))
 @settings(max_examples=40)
-def test_every_direction_gets_a_step_of_about_one(rows: int, columns: int, seed: int) -> None:
+def test_orthogonalization_maps_singular_values_to_about_one(
+    rows: int, columns: int, seed: int
+) -> None:
     matrix = torch.randn(rows, columns, generator=torch.Generator().manual_seed(seed))
     left, values, right = torch.linalg.svd(matrix, full_matrices=False)
-    kept = values > 0.03 * values.max()  # five iterations lift no direction from nothing
-    stretched = left.T @ orthogonalise(matrix[None])[0] @ right.T  # diagonal: the same directions
+    kept = values > 0.03 * values.max()  # five iterations cannot amplify tiny values enough
+    stretched = left.T @ orthogonalise(matrix[None])[0] @ right.T  # same singular vectors
     assert_close(stretched, torch.diag(stretched.diagonal()), atol=1e-3, rtol=0)
     assert (stretched.diagonal()[kept] > 0.5).all()
     assert (stretched.diagonal() < 1.3).all()
 
 
-def test_a_step_has_the_size_of_adamw_and_the_direction_of_the_gradient() -> None:
+def test_update_has_adamw_rms_and_descends() -> None:
     weight = nn.Parameter(torch.zeros(32, 8, 2, 2))  # a convolution: a matrix (32, 32)
     weight.grad = torch.randn(weight.shape) * 1e-4
     Muon([{"params": [weight], "matrices": True}], lr=0.5, weight_decay=0.0).step()
@@ -34,7 +36,7 @@ def test_a_step_has_the_size_of_adamw_and_the_direction_of_the_gradient() -> Non
     assert (weight * weight.grad).sum() < 0
 
 
-def test_a_training_in_bf16_orthogonalises_in_bf16(tmp_path: Path) -> None:
+def test_bf16_training_orthogonalizes_in_bf16(tmp_path: Path) -> None:
     gradient = torch.randn(32, 48, generator=torch.Generator().manual_seed(0))
 
     def step(precision: str) -> Tensor:
@@ -49,10 +51,10 @@ def test_a_training_in_bf16_orthogonalises_in_bf16(tmp_path: Path) -> None:
     exact, rounded = step("no"), step("bf16")
     assert not torch.equal(rounded, exact)
     assert torch.equal(step("fp16"), exact)
-    assert_close(rounded, exact, atol=0.02, rtol=0)  # of 0.2, the size of a step
+    assert_close(rounded, exact, atol=0.02, rtol=0)  # the update's RMS is 0.2
 
 
-def test_the_rest_is_adamw() -> None:
+def test_non_matrix_parameters_match_adamw() -> None:
     ours, theirs = nn.Parameter(torch.ones(7)), nn.Parameter(torch.ones(7))
     options = {"lr": 0.01, "weight_decay": 0.1, "betas": (0.8, 0.95), "eps": 1e-3}
     muon = Muon([{"params": [ours]}], **options)

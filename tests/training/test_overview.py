@@ -1,4 +1,4 @@
-"""What is said about a training's videos before its first step."""
+"""Tests for the dataset summary that is logged before training."""
 
 from pathlib import Path
 from typing import Any
@@ -14,7 +14,7 @@ from helpers.numbered_videos import write_numbered
 
 
 def write_clips(folder: Path, good: int, short: int = 0) -> dict[str, Any]:
-    """A data set of videos of 20 frames, ten a second, and of short ones of 2 frames."""
+    """Write a 10 fps dataset with `good` videos of 20 frames and `short` videos of 2 frames."""
     folder.mkdir()
     for number in range(good + short):
         video = write_numbered(folder / f"{number:02}.mp4", 2 if number < short else 20, 10)
@@ -22,19 +22,21 @@ def write_clips(folder: Path, good: int, short: int = 0) -> dict[str, Any]:
     return {"type": "folder", "folder": str(folder), "sample_fps": 10}
 
 
-def test_too_many_short_videos_are_named_before_the_first_step(
+def test_too_many_short_videos_fail_before_the_first_step(
     world: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A training that is too short to meet them all begins."""
+    """A run that is too short to reach all of them is allowed to start."""
     data = write_clips(tmp_path / "clips", good=17, short=3)
     words = (*LATENTS, "latents=null", "batch_size=2")
     with pytest.raises(ClipError, match=r"3 of 20 videos .*: 00\.mp4 \(has 2 frames, a clip takes"):
         open_samples(configure(world, tmp_path, data, *words, "num_steps=50"))
-    assert "left out 02.mp4: has 2 frames, a clip takes 4" in caplog.text
+    assert "Skipped 02.mp4: has 2 frames, a clip takes 4" in caplog.text
     open_samples(configure(world, tmp_path, data, *words, "num_steps=4"))
 
 
-def test_a_few_lines_describe_the_clips(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_summary_describes_videos_and_suspicious_captions(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     folder = tmp_path / "clips"
     write_clips(folder, good=3)
     write_numbered(folder / "02.mp4", 45, 10, (96, 48))
@@ -47,8 +49,9 @@ def test_a_few_lines_describe_the_clips(tmp_path: Path, caplog: pytest.LogCaptur
     look_at_videos(VideoClips(folder, folder, **small, split=True), tmp_path)
     assert caplog.messages == [
         f"{folder}: 3 videos of 2.0 to 4.5 s (2 square, 1 portrait), in 25 clips",
-        f"{folder}: 1 caption looks like the name of a file: IMG_0042",
-        f"{folder}: the model never saw 4 words of the captions: dog, img, 0042, ...",
+        f"{folder}: 1 caption looks like a file name: IMG_0042",
+        f"{folder}: The captions contain 4 words that the model was not trained on: dog, img, "
+        "0042, ...",
     ]
     caplog.clear()
     look_at_videos(VideoClips(folder, folder, **small), None)

@@ -1,4 +1,4 @@
-"""Samples of every kind of data set: cached, computed, streamed, or made by other processes."""
+"""Tests for cached, computed and streamed samples, with and without data loader workers."""
 
 import gc
 import json
@@ -49,7 +49,7 @@ pytestmark = pytest.mark.usefixtures("small_chunks")
 
 
 def assert_same(ours: Any, theirs: Any) -> None:
-    """Of samples and of batches, each value is the same."""
+    """Assert that two samples or batches are equal, recursively."""
     if isinstance(theirs, torch.Tensor):
         assert torch.equal(ours, theirs)
     elif isinstance(theirs, tuple | list):
@@ -61,7 +61,7 @@ def assert_same(ours: Any, theirs: Any) -> None:
         assert_same(tuple(vars(ours).values()), tuple(vars(theirs).values()))
 
 
-def test_a_sample_has_the_outputs_of_its_networks(world: Path, tmp_path: Path) -> None:
+def test_sample_features_match_the_model_outputs(world: Path, tmp_path: Path) -> None:
     extractor = FeatureExtractor(required_features(configure(world, tmp_path)))
     clip = SpriteClips(CLIPS, resolution=32, frames=4).clip(4, 0)
     sample = Sample.of(clip.caption, extractor(clip, PARTS))
@@ -81,7 +81,7 @@ def test_a_sample_has_the_outputs_of_its_networks(world: Path, tmp_path: Path) -
     assert flow.abs().max() > 0.2
 
 
-def test_flows_are_stored_small(world: Path, tmp_path: Path) -> None:
+def test_flow_is_stored_downscaled(world: Path, tmp_path: Path) -> None:
     config = configure(world, tmp_path, "sprites", "resolution=64")
     extractor = FeatureExtractor(required_features(config))
     clip = SpriteClips(CLIPS, resolution=64, frames=4).clip(3, 0)
@@ -104,13 +104,13 @@ def test_images_are_preprocessed_for_clip(tmp_path: Path) -> None:
         expected = processor(Image.fromarray(frame), return_tensors="pt").pixel_values
         ours = ImagePreprocessing.read(tmp_path, 1)(square)
         assert ours.shape == expected.shape == (1, 3, crop, crop)
-        # Within one of 255 steps of a channel, whose deviation is about a quarter.
+        # Within one 8-bit level, given a channel standard deviation of about 0.25.
         assert (ours - expected).abs().max() < 0.016
         assert (ours - expected).abs().mean() < 0.001
 
 
 @pytest.mark.parametrize("size", [48, {"shortest_edge": 48}, {"height": 48, "width": 48}])
-def test_sizes_are_read_as_all_versions_of_transformers_write_them(
+def test_preprocessor_sizes_from_all_transformers_versions_are_read(
     tmp_path: Path, size: int | dict[str, int]
 ) -> None:
     saved = {"size": size, "image_mean": [0.5] * 3, "image_std": [0.5] * 3}
@@ -144,7 +144,7 @@ def test_cached_samples_equal_computed_ones(
     assert [sample.caption for sample in again] != [sample.caption for sample in cached]
 
 
-def test_samples_are_made_as_in_the_first_versions(world: Path, tmp_path: Path) -> None:
+def test_deprecated_sample_classes_match_the_current_ones(world: Path, tmp_path: Path) -> None:
     config = configure(world, tmp_path, "sprites", *LATENTS)
     expected = epoch(open_prepared(config), 1)
     with pytest.deprecated_call():
@@ -158,7 +158,7 @@ def test_samples_are_made_as_in_the_first_versions(world: Path, tmp_path: Path) 
     assert sorted(order(number) for number in range(CLIPS)) == [(0, clip) for clip in range(CLIPS)]
 
 
-def test_each_epoch_cuts_other_clips_without_a_cache(world: Path, tmp_path: Path) -> None:
+def test_uncached_clips_are_resampled_every_epoch(world: Path, tmp_path: Path) -> None:
     config = configure(world, tmp_path, "webvid", "latents=null", *LATENTS)
     samples = open_samples(config)
     first, second = ({i.caption: i.latents for i in epoch(samples, n)} for n in (0, 1))
@@ -176,7 +176,7 @@ def test_streamed_samples_equal_cached_ones(world: Path, tmp_path: Path) -> None
     assert len(known) == CLIPS
     for sample in streamed[:CLIPS]:
         assert_same(sample, known[sample.latents.numpy().tobytes()])
-    # The same place is the same sample: asked again, from the middle, or with a state.
+    # An index yields the same sample when repeated, requested out of order or resumed.
     assert_same(stream.sample(2 * CLIPS - 1), streamed[-1])
     assert_same(stream.sample(3), streamed[3])
     state = json.loads(json.dumps(stream.state_dict()))
@@ -187,7 +187,7 @@ def test_streamed_samples_equal_cached_ones(world: Path, tmp_path: Path) -> None
     assert_same(open_samples(config).sample(CLIPS + 2), streamed[CLIPS + 2])
 
 
-def test_each_process_has_a_stream_of_its_own(
+def test_each_rank_streams_different_samples(
     world: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = configure(world, tmp_path, "shards", "latents=null", *LATENTS)
@@ -198,7 +198,9 @@ def test_each_process_has_a_stream_of_its_own(
         samples = open_samples(config)
         seen += [samples.sample(place).caption for place in range(rank, CLIPS, 2)]
     assert len(set(seen)) == CLIPS
-    with pytest.raises(ConfigError, match="batch_size: 3 is no multiple of 2 processes"):
+    with pytest.raises(
+        ConfigError, match=r"batch_size \(3\) must be a multiple of .* processes \(2\)"
+    ):
         open_samples(config.model_copy(update={"batch_size": 3}))
 
 
@@ -210,24 +212,24 @@ def test_a_stream_can_be_trained_on(world: Path, tmp_path: Path) -> None:
 
 
 def batches(task: Any, config: Any, step: int = 0) -> list[Any]:
-    """The micro-batches of a run from one step on."""
+    """Return all micro-batches of a run from `step` on."""
     engine = make_engine(task, config)
     with Prefetcher(engine, step, step * config.batch_size) as batches:
         return [batch for _ in range(step, config.num_steps) for batch, _last in batches.step()]
 
 
-def test_an_interrupted_run_with_workers_takes_the_same_steps(tmp_path: Path) -> None:
-    """With several micro-batches and bad samples."""
+def test_interrupted_run_with_workers_matches_a_run_without(tmp_path: Path) -> None:
+    """Covers gradient accumulation and non-finite samples."""
     settings = {"gradient_accumulation": 2, "poison": (9, 19), "optimizer": "muon"}
-    alone = checkpointed(tmp_path, **settings)
-    beside = alone.model_copy(update={"num_workers": 2, "log_dir": tmp_path / "beside"})
-    run(alone)
-    stopped = train(TinyTask(beside), beside)
+    no_workers = checkpointed(tmp_path, **settings)
+    with_workers = no_workers.model_copy(update={"num_workers": 2, "log_dir": tmp_path / "beside"})
+    run(no_workers)
+    stopped = train(TinyTask(with_workers), with_workers)
     list(islice(stopped, 3))
     stopped.close()
-    run(beside)
-    assert metrics(beside.log_dir) == metrics(alone.log_dir)
-    assert_same_weights(beside.log_dir / "final", alone.log_dir / "final")
+    run(with_workers)
+    assert metrics(with_workers.log_dir) == metrics(no_workers.log_dir)
+    assert_same_weights(with_workers.log_dir / "final", no_workers.log_dir / "final")
 
 
 @pytest.mark.parametrize(
@@ -243,17 +245,17 @@ def test_an_interrupted_run_with_workers_takes_the_same_steps(tmp_path: Path) ->
 def test_the_samples_of_every_stage_are_the_same_with_workers(
     stages: Path, stage: dict[str, Any], words: list[str]
 ) -> None:
-    alone = load(stages, stage, "workers", *words, "num_steps=2", "gradient_accumulation=2")
-    beside = alone.model_copy(update={"num_workers": 2})
-    task = prepared_task(beside)
-    made = batches(task, beside)
-    assert len(made) == 4
-    assert_same(made, batches(task, alone))
-    assert_same(batches(task, beside, step=1), made[2:])
+    no_workers = load(stages, stage, "workers", *words, "num_steps=2", "gradient_accumulation=2")
+    with_workers = no_workers.model_copy(update={"num_workers": 2})
+    task = prepared_task(with_workers)
+    actual = batches(task, with_workers)
+    assert len(actual) == 4
+    assert_same(actual, batches(task, no_workers))
+    assert_same(batches(task, with_workers, step=1), actual[2:])
 
 
 class CollectingTask(TinyTask):
-    """Its batches collect garbage."""
+    """Runs the garbage collector whenever it builds a batch."""
 
     def batch(self, numbers: range) -> Any:
         gc.collect()
@@ -261,7 +263,7 @@ class CollectingTask(TinyTask):
 
 
 class Resource:
-    """What only the process that opened it may close."""
+    """A resource that only the process which created it may finalize."""
 
     def __init__(self) -> None:
         self.owner, self.cycle = os.getpid(), self
@@ -271,9 +273,9 @@ class Resource:
             os._exit(1)
 
 
-def test_workers_do_not_finalize_the_garbage_of_the_run(tmp_path: Path) -> None:
+def test_workers_do_not_finalize_the_parents_garbage(tmp_path: Path) -> None:
     config = checkpointed(tmp_path, num_steps=2, num_workers=2)
-    gc.unfreeze()  # the commands of other tests have frozen what was there
+    gc.unfreeze()  # other tests may have frozen the GC
     gc.disable()
     try:
         closed = weakref.ref(Resource())
@@ -285,25 +287,27 @@ def test_workers_do_not_finalize_the_garbage_of_the_run(tmp_path: Path) -> None:
     assert closed() is None
 
 
-def test_what_is_wrong_with_the_data_is_said_in_one_line(
+def test_data_error_from_a_worker_is_one_line(
     world: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.syspath_prepend(world)
-    own = {"type": "custom", "class": "own_clips:Rows", "args": {"videos": 3, "wrong": 1}}
-    config = configure(world, tmp_path, own, *LATENTS, "latents=null", "num_workers=1")
-    with pytest.raises(ClipError, match=r"^own_clips:Rows: the frames of video 1 are .*\Z"):
+    custom = {"type": "custom", "class": "own_clips:Rows", "args": {"videos": 3, "wrong": 1}}
+    config = configure(world, tmp_path, custom, *LATENTS, "latents=null", "num_workers=1")
+    with pytest.raises(ClipError, match=r"^own_clips:Rows: The frames of video 1 are .*\Z"):
         batches(prepared_task(config), config)
 
 
-def test_what_workers_cannot_make_is_refused(
+def test_unsupported_worker_configs_are_rejected(
     world: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shards = configure(world, tmp_path, "shards", "latents=null", "num_workers=2")
-    with pytest.raises(ConfigError, match="num_workers: a stream of shards has one reader"):
+    with pytest.raises(ConfigError, match="num_workers is not supported when streaming shards"):
         prepared_task(shards)
     monkeypatch.setattr(data_samples, "process_device", lambda: "cuda:0")
     words = [*LATENTS, "latents=null", "num_workers=2"]
-    with pytest.raises(ConfigError, match="cannot use the GPU, which computes latents; write"):
+    with pytest.raises(
+        ConfigError, match=r"cannot use the GPU, which is needed to compute latents. Set"
+    ):
         prepared_task(configure(world, tmp_path, "sprites", *words))
     prepared_task(configure(world, tmp_path, "sprites", *words, "encode_in_step=true"))
 
@@ -313,29 +317,29 @@ def test_what_workers_cannot_make_is_refused(
     [([], 4), (["stills=true", "model.temporal=false"], 1)],
     ids=["clips", "stills"],
 )
-def test_clips_encoded_in_the_step_are_those_encoded_before(
+def test_encode_in_step_matches_encoding_in_the_loader(
     stages: Path, words: list[str], frames: int
 ) -> None:
-    """But for rounding; and no network is computed where the samples are made."""
+    """The results match up to rounding, and the data loader runs no model."""
     before = load(stages, DENOISER, "encoded", "latents=null", *words)
     now = before.model_copy(update={"encode_in_step": True})
     ours, theirs = prepared_task(now), prepared_task(before)
-    made, known = ours.batch(range(3)), theirs.batch(range(3))
-    assert made.latents.numel() == 0
-    assert made.frames.dtype == torch.uint8
-    assert made.frames.shape == (3, frames, 32, 32, 3)
-    latents = ours.with_latents(made).latents
+    actual, known = ours.batch(range(3)), theirs.batch(range(3))
+    assert actual.latents.numel() == 0
+    assert actual.frames.dtype == torch.uint8
+    assert actual.frames.shape == (3, frames, 32, 32, 3)
+    latents = ours.with_latents(actual).latents
     torch.testing.assert_close(latents, known.latents, atol=2e-3, rtol=2e-3)
     for name in ("noise", "timesteps", "content_ids", "motion_ids", "has_motion_prompt"):
-        assert torch.equal(getattr(made, name), getattr(known, name)), name
+        assert torch.equal(getattr(actual, name), getattr(known, name)), name
     losses = []
-    for task, batch in ((ours, made), (theirs, known)):
-        torch.manual_seed(0)  # of dropout
+    for task, batch in ((ours, actual), (theirs, known)):
+        torch.manual_seed(0)  # for dropout
         losses.append(task.loss(batch)[0].item())
     assert losses[0] == pytest.approx(losses[1], rel=1e-5)
 
 
-def test_a_run_in_bf16_encodes_in_full_precision_with_workers(stages: Path) -> None:
+def test_encode_in_step_uses_float32_in_a_bf16_run(stages: Path) -> None:
     words = ["latents=null", "encode_in_step=true", "num_workers=2", "num_steps=1"]
     config = load(stages, DENOISER, "in-step", *words, "mixed_precision=bf16")
     task = prepared_task(config)
@@ -351,8 +355,8 @@ def test_a_run_in_bf16_encodes_in_full_precision_with_workers(stages: Path) -> N
     assert torch.equal(encoded.latents, encode(batch).latents)
 
 
-def test_kept_clips_cannot_be_encoded_in_the_step(stages: Path) -> None:
+def test_encode_in_step_cannot_be_combined_with_a_cache(stages: Path) -> None:
     config = load(stages, DENOISER, "both", "encode_in_step=true")
     for use in (prepared_task, encode_clips):
-        with pytest.raises(ConfigError, match=r"^encode_in_step: the clips in latents"):
+        with pytest.raises(ConfigError, match=r"^encode_in_step cannot be combined with latents"):
             use(config)

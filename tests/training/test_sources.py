@@ -1,4 +1,4 @@
-"""Clips of data sets and shards; what is wrong with them is one line, or passed over."""
+"""Tests for dataset sources and shards, including the handling of unusable data."""
 
 import csv
 import io
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.usefixtures("small_chunks")
 
 
 def webvid(folder: Path, *rows: str, **more: Any) -> dict[str, Any]:
-    """A data set of `folder`, which has one good video and a short one."""
+    """Configure a dataset in `folder`, which gets one usable video and one that is too short."""
     write_numbered(folder / "good.mp4", 30)
     write_numbered(folder / "short.mp4", 3)
     lines = ["videoid,name", *(f"{row},caption of {row}" for row in rows)]
@@ -37,19 +37,17 @@ def webvid(folder: Path, *rows: str, **more: Any) -> dict[str, Any]:
     return {"type": "webvid", **named, "sample_fps": 10, **more}
 
 
-def test_only_bad_videos_end_with_one_line(world: Path, tmp_path: Path) -> None:
+def test_dataset_without_usable_videos_fails_with_one_line(world: Path, tmp_path: Path) -> None:
     config = configure(world, tmp_path, webvid(tmp_path, "short", max_bad_share=1), *LATENTS)
     with pytest.raises(ClipError, match=r"^.*none of 100 videos .*has 3 frames, a clip takes 4\Z"):
         encode_clips(config)
 
 
 @pytest.mark.parametrize("kind", ["webvid", "shards"])
-def test_short_videos_repeat_frames_where_that_is_asked_for(
-    world: Path, tmp_path: Path, kind: str
-) -> None:
-    """The world's videos have 30 frames."""
+def test_repeat_frames_stretches_short_videos(world: Path, tmp_path: Path, kind: str) -> None:
+    """The fixture's videos have 30 frames."""
     config = configure(world, tmp_path, kind, "num_frames=40", *LATENTS)
-    with pytest.raises(ClipError, match=r"has 30 frames|no clip could be used"):
+    with pytest.raises(ClipError, match=r"has 30 frames|no usable clips"):
         encode_clips(config)
     asked = configure(world, tmp_path, kind, "num_frames=40", "train_dataset.repeat_frames=true")
     frames = next(open_chunks(asked).clips(0)).frames
@@ -59,18 +57,18 @@ def test_short_videos_repeat_frames_where_that_is_asked_for(
 
 @pytest.fixture
 def importable(world: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The world, whose module with a class for clips can be imported."""
+    """The `world` fixture, with its custom dataset module on the import path."""
     monkeypatch.syspath_prepend(world)
     return world
 
 
-def test_a_class_of_one_s_own_is_told_to_repeat_frames(importable: Path, tmp_path: Path) -> None:
+def test_custom_dataset_receives_repeat_frames(importable: Path, tmp_path: Path) -> None:
     config = configure(importable, tmp_path, "custom", "train_dataset.repeat_frames=true")
     source: Any = open_source(config, config.train_dataset)
     assert source.source.sampling.repeat_frames is True
 
 
-def test_clips_that_were_encoded_before_stay_of_use(world: Path, tmp_path: Path) -> None:
+def test_legacy_cache_key_is_still_accepted(world: Path, tmp_path: Path) -> None:
     config = configure(world, tmp_path, "webvid")
     known = json.loads(clip_descriptions(config, open_chunks(config))[-1])[0]
     assert known.keys() == {
@@ -84,18 +82,30 @@ def test_clips_that_were_encoded_before_stay_of_use(world: Path, tmp_path: Path)
         ("sprites", "type=frames", "train_dataset: Input tag 'frames' .* expected tags: 'sprites'"),
         ("sprites", "clip=3", "unknown key train_dataset.clip; did you mean train_dataset.clip"),
         ("sprites", "clips=0", "train_dataset.clips: Input should be greater"),
-        ("sprites", "emphasis={hops: 2}", "train_dataset.emphasis: .*no thing or motion 'hops'"),
-        ("custom", "class=no:Rows", "train_dataset.class: no:Rows: there is no module no"),
-        ("custom", "class=own_clips:R", "train_dataset.class: own_clips:R: own_clips has no R"),
-        ("custom", "class=own_clips.Rows", "train_dataset.class: should be package.module:Name"),
-        ("custom", "args={n: 1}", "train_dataset.args: own_clips:Rows does not accept them"),
-        ("custom", "args={videos: 0}", "own_clips:Rows: has no videos"),
+        (
+            "sprites",
+            "emphasis={hops: 2}",
+            "train_dataset.emphasis: .*Unknown object or motion 'hops'",
+        ),
+        (
+            "custom",
+            "class=no:Rows",
+            "train_dataset.class: Cannot import no:Rows because module no was",
+        ),
+        ("custom", "class=own_clips:R", "train_dataset.class: .* own_clips does not define R"),
+        (
+            "custom",
+            "class=own_clips.Rows",
+            "train_dataset.class: Expected the form package.module:Name",
+        ),
+        ("custom", "args={n: 1}", "train_dataset.args: Invalid arguments for own_clips:Rows"),
+        ("custom", "args={videos: 0}", "own_clips:Rows contains no videos"),
         ("custom", "args={videos: 4, wrong: 2}", r"frames of video 2 are uint8 \(4, 16, 16"),
         ({"type": "webvid", "csv_path": "a"}, "clips=3", "train_dataset.video_dir: Field required"),
         ({}, "clips=3", "train_dataset.type: Field required"),
     ],
 )
-def test_data_sets_that_cannot_be_used(
+def test_invalid_datasets_are_rejected(
     importable: Path, tmp_path: Path, kind: Any, override: str, message: str
 ) -> None:
     with pytest.raises((ConfigError, ClipError), match=message):
@@ -109,7 +119,7 @@ ONCE = {f"a.b/{n}.x": 1 for n in range(COUNT)}
 
 @pytest.fixture(scope="module")
 def clips(tmp_path_factory: pytest.TempPathFactory) -> VideoClips:
-    """Eleven videos, their keys with dots and slashes, of one folder."""
+    """Eleven videos in one folder, with dots and slashes in their keys."""
     folder = tmp_path_factory.mktemp("data")
     (folder / "a.b").mkdir()
     rows = [(f"a.b/{n}.x", f"caption {n}, 猫") for n in range(COUNT)]
@@ -135,7 +145,7 @@ def same(one: list[CaptionedClip], other: list[CaptionedClip]) -> bool:
     )
 
 
-def test_what_a_shard_holds(clips: VideoClips, shards: Path) -> None:
+def test_shards_contain_videos_and_captions(clips: VideoClips, shards: Path) -> None:
     files = sorted(shards.iterdir())
     assert [file.name for file in files] == [f"{n:05d}.tar" for n in range(3)]
     found = {}
@@ -152,7 +162,7 @@ def test_what_a_shard_holds(clips: VideoClips, shards: Path) -> None:
     assert list(found) != list(expected)  # shuffled
 
 
-def test_writing_is_deterministic_and_all_or_nothing(clips: VideoClips, tmp_path: Path) -> None:
+def test_writing_shards_is_deterministic_and_atomic(clips: VideoClips, tmp_path: Path) -> None:
     for name in "ab":
         write_shards(clips, tmp_path / name, megabytes=0.02, seed=3)
     one, other = ([f.read_bytes() for f in sorted((tmp_path / n).iterdir())] for n in "ab")
@@ -164,7 +174,7 @@ def test_writing_is_deterministic_and_all_or_nothing(clips: VideoClips, tmp_path
     assert sorted(f.name for f in tmp_path.iterdir()) == ["a", "b"]
 
 
-def test_an_epoch_has_every_clip_once_and_its_own_order(shards: Path) -> None:
+def test_each_epoch_yields_every_clip_once_in_a_new_order(shards: Path) -> None:
     stream = ShardedClips(shards, threads=3, **SMALL)
     epochs = [list(stream) for _ in range(3)]
     assert stream.epoch == 3
@@ -183,14 +193,14 @@ def test_an_epoch_has_every_clip_once_and_its_own_order(shards: Path) -> None:
 
 
 def two_epochs(stream: ShardedClips) -> Iterator[CaptionedClip]:
-    """What a stream has left of its first two epochs."""
+    """Yield the remainder of a stream's first two epochs."""
     while stream.epoch < 2:
         yield from stream
 
 
 @pytest.mark.parametrize(("world_size", "rank"), [(1, 0), (2, 1)])
-def test_a_stream_goes_on_where_it_stopped(shards: Path, world_size: int, rank: int) -> None:
-    """Also when three shards cannot be dealt out evenly, and with clips decoded ahead."""
+def test_stream_resumes_where_it_stopped(shards: Path, world_size: int, rank: int) -> None:
+    """Covers prefetched clips and three shards that do not divide evenly among the ranks."""
     node = {"rank": rank, "world_size": world_size, "threads": 2, **SMALL}
     whole = list(two_epochs(ShardedClips(shards, **node)))
     epoch = len(whole) // 2
@@ -218,7 +228,7 @@ def add(tar: tarfile.TarFile, name: str, content: bytes) -> None:
     tar.addfile(entry, io.BytesIO(content))
 
 
-def test_bad_samples_are_left_out_counted_and_listed(tmp_path: Path) -> None:
+def test_unusable_samples_are_skipped_and_reported(tmp_path: Path) -> None:
     good = write_numbered(tmp_path / "a.mp4", 30).read_bytes()
     bad = damage(write_numbered(tmp_path / "b.mp4", 30), 0, 29).read_bytes()
     named = json.dumps({"key": "k", "caption": "c", "width": 64}).encode()
@@ -242,8 +252,8 @@ def test_bad_samples_are_left_out_counted_and_listed(tmp_path: Path) -> None:
     assert stream.bad.reasons["lonely"] == "has no mp4"
 
 
-def test_shards_of_other_programs_have_texts(tmp_path: Path) -> None:
-    """Alone, or beside a JSON with other facts."""
+def test_third_party_shards_with_txt_captions_are_read(tmp_path: Path) -> None:
+    """A `.txt` caption works alone or next to an unrelated JSON file."""
     video = write_numbered(tmp_path / "a.mp4", 30).read_bytes()
     with tarfile.open(tmp_path / "0.tar", "w") as tar:
         for name, facts in (("000", None), ("001", {"url": "a", "fps": 30}), ("002", None)):
@@ -259,7 +269,7 @@ def test_shards_of_other_programs_have_texts(tmp_path: Path) -> None:
     assert stream.bad.reasons == {"002": "has no txt with its caption"}
 
 
-def test_what_cannot_be_streamed(
+def test_unreadable_shards_are_rejected(
     shards: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(ClipError, match=r"has no shards, files that end in \.tar"):
@@ -273,7 +283,7 @@ def test_what_cannot_be_streamed(
         ShardedClips(shards, **SMALL)
 
 
-def test_missing_videos_are_left_out_of_shards(clips: VideoClips, tmp_path: Path) -> None:
+def test_missing_videos_are_skipped_when_writing_shards(clips: VideoClips, tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("videoid,name\ngone,a\na.b/3.x,b\n,c\n", encoding="utf-8")
     folder = clips.video(0)[1].parent.parent
     some = VideoClips(tmp_path / "a.csv", folder, **SMALL)
@@ -288,10 +298,8 @@ def test_missing_videos_are_left_out_of_shards(clips: VideoClips, tmp_path: Path
 
 
 @pytest.mark.parametrize("latents", ["null", "latents"])
-def test_a_training_names_what_it_leaves_out_once(
-    world: Path, tmp_path: Path, latents: str
-) -> None:
-    """In several epochs, also where two workers meet the same video."""
+def test_each_skipped_video_is_reported_once(world: Path, tmp_path: Path, latents: str) -> None:
+    """This holds across epochs and when two workers encounter the same video."""
     data = webvid(tmp_path, "good", "short", "gone", "lost")
     configure(world, tmp_path, data)
     words = (*LATENTS, f"latents={latents}", "num_steps=8", "num_workers=2")

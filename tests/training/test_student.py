@@ -1,4 +1,4 @@
-"""An autoencoder for larger frames learns to share the latents of a smaller one."""
+"""Tests for `vae_distillation`, which trains a VAE to match a given latent space."""
 
 import shutil
 from pathlib import Path
@@ -17,8 +17,8 @@ from helpers.stages import AUTOENCODER, DENOISER, assert_same_weights, learn, lo
 
 BLOCKS = 4
 STUDENT = {
-    "task": "student", "train": "decoder", "resolution": 64, "num_steps": 4, "batch_size": 4,
-    "lr": 3e-3,
+    "task": "vae_distillation", "train": "decoder", "resolution": 64, "num_steps": 4,
+    "batch_size": 4, "lr": 3e-3,
     "model": AUTOENCODER["model"] | {
         "down_block_types": ["DownEncoderBlock2D"] * BLOCKS,
         "up_block_types": ["UpDecoderBlock2D"] * BLOCKS, "block_out_channels": [8] * BLOCKS,
@@ -31,21 +31,21 @@ def student(stages: Path, *overrides: str, log_dir: str = "student") -> Any:
     return load(stages, STUDENT, log_dir, teacher, *overrides)
 
 
-def test_the_decoder_learns_and_then_the_encoder(stages: Path) -> None:
+def test_decoder_and_encoder_are_trained_separately(stages: Path) -> None:
     words = "num_steps=12", "lr=1e-2"
     decoder = student(stages, *words, log_dir="decoder")
     on_decoder = "train=encoder", f"base={decoder.log_dir}/final", "model={}"
     encoder = student(stages, *words, *on_decoder, log_dir="encoder")
     for config in (decoder, encoder):
-        begun = make_task(config).model.state_dict()
+        initial = make_task(config).model.state_dict()
         learn(config, most=0.9)
         trained = AutoencoderKL.from_pretrained(config.log_dir / "final/vae").state_dict()
         for name, tensor in trained.items():
             in_encoder = name.startswith(("encoder", "quant_conv"))
-            assert torch.equal(begun[name], tensor) != (in_encoder == (config is encoder)), name
+            assert torch.equal(initial[name], tensor) != (in_encoder == (config is encoder)), name
 
 
-def test_the_student_starts_from_the_teacher_and_has_its_scale(stages: Path) -> None:
+def test_student_inherits_teacher_weights_and_scaling_factor(stages: Path) -> None:
     task = make_task(student(stages))
     teacher = AutoencoderKL.from_pretrained(stages / "autoencoder/final/vae")
     ours, theirs = task.model.state_dict(), teacher.state_dict()
@@ -54,12 +54,12 @@ def test_the_student_starts_from_the_teacher_and_has_its_scale(stages: Path) -> 
     assert task.model.config.sample_size == 2 * teacher.config.sample_size
 
 
-def test_a_frame_is_the_same_in_both_sizes_and_windows_show_the_thing(stages: Path) -> None:
+def test_frames_match_across_resolutions_and_crops_contain_the_object(stages: Path) -> None:
     whole = make_task(student(stages)).batch(range(8))
     windows = make_task(student(stages, "crop=32", "crop_steps=2"))
     cut = windows.batch(range(8))
     small = torch.nn.functional.avg_pool2d(whole.large, 2)
-    assert (small - whole.taught).abs().mean() < 0.05  # they are drawn apart
+    assert (small - whole.taught).abs().mean() < 0.05  # rendered separately
     assert whole.things.sum((1, 2, 3)).min() > 30
     for index, (y, x) in enumerate((cut.corners * 8).tolist()):
         window = whole.large[index, :, y : y + 32, x : x + 32]
@@ -69,17 +69,17 @@ def test_a_frame_is_the_same_in_both_sizes_and_windows_show_the_thing(stages: Pa
     assert windows.batch(range(8, 12)).large.shape[-1] == 64  # after crop_steps
 
 
-def test_the_latents_of_the_toys_are_small_pictures(stages: Path) -> None:
+def test_toys_latents_are_low_resolution_images(stages: Path) -> None:
     toys = "world=toys", "teacher=null", "model.latent_channels=7"
     batch = make_task(student(stages, *toys)).batch(range(6))
-    colours, opacity, scene = batch.taught.split([3, 1, 3], dim=1)
+    colors, opacity, scene = batch.taught.split([3, 1, 3], dim=1)
     seen = torch.nn.functional.avg_pool2d(batch.large, 8)
     empty = opacity[:, 0] == 0
     assert 0.3 < empty.float().mean() < 0.95
-    assert colours.abs().amax(1)[empty].max() == 0
+    assert colors.abs().amax(1)[empty].max() == 0
     assert (scene / 1.5 - seen).abs().amax(1)[empty].max() < 0.02
-    # What is behind the figure, and the figure against grey, are the frame.
-    whole = colours / 4.5 + scene / 1.5 * (1 - opacity / 3)
+    # Compositing the character over the scene reproduces the frame.
+    whole = colors / 4.5 + scene / 1.5 * (1 - opacity / 3)
     assert (whole - seen).abs().mean() < 0.02
     words = *toys, "num_steps=12", "lr=1e-2"
     for half in ("decoder", "encoder"):
@@ -90,19 +90,22 @@ def test_the_latents_of_the_toys_are_small_pictures(stages: Path) -> None:
     run(denoiser)
     source = ToyClips(12, 0, 64, 4, small_pictures=8)
     drawn = torch.stack([torch.from_numpy(source.clip(n, 0).latents) for n in range(12)])
-    for clip in make_task(denoiser).batch(range(4)).latents:  # in another order
+    for clip in make_task(denoiser).batch(range(4)).latents:  # shuffled
         assert (drawn - clip).abs().amax((1, 2, 3, 4)).min() < 0.01
         assert (drawn - clip).abs().amax((1, 2, 3, 4)).max() > 1
     small = "{type: toys, clips: 9, small_pictures: true}"
     for words, message in (
-        ((f"autoencoder={stages}/autoencoder/final",), r"needs latents of 7 channels; .* has 4"),
-        (("model.motion=true",), "there are no whole frames; write text_motion_weight: 0"),
+        (
+            ("This option requires a VAE with 7 latent channels, but .* has 4",),
+            r"needs latents of 7 channels; .* has 4",
+        ),
+        (("model.motion=true",), "The clips have no full-size frames to embed"),
         (
             (
                 f"train_dataset=[{small}, {{type: toys, clips: 9}}]",
                 "latents=null",
             ),
-            "set it for all data sets",
+            "Set this option for all datasets",
         ),
     ):
         with pytest.raises(ConfigError, match=f"small_pictures: {message}"):
@@ -112,43 +115,42 @@ def test_the_latents_of_the_toys_are_small_pictures(stages: Path) -> None:
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (("teacher=null",), "teacher: is missing: the folder of a trained autoencoder"),
-        (("world=toys",), "teacher: the latents of the world toys are small pictures"),
+        (("teacher=null",), "teacher: This key is required"),
+        (("world=toys",), "teacher: The toys dataset renders its own latents"),
     ],
 )
-def test_only_the_sprite_world_has_a_teacher(
-    stages: Path, words: tuple[str, ...], message: str
-) -> None:
+def test_only_sprites_uses_a_teacher(stages: Path, words: tuple[str, ...], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         student(stages, *words)
 
 
-def test_a_stopped_run_on_windows_keeps_its_batch_size_and_ends_as_a_whole_one(
+def test_resuming_during_the_crop_phase_requires_the_same_batch_size(
     stages: Path,
 ) -> None:
     words = "warmup_steps=0", "lr_schedule=constant", "crop=32", "crop_steps=2"
     run(student(stages, *words, "num_steps=3", log_dir="whole"))
     run(student(stages, *words, "num_steps=1", log_dir="parts"))
-    with pytest.raises(ConfigError, match=r"batch_size: this training began with 4, and keeps it"):
+    with pytest.raises(ConfigError, match="batch_size must stay at 4 because this run uses crop"):
         run(student(stages, *words, "num_steps=3", "batch_size=8", log_dir="parts"))
     run(student(stages, *words, "num_steps=3", log_dir="parts"))
     assert_same_weights(stages / "whole/final", stages / "parts/final")
-    run(student(stages, *words, "num_steps=4", "batch_size=2", log_dir="parts"))  # on whole frames
+    # Past the crop phase.
+    run(student(stages, *words, "num_steps=4", "batch_size=2", log_dir="parts"))
 
 
 @pytest.mark.parametrize(
     ("stage", "words", "message"),
     [
-        (STUDENT, ("crop=20",), "crop: 20 should be a multiple of 8"),
-        (STUDENT, ("crop=72",), "crop: 72 .* at most 64"),
-        (STUDENT, ("crop=32", "train=encoder"), "crop: an encoder needs full frames"),
-        (STUDENT, ("resolution=128",), "16x16, its teacher .* 8x8"),
+        (STUDENT, ("crop=20",), r"crop \(20\) must be a multiple of .* \(8\)"),
+        (STUDENT, ("crop=72",), r"crop \(72\) .* at most 64"),
+        (STUDENT, ("crop=32", "train=encoder"), "crop is not supported when training the encoder"),
+        (STUDENT, ("resolution=128",), "16x16 latents, but the teacher .*8x8"),
         (STUDENT, ("model.colours=3",), "model"),
-        (AUTOENCODER, ("crop=40",), "crop: 40 .* multiple of 4, .* and at most 32"),
-        (AUTOENCODER, ("resolution=30",), "resolution: 30 should be a multiple of 4"),
+        (AUTOENCODER, ("crop=40",), r"crop \(40\) .* \(4\) and at most 32"),
+        (AUTOENCODER, ("resolution=30",), r"resolution \(30\) must be a multiple of .* \(4\)"),
     ],
 )
-def test_sizes_that_do_not_fit_are_refused(
+def test_incompatible_sizes_are_rejected(
     stages: Path, stage: dict[str, Any], words: tuple[str, ...], message: str
 ) -> None:
     teacher = [f"teacher={stages}/autoencoder/final"] if stage is STUDENT else []
@@ -156,8 +158,14 @@ def test_sizes_that_do_not_fit_are_refused(
         make_task(load(stages, stage, "refused", *teacher, *words))
 
 
-def test_a_teacher_with_a_missing_weight_is_refused(stages: Path, tmp_path: Path) -> None:
+def test_teacher_with_a_missing_weight_is_rejected(stages: Path, tmp_path: Path) -> None:
     shutil.copytree(stages / "autoencoder/final", tmp_path / "teacher")
     spoil(tmp_path / "teacher", "vae", lambda tensors: tensors.pop("encoder.conv_in.weight"))
     with pytest.raises(ModelError, match=r"1 tensors are missing, encoder\.conv_in\.weight"):
         make_task(student(stages, f"teacher={tmp_path}/teacher"))
+
+
+def test_run_started_under_the_former_task_name_resumes(stages: Path) -> None:
+    run(student(stages, "task=student", "num_steps=1", log_dir="renamed"))
+    lines = run(student(stages, "num_steps=2", log_dir="renamed"))
+    assert [line["step"] for line in lines] == [2]

@@ -1,4 +1,4 @@
-"""The stages of training, in order, tiny: real clips and real files."""
+"""Tests that run each training stage at small scale, on real clips and files."""
 
 import json
 import shutil
@@ -23,6 +23,7 @@ from demo_t2v.synthetic.toys import renderer as toys
 from demo_t2v.synthetic.toys import sampling as drawing
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.data.feature_cache import encode_clips
+from demo_t2v.training.distributed.model_weights import to_device
 from demo_t2v.training.optimizers import rate_factor
 from demo_t2v.training.tasks.pretrained import make_noise_scheduler, sampling_defaults
 from helpers.program import ROOT
@@ -45,7 +46,7 @@ pytestmark = pytest.mark.usefixtures("small_chunks")
 STAGES = {"autoencoder": AUTOENCODER, "clip": CLIP, "base": DENOISER, "demo": DENOISER}
 
 
-def test_every_stage_leaves_its_files(stages: Path) -> None:
+def test_every_stage_writes_its_outputs(stages: Path) -> None:
     for name, stage in STAGES.items():
         files = {file.name for file in (stages / name).iterdir()}
         assert files == {"checkpoints", "final", "metrics.jsonl"}
@@ -54,7 +55,7 @@ def test_every_stage_leaves_its_files(stages: Path) -> None:
         assert all(np.isfinite(value) for line in lines for value in line.values())
 
 
-def test_the_autoencoder_scales_its_latents_to_unit_variance(stages: Path) -> None:
+def test_vae_scales_latents_to_unit_variance(stages: Path) -> None:
     vae = AutoencoderKL.from_pretrained(stages / "autoencoder/final/vae")
     assert vae.config.sample_size == 32
     clips = encode_clips(load(stages, DENOISER, "base"))
@@ -62,18 +63,18 @@ def test_the_autoencoder_scales_its_latents_to_unit_variance(stages: Path) -> No
     assert 0.5 < latents.float().std() < 2
 
 
-def test_the_first_autoencoder_steps_see_squares_about_the_thing(tmp_path: Path) -> None:
+def test_first_vae_steps_train_on_crops_around_the_object(tmp_path: Path) -> None:
     words = "crop=16", "crop_steps=3", "batch_size=8"
     task = prepared_task(load(tmp_path, AUTOENCODER, "squares", *words))
     squares, whole = task.batch(range(16, 24)), task.batch(range(24, 32))
     assert squares.shape == (8, 3, 16, 16)
     assert whole.shape == (8, 3, 32, 32)
-    # A quarter of the area holds the thing, so it varies more than the whole does.
+    # A crop around the object has a higher variance than the full frame.
     frames, crops = task.batch(range(24, 72)), task.batch(range(48))
     assert crops.std(dim=(2, 3)).mean() > 1.2 * frames.std(dim=(2, 3)).mean()
 
 
-def test_the_seed_decides_the_weights_and_the_samples(tmp_path: Path) -> None:
+def test_seed_determines_weights_and_samples(tmp_path: Path) -> None:
     one, other = (
         prepared_task(load(tmp_path, AUTOENCODER, "seeds", f"seed={seed}")) for seed in (1, 2)
     )
@@ -81,7 +82,7 @@ def test_the_seed_decides_the_weights_and_the_samples(tmp_path: Path) -> None:
     assert not torch.equal(one.batch(range(2)), other.batch(range(2)))
 
 
-def test_clip_leaves_an_encoder_and_its_tokenizer(stages: Path) -> None:
+def test_clip_stage_exports_encoder_and_tokenizer(stages: Path) -> None:
     final = stages / "clip/final"
     tokenizer = CLIPTokenizer.from_pretrained(final / "tokenizer")
     encoder = CLIPTextModel.from_pretrained(final / "content_encoder")
@@ -93,11 +94,11 @@ def test_clip_leaves_an_encoder_and_its_tokenizer(stages: Path) -> None:
         assert any(torch.equal(tensor, match) for match in matches), name
 
 
-def test_a_dozen_steps_make_a_better_autoencoder(tmp_path: Path) -> None:
+def test_vae_improves_within_twelve_steps(tmp_path: Path) -> None:
     learn(load(tmp_path, AUTOENCODER, "autoencoder"), most=0.8)
 
 
-def test_an_image_tower_can_be_learned_for_a_text_tower_that_stays(stages: Path) -> None:
+def test_image_encoder_trains_against_a_frozen_text_encoder(stages: Path) -> None:
     sizes = {"model": {"vision_config": CLIP["model"]["vision_config"]}, "lr": 1e-2}
     config = load(stages, CLIP | sizes, "image", f"text={stages}/clip/final", "num_steps=12")
     ids = learn(config).tokens(["a car falls"])
@@ -108,7 +109,7 @@ def test_an_image_tower_can_be_learned_for_a_text_tower_that_stays(stages: Path)
     assert torch.allclose(model.get_text_features(input_ids=ids).pooler_output, states)
 
 
-def test_a_motion_encoder_learns_where_things_are_in_each_frame(stages: Path) -> None:
+def test_motion_encoder_learns_to_predict_clips(stages: Path) -> None:
     sizes = {"resolution": 8, "num_steps": 8, "batch_size": 16, "lr": 1e-2}
     stage = {"task": "motion_encoder", "clip": f"{stages}/clip/final"} | sizes
     config = load(stages, stage, "motion-encoder")
@@ -119,21 +120,19 @@ def test_a_motion_encoder_learns_where_things_are_in_each_frame(stages: Path) ->
     for number, clip_pixels in enumerate(pixels):
         clip = draw_clip(np.random.default_rng([config.seed, number]), 8, 4)
         tokens = task.condition.tokens([clip.caption])[0]
-        assert torch.equal(tokens[: ids.shape[1]], ids[number])  # without what all pad
+        assert torch.equal(tokens[: ids.shape[1]], ids[number])  # shared padding is trimmed
         assert int(task.condition.eot_index(tokens[None])) < ids.shape[1]
         expected = torch.from_numpy(clip.frames).permute(0, 3, 1, 2).float() / 127.5 - 1
         assert torch.equal(clip_pixels.view(4, 3, 8, 8), expected)
     start = f"base={stages}/base/final", f"pretrained_motion_encoder={config.log_dir}/final"
     demo = prepared_task(load(stages, DENOISER, "own", *start, "model={motion: true}"))
     learned = load_file(config.log_dir / "final/motion_encoder/model.safetensors")
-    begun = demo.condition.motion_encoder.state_dict()
+    initial = demo.condition.motion_encoder.state_dict()
     for name, tensor in learned.items():
-        assert torch.equal(begun[name.removeprefix("text_model.")], tensor), name
+        assert torch.equal(initial[name.removeprefix("text_model.")], tensor), name
 
 
-def test_a_text_encoder_of_the_toys_learns_motions_and_scenes_without_a_clip(
-    stages: Path, tmp_path: Path
-) -> None:
+def test_toys_text_encoder_trains_without_clip(stages: Path, tmp_path: Path) -> None:
     sizes = TOWER | {"max_position_embeddings": 24}
     stage = {"task": "motion_encoder", "world": "toys", "resolution": 8, "model": sizes}
     stage |= {"num_steps": 8, "batch_size": 16, "lr": 1e-2}
@@ -145,12 +144,12 @@ def test_a_text_encoder_of_the_toys_learns_motions_and_scenes_without_a_clip(
         scene = toys.background(clip.scene, clip.night, 8)
         expected = np.concatenate([clip.frames, scene[None]]).transpose(0, 3, 1, 2) / 127.5 - 1
         assert np.allclose(row.numpy(), expected.ravel(), atol=1e-6)
-    own = f"clip={config.log_dir}/final", f"latents={tmp_path}/latents", "regularization_weight=0"
-    demo = prepared_task(load(stages, DENOISER, "toys", *own, "model={motion: true}"))
+    paths = f"clip={config.log_dir}/final", f"latents={tmp_path}/latents", "regularization_weight=0"
+    demo = prepared_task(load(stages, DENOISER, "toys", *paths, "model={motion: true}"))
     content, motion = demo.condition.content_encoder, demo.condition.motion_encoder
     for name, tensor in content.state_dict().items():
         assert torch.equal(motion.state_dict()[name], tensor), name
-    with pytest.raises(ConfigError, match=r"^model: max_position_embeddings is missing"):
+    with pytest.raises(ConfigError, match=r"^model: max_position_embeddings is required"):
         prepared_task(load(tmp_path, stage | {"model": TOWER}, "none"))
 
 
@@ -165,21 +164,22 @@ def test_latents_have_unit_variance(tmp_path: Path, world: str) -> None:
     assert latents.std().item() == pytest.approx(1, rel=1e-3)
 
 
-def test_a_decoder_learns_what_its_denoiser_means(
+def test_decoder_finetuning_trains_on_denoised_latents(
     stages: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     base = f"{stages}/demo/final"
-    stage = {"task": "decoder", "base": base, "resolution": 32, "thing_weight": 2, "lr": 1e-3}
+    stage = {"task": "vae_decoder_finetune", "base": base, "resolution": 32}
+    stage |= {"thing_weight": 2, "lr": 1e-3}
     config = load(stages, stage | {"num_steps": 3, "batch_size": 2}, "finish")
     task = prepared_task(config)
     batch = replace(task.batch(range(2)), first_step=task.steps - 1)
     assert batch.frames.shape == (2, 4, 32, 32, 3)
     with torch.no_grad():
-        made = task._denoised(batch)
+        result = task._denoised(batch)
         clean = to_latents(task.model, batch.frames)
-    assert 0 < (made - clean).square().mean() < (batch.noise - clean).square().mean()
+    assert 0 < (result - clean).square().mean() < (batch.noise - clean).square().mean()
 
-    # With perfect latents only the decoder's own error is left: small ones as squares.
+    # With perfect latents, the loss is the decoder's weighted smooth L1 error.
     monkeypatch.setattr(task, "_denoised", lambda _: clean)
     rebuilt = task.model.decode(clean[:, :, 2] / task.model.config.scaling_factor).sample
     total = weight = 0.0
@@ -215,20 +215,20 @@ def test_demo_starts_as_copies_of_the_base(stages: Path) -> None:
     theirs = content.state_dict()
     for name, weight in motion.named_parameters():
         assert torch.equal(weight, theirs[name])
-        assert weight.requires_grad == (".layers.1." not in name)  # the penultimate states are used
+        assert weight.requires_grad == (".layers.1." not in name)  # the last layer is unused
     assert not any(weight.requires_grad for weight in content.parameters())
 
 
-def test_demo_trains_the_motion_encoder_and_leaves_the_content_encoder(stages: Path) -> None:
+def test_demo_trains_the_motion_encoder_and_freezes_the_content_encoder(stages: Path) -> None:
     content, final = stages / "clip/final/content_encoder", stages / "demo/final"
     assert_same_weights(final / "content_encoder", content)
     before, moved = weights(content), weights(final / "motion_encoder")
     steps = [(moved[name] - before[name]).abs().max().item() for name in before]
-    assert 0 < max(steps) < 1e-3  # a few steps of its own, lower rate
+    assert 0 < max(steps) < 1e-3  # a few steps at the lower motion_lr
 
 
 @pytest.mark.parametrize(("stage", "motion"), [("base", False), ("demo", True)])
-def test_the_trained_folder_is_a_pipeline(stages: Path, stage: str, motion: bool) -> None:
+def test_exported_folder_loads_as_a_pipeline(stages: Path, stage: str, motion: bool) -> None:
     pipeline = DemoPipeline.from_pretrained(stages / stage / "final")
     pipeline.set_progress_bar_config(disable=True)
     assert pipeline.unet.config.motion is motion
@@ -239,14 +239,12 @@ def test_the_trained_folder_is_a_pipeline(stages: Path, stage: str, motion: bool
     assert np.isfinite(frames).all()
 
 
-def test_the_defaults_of_the_base_stay_unless_others_are_given(
-    stages: Path, tmp_path: Path
-) -> None:
+def test_sampling_defaults_are_inherited_unless_overridden(stages: Path, tmp_path: Path) -> None:
     def defaults(*words: str) -> tuple[object, ...]:
         config = load(stages, DENOISER, "defaults", *words)
-        made = sampling_defaults(config, make_noise_scheduler(config))
-        interval = made["guidance_interval"]
-        return made["num_inference_steps"], made["guidance_scale"], tuple(interval)
+        result = sampling_defaults(config, make_noise_scheduler(config))
+        interval = result["guidance_interval"]
+        return result["num_inference_steps"], result["guidance_scale"], tuple(interval)
 
     base = tmp_path / "base"
     shutil.copytree(stages / "base/final", base)
@@ -267,7 +265,7 @@ def test_the_shipped_stages_load() -> None:
         assert configs.load(AnyTrainConfig, file).log_dir == Path("runs/sprites") / file.stem
 
 
-def test_the_full_size_training_loads() -> None:
+def test_full_size_config_loads() -> None:
     config = configs.load(AnyTrainConfig, ROOT / "configs/train.yaml")
     assert config.train_dataset.type == "webvid"
     assert config.deepspeed_config is not None
@@ -283,28 +281,53 @@ def test_the_full_size_training_loads() -> None:
     assert config.negative_prompt == NEGATIVE_PROMPT
 
 
-def test_the_release_s_keys_are_aliases(tmp_path: Path) -> None:
+def test_official_key_names_are_aliases(tmp_path: Path) -> None:
     plain = load(tmp_path, DENOISER, "run")
     words = "max_frames=8", "ddim_timesteps=30", "guide_scale=3"
     named = {"num_frames": 8, "num_inference_steps": 30, "guidance_scale": 3.0}
     assert load(tmp_path, DENOISER, "run", *words) == plain.model_copy(update=named)
-    with pytest.raises(ConfigError, match="max_frames and num_frames are two names of one key"):
+    with pytest.raises(ConfigError, match="max_frames and num_frames set the same option"):
         load(tmp_path, DENOISER, "run", "max_frames=8", "num_frames=8")
 
 
 @pytest.mark.parametrize(
     ("stage", "word", "message"),
     [
-        (CLIP, "resolution=64", "resolution: 64 should be the vision_config's image_size, 32"),
+        (CLIP, "resolution=64", r"resolution \(64\) must equal vision_config.image_size \(32\)"),
         (
             DENOISER | {"train_dataset": {"type": "webvid", "csv_path": "a.csv", "video_dir": "b"}},
             "p_motion_phrase=0.1",
-            "p_motion_phrase: is for sprites and toys only; write 0",
+            "p_motion_phrase is only supported for the sprites and toys datasets",
         ),
     ],
 )
-def test_configurations_that_are_refused(
+def test_invalid_configs_are_rejected(
     tmp_path: Path, stage: dict[str, Any], word: str, message: str
 ) -> None:
     with pytest.raises(ConfigError, match=message):
         prepared_task(load(tmp_path, stage, "unfit", word))
+
+
+@pytest.mark.parametrize(
+    ("stage", "name", "alias"),
+    [("decoder", "vae_distillation", "student"), ("finish", "vae_decoder_finetune", "decoder")],
+)
+def test_former_task_names_are_silent_aliases(
+    stage: str, name: str, alias: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    file = ROOT / f"configs/toys/{stage}.yaml"
+    config = configs.load(AnyTrainConfig, file)
+    assert config.task == name
+    assert configs.load(AnyTrainConfig, file, [f"task={alias}"]) == config
+    assert caplog.messages == []
+
+
+def test_decoder_finetuning_moves_the_frozen_models_to_the_batch_device(stages: Path) -> None:
+    """The engine moves only the VAE. The meta device stands in for a GPU."""
+    stage = {"task": "vae_decoder_finetune", "base": f"{stages}/demo/final", "lr": 1e-3}
+    task = prepared_task(load(stages, stage | {"num_steps": 1, "batch_size": 1}, "device"))
+    task.model.to("meta")
+    batch = replace(task.batch(range(1)), first_step=task.steps)
+    task._denoised(to_device(batch, torch.device("meta")))
+    for name in ("unet", "content_encoder", "motion_encoder"):
+        assert task.pipeline.components[name].device.type == "meta", name

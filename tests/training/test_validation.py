@@ -1,4 +1,4 @@
-"""The loss of clips that are not trained on."""
+"""Tests for the validation loss."""
 
 import json
 from pathlib import Path
@@ -15,7 +15,7 @@ from helpers.tiny_adapter import adapter_training
 
 
 def test_held_out_clips_are_never_trained_on() -> None:
-    """Clips 1, 3 and 5 of seven usable ones: evenly spaced, whatever the data set."""
+    """Clips 1, 3 and 5 of the seven usable ones are held out, evenly spaced across datasets."""
     square = Shape(4, 32, 32)
     shapes = [[square, None, square, square], [square] * 4]
     rest, held_out = hold_out(shapes, 3)
@@ -24,14 +24,12 @@ def test_held_out_clips_are_never_trained_on() -> None:
     trained = {(place.dataset, place.clip) for place in map(order, range(60))}
     assert trained == {(0, 0), (0, 3), (1, 1), (1, 3)}
     assert hold_out(shapes, 0) == (shapes, [])
-    with pytest.raises(ConfigError, match="validation_clips: 7 of 7 clips leave none to train on"):
+    with pytest.raises(ConfigError, match="validation_clips: Holding out 7 of 7 clips leaves none"):
         hold_out(shapes, 7)
 
 
-def test_the_validation_loss_changes_with_the_weights_alone(
-    tiny_folder: Path, tmp_path: Path
-) -> None:
-    """Without a learning rate it is a constant, and the training's loss is not."""
+def test_validation_loss_depends_only_on_the_weights(tiny_folder: Path, tmp_path: Path) -> None:
+    """With a negligible learning rate it is constant, while the training loss varies."""
     config = adapter_training(tiny_folder, tmp_path, validation_clips=2, lr=1e-30)
     still = [*train(make_task(config), config)]
     assert len({line["loss"] for line in still}) == 4

@@ -1,4 +1,4 @@
-"""What a training starts from is complete, or what is missing is named."""
+"""Tests that an incomplete base model is reported with the missing file."""
 
 import json
 import re
@@ -21,7 +21,7 @@ def base(tiny_folder: Path, tmp_path: Path) -> Path:
 
 
 def task(folder: Path, *words: str) -> Any:
-    """The task of a training that starts from one model's folder in every respect."""
+    """Create a task that loads all of its components from one model folder."""
     places = (f"{key}={folder}" for key in ("base", "clip", "autoencoder"))
     losses = ("video_motion_weight=0.1", "text_motion_weight=0", "regularization_weight=0")
     stage = {**DENOISER, "model": {}}
@@ -55,28 +55,33 @@ SCHEDULER = "scheduler/scheduler_config.json"
     ("change", "line"),
     [
         (drop("tokenizer/tokenizer.json"), "{base}/tokenizer: has no tokenizer.json"),
-        (drop("tokenizer"), "clip: {base}: holds no tokenizer/tokenizer_config.json"),
-        (drop("motion_encoder"), "{base}/motion_encoder: is missing, but the base has motion"),
+        (drop("tokenizer"), "clip: {base}: tokenizer/tokenizer_config.json is missing"),
+        (drop("motion_encoder"), "{base}/motion_encoder is missing, although the base model"),
         (drop("content_encoder/model.safetensors"), "{base}/content_encoder: cannot be loaded"),
-        (drop("content_encoder/config.json"), "clip: {base}: holds no content_encoder/config.json"),
-        (drop("unet/config.json"), "base: {base}: holds no unet/config.json"),
+        (
+            drop("content_encoder/config.json"),
+            "clip: {base}: content_encoder/config.json is missing",
+        ),
+        (drop("unet/config.json"), "base: {base}: unet/config.json is missing"),
         (drop("unet/diffusion_pytorch_model.safetensors"), "{base}/unet: cannot be loaded"),
-        (drop(SCHEDULER), "{base}/" + SCHEDULER + ": has no prediction_type and no beta_end"),
-        (without_noise, "has no beta_end for the base's noise"),
+        (drop(SCHEDULER), "{base}/" + SCHEDULER + " does not define prediction_type or beta_end"),
+        (without_noise, "does not define beta_end"),
         (lacking("unet"), "{base}/unet: 1 tensors are missing"),
         (lacking("content_encoder"), "{base}/content_encoder: 1 tensors are missing"),
         (lacking("motion_encoder"), "{base}/motion_encoder: 1 tensors are missing"),
     ],
 )
-def test_what_is_missing_is_named(change: Callable[[Path], None], line: str, base: Path) -> None:
+def test_missing_file_is_named_in_the_error(
+    change: Callable[[Path], None], line: str, base: Path
+) -> None:
     change(base)
     with pytest.raises((ValueError, OSError), match=re.escape(line.format(base=base))) as error:
         task(base)
     assert "\n" not in str(error.value)
 
 
-def test_the_autoencoder_is_complete_when_clips_are_encoded(base: Path) -> None:
-    """A configuration can state the noise that no file of the base states."""
+def test_incomplete_vae_is_detected_when_clips_are_encoded(base: Path) -> None:
+    """The config can also supply a noise schedule that the base model lacks."""
     (base / SCHEDULER).unlink()
     trained = task(base, "prediction_type=epsilon", "beta_end=0.02")
     noise = trained.noise_scheduler.config
@@ -89,13 +94,13 @@ def test_the_autoencoder_is_complete_when_clips_are_encoded(base: Path) -> None:
         trained.batch(range(2))
 
 
-def test_a_clip_stage_from_a_tokenizer_that_is_not_complete(base: Path) -> None:
+def test_clip_stage_rejects_an_incomplete_tokenizer(base: Path) -> None:
     (base / "tokenizer/tokenizer.json").unlink()
     with pytest.raises(ModelError, match=r"tokenizer: has no tokenizer\.json"):
         prepared_task(load(base.parent, CLIP, "image", f"text={base}"))
 
 
-def test_preprocessing_is_saved_and_a_missing_file_is_said(
+def test_preprocessing_round_trips_and_warns_if_missing(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     ImagePreprocessing.plain(48).save(tmp_path)

@@ -194,6 +194,17 @@ def learn_motion_word(
     shutil.rmtree(run)
 
 
+def has_interrupted_run(
+    config: MotionWordTrainConfig, model: ModelInfo, sources: Sequence[Path]
+) -> bool:
+    """Return True if `learn_motion_word` would resume an earlier run with these arguments."""
+    if not 1 <= len(sources) <= MAX_CLIPS or not any(config.log_dir.glob("*")):
+        return False
+    frames, side = model.defaults.frames, model.defaults.side
+    clips = [read_whole_clip(source, frames, side) for source in sources]
+    return (config.log_dir / _run_name(config, model, clips)).is_dir()
+
+
 def _run_name(
     config: MotionWordTrainConfig, model: ModelInfo, clips: Sequence[NDArray[np.uint8]]
 ) -> str:

@@ -157,8 +157,8 @@ def _check_motion_dropout(config: DenoiserTrainConfig) -> None:
     if motion_only:
         option = "lora.target: motion" if config.lora else "freeze_unet"
         raise ConfigError(
-            f"p_motion_off has no use with {option}, because samples that skip the motion "
-            "branch would train nothing. Set p_motion_off: 0."
+            f"p_motion_off cannot be combined with {option}, because samples that skip the "
+            "motion branch would train nothing. Set p_motion_off: 0."
         )
 
 
