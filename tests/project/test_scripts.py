@@ -52,7 +52,7 @@ def write_program(file: Path, lines: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("script", "words", "options", "own"),
+    ("script", "args", "options", "command_args"),
     [
         ("inference", "", "", GENERATE),
         ("inference", "--", "", GENERATE),
@@ -131,7 +131,7 @@ CLIP = str(ROOT / "configs/sprites/clip.yaml")
 
 
 @pytest.mark.parametrize(
-    ("name", "words", "message"),
+    ("name", "args", "message"),
     [
         ("train_sprites", ("--device", "tpu"), "invalid choice: 'tpu'"),
         ("train_sprites", ("autoencoder.num_steps=0",), "num_steps"),

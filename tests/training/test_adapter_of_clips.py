@@ -172,7 +172,7 @@ def test_gpu_settings_follow_the_vram(
     ("words", "message"),
     [
         ("--clips nowhere --name a", "--clips nowhere is not a folder"),
-        ("--clips empty --name a", "empty: holds no videos (avi, "),
+        ("--clips empty --name a", "empty contains no videos (avi, "),
         ("--clips torn --name a", "torn: 1 of 1 videos could not be used"),
         ("--clips CLIPS --name a lora.pretrained=runs", "runs/pytorch_lora_weights.safetensors: "),
         ("--clips CLIPS --name ../a", "--name '../a' is invalid"),

@@ -215,9 +215,9 @@ def test_inference_uses_the_configured_dtype(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("content", "line"),
     [
-        ([], "should hold a JSON object"),
-        ({"zero_optimization": {"stage": 2}}, "stage should be 0 or 3"),
-        ({"optimizer": {"type": "Adam"}}, "optimizer is for a training"),
+        ([], "must contain a JSON object"),
+        ({"zero_optimization": {"stage": 2}}, "stage must be 0 or 3"),
+        ({"optimizer": {"type": "Adam"}}, "only applies to training"),
         ({"fp16": {"enabled": True}}, "fp16: say `dtype`"),
         ({"bf16": True}, "bf16: should be an object"),
     ],

@@ -297,7 +297,7 @@ NEEDED |= {"num_steps": 1, "batch_size": 1, "lr": 1, "train_dataset": {"type": "
 
 
 @pytest.mark.parametrize(
-    ("keys", "shares"),
+    ("keys", "rates"),
     [
         ({"p_zero": 0.1}, (0, 0, 0.1)),
         ({"p_zero": 0.2, "p_zero_motion": 0}, (0.2, 0, 0)),

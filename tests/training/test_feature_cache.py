@@ -246,21 +246,21 @@ def test_data_commands_end_to_end(
     named = ("--csv", "made/captions.csv", "--videos", "made/videos", "--out", "tars")
     done = run(tmp_path, "data", "shards", *named, "--megabytes", 1)
     assert (done.returncode, done.stdout) == (0, "tars\n")
-    assert done.stderr.splitlines() == ["skipped gone: No such file or directory", "3 videos"]
+    assert done.stderr.splitlines() == ["Skipped gone: No such file or directory", "3 videos"]
     assert [file.name for file in (tmp_path / "tars").iterdir()] == ["00000.tar"]
-    assert_one_line(run(tmp_path, "data", "shards", *named), 2, "tars: already exists")
+    assert_one_line(run(tmp_path, "data", "shards", *named), 2, "tars already exists")
     source = {"type": "webvid", "csv_path": "made/captions.csv", "video_dir": "made/videos"}
     configure(world, tmp_path, source)
     encode = ("data", "encode", "--config", "train.yaml", "latents=kept")
     done = run(tmp_path, *encode)
     assert (done.returncode, done.stdout) == (0, "kept\n"), done.stderr
-    assert "preprocessor_config.json: is missing; images are scaled to 32 pixels" in caplog.text
+    assert "preprocessor_config.json is missing. Images will be resized to 32 pixels" in caplog.text
     assert done.stderr.splitlines() == [
-        "skipped gone: No such file or directory",
-        "4 clips, 4 of them encoded now",
+        "Skipped gone: No such file or directory",
+        "4 clips cached (4 newly encoded).",
     ]
     assert len(list((tmp_path / "kept").iterdir())) == len(PARTS)
-    assert run(tmp_path, *encode).stderr == "4 clips, 0 of them encoded now\n"
+    assert run(tmp_path, *encode).stderr == "4 clips cached (0 newly encoded).\n"
     refused = run(tmp_path, *encode, "num_frames=3")
     assert_one_line(refused, 2, "computed from different clips", "Delete kept")
     done = run(tmp_path, "train", "--config", "train.yaml", "latents=kept", "num_steps=1")
@@ -269,14 +269,14 @@ def test_data_commands_end_to_end(
 
 
 @pytest.mark.parametrize(
-    ("words", "line"),
+    ("args", "line"),
     [
         ("sprites --clips 1 --out made --resolution 0", "Invalid value for '--resolution'"),
         ("sprites --clips 1 --out made --frames 0", "Invalid value for '--frames'"),
         ("sprites --clips 1 --out made --fps 0", "Invalid value for '--fps'"),
         ("sprites --clips 1 --out made --resolution 33", "even width and height"),
-        ("shards --csv a.csv --videos . --out b", "a.csv: cannot be read"),
-        ("encode --config clip.yaml", "clip.yaml: task: only the clips of a denoiser"),
+        ("shards --csv a.csv --videos . --out b", "Cannot read a.csv"),
+        ("encode --config clip.yaml", "clip.yaml: `data encode` only supports configs"),
     ],
 )
 def test_bad_input(tmp_path: Path, args: str, line: str) -> None:

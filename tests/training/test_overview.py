@@ -28,9 +28,9 @@ def test_too_many_short_videos_fail_before_the_first_step(
     """A run that is too short to reach all of them is allowed to start."""
     data = write_clips(tmp_path / "clips", good=17, short=3)
     words = (*LATENTS, "latents=null", "batch_size=2")
-    with pytest.raises(ClipError, match=r"3 of 20 videos .*: 00\.mp4 \(has 2 frames, a clip takes"):
+    with pytest.raises(ClipError, match=r"3 of 20 videos .*: 00\.mp4 \(The video has 2 frames"):
         open_samples(configure(world, tmp_path, data, *words, "num_steps=50"))
-    assert "Skipped 02.mp4: has 2 frames, a clip takes 4" in caplog.text
+    assert "Skipped 02.mp4: The video has 2 frames, but a clip needs 4" in caplog.text
     open_samples(configure(world, tmp_path, data, *words, "num_steps=4"))
 
 

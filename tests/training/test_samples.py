@@ -119,7 +119,9 @@ def test_preprocessor_sizes_from_all_transformers_versions_are_read(
         file.write_text(json.dumps(saved | crop))
         assert ImagePreprocessing.read(tmp_path, 32) == ImagePreprocessing.plain(48)
     file.write_text(json.dumps(saved | {"size": {"height": 48, "width": 64}}))
-    with pytest.raises(UserError, match=r"preprocessor_config\.json: has the size .* squares"):
+    with pytest.raises(
+        UserError, match=r"preprocessor_config\.json: The image size must be square"
+    ):
         ImagePreprocessing.read(tmp_path, 32)
 
 

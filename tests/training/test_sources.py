@@ -39,7 +39,9 @@ def webvid(folder: Path, *rows: str, **more: Any) -> dict[str, Any]:
 
 def test_dataset_without_usable_videos_fails_with_one_line(world: Path, tmp_path: Path) -> None:
     config = configure(world, tmp_path, webvid(tmp_path, "short", max_bad_share=1), *LATENTS)
-    with pytest.raises(ClipError, match=r"^.*none of 100 videos .*has 3 frames, a clip takes 4\Z"):
+    with pytest.raises(
+        ClipError, match=r"^.*100 videos in a row .*has 3 frames, but a clip needs 4\.?\Z"
+    ):
         encode_clips(config)
 
 
@@ -167,7 +169,7 @@ def test_writing_shards_is_deterministic_and_atomic(clips: VideoClips, tmp_path:
         write_shards(clips, tmp_path / name, megabytes=0.02, seed=3)
     one, other = ([f.read_bytes() for f in sorted((tmp_path / n).iterdir())] for n in "ab")
     assert one == other
-    with pytest.raises(ClipError, match="a: already exists; name a new folder"):
+    with pytest.raises(ClipError, match="a already exists"):
         write_shards(clips, tmp_path / "a")
     with pytest.raises(OSError, match="File name too long"):
         write_shards(clips, tmp_path / ("c" * 300))
@@ -248,8 +250,8 @@ def test_unusable_samples_are_skipped_and_reported(tmp_path: Path) -> None:
     assert [c.caption for c in stream] == ["c", "c"]
     assert (stream.bad.tried, stream.bad.failed) == (6, 4)
     assert set(stream.bad.reasons) == {"damaged", "empty", "mute", "lonely"}
-    assert stream.bad.reasons["mute"] == "has no JSON with `key` and `caption`"
-    assert stream.bad.reasons["lonely"] == "has no mp4"
+    assert stream.bad.reasons["mute"] == "The sample has no `caption` in its JSON."
+    assert stream.bad.reasons["lonely"] == "The sample has no .mp4 file."
 
 
 def test_third_party_shards_with_txt_captions_are_read(tmp_path: Path) -> None:
@@ -266,20 +268,20 @@ def test_third_party_shards_with_txt_captions_are_read(tmp_path: Path) -> None:
         ("000", "a cat 000, 猫"),
         ("001", "a cat 001, 猫"),
     ]
-    assert stream.bad.reasons == {"002": "has no txt with its caption"}
+    assert stream.bad.reasons == {"002": "The sample has no .txt caption file."}
 
 
 def test_unreadable_shards_are_rejected(
     shards: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with pytest.raises(ClipError, match=r"has no shards, files that end in \.tar"):
+    with pytest.raises(ClipError, match=r"contains no shards \(\.tar files\)"):
         ShardedClips(tmp_path, **SMALL)
     content = (shards / "00000.tar").read_bytes()
     (tmp_path / "cut.tar").write_bytes(content[: len(content) // 2])
-    with pytest.raises(ClipError, match="a shard is damaged"):
+    with pytest.raises(ClipError, match="A shard is corrupt"):
         list(ShardedClips(tmp_path, **SMALL))
     monkeypatch.setitem(sys.modules, "datasets", None)
-    with pytest.raises(ClipError, match=r"shards need datasets: pip install '.* 'datasets"):
+    with pytest.raises(ClipError, match=r"shards requires `datasets`. .*pip install '.* 'datasets"):
         ShardedClips(shards, **SMALL)
 
 
@@ -288,11 +290,13 @@ def test_missing_videos_are_skipped_when_writing_shards(clips: VideoClips, tmp_p
     folder = clips.video(0)[1].parent.parent
     some = VideoClips(tmp_path / "a.csv", folder, **SMALL)
     assert write_shards(some, tmp_path / "shards") == 1
-    assert some.bad.reasons == {"gone": "No such file or directory", "row 3": "has no path"}
+    assert some.bad.reasons == {"gone": "No such file or directory", "row 3": "The path is empty."}
     assert [c.key for c in ShardedClips(tmp_path / "shards", **SMALL)] == ["a.b/3.x"]
     (tmp_path / "b.csv").write_text("videoid,name\ngone,a\n", encoding="utf-8")
     none = VideoClips(tmp_path / "b.csv", folder, **SMALL)
-    with pytest.raises(ClipError, match=r"b\.csv: no video is there: gone \(No such file"):
+    with pytest.raises(
+        ClipError, match=r"b\.csv: None of the videos could be read: gone \(No such file"
+    ):
         write_shards(none, tmp_path / "none")
     assert not (tmp_path / "none").exists()
 
@@ -308,4 +312,4 @@ def test_each_skipped_video_is_reported_once(world: Path, tmp_path: Path, latent
     assert done.returncode == 0, done.stderr
     missing = f"2 of 4 videos are missing in {tmp_path}: gone, lost"
     assert done.stderr.count("gone") == done.stderr.count(missing) == 1
-    assert done.stderr.count("short: has 3 frames, a clip takes 4") == 1
+    assert done.stderr.count("short: The video has 3 frames, but a clip needs 4") == 1

@@ -108,4 +108,4 @@ def test_preprocessing_round_trips_and_warns_if_missing(
     assert caplog.messages == []
     (tmp_path / "preprocessor_config.json").unlink()
     assert ImagePreprocessing.read(tmp_path, 32) == ImagePreprocessing.plain(32)
-    assert "preprocessor_config.json: is missing; images are scaled to 32" in caplog.messages[0]
+    assert "preprocessor_config.json is missing. Images will be resized to 32" in caplog.messages[0]
