@@ -88,7 +88,10 @@ def test_launcher_reports_missing_deepspeed(tmp_path: Path) -> None:
         (tmp_path / program).symlink_to(str(shutil.which(program)))
     done = run_script("train_deepspeed.sh", PATH=str(tmp_path))
     assert done.returncode == 2
-    assert done.stderr == "demo-t2v: needs DeepSpeed; run `pip install -r requirements.txt`\n"
+    assert (
+        done.stderr
+        == "demo-t2v: DeepSpeed is not installed. Run `pip install -r requirements.txt`.\n"
+    )
 
 
 @pytest.mark.slow

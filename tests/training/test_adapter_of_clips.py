@@ -179,7 +179,7 @@ def test_gpu_settings_follow_the_vram(
         ("--clips CLIPS --name ä", "--name 'ä' is invalid"),
         ("--name a", "Pass either --config FILE or --clips FOLDER"),
         ("--clips 猫", "Cannot derive a run name from --clips 猫"),
-        ("Pass either --config FILE or --clips", "give either --config FILE, or --clips"),
+        ("--clips CLIPS --name a --config a.yaml", "Pass either --config FILE or --clips"),
         ("--config a.yaml --model sprites", "Pass either --config FILE or --clips"),
         ("--clips CLIPS --name old", "runs/old.yaml belongs to a run with different clips"),
     ],

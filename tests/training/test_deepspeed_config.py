@@ -218,14 +218,14 @@ def test_inference_uses_the_configured_dtype(tmp_path: Path) -> None:
         ([], "must contain a JSON object"),
         ({"zero_optimization": {"stage": 2}}, "stage must be 0 or 3"),
         ({"optimizer": {"type": "Adam"}}, "only applies to training"),
-        ({"fp16": {"enabled": True}}, "fp16: say `dtype`"),
-        ({"bf16": True}, "bf16: should be an object"),
+        ({"fp16": {"enabled": True}}, "fp16 cannot be enabled here. Set `dtype`"),
+        ({"bf16": True}, "bf16 must be a JSON object"),
     ],
 )
 def test_invalid_inference_settings_are_rejected(tmp_path: Path, content: Any, line: str) -> None:
     file = tmp_path / "bad.json"
     file.write_text(json.dumps(content))
-    with pytest.raises(ConfigError, match=f"^{file}: .*{line}"):
+    with pytest.raises(ConfigError, match=f"^{file}.*{line}"):
         read_settings(file, INFERENCE)
 
 
@@ -234,7 +234,7 @@ def test_inference_options_incompatible_with_deepspeed_are_rejected(
     change: dict[str, object],
 ) -> None:
     file = ROOT / "configs" / "deepspeed" / "inference.json"
-    with pytest.raises(ConfigError, match="leave out lora, offload and max_memory"):
+    with pytest.raises(ConfigError, match="cannot be combined with lora, offload or max_memory"):
         read_settings(file, INFERENCE.model_copy(update=change))
 
 

@@ -59,7 +59,7 @@ def test_student_timesteps_are_evenly_spaced_below_the_highest_noise_level() -> 
     assert uneven.timesteps.tolist() == [797, 531, 265]
     uneven.set_timesteps(3)  # as in training
     assert uneven.timesteps.tolist() == [797, 531, 265]
-    with pytest.raises(ValueError, match="squaredcos_cap_v2: must be linear or scaled_linear"):
+    with pytest.raises(ValueError, match=r"must be linear or scaled_linear.*squaredcos_cap_v2"):
         student_scheduler({**NOISE, "beta_schedule": "squaredcos_cap_v2"}, 0.8, 4)
 
 
@@ -206,7 +206,7 @@ def test_distilled_lora_is_saved_as_a_small_loadable_model(
     tensors = load_file(tmp_path / "shipped/unet" / WEIGHT_NAME)
     assert {tensor.dtype for tensor in tensors.values()} == {torch.float16}
     # Errors: a LoRA for another component, and a missing base.
-    with pytest.raises(UserError, match="surplus: unet"):
+    with pytest.raises(UserError, match="unexpected: unet"):
         merge_lora(task.condition.motion_encoder, folder / "unet", "unet")
     index = json.loads((folder / "model_index.json").read_text())
     index["base_model"] = "nowhere"

@@ -94,7 +94,7 @@ def test_a_signal_to_one_process_stops_both_after_a_checkpoint(tmp_path: Path) -
         stderr = [worker.communicate(timeout=TIMEOUT)[1] for worker in workers]
     assert [worker.returncode for worker in workers] == [128 + signal.SIGTERM] * 2, stderr
     (saved,) = (run_config.log_dir / "checkpoints").iterdir()
-    assert f"SIGTERM: stopped after step {int(saved.name)}" in stderr[0]
+    assert f"SIGTERM: Training stopped after step {int(saved.name)}" in stderr[0]
     assert "SIGTERM" not in stderr[1]
     lines = run(run_config.model_copy(update={"num_steps": int(saved.name) + 1, "pause": 0.0}))
     assert [line["step"] for line in lines] == [int(saved.name) + 1]

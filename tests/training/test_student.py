@@ -96,8 +96,8 @@ def test_toys_latents_are_low_resolution_images(stages: Path) -> None:
     small = "{type: toys, clips: 9, small_pictures: true}"
     for words, message in (
         (
-            ("This option requires a VAE with 7 latent channels, but .* has 4",),
-            r"needs latents of 7 channels; .* has 4",
+            (f"autoencoder={stages}/autoencoder/final",),
+            "This option requires a VAE with 7 latent channels, but .* has 4",
         ),
         (("model.motion=true",), "The clips have no full-size frames to embed"),
         (
