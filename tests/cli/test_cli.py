@@ -1,4 +1,4 @@
-"""The program as people and scripts run it: real files, and processes where they matter."""
+"""End-to-end tests of the CLI, using real files and, where necessary, real processes."""
 
 import io
 import json
@@ -40,8 +40,8 @@ def python(folder: Path, *words: str, **options: Any) -> subprocess.CompletedPro
 
 
 @pytest.fixture(scope="module")
-def place(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Path:
-    """A folder with a model, a file of prompts and a configuration that names both."""
+def workdir(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Path:
+    """A folder with a model, a prompt file, and a config that refers to both."""
     folder = tmp_path_factory.mktemp("cli")
     (folder / "model").symlink_to(tiny_folder)
     (folder / "two.csv").write_text("id,prompt\n3,a fish falls, in the snow\nx,a car falls\n")
@@ -53,16 +53,18 @@ def place(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Path:
 
 
 @pytest.fixture(scope="module")
-def first(place: Path) -> subprocess.CompletedProcess[str]:
-    """The first run: two prompts, two videos each."""
-    return run_process(place, "generate", "--config", "run.yaml", "--json", "batch_size=3")
+def first(workdir: Path) -> subprocess.CompletedProcess[str]:
+    """The result of generating two videos for each of two prompts."""
+    return run_process(workdir, "generate", "--config", "run.yaml", "--json", "batch_size=3")
 
 
 NAMES = ["3-a-fish-falls-in-the-snow-0.mp4", "3-a-fish-falls-in-the-snow-1.mp4"]
 NAMES += ["x-a-car-falls-0.mp4", "x-a-car-falls-1.mp4"]
 
 
-def test_the_first_run(place: Path, first: subprocess.CompletedProcess[str]) -> None:
+def test_first_run_reports_and_records_all_videos(
+    workdir: Path, first: subprocess.CompletedProcess[str]
+) -> None:
     assert first.returncode == 0, first.stderr
     report = json.loads(first.stdout)
     assert list(report) == ["model", "videos", "skipped", "failed"]
@@ -70,45 +72,45 @@ def test_the_first_run(place: Path, first: subprocess.CompletedProcess[str]) -> 
     assert [video["file"] for video in report["videos"]] == [f"made/{name}" for name in NAMES]
     for video in report["videos"]:
         assert list(video) == ["id", "prompt", "repeat", "seed", "file", "seconds"]
-        frames, fps = read_video(place / video["file"])
+        frames, fps = read_video(workdir / video["file"])
         assert frames.shape == (4, 32, 32, 3)
         assert fps == 5
     assert report["videos"][0]["prompt"] == "a fish falls, in the snow"
     assert [video["repeat"] for video in report["videos"]] == [0, 1, 0, 1]
-    assert sorted(os.listdir(place / "made")) == sorted([*NAMES, MANIFEST])
-    entries = [json.loads(line) for line in (place / "made" / MANIFEST).read_text().splitlines()]
+    assert sorted(os.listdir(workdir / "made")) == sorted([*NAMES, MANIFEST])
+    entries = [json.loads(line) for line in (workdir / "made" / MANIFEST).read_text().splitlines()]
     assert [entry["file"] for entry in entries] == NAMES
     assert [entry["seed"] for entry in entries] == [video["seed"] for video in report["videos"]]
     assert entries[0]["settings"]["num_inference_steps"] == 2
-    assert entries[0]["settings"]["height"] == 32  # the model's own, filled in
+    assert entries[0]["settings"]["height"] == 32  # the model's default
     assert entries[0]["settings"]["dtype"] in ("float32", "float16")
     events = [json.loads(line) for line in first.stderr.splitlines()]
     assert [event["file"] for event in events if event["event"] == "made"] == NAMES
     progress = [event for event in events if event["event"] == "progress"]
-    assert progress[0]["made"] == 0  # the first comes after the first step
+    assert progress[0]["made"] == 0  # the first event follows the first step
     assert {event["videos"] for event in progress} == {4}
     assert all(event["per_minute"] > 0 <= event["seconds_left"] for event in progress)
 
 
 @pytest.mark.usefixtures("first")
-def test_the_second_run_makes_what_is_missing(place: Path) -> None:
-    made = place / "made"
+def test_second_run_generates_only_missing_videos(workdir: Path) -> None:
+    made = workdir / "made"
     before = {name: (made / name).stat().st_mtime_ns for name in NAMES}
-    done = succeed(place, "generate", "--config", "run.yaml", "--json")
+    done = succeed(workdir, "generate", "--config", "run.yaml", "--json")
     assert json.loads(done.stdout) == {"model": "model", "videos": [], "skipped": 4, "failed": 0}
     content = (made / NAMES[2]).read_bytes()
     (made / NAMES[2]).unlink()
-    done = succeed(place, "generate", "--config", "run.yaml")
+    done = succeed(workdir, "generate", "--config", "run.yaml")
     assert done.stdout == f"made/{NAMES[2]}\n"
-    assert "1 made, 3 were there already" in done.stderr
+    assert "1 generated, 3 already existed" in done.stderr
     after = {name: (made / name).stat().st_mtime_ns for name in NAMES}
     assert [name for name in NAMES if before[name] != after[name]] == [NAMES[2]]
-    assert (made / NAMES[2]).read_bytes() == content  # though it was in another batch
+    assert (made / NAMES[2]).read_bytes() == content  # even though it was in a different batch
 
 
-def test_options_and_overrides(place: Path) -> None:
+def test_options_and_overrides(workdir: Path) -> None:
     done = succeed(
-        *(place, "generate", "x = y, a car beside two.csv", "--model", "model", "-o", "one"),
+        *(workdir, "generate", "x = y, a car beside two.csv", "--model", "model", "-o", "one"),
         *("--format", "webm", "format=gif", "--steps", "1", "--frames", "3", "--fps", "4"),
         *("--height", "64", "--negative", "blur", "--json", "--device", "cpu"),
         *("--cache", "none"),
@@ -116,20 +118,22 @@ def test_options_and_overrides(place: Path) -> None:
     (video,) = json.loads(done.stdout)["videos"]
     assert video["prompt"] == "x = y, a car beside two.csv"
     assert video["file"] == "one/1-x-y-a-car-beside-two-csv-0.gif"
-    frames, fps = read_video(place / video["file"])
+    frames, fps = read_video(workdir / video["file"])
     assert frames.shape == (3, 64, 32, 3)
     assert fps == 4
     assert messages(done.stderr) == []
-    (entry,) = read_manifest(place / "one").values()
+    (entry,) = read_manifest(workdir / "one").values()
     assert entry["settings"]["negative_prompt"] == "blur"
 
 
-def test_json_says_everything_as_events(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Prompts from standard input, with a repeated id and a long text, and a limit of memory."""
+def test_json_mode_reports_messages_as_events(
+    workdir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Covers prompts on stdin with a duplicate id and a long prompt, plus a memory limit."""
     words = ("generate", "--prompts", "-", "--model", "model", "--out", "piped", "--json")
     few = ("--steps", "1", "--frames", "2", "--device", "cpu", "--max-memory", "8GB")
     prompts = f"id,prompt\nx,a fish, at night\nx,{'a car falls ' * 40}\n\n"
-    done = python(place, "-m", "demo_t2v", *words, *few, input=prompts)
+    done = python(workdir, "-m", "demo_t2v", *words, *few, input=prompts)
     assert done.returncode == 0, done.stderr
     files = [video["file"] for video in json.loads(done.stdout)["videos"]]
     assert files[0] == "piped/x-a-fish-at-night-0.mp4"
@@ -142,7 +146,7 @@ def test_json_says_everything_as_events(place: Path, monkeypatch: pytest.MonkeyP
     assert re.match(r"the prompt is longer than \d+ tokens; dropped: '.{60,76} \.\.\.'$", cut)
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "2")
-    done = in_process.run(place, *words)
+    done = in_process.run(workdir, *words)
     assert_one_line(done, 2, "several processes need a file of prompts, not standard input")
 
 
@@ -153,8 +157,8 @@ def test_json_says_everything_as_events(place: Path, monkeypatch: pytest.MonkeyP
         (["a car", "--out", "x", "width=no"], "width"),
     ],
 )
-def test_json_says_errors_as_events(place: Path, words: list[str], text: str) -> None:
-    done = run_process(place, "generate", "--json", *words)
+def test_json_mode_reports_errors_as_events(workdir: Path, words: list[str], text: str) -> None:
+    done = run_process(workdir, "generate", "--json", *words)
     assert done.returncode == 2
     assert done.stdout == ""
     events = [json.loads(line) for line in done.stderr.splitlines()]
@@ -162,7 +166,7 @@ def test_json_says_errors_as_events(place: Path, words: list[str], text: str) ->
     assert any(text in event["text"] for event in events)
 
 
-def test_events_go_into_a_file(tmp_path: Path) -> None:
+def test_events_can_be_redirected_to_a_file(tmp_path: Path) -> None:
     command = [PYTHON, "-m", "demo_t2v", "generate", "--json", "--prompts", "none.csv"]
     with (tmp_path / "events.jsonl").open("w") as events:
         done = subprocess.run(command, cwd=tmp_path, env=ENVIRONMENT, stderr=events)
@@ -173,7 +177,7 @@ def test_events_go_into_a_file(tmp_path: Path) -> None:
 
 
 def test_every_line_on_stderr_becomes_an_event(tmp_path: Path) -> None:
-    """Python's warnings, logging, a library in C, a process of its own, a progress bar."""
+    """Covers Python warnings, logging, C libraries, subprocesses and progress bars."""
     code = """if True:
         import logging, os, subprocess, sys, warnings
         from demo_t2v.cli.events import events_on_stderr
@@ -201,10 +205,10 @@ def test_every_line_on_stderr_becomes_an_event(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("first")
-def test_a_full_disk(place: Path) -> None:
-    """As a full disk, a limit on the size of files lets a write begin and then fail."""
-    full = place / "full"
-    shutil.copytree(place / "made", full)
+def test_full_disk_leaves_existing_videos_intact(workdir: Path) -> None:
+    """Like a full disk, a file size limit makes a write fail partway through."""
+    full = workdir / "full"
+    shutil.copytree(workdir / "made", full)
     size = (full / NAMES[1]).stat().st_size // 2
     for name in NAMES[1:3]:
         (full / name).unlink()
@@ -218,35 +222,37 @@ def test_a_full_disk(place: Path) -> None:
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, limits)
         """
-    done = python(place, "-c", program)
+    done = python(workdir, "-c", program)
     assert_one_line(done, 1, f"full/{NAMES[1]}: File too large")
     assert json.loads(done.stdout) == {"model": "model", "videos": [], "skipped": 2, "failed": 2}
     assert sorted(os.listdir(full)) == sorted([NAMES[0], NAMES[3], MANIFEST])
     for name in (NAMES[0], NAMES[3]):
-        assert (full / name).read_bytes() == (place / "made" / name).read_bytes()
+        assert (full / name).read_bytes() == (workdir / "made" / name).read_bytes()
 
 
-def test_videos_are_made_though_nobody_reads_the_events(place: Path) -> None:
-    """`--json 2>&-`, and `--json 2>&1 | head -1`, though FORCE_COLOR asks for a bar."""
+def test_generation_continues_when_stderr_is_closed(workdir: Path) -> None:
+    """Covers `--json 2>&-`, and `--json 2>&1 | head -1` with FORCE_COLOR set."""
     closed = """if True:
         import os, sys
         from demo_t2v.cli import main
         os.close(2)
-        sys.stderr = sys.__stderr__ = None  # as Python starts without the stream
+        sys.stderr = sys.__stderr__ = None  # as when Python starts without stderr
         main()
         """
     words = ("generate", "--config", "run.yaml", "--json", "--out")
-    done = python(place, "-c", closed, *words, "unheard")
+    done = python(workdir, "-c", closed, *words, "unheard")
     assert (len(json.loads(done.stdout)["videos"]), done.stderr) == (4, "")
     program = shlex.join([*COMMAND, *words, "headed", "--batch-size", "1"])
-    colours = ENVIRONMENT | {"FORCE_COLOR": "1"}
-    line = subprocess.check_output(f"{program} 2>&1 | head -1", shell=True, cwd=place, env=colours)
+    with_color = ENVIRONMENT | {"FORCE_COLOR": "1"}
+    line = subprocess.check_output(
+        f"{program} 2>&1 | head -1", shell=True, cwd=workdir, env=with_color
+    )
     assert json.loads(line)["event"] in ("message", "progress")
-    assert len(read_manifest(place / "headed")) == 4
+    assert len(read_manifest(workdir / "headed")) == 4
 
 
-def test_a_terminal_asks_for_prompts(place: Path) -> None:
-    """Flags stay, errors do not end it, and another setting has a name of its own."""
+def test_interactive_mode(workdir: Path) -> None:
+    """Options carry over, errors do not end the loop, and changed settings label the files."""
     lines = (
         "--steps 1",
         "it's a car --seed 3",
@@ -257,19 +263,21 @@ def test_a_terminal_asks_for_prompts(place: Path) -> None:
     )
     terminal, end = pty.openpty()
     command = [*COMMAND, "generate", "--model", "model", "--out", "asked", "--frames", "2"]
-    with started(command, cwd=place, env=ENVIRONMENT, stdin=end, stdout=end, stderr=end) as process:
+    with started(
+        command, cwd=workdir, env=ENVIRONMENT, stdin=end, stdout=end, stderr=end
+    ) as process:
         os.close(end)
         shown = b""
         for line in (*lines, ""):
             os.write(terminal, f"{line}\n".encode())
-        with suppress(OSError):  # the program has closed it
-            # It would wait for ever for a line if it did not end at an empty one.
+        with suppress(OSError):  # the CLI closed the terminal
+            # The timeout prevents a hang if the empty line does not end the loop.
             while select.select([terminal], [], [], 300)[0] and (text := os.read(terminal, 10_000)):
                 shown += text
         assert process.wait(60) == 0, shown
     os.close(terminal)
     assert b"num_inference_steps: Input should be greater than" in shown
-    entries = read_manifest(place / "asked")
+    entries = read_manifest(workdir / "asked")
     steps = {name: entry["settings"]["num_inference_steps"] for name, entry in entries.items()}
     assert steps == {
         "1-steps-1-it-s-a-car-0.mp4": 1,
@@ -279,8 +287,8 @@ def test_a_terminal_asks_for_prompts(place: Path) -> None:
     assert [entry["settings"]["seed"] for entry in entries.values()] == [3, 3, 3]
 
 
-def test_a_closed_pipe(tmp_path: Path) -> None:
-    """`demo-t2v ... | head` ends without a message."""
+def test_closed_stdout_exits_quietly(tmp_path: Path) -> None:
+    """`demo-t2v ... | head` exits without a message."""
     read, write = os.pipe()
     os.close(read)
     with os.fdopen(write) as closed:
@@ -291,18 +299,18 @@ def test_a_closed_pipe(tmp_path: Path) -> None:
     assert (done.returncode, done.stderr) == (1, b"")
 
 
-def test_ctrl_c(place: Path) -> None:
-    manifest = place / "stopped" / MANIFEST
+def test_ctrl_c_keeps_finished_videos(workdir: Path) -> None:
+    manifest = workdir / "stopped" / MANIFEST
     words = ("generate", "a car", "--config", "run.yaml", "--out", "stopped", "--repeat", "500")
     with started(
         [*COMMAND, *words, "--batch-size", "1", "--json"],
-        cwd=place,
+        cwd=workdir,
         env=ENVIRONMENT,
         preexec_fn=accept_interrupts,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
     ) as process:
-        # The first video is in the report for certain once the second is made.
+        # Once the second video is written, the first is certain to be in the report.
         while not manifest.exists() or manifest.read_text().count("\n") < 2:
             assert process.poll() is None, process.communicate()
             time.sleep(0.02)
@@ -315,11 +323,11 @@ def test_ctrl_c(place: Path) -> None:
     assert len(report["videos"]) + report["failed"] == 500
     left = {path.name for path in manifest.parent.iterdir()} - {MANIFEST}
     assert {Path(video["file"]).name for video in report["videos"]} <= left
-    for name in left:  # whole ones, and nothing temporary
+    for name in left:  # only complete videos, no temporary files
         assert len(read_video(manifest.parent / name)[0]) == 4
 
 
-def test_a_working_folder_that_was_deleted(
+def test_deleted_working_directory_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "gone").mkdir()
@@ -331,7 +339,7 @@ def test_a_working_folder_that_was_deleted(
     assert "the working folder was deleted; cd into another one" in capsys.readouterr().err
 
 
-def test_names_with_letters_that_the_terminal_lacks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unencodable_characters_are_escaped(monkeypatch: pytest.MonkeyPatch) -> None:
     raw = io.BytesIO()
     monkeypatch.setattr(sys, "stderr", io.TextIOWrapper(raw, "cp1252", write_through=True))
     print_any_letter()
@@ -341,14 +349,14 @@ def test_names_with_letters_that_the_terminal_lacks(monkeypatch: pytest.MonkeyPa
     assert raw.getvalue().startswith(b"demo-t2v: \\u5317\\udcff: is no model")
 
 
-def test_a_cluster_s_world_size_without_a_launcher(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_world_size_is_ignored_without_a_launcher(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("RANK", raising=False)
     monkeypatch.setenv("WORLD_SIZE", "4")
     assert world_size() == 1
 
 
-def test_waiting_threads_leave_their_cores_to_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Unless the user says how they wait."""
+def test_openmp_spin_count_is_limited_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A spin count or wait policy set by the user takes precedence."""
     monkeypatch.setattr("demo_t2v.cli.app", lambda **_: sys.exit())
     for given, spins in (({}, "2000"), ({"GOMP_SPINCOUNT": "7"}, "7")):
         monkeypatch.setattr(os, "environ", dict(given))

@@ -1,4 +1,4 @@
-"""The dial for speed: words, calibration, its file, the command line, and measured speeds."""
+"""Speed control: adverbs, calibration files, the CLI option and speed measurement."""
 
 import json
 import os
@@ -42,26 +42,28 @@ CALIBRATION = SpeedCalibration(WORDS, (-1.0, 0.0, 2.0), (0.01, 0.02, 0.04), (0.5
         ("0.24sides/s", 1),
         ("1.4x", 1),
         (".75x", -0.5),
+        ("slow", -1),
+        ("fast", 1),
     ],
 )
-def test_a_speed_has_a_knob(speed: str, knob: float) -> None:
+def test_speed_is_converted_to_a_knob(speed: str, knob: float) -> None:
     assert CALIBRATION.knob(speed, side=100, fps=8) == pytest.approx(knob)
 
 
 @pytest.mark.parametrize(
     ("speed", "line"),
     [
-        ("2.5", "'2.5' is no speed; write pixels a frame as 2.5px"),
-        ("nanpx", "'nanpx' is no speed"),
-        ("-1px", "'-1px' is no speed"),
-        ("fast", "'fast' is no speed"),
-        ("0.5px", "0.5px is outside the calibrated range; choose from 1px to 4px"),
-        ("9px", "choose from 1px to 4px"),
-        ("1sides/s", "choose from 0.08sides/s to 0.32sides/s"),
-        ("2x", "choose from 0.5x to 1.8x"),
+        ("2.5", "Invalid speed '2.5'. Use slow, fast, pixels per frame (2.5px)"),
+        ("nanpx", "Invalid speed 'nanpx'"),
+        ("-1px", "Invalid speed '-1px'"),
+        ("brisk", "Invalid speed 'brisk'"),
+        ("0.5px", "0.5px is outside the calibrated range. Choose a value from 1px to 4px"),
+        ("9px", "Choose a value from 1px to 4px"),
+        ("1sides/s", "Choose a value from 0.08sides/s to 0.32sides/s"),
+        ("2x", "Choose a value from 0.5x to 1.8x"),
     ],
 )
-def test_bad_speeds(speed: str, line: str) -> None:
+def test_invalid_speeds_are_rejected(speed: str, line: str) -> None:
     with pytest.raises(SpeedError) as error:
         CALIBRATION.knob(speed, side=100, fps=8)
     assert line in str(error.value)
@@ -72,7 +74,7 @@ PIECES = ("1", "2", ".5", "px", "x", "sides/s", " ", "\n", "-", "e1", "nan", "\u
 
 
 @given(st.lists(st.sampled_from(PIECES), max_size=6).map("".join) | st.text())
-def test_any_text_is_a_speed_in_the_range_or_refused(text: str) -> None:
+def test_any_text_is_in_range_or_rejected(text: str) -> None:
     try:
         knob = CALIBRATION.knob(text, side=100, fps=8)
     except SpeedError as error:
@@ -82,16 +84,16 @@ def test_any_text_is_a_speed_in_the_range_or_refused(text: str) -> None:
 
 
 @given(st.floats(1, 4))
-def test_a_speed_reads_back(pixels: float) -> None:
+def test_knob_round_trips(pixels: float) -> None:
     knob = CALIBRATION.knob(f"{pixels!r}px", side=100, fps=8)
     speed = np.interp(knob, CALIBRATION.knobs, CALIBRATION.sides_per_frame)
     assert 100 * speed == pytest.approx(pixels)
 
 
-def test_the_ends_of_the_range_are_speeds_as_they_are_named() -> None:
+def test_printed_range_limits_are_accepted() -> None:
     calibration = SpeedCalibration(WORDS, (-1.0, 1.0), (0.0123456, 0.0654321), (1.0, 2.0))
     assert calibration.knob("1.23px", 100, 8) == -1
-    with pytest.raises(SpeedError, match=r"choose from 1.23px to 6.54px"):
+    with pytest.raises(SpeedError, match=r"Choose a value from 1.23px to 6.54px"):
         calibration.knob("6.6px", 100, 8)
 
 
@@ -105,14 +107,16 @@ def test_the_ends_of_the_range_are_speeds_as_they_are_named() -> None:
         ((0.0, 1.0), (1.0, float("nan"))),
     ],
 )
-def test_bad_calibrations(knobs: tuple[float, ...], speeds: tuple[float, ...]) -> None:
+def test_invalid_calibrations_are_rejected(
+    knobs: tuple[float, ...], speeds: tuple[float, ...]
+) -> None:
     with pytest.raises(SpeedError):
         SpeedCalibration(WORDS, knobs, speeds, speeds)
 
 
 @pytest.mark.parametrize("speed", ["slowly", "quickly"])
 @pytest.mark.parametrize("knob", [-1.0, 1.0])
-def test_the_word_stands_where_captions_have_it(speed: str, knob: float) -> None:
+def test_adverb_position_matches_the_captions(speed: str, knob: float) -> None:
     plain = caption("car", "left", "", "in the sky")
     expected = caption("car", "left", SPEEDS[int(knob) + 1], "in the sky")
     for prompt in (plain, caption("car", "left", speed, "in the sky")):
@@ -121,7 +125,7 @@ def test_the_word_stands_where_captions_have_it(speed: str, knob: float) -> None
     assert blend.prompts == ("at night, a car falls.", "at night, a car falls quickly.")
 
 
-def test_a_knob_mixes_the_prompt_and_its_word() -> None:
+def test_knob_blends_the_prompt_with_its_adverb() -> None:
     words = SpeedWords("slowly", "quickly")
     half = words.steer("a car falls", -0.5)
     assert half == Blend(("a car falls", "a car falls slowly"), ((0.5, 0.5), (0.5, 0.5)))
@@ -136,7 +140,7 @@ def test_a_knob_mixes_the_prompt_and_its_word() -> None:
     assert [blend.prompts[::2] for blend in timeline.prompts] == [("a",), ("b", "c")]
 
 
-def test_the_calibration_is_saved_with_the_model(
+def test_calibration_is_saved_with_the_model(
     tiny_folder: Path, tiny_pipeline: DemoPipeline, tmp_path: Path
 ) -> None:
     folder = tmp_path / "model"
@@ -154,7 +158,7 @@ def test_the_calibration_is_saved_with_the_model(
     assert SpeedCalibration.read(tmp_path / "copy") is None
 
 
-def test_a_student_has_the_calibration_that_its_base_has_now(
+def test_distilled_model_uses_the_current_calibration_of_its_base(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
@@ -170,7 +174,7 @@ def test_a_student_has_the_calibration_that_its_base_has_now(
     assert resolve(student).speed_calibration is None
 
 
-def test_the_calibration_is_uploaded_with_the_model(
+def test_calibration_is_uploaded_with_the_model(
     tiny_pipeline: DemoPipeline, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     uploaded: list[list[str]] = []
@@ -186,50 +190,50 @@ def test_the_calibration_is_uploaded_with_the_model(
 @pytest.mark.parametrize(
     "text", ["{", "[]", "{}", '{"words": 3}', '{"words": {"slow": "a", "fast": "b", "before": []}}']
 )
-def test_damaged_files(tmp_path: Path, text: str) -> None:
+def test_corrupt_files_are_rejected(tmp_path: Path, text: str) -> None:
     (tmp_path / "speed.json").write_text(text)
-    with pytest.raises(SpeedError, match=r"speed\.json: is no speed calibration"):
+    with pytest.raises(SpeedError, match=r"speed\.json is not a valid speed calibration"):
         SpeedCalibration.read(tmp_path)
 
 
 @pytest.fixture
-def place(tmp_path: Path, tiny_folder: Path) -> Path:
+def workdir(tmp_path: Path, tiny_folder: Path) -> Path:
     shutil.copytree(tiny_folder, tmp_path / "model")
     CALIBRATION.write(tmp_path / "model")
     return tmp_path
 
 
-def test_the_command_line(place: Path) -> None:
+def test_generate_with_speed(workdir: Path) -> None:
     words = ("generate", "a car falls", "--model", "model", "--steps", "1")
-    done = in_process.run(place, *words, "--speed", "1.4x")
+    done = in_process.run(workdir, *words, "--speed", "1.4x")
     assert done.returncode == 0, done.stderr
-    (entry,) = read_manifest(place / "outputs").values()
+    (entry,) = read_manifest(workdir / "outputs").values()
     assert entry["settings"]["speed"] == "1.4x"
     blend = "a car falls:0 + a car falls quickly:1"
-    same = in_process.run(place, *words, "--motion-prompt", blend, "--out", "blend")
+    same = in_process.run(workdir, *words, "--motion-prompt", blend, "--out", "blend")
     assert same.returncode == 0, same.stderr
-    (other,) = read_manifest(place / "blend").values()
+    (other,) = read_manifest(workdir / "blend").values()
     assert other["sha256"] == entry["sha256"]
     assert "speed_calibration" not in other["settings"]
-    file = place / "model" / "speed.json"
+    file = workdir / "model" / "speed.json"
     file.write_text(json.dumps(json.loads(file.read_text()) | {"factors": [0.5, 1, 1.9]}))
-    again = in_process.run(place, *words, "--speed", "1.4x")
+    again = in_process.run(workdir, *words, "--speed", "1.4x")
     assert again.returncode == 2
-    assert "made with speed_calibration" in again.stderr
+    assert "generated with speed_calibration" in again.stderr
 
 
-def test_a_video_is_explained_at_a_speed(place: Path) -> None:
-    write_video(np.zeros((4, 48, 48, 3), np.uint8), place / "clip.mp4", 8, "mp4")
+def test_explain_with_speed(workdir: Path) -> None:
+    write_video(np.zeros((4, 48, 48, 3), np.uint8), workdir / "clip.mp4", 8, "mp4")
     words = ("explain", "clip.mp4", "--prompt", "a car falls", "--model", "model")
     pictures = []
     for speed in ("1.4x", "0.6x"):
-        done = in_process.run(place, *words, "--speed", speed, "--out", f"{speed}.png")
+        done = in_process.run(workdir, *words, "--speed", speed, "--out", f"{speed}.png")
         assert done.returncode == 0, done.stderr
-        pictures.append((place / f"{speed}.png").read_bytes())
+        pictures.append((workdir / f"{speed}.png").read_bytes())
     assert pictures[0] != pictures[1]
 
 
-def test_the_speed_of_a_path() -> None:
+def test_path_speed() -> None:
     steps = np.arange(16.0)
     still = np.full(16, 0.5)
     line = Trajectory(0.2 + 0.03 * steps, 0.2 + 0.04 * steps, still, still)
@@ -239,8 +243,8 @@ def test_the_speed_of_a_path() -> None:
     assert path_speed(shrinking, "shrinks") == pytest.approx(0.01)
 
 
-class SpriteWorld:
-    """A runner whose videos are drawn: things go 0.02 + 0.01 knob sides a frame, up to knob 0."""
+class RenderingRunner:
+    """A fake runner that renders objects at 0.02 + 0.01 * min(knob, 0) frame widths per frame."""
 
     config = InferenceConfig()
     cases: ClassVar = {
@@ -261,8 +265,8 @@ class SpriteWorld:
             yield Video(job, render(thing, background, path, 64), 0.0)
 
 
-def test_a_calibration_finds_the_speeds_and_leaves_out_where_they_do_not_rise() -> None:
-    runner: Any = SpriteWorld()
+def test_calibration_drops_knobs_that_do_not_increase_speed() -> None:
+    runner: Any = RenderingRunner()
     seen = []
     found = calibrate(runner, 1, 1, (-1, 1), lambda _, speeds: seen.append(speeds))
     assert np.isfinite(seen).tolist() == [[True, True]] * 3

@@ -1,4 +1,4 @@
-"""What a model says to words that it never saw."""
+"""Warnings and suggestions for words that a model was not trained on."""
 
 import logging
 from pathlib import Path
@@ -16,27 +16,26 @@ SMALL = Vocabulary.of(["a car falls", "a frog falls", "a frog rises"], {"toad": 
 assert SMALL is not None
 SPRITES = Vocabulary.read(BUILT_IN["sprites"])
 assert SPRITES is not None
+UNKNOWN = "The model was not trained on these words:"
+CLOSEST = "The closest known prompt is"
 
 
 @pytest.mark.parametrize(
     ("prompt", "line"),
     [
         ("A FROG falls!", ""),
-        (
-            "two toads rise",
-            "never saw: two, toads, rise; the nearest prompt that it knows is 'a frog",
-        ),
-        ("the cars", "never saw: the, cars; the nearest prompt that it knows is 'a car falls'."),
-        ("a toaster", "never saw: toaster; it knows prompts such as 'a car falls'."),
-        ("北京", "never saw: 北京; it knows prompts such as 'a car falls'."),
-        ("a toad's", "never saw: toad's; the nearest prompt that it knows is 'a frog falls'."),
-        ("...", "finds no word in the prompt; it knows prompts such as 'a car falls'."),
-        ("a 🐸 falls", "never saw: 🐸; the nearest prompt that it knows is 'a frog falls'."),
+        ("two toads rise", f"{UNKNOWN} two, toads, rise. {CLOSEST} 'a frog"),
+        ("the cars", f"{UNKNOWN} the, cars. {CLOSEST} 'a car falls'."),
+        ("a toaster", f"{UNKNOWN} toaster. Try a prompt such as 'a car falls'."),
+        ("北京", f"{UNKNOWN} 北京. Try a prompt such as 'a car falls'."),
+        ("a toad's", f"{UNKNOWN} toad's. {CLOSEST} 'a frog falls'."),
+        ("...", "The prompt contains no words. Try a prompt such as 'a car falls'."),
+        ("a 🐸 falls", f"{UNKNOWN} 🐸. {CLOSEST} 'a frog falls'."),
     ],
 )
-def test_a_prompt_is_described(prompt: str, line: str) -> None:
+def test_describe_names_unknown_words(prompt: str, line: str) -> None:
     found = SMALL.describe(prompt)
-    assert found == "" if not line else found.startswith(f"the model {line}"), found
+    assert found == "" if not line else found.startswith(line), found
 
 
 @pytest.mark.parametrize(
@@ -49,7 +48,7 @@ def test_a_prompt_is_described(prompt: str, line: str) -> None:
         ("🐶 jumps", "pig bounces"),
     ],
 )
-def test_the_built_in_model_suggests_something_near(prompt: str, thing: str) -> None:
+def test_sprites_suggests_a_similar_prompt(prompt: str, thing: str) -> None:
     near, is_near = SPRITES.nearest(prompt)
     assert is_near
     assert thing in near
@@ -65,39 +64,39 @@ def test_the_built_in_model_suggests_something_near(prompt: str, thing: str) -> 
         ("a frog shrinks", "a frog shrinks in the sky"),
     ],
 )
-def test_thing_direction_speed_and_place_stay(prompt: str, near: str) -> None:
+def test_suggestion_keeps_object_direction_speed_and_scene(prompt: str, near: str) -> None:
     assert SPRITES.nearest(prompt) == (near, True)
 
 
-def test_prompts_beside_the_parts_are_near_too() -> None:
+def test_stored_prompts_are_candidates_alongside_parts() -> None:
     both = SPRITES.join(SMALL).join(Vocabulary.of(["a dragon sneezes"]))
     assert both.nearest("two dragons")[0] == "a dragon sneezes"
     assert both.nearest("the pig bounces on sand")[0] == "a pig bounces on the sand"
 
 
-def test_joined_ones_have_the_advice_of_the_second() -> None:
+def test_join_keeps_the_second_note() -> None:
     first, second = (Vocabulary(["a"], [], note=note) for note in ("Write.", "Train."))
     assert first.join(second).note == "Train."
 
 
-def test_a_long_list_of_prompts_gives_a_few_lines(caplog: pytest.LogCaptureFixture) -> None:
+def test_warnings_are_capped(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING)
     vocabulary = Vocabulary(SMALL.words, SMALL.prompts)
     vocabulary.warn(["a car falls", *(f"word{letter}" for letter in "abcdefghij")] * 2)
     assert len(caplog.messages) == 6
-    assert caplog.messages[-1].startswith("other prompts")
+    assert caplog.messages[-1].startswith("More prompts")
 
 
-def test_motion_prompts_count_too(
+def test_motion_prompts_are_checked(
     tiny_pipeline: DemoPipeline, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tiny_pipeline, "vocabulary", Vocabulary(SMALL.words, SMALL.prompts))
     monkeypatch.setattr(tiny_pipeline, "motion_words", {"hop": torch.zeros(1, 24)})
     tiny_pipeline.encode_prompt("a frog falls", "0: a frog jumps; 2: <hop>; 3: it jumps", fps=8)
-    assert [line.partition(";")[0] for line in caplog.messages] == ["the model never saw: jumps"]
+    assert [line.partition(".")[0] for line in caplog.messages] == [f"{UNKNOWN} jumps"]
 
 
-def test_it_is_stored_and_left_out_for_many_words(tmp_path: Path) -> None:
+def test_round_trip_size_limit_and_invalid_file(tmp_path: Path) -> None:
     SMALL.write(tmp_path)
     assert Vocabulary.read(tmp_path) == SMALL
     letters = "abcdefghij"
@@ -105,11 +104,11 @@ def test_it_is_stored_and_left_out_for_many_words(tmp_path: Path) -> None:
     assert MAX_WORDS < 10**4
     assert Vocabulary.of(many) is None
     (tmp_path / "vocabulary.json").write_text("[]")
-    with pytest.raises(VocabularyError, match=r"vocabulary.json: is no vocabulary"):
+    with pytest.raises(VocabularyError, match=r"vocabulary.json is not a valid vocabulary"):
         Vocabulary.read(tmp_path)
 
 
-def test_a_training_adds_its_captions(tmp_path: Path) -> None:
+def test_training_adds_its_captions(tmp_path: Path) -> None:
     (tmp_path / "captions.csv").write_text("videoid,name\n1,a dragon falls\n")
     data = {"type": "webvid", "csv_path": tmp_path / "captions.csv", "video_dir": tmp_path}
     needed = {"task": "denoiser", "log_dir": tmp_path, "num_steps": 1, "batch_size": 1, "lr": 1}
@@ -122,7 +121,7 @@ def test_a_training_adds_its_captions(tmp_path: Path) -> None:
     assert both is not None
     assert both.unknown("a dragon and a duck") == []
     assert both.prompts[0] == "a dragon falls"
-    unlimited = config.model_copy(update={"base": tmp_path})  # it may know any word
+    unlimited = config.model_copy(update={"base": tmp_path})  # a base without a vocabulary
     assert seen_words(unlimited) is None
 
 
@@ -131,14 +130,13 @@ def test_a_training_adds_its_captions(tmp_path: Path) -> None:
     [
         ("a puppy eats in the city at night", "a dog walks in the city at night"),
         ("a tractor drives left in the city", "a car drives to the left in the city"),
-        ("a ninja jumps to the right", "a man jumps to the right"),
+        ("a ninja jumps to the right", "a person jumps to the right"),
+        ("a deer runs", "a horse runs"),
         ("a dragon explodes in the sky", "a dragon flies in the sky"),
         ("a dog barks loudly on the beach", "a dog walks on the beach"),
     ],
 )
-def test_the_nearest_prompt_about_toys_keeps_figure_direction_and_place(
-    prompt: str, nearest: str
-) -> None:
+def test_toys_suggestion_keeps_character_direction_and_scene(prompt: str, nearest: str) -> None:
     vocabulary = Vocabulary.read(BUILT_IN["toys"])
     assert vocabulary is not None
     assert vocabulary.unknown(prompt)
@@ -156,14 +154,12 @@ def test_the_nearest_prompt_about_toys_keeps_figure_direction_and_place(
         ("a cute puppy walks to the left, then jumps, cinematic", "", ""),
     ],
 )
-def test_known_words_that_no_clip_shows_together_are_named(
-    prompt: str, apart: str, nearest: str
-) -> None:
+def test_unseen_combinations_are_reported(prompt: str, apart: str, nearest: str) -> None:
     vocabulary = Vocabulary.read(BUILT_IN["toys"])
     assert vocabulary is not None
     line = vocabulary.describe(prompt)
     if not apart:
         assert line == ""
     else:
-        near = f"the nearest prompt that it knows is '{nearest}'"
-        assert line.startswith(f"the model never saw together: {apart}; {near}")
+        problem = f"The model was not trained on this combination: {apart}."
+        assert line.startswith(f"{problem} {CLOSEST} '{nearest}'")

@@ -1,5 +1,6 @@
-"""Presets and the model's guidance interval: their values, the manifest, and contradictions."""
+"""Presets and guidance intervals: resolved values, manifest records and conflicting options."""
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,7 @@ from helpers import in_process
 
 
 def model(**changes: Any) -> ModelInfo:
-    """A model of 16 frames of 256x256 pixels."""
+    """Describe a model that generates 16 frames of 256x256 pixels."""
     index = {"num_inference_steps": 50, "guidance_scale": 9.0, "guidance_interval": [0.2, 0.9]}
     denoiser = {"sample_frames": 16, "sample_size": 32, "block_out_channels": [1, 1]}
     return ModelInfo(index | changes, denoiser, {"block_out_channels": [1, 1, 1, 1]})
@@ -32,7 +33,7 @@ MODEL = model()
         ("best", 100, None, (0.0, 1.0)),
     ],
 )
-def test_a_preset_is_relative_to_the_model(
+def test_presets_are_relative_to_the_model_defaults(
     preset: PresetName | None, steps: int, scheduler: str | None, interval: tuple[float, float]
 ) -> None:
     complete = MODEL.complete(InferenceConfig(preset=preset))
@@ -54,24 +55,27 @@ def test_a_preset_is_relative_to_the_model(
         ("motion_guidance_interval", (0.0, 1.0)),
     ],
 )
-def test_contradictions(preset: str, key: str, value: object) -> None:
+def test_presets_conflict_with_the_options_they_set(preset: str, key: str, value: object) -> None:
     config = InferenceConfig.model_validate({"preset": preset, key: value})
     with pytest.raises(ConfigError, match=f"^preset {preset} and {key} are both given: give one"):
         MODEL.complete(config)
 
 
-def test_a_model_of_one_step_keeps_it_and_one_without_guidance_has_no_other_speed() -> None:
+def test_presets_for_few_step_models() -> None:
     one_step = model(num_inference_steps=1)
     assert one_step.complete(InferenceConfig(preset="fast")).num_inference_steps == 1
-    distilled = model(num_inference_steps=4, guidance_scale=1.0)
-    for preset in ("fast", "best"):
+    unguided = model(num_inference_steps=4, guidance_scale=1.0)
+    distilled = replace(unguided, base=Path("base"))
+    for preset, steps in (("fast", 2), ("best", 8)):
         config = InferenceConfig.model_validate({"preset": preset})
-        with pytest.raises(ConfigError, match=f"preset {preset}: sprites is made for 4 steps"):
+        resolved = unguided.complete(config)
+        assert (resolved.num_inference_steps, resolved.scheduler) == (steps, None)
+        with pytest.raises(ConfigError, match=f"distilled for 4 steps .* --preset {preset}"):
             distilled.complete(config)
     assert distilled.complete(InferenceConfig(preset="balanced")).num_inference_steps == 4
 
 
-def test_the_manifest_has_the_values_of_the_preset(tmp_path: Path, tiny_folder: Path) -> None:
+def test_manifest_records_the_values_of_the_preset(tmp_path: Path, tiny_folder: Path) -> None:
     command = ("generate", "a car falls", "--model", tiny_folder)
     done = in_process.run(tmp_path, *command, "--preset", "fast")
     assert done.returncode == 0, done.stderr
@@ -84,17 +88,17 @@ def test_the_manifest_has_the_values_of_the_preset(tmp_path: Path, tiny_folder: 
     assert settings.keys().isdisjoint({"preset", "guidance_interval"})
     same = ("--steps", 2, "--scheduler", "dpm++", "--guidance-interval", "0.5-1")
     done = in_process.run(tmp_path, *command, *same)
-    assert done.stderr == "0 made, 1 were there already\n"
+    assert done.stderr == "0 generated, 1 already existed\n"
 
 
-def test_without_an_interval_the_manifest_has_all_noise_levels() -> None:
-    """Entries of both intervals are lists, as when each had its own default."""
+def test_default_guidance_interval_covers_all_noise_levels() -> None:
+    """The intervals are stored as lists, which matches older manifests."""
     settings = video_settings(InferenceConfig())
     for key in ("content", "motion", "bypass"):
         assert settings[f"{key}_guidance_interval"] == [0.0, 1.0]
 
 
-def test_an_option_without_its_partner_is_named(
+def test_options_without_effect_warn(
     tiny_folder: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     changes = {"lora_strength": 0.5, "cache_interval": 3, "workers": 2, "num_inference_steps": 4}
@@ -102,7 +106,7 @@ def test_an_option_without_its_partner_is_named(
     Workload.prepare(config, [])
     Workload.prepare(config.model_copy(update={"cache": "deep"}), [])
     assert caplog.messages == [
-        "lora_strength: has no effect without lora",
-        "cache_interval: has no effect without cache",
-        "workers: has no effect without engine ray",
+        "--lora-strength has no effect without --lora.",
+        "--cache-interval has no effect without --cache.",
+        "--workers has no effect without --engine ray.",
     ]

@@ -1,64 +1,195 @@
-"""The built-in model of a command that names none."""
+"""Choosing a built-in model and a substitute prompt, from the text alone."""
 
-import json
-import logging
+import csv
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from demo_t2v.config import InferenceConfig, load
-from demo_t2v.core.messages import log_once
-from demo_t2v.inference.default_model import select_default_model
-from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.conditioning.grammar import grammar_of
+from demo_t2v.conditioning.motion_text import read_motion
+from demo_t2v.conditioning.vocabulary import Vocabulary
+from demo_t2v.config import InferenceConfig
+from demo_t2v.inference.default_model import choose_model, select_default_model, substitute_prompt
+from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.synthetic.sprites.captions import caption
+from demo_t2v.synthetic.sprites.renderer import MOTIONS, THINGS
+from demo_t2v.synthetic.toys.captions import plain_captions
+from demo_t2v.synthetic.toys.renderer import FIGURES
+
+VOCABULARIES: dict[str, Any] = {
+    name: Vocabulary.read(BUILT_IN[name]) for name in ("tiny", "sprites")
+}
+# The actions of `tiny` that show each motion of `sprites`. The other motions have no equivalent.
+EQUIVALENTS = {
+    "left": {"drive", "fly", "swim"},
+    "right": {"drive", "fly", "swim"},
+    "up": {"rise"},
+    "falls": {"fall"},
+    "bounces": {"jump"},
+    "grows": {"nearer"},
+    "shrinks": {"away"},
+    "still": {"stand"},
+}
 
 
-def chosen(out: Path, *prompts: str, **options: Any) -> str:
-    """The model for these prompts and options."""
-    config = load(InferenceConfig, None, (), {"out": str(out), **options})
-    jobs = make_jobs([(str(number), text) for number, text in enumerate(prompts)], 1, 0, config)
-    return select_default_model(config, jobs).model
+def route(prompt: str, motion: str | None = None) -> tuple[str, str, str | None]:
+    """Return the model, content prompt and motion prompt that would be generated."""
+    model = choose_model(prompt, motion).name
+    substitute = substitute_prompt(model, prompt, motion)
+    assert bool(substitute.message) == ((substitute.prompt, substitute.motion) != (prompt, motion))
+    return model, substitute.prompt, substitute.motion
 
 
 @pytest.mark.parametrize(
-    ("prompts", "unknown"),  # to `toys`
+    ("prompt", "model", "generated"),
     [
-        (["a dog runs in the park"], ""),
-        (["a car moves to the left at night"], ""),  # sprites knows it, too
-        (["a cute puppy, cinematic, 4k"], ""),
-        (["a unicorn sings"], ""),  # nobody knows it
-        (["a carrot falls"], "carrot"),
-        (["a carrot bounces in Rome"], "carrot, rome"),
-        (["a frog falls", "a rocket falls quickly at night"], "frog, rocket, falls"),
-        (["a car moves up"], "up"),
+        ("a dog runs in the park", "tiny", None),
+        ("a cute puppy, cinematic, 4k", "tiny", None),
+        ("a car moves to the left at night", "tiny", None),
+        ("a strawberry falls", "sprites", None),
+        ("a car moves up", "sprites", None),
+        ("a rocket falls quickly at night", "sprites", None),
+        ("a frog jumps", "sprites", "a frog bounces in the sky"),
+        ("a deer", "tiny", "a horse"),
+        ("a deer trots left in a wood at midnight", "tiny", "a horse walks to the left at night"),
+        ("a dog runs in the park, 35mm bokeh", "tiny", "a dog runs in the park"),
+        ("a bird moves up", "tiny", "a bird rises"),
     ],
 )
-def test_a_prompt_is_for_the_model_that_knows_its_words(
-    tmp_path: Path, prompts: list[str], unknown: str, caplog: pytest.LogCaptureFixture
+def test_the_subject_decides_first(prompt: str, model: str, generated: str | None) -> None:
+    assert route(prompt) == (model, generated or prompt, None)
+    assert bool(choose_model(prompt).reason) == (model == "sprites")
+
+
+@pytest.mark.parametrize("thing", THINGS)
+def test_every_sprites_pair_goes_to_a_model_that_can_show_it(thing: str) -> None:
+    assert len(THINGS) * len(MOTIONS) == 576
+    for motion, wordings in MOTIONS.items():
+        actions = set(FIGURES[thing].actions) if thing in FIGURES else set()
+        expected = "tiny" if actions & EQUIVALENTS.get(motion, set()) else "sprites"
+        plain = caption(thing, motion, "", "on the grass")
+        for prompt in (plain, *(f"the {thing} {wording}" for wording in wordings)):
+            model, generated, _ = route(prompt)
+            assert model == expected, prompt
+            assert not VOCABULARIES[model].unknown(generated), prompt
+            assert generated == prompt if model == "sprites" else thing in generated
+            if motion in ("left", "right"):
+                assert motion in generated
+
+
+def test_training_captions_of_the_default_model_are_unchanged() -> None:
+    for prompt in plain_captions():
+        assert route(prompt) == ("tiny", prompt, None)
+
+
+def test_everyday_prompts() -> None:
+    """The expected results were recorded from this code and reviewed by a model."""
+    with Path(__file__).with_name("everyday_prompts.csv").open(encoding="utf-8") as file:
+        rows = list(csv.DictReader(file))
+    assert len(rows) >= 100
+    for row in rows:
+        assert route(row["prompt"]) == (row["model"], row["generated"], None)
+        assert VOCABULARIES[row["model"]].describe(row["generated"]) == ""
+
+
+@pytest.mark.parametrize(
+    ("prompt", "motion", "expected"),
+    [
+        ("a dog runs in the park", "a dog sits", ("tiny", None, None)),
+        ("a cat in the snow", "0: it walks to the left; 8: it jumps", ("tiny", None, None)),
+        ("a car", "0: a car moves up; 8: a car moves down", ("sprites", None, None)),
+        ("a rocket", "0: rises; 8: moves down", ("sprites", None, None)),
+        ("a car moves up", "it drives", ("tiny", "a car drives", None)),
+        ("in the park", "a cat runs", ("tiny", "a cat in the park", None)),
+        ("a deer", "0: runs; 1s: it flies", ("tiny", "a horse", "0: runs; 8: a horse jumps")),
+        ("a dog", "runs:0.7 + naps:0.3", ("tiny", None, "runs:0.7 + a dog sits:0.3")),
+        ("a deer", "<hop>", ("tiny", "a horse", None)),
+        ("a deer", "0: runs; 0: invalid", ("tiny", None, None)),
+    ],
+)
+def test_motion_prompts_are_routed_and_substituted(
+    prompt: str, motion: str, expected: tuple[str, str | None, str | None]
 ) -> None:
-    log_once.cache_clear()
-    with caplog.at_level(logging.WARNING):
-        assert chosen(tmp_path, *prompts) == ("sprites" if unknown else "toys")
-    line = f"the model is sprites: toys does not know: {unknown}; "
-    assert line in caplog.text if unknown == "carrot, rome" else not caplog.text
+    model, new_prompt, new_motion = expected
+    assert route(prompt, motion) == (model, new_prompt or prompt, new_motion or motion)
 
 
-def test_a_named_model_stays_and_what_was_learned_for_sprites_goes_on(tmp_path: Path) -> None:
-    dog = "a dog runs in the park"
-    assert chosen(tmp_path, dog, model="sprites-fast") == "sprites-fast"
-    assert chosen(tmp_path, dog, speed="3px") == "sprites"
-    assert chosen(tmp_path, dog, lora="mine.safetensors") == "sprites"
-    assert chosen(tmp_path, dog, motion_word=("hop.safetensors",)) == "sprites"
+def test_a_timeline_in_an_order_that_only_sprites_learned() -> None:
+    assert choose_model("a rocket", "0: it lands; 8: it rises").name == "tiny"
+    assert choose_model("a rocket", "0: it rises; 8: it lands").name == "sprites"
 
 
-def test_a_folder_goes_on_with_the_model_of_its_videos(tmp_path: Path) -> None:
-    """Other prompts are free: one video of `sprites` does not decide about all later ones."""
-    dog, frog = "a dog runs in the park", "a frog falls"
-    for model, prompt in (("sprites", dog), ("toys", frog)):
-        out = tmp_path / model
-        out.mkdir()
-        entry = {"file": "1.mp4", "id": "1", "prompt": prompt, "model": model}
-        (out / "manifest.jsonl").write_text(json.dumps(entry) + "\n")
-        assert chosen(out, prompt) == chosen(out, prompt, "a cat") == model
-    assert chosen(tmp_path / "sprites", "a cat walks") == "toys"
-    assert chosen(tmp_path / "toys", "a carrot falls") == "sprites"
+@pytest.mark.parametrize(
+    ("prompt", "generated", "explanation"),
+    [
+        ("ein Wesen tanzt", "a dog", "Write it in English with one of these: man, woman"),
+        ("一只狗在跑", "a dog", "does not know these words: 一只狗在跑"),
+        ("...", "a dog", "names no character"),
+        ("a zorblax flies at night", "a bird flies at night", "names no character"),
+        ("a dog and a cat run", "a dog runs", "only one character at a time"),
+        ("a dog flies in the park", "a dog jumps in the park", "the dog cannot fly (it can walk,"),
+    ],
+)
+def test_bad_input_is_explained(prompt: str, generated: str, explanation: str) -> None:
+    substitute = substitute_prompt(choose_model(prompt).name, prompt)
+    assert substitute.prompt == generated
+    assert substitute.message.startswith(f"Generating '{generated}' instead of '{prompt}'.")
+    assert explanation in substitute.message
+
+
+def test_substitution_for_a_given_model() -> None:
+    assert substitute_prompt("tiny", "a frog jumps").prompt == "a rabbit jumps"
+    on_sprites = substitute_prompt("sprites-fast", "a dog runs in the park")
+    assert on_sprites.prompt == "a pig moves to the right on the grass"
+    assert not substitute_prompt("org/model", "a deer").message
+    assert not substitute_prompt("tiny", "a deer", None, InferenceConfig(lora="deer")).message
+
+
+def test_speed_selects_sprites_only_for_its_own_subjects() -> None:
+    calibrated = InferenceConfig(speed="3px")
+    assert choose_model("a dog runs in the park", None, calibrated).name == "tiny"
+    assert choose_model("a car moves to the left", None, calibrated).name == "sprites"
+    assert choose_model("a car drives", None, InferenceConfig(speed="slow")).name == "tiny"
+
+
+def test_a_named_model_is_kept() -> None:
+    assert InferenceConfig().model == "sprites"
+    assert select_default_model(InferenceConfig()).model == "tiny"
+    assert select_default_model(InferenceConfig(model="sprites")).model == "sprites"
+
+
+WORDS = st.sampled_from(
+    [
+        *THINGS,
+        *grammar_of("tiny").verbs.values(),
+        "a",
+        "dog",
+        "deer",
+        "then",
+        "in",
+        "sea",
+        "up",
+        ",",
+    ]
+)
+
+
+@given(st.lists(WORDS, min_size=1).map(" ".join) | st.text(min_size=1), st.none() | WORDS)
+def test_any_prompt_ends_up_in_the_vocabulary(prompt: str, motion: str | None) -> None:
+    model, generated, new_motion = route(prompt, motion)
+    assert not set(VOCABULARIES[model].unknown(f"{generated} {new_motion or ''}")) - {"it"}
+    assert new_motion is None or isinstance(read_motion(new_motion), str)
+
+
+def test_routing_does_not_import_torch() -> None:
+    code = (
+        "import sys; from demo_t2v.inference.default_model import *\n"
+        "substitute_prompt(choose_model('a deer').name, 'a deer', '0: runs; 8: naps')\n"
+        "assert 'torch' not in sys.modules"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True)

@@ -1,4 +1,4 @@
-"""Grids: each content prompt with each motion prompt, and the contact sheet of all videos."""
+"""Grids of content and motion prompts, and their contact sheets."""
 
 import errno
 import json
@@ -26,7 +26,7 @@ CONTENTS = [("frog", "a frog in the sky"), ("car", "a car on the sand")]
 MOTIONS = [("up", "a pear moves up"), ("both", "0: a pear falls; 2: a pear grows")]
 
 
-def test_a_column_has_one_seed_and_content_and_a_row_one_motion() -> None:
+def test_columns_share_seed_and_content_and_rows_share_motion() -> None:
     jobs = Grid(CONTENTS, MOTIONS).jobs(seed=3)
     assert [job.id for job in jobs] == [
         "row up, column frog",
@@ -40,7 +40,7 @@ def test_a_column_has_one_seed_and_content_and_a_row_one_motion() -> None:
     assert [job.seed for job in jobs[:2]] == [job.seed for job in make_jobs(CONTENTS, 1, 3)]
 
 
-def test_a_cell_equals_a_run_of_its_own(tiny_pipeline: DemoPipeline) -> None:
+def test_cell_matches_a_separate_run(tiny_pipeline: DemoPipeline) -> None:
     runner = Runner(in_one_step(tiny_pipeline), InferenceConfig(device="cpu"))
     jobs = Grid(CONTENTS, MOTIONS).jobs(seed=3)
     together = runner.denoise(jobs).latents
@@ -49,7 +49,7 @@ def test_a_cell_equals_a_run_of_its_own(tiny_pipeline: DemoPipeline) -> None:
     assert (together[0] - together[2]).abs().max() > 1e-3
 
 
-def test_rows_take_the_column_motion(tmp_path: Path) -> None:
+def test_rows_use_the_motion_column(tmp_path: Path) -> None:
     file = tmp_path / "prompts.csv"
     file.write_text("id,motion,prompt\na,0: rises; 8: falls,a car\nb,,a fish falls\n")
     grid = read_grid([str(file)], [str(file)])
@@ -59,15 +59,15 @@ def test_rows_take_the_column_motion(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("columns", "rows"), [(33, 1), (1, 33), (100, 100)])
-def test_grids_of_thousands_are_refused(columns: int, rows: int) -> None:
-    line = f"grid: {rows} motion prompts by {columns} content prompts; at most 32 of each"
+def test_oversized_grids_are_rejected(columns: int, rows: int) -> None:
+    line = f"at most 32 rows and 32 columns, but got {rows} motion prompts and {columns} content"
     with pytest.raises(UserError, match=line):
         read_grid(["a car"] * columns, ["rises"] * rows)
 
 
-def test_cells_are_where_their_labels_say() -> None:
-    colours = [(red, 10, 200) for red in (40, 80, 120, 160, 200, 240)]
-    videos = [np.full((2, 32, 48, 3), colour, np.uint8) for colour in colours]
+def test_cells_line_up_with_their_labels() -> None:
+    colors = [(red, 10, 200) for red in (40, 80, 120, 160, 200, 240)]
+    videos = [np.full((2, 32, 48, 3), color, np.uint8) for color in colors]
     videos[0][1] = 0  # its second frame
     grid = VideoGrid([videos[:3], videos[3:]], ["moves up", "falls"], ["a car", "a hat", "a key"])
     sheet = np.stack([*grid])
@@ -75,12 +75,12 @@ def test_cells_are_where_their_labels_say() -> None:
     assert sheet.shape[1] % 2 == sheet.shape[2] % 2 == 0
     cell = cell_height(32, 3)
     assert cell % 32 == 0
-    places = [np.nonzero((sheet[0] == colour).all(axis=-1)) for colour in colours]
-    corners = [(int(rows.min()), int(columns.min())) for rows, columns in places]
+    positions = [np.nonzero((sheet[0] == color).all(axis=-1)) for color in colors]
+    corners = [(int(rows.min()), int(columns.min())) for rows, columns in positions]
     assert corners == sorted(corners)
     assert len({top for top, _ in corners}) == 2
-    assert {len(rows) for rows, _ in places} == {cell * cell * 48 // 32}
-    first = (sheet[0] == colours[0]).all(axis=-1)
+    assert {len(rows) for rows, _ in positions} == {cell * cell * 48 // 32}
+    first = (sheet[0] == colors[0]).all(axis=-1)
     assert (sheet[1][first] == 0).all()
     assert (sheet[0][~first] == sheet[1][~first]).all()
     left, top = sheet[0, :, :150], sheet[0, :20]
@@ -94,7 +94,7 @@ def test_large_sheets_have_small_cells() -> None:
     assert cell_height(256, 32) == MAX_SIDE // 32
 
 
-def test_a_long_label_ends_in_an_ellipsis_and_stays_in_its_place() -> None:
+def test_long_labels_are_truncated() -> None:
     videos = [[np.zeros((1, 64, 64, 3), np.uint8)] * 2]
     long = np.stack([*VideoGrid(videos, ["word " * 99], ["word " * 99, ""])])
     short = np.stack([*VideoGrid(videos, [""], ["", ""])])
@@ -104,7 +104,7 @@ def test_a_long_label_ends_in_an_ellipsis_and_stays_in_its_place() -> None:
 
 
 @pytest.fixture
-def place(tmp_path: Path, tiny_folder: Path) -> Path:
+def workdir(tmp_path: Path, tiny_folder: Path) -> Path:
     (tmp_path / "model").symlink_to(tiny_folder)
     for name, prompts in (("contents", CONTENTS), ("motions", MOTIONS)):
         lines = ["id,prompt", *map(",".join, prompts)]
@@ -115,13 +115,13 @@ def place(tmp_path: Path, tiny_folder: Path) -> Path:
 WORDS = ("grid", "--model", "model", "--steps", "1")
 
 
-def test_a_sheet_of_pictures(place: Path) -> None:
-    """`outputs/grid`, which holds an earlier video, is also where the sheet's frames belong."""
-    earlier = place / "outputs" / "grid" / "frog.mp4"
+def test_png_sheet(workdir: Path) -> None:
+    """The sheet's frames go into `outputs/grid` without removing a video that is already there."""
+    earlier = workdir / "outputs" / "grid" / "frog.mp4"
     earlier.parent.mkdir(parents=True)
     earlier.write_bytes(b"earlier")
     words = (*WORDS, "--content", "contents.csv", "--motion", "motions.csv", "--format", "png")
-    done = in_process.run(place, *words, "--overwrite", "--json")
+    done = in_process.run(workdir, *words, "--overwrite", "--json")
     assert done.returncode == 0, done.stderr
     report = json.loads(done.stdout)
     assert len(report["videos"]) == 4
@@ -130,40 +130,42 @@ def test_a_sheet_of_pictures(place: Path) -> None:
     assert sorted(file.name for file in earlier.parent.iterdir()) == [*frames, "frog.mp4"]
     assert earlier.read_bytes() == b"earlier"
     name = "row-both-column-car-a-car-on-the-sand-0"
-    entry = read_manifest(place / "outputs")[name]
+    entry = read_manifest(workdir / "outputs")[name]
     assert (entry["prompt"], entry["motion"]) == (CONTENTS[1][1], MOTIONS[1][1])
-    again = in_process.run(place, *words)
+    again = in_process.run(workdir, *words)
     assert (again.returncode, again.stdout) == (0, "outputs/grid\n")
-    assert "0 made, 4 were there already" in again.stderr
+    assert "0 generated, 4 already existed" in again.stderr
 
 
-def test_a_sheet_that_fails_loses_no_list_of_videos(
-    place: Path, monkeypatch: pytest.MonkeyPatch
+def test_videos_are_listed_even_if_the_sheet_fails(
+    workdir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device", "outputs/grid.mp4")
 
     monkeypatch.setattr(video_grid, "write_video", fail)
-    done = in_process.run(place, *WORDS, "--motion", "a car falls", "--content", "a car")
+    done = in_process.run(workdir, *WORDS, "--motion", "a car falls", "--content", "a car")
     assert (done.returncode, done.stdout) == (1, "outputs/row-1-column-1-a-car-0.mp4\n")
     made, line = done.stderr.splitlines()
-    assert made.startswith("1 made")
+    assert made.startswith("1 generated")
     assert line == "demo-t2v: outputs/grid.mp4: No space left on device"
 
 
-def test_each_grid_of_a_folder_has_a_sheet(place: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_each_grid_in_a_folder_keeps_its_own_sheet(
+    workdir: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     words = (*WORDS, "--frames", "2", "--motion", "a car falls")
     sheets = {}
     for content in ("a car", "a frog", "a car", "a frog"):
-        done = in_process.run(place, *words, "--content", content, "fps=5", "repeat=2")
+        done = in_process.run(workdir, *words, "--content", content, "fps=5", "repeat=2")
         assert done.returncode == 0, done.stderr
-        file = place / done.stdout.splitlines()[-1]
+        file = workdir / done.stdout.splitlines()[-1]
         assert sheets.setdefault(content, file) == file
-    assert "0 made, 1 were there already" in done.stderr
-    assert "repeat: no effect on a grid" in caplog.text
-    assert sheets["a car"] == place / "outputs/grid.mp4"
-    assert {*(place / "outputs").glob("grid*")} == {*sheets.values()}
+    assert "0 generated, 1 already existed" in done.stderr
+    assert "Ignoring repeat: a grid has one video" in caplog.text
+    assert sheets["a car"] == workdir / "outputs/grid.mp4"
+    assert {*(workdir / "outputs").glob("grid*")} == {*sheets.values()}
     assert sheets["a car"].read_bytes() != sheets["a frog"].read_bytes()
-    assert len(list_videos(place / "outputs")) == 2
-    frames, fps = read_video(place / "outputs/grid.mp4")
+    assert len(list_videos(workdir / "outputs")) == 2
+    frames, fps = read_video(workdir / "outputs/grid.mp4")
     assert (len(frames), fps) == (2, 5)

@@ -1,4 +1,4 @@
-"""Prompts from files and from standard input, and the seeds of their videos."""
+"""Reading prompts from files and stdin, and deriving the seeds of their videos."""
 
 import contextlib
 import csv
@@ -30,7 +30,7 @@ def _in_a_folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 
 def read(name: str, content: str | bytes) -> list[PromptRow]:
-    """The prompts of a file with this name and content; `-` is standard input."""
+    """Write `content` to the file `name`, or to stdin for `-`, and read its prompts."""
     content = content.encode() if isinstance(content, str) else content
     if name != "-":
         Path(name).write_bytes(content)
@@ -54,7 +54,7 @@ def read(name: str, content: str | bytes) -> list[PromptRow]:
         ("a.jsonl", '\ufeff{"prompt": "a \u2028 fish"}\r\n\r\n \n', [("1", "a \u2028 fish")]),
         ("-", "id,prompt\n7,a car, red\n", [("7", "a car, red")]),
         ("-", '{"id": "7", "prompt": "a"}\n{"prompt": "b"}\n', [("7", "a"), ("2", "b")]),
-        # As spreadsheets, editors and other programs save them.
+        # Formats saved by spreadsheets, editors and other tools.
         ("a.csv", "id,prompt\n1,a\n , \n\n2,b\n", [("1", "a"), ("2", "b")]),
         ("a.csv", "My prompts,\n\nid,prompt\n1,a\n", [("1", "a")]),
         ("a.csv", '"Prompt";"id"\n"a, b";"1"\n', [("1", "a, b")]),
@@ -152,7 +152,7 @@ def test_prompts_are_read(name: str, text: str, prompts: list[tuple[str, str]]) 
         ("a.jsonl", '{"prompt": "a \\ud83d"}', "`prompt` has half a character at position 3"),
         ("a.jsonl", '{"prompt": "a", "motion": "\\ud83d"}', "`motion` has half a character"),
         ("-", "caption_en\na\n", "input: has no column `prompt`; the columns are caption_en"),
-        # What other programs save, and what a failed download leaves.
+        # Unsupported formats and leftovers of failed downloads.
         ("a.txt", "{\\rtf1\\ansi\n\\f0 a frog}", "is formatted text; save it as plain text"),
         ("a.txt", "\ufeff\n<!DOCTYPE html>\n<p>", "is a web page; download the file itself"),
         ("a.txt", "version https://git-lfs.github.com/spec/v1\n", "is a pointer of Git LFS"),
@@ -163,7 +163,7 @@ def test_prompts_are_read(name: str, text: str, prompts: list[tuple[str, str]]) 
     ],
     ids=lambda value: repr(value)[:50],
 )
-def test_a_bad_file(name: str, content: str | bytes, line: str) -> None:
+def test_invalid_files_are_rejected(name: str, content: str | bytes, line: str) -> None:
     with pytest.raises(UserError) as error:
         read(name, content)
     assert str(error.value).startswith("standard input" if name == "-" else name)
@@ -173,9 +173,9 @@ def test_a_bad_file(name: str, content: str | bytes, line: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "prompts", "left_out"),
+    ("name", "text", "prompts", "skipped"),
     [
-        # Comments count as rows: the prompts have the ids that they had when these were prompts.
+        # Comments count as rows, so ids match older versions that read them as prompts.
         ("a.txt", "# night\na frog\n\n// snow\na bell", {"2": "a frog", "4": "a bell"}, "2 lines"),
         ("a.txt", "#sunset\n#1 fan\n#\n## x", {"1": "#sunset", "2": "#1 fan"}, "2 lines"),
         ("a.csv", "prompt\n# night\na frog\n", {"2": "a frog"}, "1 line "),
@@ -195,7 +195,7 @@ def test_a_bad_file(name: str, content: str | bytes, line: str) -> None:
         ("a.txt", "**Prompt 1:** a\n**Prompt 2:** a **red** car", {"1": "a", "2": "a red car"}, ""),
         ("a.txt", "Prompts:\na frog\na bell", {"2": "a frog", "3": "a bell"}, "1 line "),
         ("a.csv", "id,prompt\nx,a\n\ufeffid,prompt\ny,b", {"x": "a", "y": "b"}, "1 line "),
-        # As other programs write JSON.
+        # JSON layouts written by other tools.
         ("a.json", '{"1": "a frog", "2": "a bell"}', {"1": "a frog", "2": "a bell"}, ""),
         ("a.json", '{"x": {"prompt": "a"}, "y": {"prompt": "b"}}', {"x": "a", "y": "b"}, ""),
         ("a.json", '{\n"prompts": [\n"a",\n"b"\n]\n}', {"1": "a", "2": "b"}, ""),
@@ -208,20 +208,20 @@ def test_a_bad_file(name: str, content: str | bytes, line: str) -> None:
         ("a.csv", "id,prompt\n1,#REF!\n,a\n3,#N/A\n#N/A,b", {"2": "a", "4": "b"}, "; a cell is"),
     ],
 )  # fmt: skip
-def test_what_is_no_prompt(
-    name: str, text: str, prompts: dict[str, str], left_out: str, caplog: pytest.LogCaptureFixture
+def test_non_prompt_lines_are_skipped(
+    name: str, text: str, prompts: dict[str, str], skipped: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert dict(read(name, text)) == prompts
     said = [record.getMessage() for record in caplog.records]
-    assert f": left out {left_out}".replace("out ;", "out;") in said[0] if left_out else not said
+    assert f": left out {skipped}".replace("out ;", "out;") in said[0] if skipped else not said
 
 
-def test_a_text_in_curly_quotes_is_not_torn(caplog: pytest.LogCaptureFixture) -> None:
+def test_curly_quotes_protect_commas(caplog: pytest.LogCaptureFixture) -> None:
     assert read("a.csv", "id,prompt\n1,\u201ca fish, slowly\u201d\n") == [("1", "a fish, slowly")]
     assert not caplog.records
 
 
-def test_paths_that_cannot_be_read(tmp_path: Path) -> None:
+def test_unreadable_paths(tmp_path: Path) -> None:
     with pytest.raises(UserError, match=r"none\.csv: cannot be read \(No such file"):
         read_prompts(Path("none.csv"))
     with pytest.raises(UserError, match="cannot be read"):
@@ -237,7 +237,7 @@ def test_paths_that_cannot_be_read(tmp_path: Path) -> None:
         ("id,prompt\n" + "1,a\n" * 6, ["1", *(f"1-{n}" for n in range(2, 7))], "and 2 more"),
     ],
 )
-def test_repeated_ids_are_numbered(
+def test_duplicate_ids_are_numbered(
     caplog: pytest.LogCaptureFixture, text: str, names: list[str], line: str
 ) -> None:
     assert [name for name, _ in read("a.csv", text)] == names
@@ -246,7 +246,7 @@ def test_repeated_ids_are_numbered(
     assert line in record.getMessage()
 
 
-def test_only_repeated_ids_are_warned_of_and_only_by_the_first_process(
+def test_only_rank_0_warns_about_duplicate_ids(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read("a.csv", "id,prompt\n1,a\n2,a\n")
@@ -264,16 +264,16 @@ def test_parquet() -> None:
         read_prompts(Path("b.parquet"))
 
 
-def test_the_examples_that_ship() -> None:
+def test_example_prompt_file() -> None:
     assert len(read_prompts(ROOT / "prompts" / "examples.csv")) == 8
 
 
-def test_seeds_depend_on_nothing_but_seed_id_and_repeat() -> None:
+def test_seeds_depend_only_on_seed_id_and_repeat() -> None:
     few = make_jobs([("b", "y")], repeat=2, seed=5)
     many = make_jobs([("a", "x"), ("b", "z")], repeat=4, seed=5)
     assert [job.seed for job in few] == [job.seed for job in many[4:6]]
     assert len({job.seed for job in many}) == 8
-    assert video_seed(5, "b", 0) == 0xE079E5402D18  # recorded: old seeds keep their videos
+    assert video_seed(5, "b", 0) == 0xE079E5402D18  # golden value: seeds must stay stable
     assert video_seed(6, "b", 0) != video_seed(5, "b", 0)
 
 
@@ -297,8 +297,8 @@ def test_encodings(encoding: str, text: str, caplog: pytest.LogCaptureFixture) -
     )
 
 
-def test_a_row_may_have_its_own_seed_and_negative_prompt() -> None:
-    largest = 2**63 - 1  # as for --seed
+def test_rows_can_set_seed_and_negative_prompt() -> None:
+    largest = 2**63 - 1  # the same limit as --seed
     lines = ("prompt,Seed,negative prompt", f"a,{largest},blurry", "b,,", "c,nan,nan", "d,-,None")
     first, *others = make_jobs(read("a.csv", "\n".join(lines)), repeat=1, seed=3)
     assert (first.seed, first.negative_prompt) == (video_seed(largest, "1", 0), "blurry")
@@ -306,9 +306,7 @@ def test_a_row_may_have_its_own_seed_and_negative_prompt() -> None:
     assert [job.negative_prompt for job in others] == [None] * 3
 
 
-def test_a_picture_is_found_by_a_path_of_windows(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_windows_image_paths_are_resolved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / "pictures").mkdir()
     (tmp_path / "pictures/cat.png").touch()
@@ -318,14 +316,14 @@ def test_a_picture_is_found_by_a_path_of_windows(
     assert found == [f"{tmp_path}/{name}" for name in ("pictures/cat.png",) * 2 + ("gone.png",)]
 
 
-def test_a_column_that_nobody_wants_is_named_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_unused_columns_warn_once(caplog: pytest.LogCaptureFixture) -> None:
     read("a.csv", "id,prompt,Style,size\n1,a,b,c\n2,a,b,c\n")
     assert [record.getMessage() for record in caplog.records] == [
         "a.csv: not used: column `Style`, `size`"
     ]
 
 
-def test_a_comma_that_tears_a_text_is_named(caplog: pytest.LogCaptureFixture) -> None:
+def test_unquoted_comma_warns(caplog: pytest.LogCaptureFixture) -> None:
     read("a.csv", "id,prompt,motion\n1,a frog falls, slowly\n")
     (record,) = caplog.records
     assert "row 1 (line 2): 'slowly' is read as `motion`" in record.getMessage()
@@ -335,7 +333,7 @@ def test_a_comma_that_tears_a_text_is_named(caplog: pytest.LogCaptureFixture) ->
 
 
 def workbook(rows: str, sheets: int = 1, hidden: int = 0) -> bytes:
-    """An Excel workbook whose sheets have these rows, as XML; the first ones are hidden."""
+    """Build an Excel workbook with the XML `rows` in each sheet, hiding the first `hidden`."""
     main = "http://schemas.openxmlformats.org/spreadsheetml/2006/main"
     kinds = "http://schemas.openxmlformats.org/officeDocument/2006/relationships"
     package = "http://schemas.openxmlformats.org/package/2006/relationships"
@@ -367,8 +365,8 @@ def workbook(rows: str, sheets: int = 1, hidden: int = 0) -> bytes:
 
 @pytest.mark.parametrize("name", ["a.xlsx", "a.csv"])
 def test_workbooks(name: str, caplog: pytest.LogCaptureFixture) -> None:
-    def text(place: str, content: str) -> str:
-        return f'<c r="{place}" t="inlineStr"><is><t>{content}</t></is></c>'
+    def text(cell: str, content: str) -> str:
+        return f'<c r="{cell}" t="inlineStr"><is><t>{content}</t></is></c>'
 
     rows = (
         f"<row r='1'>{text('A1', 'My prompts')}</row>"
@@ -383,7 +381,7 @@ def test_workbooks(name: str, caplog: pytest.LogCaptureFixture) -> None:
     assert read(name, workbook(rows, sheets=2)) == [("7", "a, b")]
     assert "only its first sheet is read, 'S1'" in caplog.text
     assert read(name, workbook(rows, sheets=2, hidden=1)) == [("7", "a, b")]
-    assert "'S2'" not in caplog.text  # the only one that can be seen
+    assert "'S2'" not in caplog.text  # it is the only visible sheet
     locked = b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1" + "EncryptedPackage".encode("utf-16-le")
     with pytest.raises(UserError, match=r"has a password; save it without one"):
         read(name, locked)
@@ -415,7 +413,7 @@ names = st.sampled_from(["a.csv", "a.txt", "a.json", "a.jsonl", "a.md", "a.yaml"
 @given(names, st.lists(st.sampled_from(PIECES), max_size=10).map(b"".join) | st.binary())
 @example("a.csv", b"prompt\na car in a caf\xe9")
 @example("a.yaml", b"null: a\n[a]: b")
-def test_any_file_has_prompts_or_is_refused(name: str, content: bytes) -> None:
+def test_any_file_is_read_or_rejected(name: str, content: bytes) -> None:
     try:
         assert read(name, content)
     except UserError as error:
@@ -428,7 +426,7 @@ texts = st.text(
 
 
 @given(st.lists(texts.filter(str.strip), min_size=1), st.sampled_from(",;\t"))
-def test_what_a_program_writes_reads_back(prompts: Sequence[str], mark: str) -> None:
+def test_csv_and_json_round_trip(prompts: Sequence[str], mark: str) -> None:
     prompts = [f"a {prompt.strip()}" for prompt in prompts]
     table = io.StringIO(newline="")
     csv.writer(table, delimiter=mark).writerows([["id", "prompt"], *enumerate(prompts, 1)])
@@ -437,7 +435,7 @@ def test_what_a_program_writes_reads_back(prompts: Sequence[str], mark: str) -> 
     assert read("a.json", json.dumps(prompts)) == expected
 
 
-def test_a_job_has_the_texts_of_its_row_or_else_of_the_configuration() -> None:
+def test_row_values_override_the_config() -> None:
     motion = ("0: rises", "4: falls")
     config = InferenceConfig(motion=motion, negative_prompt="blur", speed="2px")
     rows = [("1", "a car"), PromptRow(("2", "a car", "grows"), negative_prompt="snow")]

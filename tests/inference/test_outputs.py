@@ -1,4 +1,4 @@
-"""File names, the manifest, and what a second run still has to make; also in folders at an URL."""
+"""File names, manifests and resuming, in local and remote output folders."""
 
 import hashlib
 import json
@@ -40,7 +40,7 @@ def folder(tmp_path: Path) -> OutputFolder:
     return made
 
 
-def test_names_are_the_readable_ones() -> None:
+def test_file_names_are_readable() -> None:
     assert file_name(ROCKET, "mp4") == "7-a-rocket-moves-up-quickly-0.mp4"
     assert file_name(ROCKET, "png") == "7-a-rocket-moves-up-quickly-0"
     assert slug("Café à la crème", 60) == "cafe-a-la-creme"
@@ -56,7 +56,7 @@ def test_slugs_are_safe(text: str, length: int) -> None:
 
 
 @given(st.text(alphabet="ab猫犬é ", max_size=100), st.text(alphabet="ab猫犬é ", max_size=100))
-def test_texts_that_differ_in_letters_have_different_names(one: str, other: str) -> None:
+def test_different_letters_give_different_slugs(one: str, other: str) -> None:
     def letters(text: str) -> list[str]:
         return text.replace("é", "e").split()
 
@@ -64,7 +64,7 @@ def test_texts_that_differ_in_letters_have_different_names(one: str, other: str)
         assert slug(one, 40) != slug(other, 40)
 
 
-def test_a_saved_video_is_finished(folder: OutputFolder) -> None:
+def test_saved_video_is_finished(folder: OutputFolder) -> None:
     assert folder.missing([ROCKET, FISH]) == [ROCKET, FISH]
     entry = folder.save(ROCKET, FRAMES, 1.25, "cuda")
     file = folder.file(ROCKET)
@@ -88,7 +88,7 @@ def test_a_saved_video_is_finished(folder: OutputFolder) -> None:
     assert sorted(os.listdir(folder.path)) == [file.name, MANIFEST]
 
 
-def test_what_is_deleted_or_not_in_the_manifest_is_missing(folder: OutputFolder) -> None:
+def test_deleted_or_unrecorded_videos_are_missing(folder: OutputFolder) -> None:
     for job in (ROCKET, FISH):
         folder.save(job, FRAMES, 1.0)
     folder.file(FISH).unlink()
@@ -98,7 +98,7 @@ def test_what_is_deleted_or_not_in_the_manifest_is_missing(folder: OutputFolder)
 
 
 @pytest.mark.parametrize("format", ["mp4", "png"])
-def test_what_is_damaged_is_missing(tmp_path: Path, format: str) -> None:  # noqa: A002
+def test_corrupt_videos_are_missing(tmp_path: Path, format: str) -> None:  # noqa: A002
     folder = OutputFolder(tmp_path, "sprites", {**SETTINGS, "format": format})
     folder.save(ROCKET, FRAMES, 1.0)
     assert folder.missing([ROCKET]) == []
@@ -109,8 +109,8 @@ def test_what_is_damaged_is_missing(tmp_path: Path, format: str) -> None:  # noq
     assert folder.missing([ROCKET]) == [ROCKET]
 
 
-def test_two_programs_write_one_video_at_once(folder: OutputFolder) -> None:
-    """The temporary files of others stay, but not for ever."""
+def test_only_stale_temporary_files_are_removed(folder: OutputFolder) -> None:
+    """Temporary files of other processes are kept until they are stale."""
     theirs = folder.path / f".{folder.file(ROCKET).name}.partial"
     theirs.write_bytes(b"half")
     folder.save(ROCKET, FRAMES, 1.0)
@@ -121,18 +121,18 @@ def test_two_programs_write_one_video_at_once(folder: OutputFolder) -> None:
     assert not theirs.exists()
 
 
-@pytest.mark.parametrize("place", ["disk", "poor disk", "memory://at-once"])
+@pytest.mark.parametrize("target", ["disk", "poor disk", "memory://at-once"])
 @pytest.mark.parametrize("format", ["mp4", "png"])
-def test_commands_at_once_share_a_folder(
+def test_concurrent_commands_share_a_folder(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
-    place: str,
+    target: str,
     format: str,  # noqa: A002
 ) -> None:
-    """Each looks for its video before another one is there; then each finds its own again."""
-    if place == "poor disk":
+    """All commands check the folder before any writes, and later each finds its own video."""
+    if target == "poor disk":
         use_poor_disk(monkeypatch)
-    location = f"{place}-{format}" if "://" in place else str(tmp_path)
+    location = f"{target}-{format}" if "://" in target else str(tmp_path)
     given = SETTINGS | {"format": format, "seed": 0}
     rocket = replace(ROCKET, prompt="a rocket moves up quickly")
     wanted = [
@@ -149,8 +149,8 @@ def test_commands_at_once_share_a_folder(
         assert folder.missing([job]) == [job]
         folder.prepare()
     names = []
-    for folder, (_, job, grey) in zip(folders, wanted, strict=True):
-        made = folder.with_settings(dtype="float32").save(job, np.full_like(FRAMES, grey), 1.0)
+    for folder, (_, job, gray) in zip(folders, wanted, strict=True):
+        made = folder.with_settings(dtype="float32").save(job, np.full_like(FRAMES, gray), 1.0)
         assert made["file"] == folder.file(job).name
         names.append(made["file"])
     assert names[0] == names[1] == file_name(ROCKET, format)
@@ -161,7 +161,7 @@ def test_commands_at_once_share_a_folder(
     assert {entry["file"] for entry in later.entries()} == set(names)
 
 
-def test_a_file_without_a_line_may_be_of_a_command_that_still_runs(folder: OutputFolder) -> None:
+def test_unrecorded_file_of_a_running_command_is_kept(folder: OutputFolder) -> None:
     entry = replace(folder, new={}).write(ROCKET, FRAMES, 1.0, "cpu")
     other = replace(ROCKET, prompt="a rocket moves up quickly")
     for job in (other, FISH):
@@ -171,7 +171,7 @@ def test_a_file_without_a_line_may_be_of_a_command_that_still_runs(folder: Outpu
     assert replace(folder, names={}).missing([ROCKET, other]) == []
 
 
-def test_frames_replace_frames_and_no_other_files(tmp_path: Path) -> None:
+def test_saving_frames_leaves_other_files_alone(tmp_path: Path) -> None:
     folder = OutputFolder(tmp_path, "sprites", {**SETTINGS, "format": "png"})
     folder.save(ROCKET, FRAMES, 1.0)
     video = folder.file(ROCKET)
@@ -186,38 +186,38 @@ def test_frames_replace_frames_and_no_other_files(tmp_path: Path) -> None:
     assert folder.missing([ROCKET]) == []
 
 
-def test_a_manifest_with_the_names_of_the_release(folder: OutputFolder) -> None:
+def test_manifest_with_official_key_names(folder: OutputFolder) -> None:
     settings = {"seed": 3, **SETTINGS}
     entry = replace(folder, settings=settings).write(ROCKET, FRAMES, 1.0, "cpu")
     entry["settings"] = {"inference_seed": 3, "guide_scale": 7.5, "resolution": [32, 32]}
     entry["settings"] |= {"fps": 8, "format": "mp4", "dtype": "float32"}
     folder.record(entry)
     assert replace(folder, settings=settings).missing([ROCKET]) == []
-    with pytest.raises(UserError, match="made with seed 3, not 4"):
+    with pytest.raises(UserError, match="generated with seed 3, not 4"):
         replace(folder, settings=settings | {"seed": 4}).missing([ROCKET])
 
 
-def test_a_manifest_with_settings_beside_the_facts_of_a_video(folder: OutputFolder) -> None:
+def test_manifest_with_flat_settings(folder: OutputFolder) -> None:
     asked = replace(folder, settings={**SETTINGS, "negative_prompt": "blur"})
     entry = asked.write(ROCKET, FRAMES, 1.0, "cpu")
     folder.record(entry | entry.pop("settings"))
     assert asked.missing([ROCKET]) == []
 
 
-def test_a_negative_prompt_of_a_row_is_a_fact_of_its_video(folder: OutputFolder) -> None:
+def test_changed_negative_prompt_is_detected(folder: OutputFolder) -> None:
     own = replace(ROCKET, negative_prompt="blurry")
     folder.save(own, FRAMES, 1.0)
     assert folder.missing([own]) == []
-    with pytest.raises(UserError, match="made with negative_prompt 'blurry', not None"):
+    with pytest.raises(UserError, match="generated with negative_prompt 'blurry', not None"):
         folder.missing([ROCKET])
 
 
-def test_a_motion_prompt_in_the_settings_is_that_of_the_video(folder: OutputFolder) -> None:
-    """Earlier manifests have it there alone."""
+def test_motion_prompt_is_read_from_old_settings(folder: OutputFolder) -> None:
+    """Older manifests store the motion prompt only in the settings."""
     asked = replace(folder, settings={**SETTINGS, "motion_prompt": "falls"})
     asked.save(ROCKET, FRAMES, 1.0)
     assert asked.missing([replace(ROCKET, motion="falls")]) == []
-    with pytest.raises(UserError, match="made with motion 'falls', not 'rises'"):
+    with pytest.raises(UserError, match="generated with motion 'falls', not 'rises'"):
         asked.missing([replace(ROCKET, motion="rises")])
 
 
@@ -236,11 +236,11 @@ def test_several_processes_share_a_manifest(folder: OutputFolder) -> None:
 
 
 def settings(**changes: object) -> dict[str, object]:
-    """What distinguishes a folder whose videos have other settings."""
+    """Return the `OutputFolder` fields for videos with these settings changed."""
     return {"settings": SETTINGS | changes}
 
 
-ADAPTED = settings(lora="a.safetensors", lora_hash="1")
+WITH_LORA = settings(lora="a.safetensors", lora_hash="1")
 
 
 @pytest.mark.parametrize(
@@ -250,17 +250,17 @@ ADAPTED = settings(lora="a.safetensors", lora_hash="1")
         ({}, {"model": "/models/link"}, ""),
         ({}, {"model_hash": "34cd"}, "model_hash '12ab', not '34cd'"),
         ({}, {"model": "other", "model_hash": "34cd"}, "model 'sprites', not 'other'"),
-        (ADAPTED, settings(lora="./a.safetensors", lora_hash="1"), ""),
-        (ADAPTED, settings(lora="a.safetensors", lora_hash="2"), "lora"),
-        (ADAPTED, settings(lora=None), "lora"),
-        # Earlier manifests name no interval: guidance was on at all noise levels.
+        (WITH_LORA, settings(lora="./a.safetensors", lora_hash="1"), ""),
+        (WITH_LORA, settings(lora="a.safetensors", lora_hash="2"), "lora"),
+        (WITH_LORA, settings(lora=None), "lora"),
+        # Older manifests have no interval, because guidance applied at all noise levels.
         ({}, settings(motion_guidance_interval=[0.0, 1.0]), ""),
         ({}, settings(motion_guidance_interval=[0.3, 1.0]), "interval [0.0, 1.0], not [0.3"),
-        (settings(dtype="float16"), {}, ""),  # `auto` takes what is there
+        (settings(dtype="float16"), {}, ""),  # `auto` matches any dtype
         (settings(dtype="float16"), settings(dtype="float32"), "dtype 'float16', not 'float32'"),
     ],
 )
-def test_what_was_made_otherwise_is_not_replaced(
+def test_videos_with_other_settings_are_not_replaced(
     folder: OutputFolder, saved: dict[str, Any], asked: dict[str, Any], difference: str
 ) -> None:
     replace(folder, **saved).save(ROCKET, FRAMES, 1.0)
@@ -268,7 +268,7 @@ def test_what_was_made_otherwise_is_not_replaced(
     if not difference:
         assert other.missing([FISH, ROCKET]) == [FISH]
         return
-    line = rf"^.* made with .*{re.escape(difference)}.*--overwrite.*\Z"
+    line = rf"^.* generated with .*{re.escape(difference)}.*--overwrite.*\Z"
     with pytest.raises(UserError, match=line):
         other.missing([FISH, ROCKET])
     assert other.missing([FISH, ROCKET], overwrite=True) == [FISH, ROCKET]
@@ -276,10 +276,10 @@ def test_what_was_made_otherwise_is_not_replaced(
     assert other.missing([FISH, ROCKET]) == [FISH]
 
 
-def test_another_seed_is_another_video(folder: OutputFolder) -> None:
+def test_different_seed_gets_a_new_name(folder: OutputFolder) -> None:
     folder.save(ROCKET, FRAMES, 1.0)
     asked = replace(folder, settings=SETTINGS | {"seed": 7})
-    other = replace(ROCKET, seed=5)  # of this video, which follows from 7
+    other = replace(ROCKET, seed=5)  # the per-video seed derived from 7
     assert asked.missing([other]) == [other]
     name = asked.save(other, FRAMES, 1.0)["file"]
     assert name == file_name(ROCKET, "mp4").replace(".mp4", "-seed-7.mp4")
@@ -287,7 +287,7 @@ def test_another_seed_is_another_video(folder: OutputFolder) -> None:
         assert replace(known).missing([job]) == []
 
 
-def test_two_prompts_with_one_name_are_two_videos(folder: OutputFolder) -> None:
+def test_prompts_with_the_same_slug_get_different_names(folder: OutputFolder) -> None:
     folder.save(ROCKET, FRAMES, 1.0)
     other = replace(ROCKET, prompt="a rocket moves up quickly")
     assert folder.missing([other]) == [other]
@@ -299,7 +299,7 @@ def test_two_prompts_with_one_name_are_two_videos(folder: OutputFolder) -> None:
     assert replace(folder, names={}).missing([other, ROCKET]) == [ROCKET]
 
 
-def test_two_jobs_of_a_list_with_one_name_are_two_videos(folder: OutputFolder) -> None:
+def test_colliding_jobs_get_different_names(folder: OutputFolder) -> None:
     jobs = [Job("1-a", "b", 0, 1), Job("1", "a b", 0, 2), Job("1 a", "b", 0, 3)]
     assert folder.missing(jobs) == jobs
     assert len({folder.save(job, FRAMES, 1.0)["file"] for job in jobs}) == 3
@@ -310,9 +310,7 @@ def test_two_jobs_of_a_list_with_one_name_are_two_videos(folder: OutputFolder) -
         asked.missing([Job("2", "a", 0, seed) for seed in range(4)])
 
 
-def test_a_line_at_the_top_of_a_list_is_named(
-    folder: OutputFolder, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_moved_rows_warn(folder: OutputFolder, caplog: pytest.LogCaptureFixture) -> None:
     rows = [(str(number), f"a frog {number}") for number in range(1, 4)]
     for job in make_jobs(rows, 1, 0):
         folder.save(job, FRAMES, 1.0)
@@ -322,11 +320,11 @@ def test_a_line_at_the_top_of_a_list_is_named(
     moved = [("1", "a car"), *((str(int(number) + 1), prompt) for number, prompt in rows)]
     assert len(folder.missing(make_jobs(moved, 1, 0))) == 4
     (record,) = caplog.records
-    assert "has 3 of these videos under other numbers" in record.getMessage()
+    assert "lists 3 of these videos under different row numbers" in record.getMessage()
 
 
-def test_a_video_is_known_by_the_name_that_it_had(folder: OutputFolder) -> None:
-    """Names had the seed in them where only the prompts differed, too."""
+def test_videos_with_old_names_are_recognized(folder: OutputFolder) -> None:
+    """Older versions put the seed in the name even if only the prompts differed."""
     folder.save(ROCKET, FRAMES, 1.0)
     other = replace(ROCKET, prompt="a rocket moves up quickly", seed=5)
     stored = replace(folder, names={other: "7-a-rocket-moves-up-quickly-0-seed-5.mp4"})
@@ -334,7 +332,7 @@ def test_a_video_is_known_by_the_name_that_it_had(folder: OutputFolder) -> None:
     assert replace(folder, names={}).missing([ROCKET, other]) == []
 
 
-def test_a_torn_line_costs_only_itself(folder: OutputFolder) -> None:
+def test_truncated_line_affects_only_its_video(folder: OutputFolder) -> None:
     folder.save(ROCKET, FRAMES, 1.0)
     manifest = folder.path / MANIFEST
     manifest.write_bytes(manifest.read_bytes() + b'{"id": "8", "file": "8-a-fi')
@@ -345,7 +343,7 @@ def test_a_torn_line_costs_only_itself(folder: OutputFolder) -> None:
 
 
 @given(garbage=st.binary())
-def test_a_spoiled_manifest_is_no_reason_to_stop(
+def test_corrupt_manifest_lines_are_ignored(
     tmp_path_factory: pytest.TempPathFactory, garbage: bytes
 ) -> None:
     folder = tmp_path_factory.mktemp("out")
@@ -353,7 +351,7 @@ def test_a_spoiled_manifest_is_no_reason_to_stop(
     assert read_manifest(folder)["a"] == {"file": "a"}
 
 
-def test_a_poor_disk_keeps_videos_and_the_manifest(
+def test_limited_file_system_is_supported(
     folder: OutputFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     use_poor_disk(monkeypatch)
@@ -362,7 +360,7 @@ def test_a_poor_disk_keeps_videos_and_the_manifest(
     assert folder.missing([ROCKET, FISH]) == []
 
 
-def test_a_failed_write_leaves_the_old_video_and_nothing_else(folder: OutputFolder) -> None:
+def test_failed_write_keeps_the_old_video(folder: OutputFolder) -> None:
     folder.save(ROCKET, FRAMES, 1.0)
     file = folder.file(ROCKET)
     whole = file.read_bytes()
@@ -372,48 +370,52 @@ def test_a_failed_write_leaves_the_old_video_and_nothing_else(folder: OutputFold
     assert sorted(os.listdir(folder.path)) == [file.name, MANIFEST]
 
 
-def test_the_manifest_of_another_user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is noticed before a video is made."""
+def test_read_only_manifest_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The problem is detected before any video is generated."""
     folder = OutputFolder(tmp_path, "m", SETTINGS)
     folder.prepare()
     (tmp_path / MANIFEST).touch()
     monkeypatch.setattr(os, "access", lambda file, _: Path(file).name != MANIFEST)
     with pytest.raises(
-        UserError, match=r"manifest\.jsonl: cannot be written to; name another --ou"
+        UserError, match=r"manifest\.jsonl is not writable. Choose a different --out"
     ):
         folder.prepare()
 
 
-def test_a_file_in_the_way(tmp_path: Path) -> None:
+def test_file_at_the_folder_path_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "out").write_text("")
     for path in (tmp_path / "out", tmp_path / "out" / "deeper"):
-        with pytest.raises(UserError, match="a file is in the way"):
+        with pytest.raises(UserError, match="a file exists at that path"):
             OutputFolder(path, "sprites", SETTINGS).prepare()
 
 
-def test_formats_are_checked_before_anything_is_made(tmp_path: Path) -> None:
+def test_format_is_checked_before_creating_the_folder(tmp_path: Path) -> None:
     fast = {**SETTINGS, "format": "gif", "fps": 60}
     with pytest.raises(VideoError, match="at most 50"):
         OutputFolder(tmp_path / "out", "sprites", fast).prepare()
     assert not (tmp_path / "out").exists()
 
 
-def opened(place: str, format: str = "mp4") -> OutputFolder:  # noqa: A002
-    folder = open_folder(place, "sprites", {**SETTINGS, "format": format}, "12ab")
+def opened(target: str, format: str = "mp4") -> OutputFolder:  # noqa: A002
+    folder = open_folder(target, "sprites", {**SETTINGS, "format": format}, "12ab")
     folder.prepare()
     return folder
 
 
 @pytest.mark.parametrize("format", ["mp4", "png"])
-def test_a_folder_at_an_url(tmp_path: Path, format: str) -> None:  # noqa: A002
-    url, place = f"file://{tmp_path}/made", tmp_path / "made"
+def test_folder_at_a_url(tmp_path: Path, format: str) -> None:  # noqa: A002
+    url, bucket = f"file://{tmp_path}/made", tmp_path / "made"
     folder = opened(url, format)
     assert folder.missing([ROCKET, FISH]) == [ROCKET, FISH]
     for job in (ROCKET, FISH):
         folder.save(job, FRAMES, 1.0)
-    video = place / folder.file(ROCKET).name
+    video = bucket / folder.file(ROCKET).name
     assert folder.shown(folder.file(ROCKET)) == f"{url}/{video.name}"
-    assert {file.name for file in place.iterdir()} == {video.name, folder.file(FISH).name, MANIFEST}
+    assert {file.name for file in bucket.iterdir()} == {
+        video.name,
+        folder.file(FISH).name,
+        MANIFEST,
+    }
     later = opened(url, format)
     assert later.missing([ROCKET, FISH]) == []
     assert later.missing([ROCKET], overwrite=True) == [ROCKET]
@@ -425,23 +427,23 @@ def test_a_folder_at_an_url(tmp_path: Path, format: str) -> None:  # noqa: A002
         (video / "mine.txt").write_text("mine")
     assert opened(url, format).missing([ROCKET, FISH]) == [ROCKET]
     later.save(ROCKET, FRAMES, 1.0)
-    lines = (place / MANIFEST).read_text().splitlines()
+    lines = (bucket / MANIFEST).read_text().splitlines()
     assert [json.loads(line)["id"] for line in lines] == ["7", "8", "7"]
     assert opened(url, format).missing([ROCKET, FISH]) == []
     assert format == "mp4" or (video / "mine.txt").is_file()
     other = open_folder(url, "sprites", {**SETTINGS, "format": format}, "34cd")
-    with pytest.raises(UserError, match=f"{url}/{video.name}: already exists"):
+    with pytest.raises(UserError, match=f"{url}/{video.name} already exists"):
         other.missing([ROCKET])
 
 
 def read_lines(folder: str) -> list[bytes]:
-    """Those of a manifest in memory."""
+    """Read the lines of a manifest on the in-memory file system."""
     content: bytes = MemoryFileSystem().cat_file(f"{folder}/{MANIFEST}")
     return content.splitlines()
 
 
-def test_a_file_system_that_is_no_disk() -> None:
-    """Nothing but the manifest is kept on this machine, and nothing in the end."""
+def test_in_memory_file_system() -> None:
+    """Only the manifest is stored locally, and it is removed at the end."""
     folder = opened("memory://bucket/videos")
     assert isinstance(folder, RemoteFolder)
     folder.save(ROCKET, FRAMES, 1.0)
@@ -451,7 +453,7 @@ def test_a_file_system_that_is_no_disk() -> None:
     assert opened("memory://bucket/videos").missing([ROCKET, FISH]) == [FISH]
     opened("memory://bucket/videos").save(FISH, FRAMES, 1.0)
     assert opened("memory://bucket/videos").missing([ROCKET, FISH]) == []
-    for number in range(100):  # the manifest is not sent for each of them
+    for number in range(100):  # the manifest is not uploaded after each record
         folder.record({"file": f"{number}.mp4"})
     assert len(read_lines("/bucket/videos")) == 2
     folder.finish()
@@ -462,6 +464,6 @@ def test_a_file_system_that_is_no_disk() -> None:
     assert not local.exists()
 
 
-def test_an_url_that_leads_nowhere() -> None:
-    with pytest.raises(UserError, match=r"^s4://a/b: cannot be written to.*\Z"):
+def test_unknown_url_scheme_is_rejected() -> None:
+    with pytest.raises(UserError, match=r"^Cannot write to s4://a/b.*\Z"):
         open_folder("s4://a/b", "sprites", SETTINGS, "")

@@ -1,4 +1,4 @@
-"""Videos in batches: prompts and seeds, batches that fail, short memory, and writing meanwhile."""
+"""Batched generation: prompts, seeds, failed batches, out-of-memory errors and overlap."""
 
 import threading
 import time
@@ -39,12 +39,12 @@ def embeds(tiny_pipeline: DemoPipeline) -> dict[tuple[str, str], Any]:
 
 @pytest.fixture
 def runner(tiny_pipeline: DemoPipeline, embeds: dict[tuple[str, str], Any]) -> Runner:
-    """Its prompts are encoded."""
+    """A runner with precomputed prompt embeddings."""
     return Runner(tiny_pipeline, CONFIG, embeds)
 
 
-def made(runner: Runner, jobs: Sequence[Job] = JOBS) -> tuple[list[Video], list[Failure], int]:
-    """The videos and the failures of a run, and the number of steps that it counted."""
+def run_jobs(runner: Runner, jobs: Sequence[Job] = JOBS) -> tuple[list[Video], list[Failure], int]:
+    """Run the jobs and return the videos, the failures and the number of reported steps."""
     steps: list[int] = []
     batches = split_batches(jobs, runner.config.batch_size)
     results = runner.run(batches, lambda result: result, steps.append)
@@ -52,8 +52,8 @@ def made(runner: Runner, jobs: Sequence[Job] = JOBS) -> tuple[list[Video], list[
     return [result for result in results if isinstance(result, Video)], failures, sum(steps)
 
 
-def test_videos_do_not_depend_on_their_batch_nor_on_overlap(runner: Runner) -> None:
-    videos, failures, steps = made(runner)
+def test_videos_are_independent_of_batching_and_overlap(runner: Runner) -> None:
+    videos, failures, steps = run_jobs(runner)
     assert [video.job for video in videos] == JOBS
     assert not failures
     assert steps == len(JOBS)
@@ -64,12 +64,12 @@ def test_videos_do_not_depend_on_their_batch_nor_on_overlap(runner: Runner) -> N
     assert np.abs(first - alone.frames).max() <= 1
     (other,) = runner.videos([replace(JOBS[0], seed=5)])
     assert np.abs(first - other.frames).max() > 1
-    one_by_one, _, _ = made(replace(runner, max_pending=0))
+    one_by_one, _, _ = run_jobs(replace(runner, max_pending=0))
     assert all(np.array_equal(a.frames, b.frames) for a, b in zip(videos, one_by_one, strict=True))
     assert (runner.device, runner.dtype) == ("cpu", "float32")
 
 
-def test_steps_are_counted_as_asked_for_where_the_scheduler_takes_more(
+def test_progress_counts_requested_steps(
     tiny_pipeline: DemoPipeline,
 ) -> None:
     config = CONFIG.model_copy(update={"num_inference_steps": 3})  # a stride of 333: four timesteps
@@ -90,7 +90,7 @@ def test_steps_are_counted_as_asked_for_where_the_scheduler_takes_more(
         ("lcm", {"num_inference_steps": 60}, "50"),
     ],
 )
-def test_settings_are_checked_at_once(
+def test_settings_are_validated_on_construction(
     tiny_pipeline: DemoPipeline, scheduler: str, settings: dict[str, int], line: str
 ) -> None:
     scheduler = make_scheduler(scheduler, in_one_step(tiny_pipeline).scheduler.config)
@@ -98,7 +98,7 @@ def test_settings_are_checked_at_once(
         Runner(changed(tiny_pipeline, scheduler=scheduler), CONFIG.model_copy(update=settings))
 
 
-def test_a_callback_gets_the_latents_and_can_end_the_run(
+def test_step_callback_receives_latents_and_can_cancel(
     runner: Runner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runner.config = runner.config.model_copy(update={"num_inference_steps": 2})
@@ -120,12 +120,12 @@ def test_a_callback_gets_the_latents_and_can_end_the_run(
 
 @pytest.mark.parametrize("encoded", [False, True])
 def test_motion_and_negative_prompts(tiny_pipeline: DemoPipeline, encoded: bool) -> None:
-    """With and without prompts that are encoded before."""
+    """Runs with and without precomputed prompt embeddings."""
     pipeline = in_one_step(tiny_pipeline)
     pipelines = {prompt: changed(pipeline, negative_prompt=prompt) for prompt in ("", "snow")}
 
-    def video(of_the_model: str = "", **settings: object) -> NDArray[np.uint8]:
-        runner = Runner(pipelines[of_the_model], CONFIG.model_copy(update=settings))
+    def video(model_negative: str = "", **settings: object) -> NDArray[np.uint8]:
+        runner = Runner(pipelines[model_negative], CONFIG.model_copy(update=settings))
         jobs = make_jobs([("a", JOBS[0].prompt)], 1, 0, runner.config)
         if encoded:
             runner.prompt_embeds = encode_prompts(runner.pipeline, jobs, runner.config)
@@ -140,7 +140,7 @@ def test_motion_and_negative_prompts(tiny_pipeline: DemoPipeline, encoded: bool)
     assert (video("snow", negative_prompt="") == plain).all()
 
 
-def test_each_text_is_encoded_once_with_its_own_negative_prompt(
+def test_each_prompt_is_encoded_once_with_its_negative_prompt(
     tiny_pipeline: DemoPipeline,
 ) -> None:
     config = CONFIG.model_copy(update={"negative_prompt": "a hat", "batch_size": 2})
@@ -156,16 +156,16 @@ def test_each_text_is_encoded_once_with_its_own_negative_prompt(
         assert torch.allclose(negatives.content[0], expected.content[row], atol=1e-5)
 
 
-def test_a_prompt_that_fails_costs_no_other(runner: Runner) -> None:
+def test_failed_prompt_does_not_affect_others(runner: Runner) -> None:
     runner.prompt_embeds = embeds = dict(runner.prompt_embeds)
     del embeds[JOBS[1].texts]
     states, negatives = embeds[JOBS[5].texts]
     embeds[JOBS[5].texts] = (states.map(lambda t: t * float("nan")), negatives)
-    videos, failures, steps = made(runner)
+    videos, failures, steps = run_jobs(runner)
     assert [video.job.id for video in videos] == list("acdeg")
     assert [(failure.entry["id"], failure.entry["reason"]) for failure in failures] == [
         ("b", str(JOBS[1].texts)),  # its embeddings are missing
-        ("f", "the network's numbers overflowed: --dtype float32 has more range"),
+        ("f", "The model produced NaN or infinite values. Try --dtype float32."),
     ]
     assert steps == len(JOBS) - 1  # the steps of failed attempts do not count
     with pytest.raises(ArithmeticError, match="float32"):
@@ -173,55 +173,53 @@ def test_a_prompt_that_fails_costs_no_other(runner: Runner) -> None:
 
 
 @pytest.mark.parametrize("error", [OSError("gone"), CancelledError("enough")])
-def test_fatal_errors_end_the_run_at_once(runner: Runner, error: Exception) -> None:
+def test_fatal_errors_stop_the_run(runner: Runner, error: Exception) -> None:
     fail = Mock(side_effect=error)
     with (
         runner.pipeline.unet.register_forward_pre_hook(fail),
         pytest.raises(type(error), match=str(error)),
     ):
-        made(runner)
+        run_jobs(runner)
     fail.assert_called_once()
 
 
-def hungry(network: nn.Module, most: int) -> RemovableHandle:
-    """Have a network ask for more memory than any computer has, for more than so many rows."""
+def run_out_of_memory(network: nn.Module, max_rows: int) -> RemovableHandle:
+    """Make `network` fail with a real allocation error for batches above `max_rows`."""
 
     def ask(_: nn.Module, inputs: tuple[torch.Tensor, ...]) -> None:
-        if len(inputs[0]) > most:
+        if len(inputs[0]) > max_rows:
             torch.empty(1 << 56)
 
     return network.register_forward_pre_hook(ask)
 
 
-def test_a_batch_that_does_not_fit_is_halved(runner: Runner) -> None:
+def test_out_of_memory_batch_is_halved(runner: Runner) -> None:
     rows: list[int] = []
     unet, decoder = runner.pipeline.unet, runner.pipeline.vae.decoder
     with (
         unet.register_forward_pre_hook(lambda _, inputs: rows.append(len(inputs[0]))),
-        hungry(unet, 4),  # guidance doubles the rows
-        hungry(decoder, 3),
+        run_out_of_memory(unet, 4),  # guidance doubles the rows
+        run_out_of_memory(decoder, 3),
     ):
-        videos, failures, steps = made(runner)
+        videos, failures, steps = run_jobs(runner)
         assert not failures
         assert [video.job for video in videos] == JOBS
-        assert rows == [8, 4, 4, 6, 4, 2]  # four at once, then two and two; three, ...
+        assert rows == [8, 4, 4, 6, 4, 2]  # 4 videos split into 2 + 2, then 3 into 2 + 1
         assert steps == len(JOBS)
         with pytest.raises(RuntimeError, match="allocate memory"):
-            made(replace(runner, max_pending=0, lockstep=True))  # no batch is made again
+            run_jobs(replace(runner, max_pending=0, lockstep=True))  # lockstep disables retries
 
 
-def test_one_video_that_does_not_fit_is_a_failure(runner: Runner) -> None:
-    with hungry(runner.pipeline.vae.decoder, 0):
-        videos, (failure,), _ = made(runner, JOBS[:1])
+def test_out_of_memory_for_one_video_is_a_failure(runner: Runner) -> None:
+    with run_out_of_memory(runner.pipeline.vae.decoder, 0):
+        videos, (failure,), _ = run_jobs(runner, JOBS[:1])
     assert not videos
     assert out_of_memory(failure.error)
 
 
 @pytest.mark.parametrize("limit", [None, 10**9])
-def test_a_limit_for_the_memory_keeps_decoder_and_denoiser_apart(
-    tiny_folder: Path, limit: int | None
-) -> None:
-    """Without one, the second batch is denoised while the first one is decoded."""
+def test_memory_limit_disables_overlap(tiny_folder: Path, limit: int | None) -> None:
+    """Without a limit, the second batch is denoised while the first is decoded."""
     config = CONFIG.model_copy(update={"max_memory": limit})
     runner = Runner.load(resolve(str(tiny_folder)), config)
     meeting, calls, met = threading.Barrier(2), list[str](), list[str]()
@@ -239,27 +237,27 @@ def test_a_limit_for_the_memory_keeps_decoder_and_denoiser_apart(
     assert sorted(met) == ([] if limit else ["decoder", "denoiser"])
 
 
-def test_what_waits_is_bounded(runner: Runner) -> None:
-    gate, begun = threading.Event(), list[str]()
+def test_pending_batches_are_bounded(runner: Runner) -> None:
+    gate, started = threading.Event(), list[str]()
 
     def batches() -> Iterator[Sequence[Job]]:
         for job in JOBS:
-            begun.append(job.id)
+            started.append(job.id)
             yield [job]
 
-    taker = threading.Thread(target=runner.run, args=(batches(), lambda _: gate.wait(60)))
-    taker.start()
+    worker = threading.Thread(target=runner.run, args=(batches(), lambda _: gate.wait(60)))
+    worker.start()
     deadline = time.monotonic() + 60
-    while len(begun) < 3 and time.monotonic() < deadline:
+    while len(started) < 3 and time.monotonic() < deadline:
         time.sleep(0.01)
     time.sleep(0.3)
-    assert begun == list("abc")  # the third has to wait, and nothing is begun behind it
+    assert started == list("abc")  # the third batch blocks, so no later one starts
     gate.set()
-    taker.join()
-    assert begun == list("abcdefg")
+    worker.join()
+    assert started == list("abcdefg")
 
 
-def test_errors_are_raised_and_what_was_begun_is_finished(runner: Runner) -> None:
+def test_errors_in_finish_propagate(runner: Runner) -> None:
     finished = []
 
     def finish(result: Video | Failure) -> None:

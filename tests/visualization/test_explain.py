@@ -34,7 +34,7 @@ def runner(tiny_pipeline):
     return Runner(pipeline, InferenceConfig(device="cpu", num_inference_steps=1))
 
 
-def test_a_prompt_has_the_frames_of_generate(runner):
+def test_frames_match_generate(runner):
     found = explain_prompt(runner, JOB, "a pear grows")
     assert found.other_frames is not None
     for frames, motion in ((found.frames, None), (found.other_frames, "a pear grows")):
@@ -47,14 +47,14 @@ def test_a_prompt_has_the_frames_of_generate(runner):
     assert found.difference.max() > 0
 
 
-def test_the_second_motion_is_the_negative_prompt_unless_given():
+def test_second_motion_defaults_to_the_negative_prompt():
     job = replace(JOB, motion="it falls", negative_prompt="snow", speed="1.4x")
     assert with_motion(job, None) == replace(job, motion="snow", speed=None)
     assert with_motion(job, "") == replace(job, motion="", speed=None)
     assert with_motion(job, "0: rises; 2: falls") == replace(job, motion="0: rises; 2: falls")
 
 
-def test_a_video_keeps_its_frames(runner):
+def test_input_video_keeps_its_frames(runner):
     frames = np.random.default_rng(0).integers(0, 256, (4, 32, 32, 3), np.uint8)
     found = explain_video(runner, frames, JOB, "a pear grows")
     assert (found.frames == frames).all()
@@ -68,7 +68,7 @@ def test_a_video_keeps_its_frames(runner):
 
 
 @pytest.mark.parametrize(("frames", "columns", "other"), [(16, COLUMNS, True), (3, 2, False)])
-def test_the_picture_has_a_row_for_each_answer(frames, columns, other):
+def test_image_has_one_row_per_visualization(frames, columns, other):
     video = np.full((frames, 32, 32, 3), (90, 10, 200), np.uint8)
     maps = np.zeros((frames, 4, 4), np.float32)
     second = np.full_like(video, (10, 90, 200)) if other else None
@@ -76,14 +76,14 @@ def test_the_picture_has_a_row_for_each_answer(frames, columns, other):
     pixels = np.asarray(picture)
     side = 160
     own = (pixels == (90, 10, 200)).all(axis=-1)
-    assert own.sum() == 2 * columns * side * side  # frames, and the same without arrows
+    assert own.sum() == 2 * columns * side * side  # the frames row, and the flow row with no arrows
     assert ((pixels == (10, 90, 200)).all(axis=-1)).sum() == other * columns * side * side
     assert picture.height > (5 if other else 4) * side
     assert (pixels[:40] < 100).any()
 
 
 @pytest.fixture
-def place(tmp_path, tiny_folder):
+def workdir(tmp_path, tiny_folder):
     (tmp_path / "model").symlink_to(tiny_folder)
     write_video(np.zeros((6, 48, 48, 3), np.uint8), tmp_path / "clip.mp4", 8, "mp4")
     (tmp_path / "broken.mp4").write_bytes(b"no video")
@@ -100,40 +100,40 @@ WORDS = ("explain", "--model", "model", "--steps", "1")
         ("clip.mp4", "--prompt", "a car falls", "--motion", "0: falls", "--motion", "2: grows"),
     ],
 )
-def test_the_command_line(place, words):
-    done = in_process.run(place, *WORDS, *words, "--out", "new/why.png")
+def test_command_writes_a_png(workdir, words):
+    done = in_process.run(workdir, *WORDS, *words, "--out", "new/why.png")
     assert (done.returncode, done.stdout) == (0, "new/why.png\n"), done.stderr
-    with Image.open(place / "new" / "why.png") as picture:
+    with Image.open(workdir / "new" / "why.png") as picture:
         assert picture.format == "PNG"
-    assert len(list((place / "new").iterdir())) == 1
+    assert len(list((workdir / "new").iterdir())) == 1
 
 
 @pytest.mark.parametrize(
     ("words", "line"),
     [
-        ("clip.mp4", "clip.mp4: the prompt of this video is needed; write `demo-t2v explain"),
-        ("model", "model: the prompt of this video is needed"),
-        ("model --prompt car", "model: is a folder without pictures"),
+        ("clip.mp4", "clip.mp4 is a video, so its prompt is required. Run `demo-t2v explain"),
+        ("model", "model is a video, so its prompt is required"),
+        ("model --prompt car", "The folder contains no images"),
         ("none.mp4 --prompt car", "none.mp4: cannot be read"),
         ("broken.mp4 --prompt car", "broken.mp4: "),
-        ("car --prompt car", "a prompt and --prompt are both given"),
-        ("' '", "the prompt is empty"),
-        ("car --out why.jpg", "--out why.jpg: should be a .png file"),
-        ("car --motion-strength 0", "motion_strength: 0 switches the motion branch off"),
-        ("car --frames 1", "num_frames: should be at least 2, not 1"),
-        ("clip.mp4 --prompt car --frames 5", "a given video is one window; write at most 4"),
+        ("car --prompt car", "both as an argument and with --prompt"),
+        ("' '", "The prompt is empty"),
+        ("car --out why.jpg", "--out must be a .png file, but got why.jpg"),
+        ("car --motion-strength 0", "`--motion-strength 0` disables the motion branch"),
+        ("car --frames 1", "`--frames` must be at least 2 to show motion, but got 1"),
+        ("clip.mp4 --prompt car --frames 5", "Set `--frames` to at most 4"),
         ("car --against '0: rises; 9: falls'", "frame 9 is beyond the clip"),
-        ("car --model sprites-base", "sprites-base: has no motion branch"),
+        ("car --model sprites-base", "sprites-base has no motion branch"),
     ],
 )
-def test_bad_input(place, words, line):
-    before = sorted(place.iterdir())
-    assert_one_line(in_process.run(place, *WORDS, *shlex.split(words)), 2, line)
-    assert sorted(place.iterdir()) == before
+def test_bad_input(workdir, words, line):
+    before = sorted(workdir.iterdir())
+    assert_one_line(in_process.run(workdir, *WORDS, *shlex.split(words)), 2, line)
+    assert sorted(workdir.iterdir()) == before
 
 
-def test_arrows_point_along_the_motion() -> None:
-    """A bright square moves to the right: its arrows lie on the right."""
+def test_arrows_appear_where_the_motion_is() -> None:
+    """Arrows appear only on the right half, where a bright square moves."""
     video = np.full((2, 64, 64, 3), 30, np.uint8)
     video[0, 20:40, 35:55] = video[1, 20:40, 38:58] = 220
     picture = np.asarray(draw_flow([video]).convert("RGB"), int)
@@ -145,7 +145,7 @@ def test_arrows_point_along_the_motion() -> None:
     assert np.abs(still - plain).max() == 0
 
 
-def test_attention_is_bright() -> None:
+def test_high_attention_is_bright() -> None:
     frames = np.full((4, 32, 32, 3), 128, np.uint8)
     attention = np.zeros((4, 4, 4), np.float32)
     attention[:, 0, 0] = 1
@@ -155,7 +155,7 @@ def test_attention_is_bright() -> None:
     assert np.ptp(np.asarray(flat.convert("L"))[:, :160]) == 0
 
 
-def test_indices_are_spread() -> None:
+def test_frame_indices_are_evenly_spaced() -> None:
     assert spread_indices(2, 2) == [0, 1]
     assert spread_indices(16, 6) == [0, 3, 6, 9, 12, 15]
     assert spread_indices(4, 6) == [0, 1, 1, 2, 2, 3]

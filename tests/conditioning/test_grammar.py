@@ -1,0 +1,52 @@
+"""The grammars and the word table must agree with the datasets that the models were trained on."""
+
+import pytest
+
+from demo_t2v.conditioning.grammar import grammar_of
+from demo_t2v.conditioning.lexicon import ASSETS, look_up, read_yaml
+from demo_t2v.conditioning.prompt_parser import Motion, parse_prompt
+from demo_t2v.conditioning.vocabulary import Vocabulary
+from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.synthetic.sprites.renderer import THINGS
+from demo_t2v.synthetic.toys.renderer import FIGURES, GRID, SCENES
+
+WORDS = read_yaml(ASSETS / "prompt_words.yaml")
+
+
+def test_tiny_grammar_matches_its_dataset() -> None:
+    grammar = grammar_of("tiny")
+    assert grammar.characters.keys() == FIGURES.keys()
+    assert tuple(grammar.scenes) == SCENES
+    for name, character in FIGURES.items():
+        steps = {action: move.step for action, move in character.moves.items()}
+        pixels = {action: steps.get(action, 0) * GRID * 128 for action in character.actions}
+        assert grammar.characters[name] == pixels
+        assert next(iter(grammar.characters[name])) == character.actions[0]
+
+
+def test_every_character_belongs_to_a_model() -> None:
+    assert grammar_of("sprites").characters.keys() == set(THINGS)
+    assert WORDS["characters"].keys() == {*THINGS, *FIGURES}
+
+
+@pytest.mark.parametrize("model", ["tiny", "toys", "sprites"])
+def test_every_written_prompt_is_in_the_vocabulary(model: str) -> None:
+    grammar, vocabulary = grammar_of(model), Vocabulary.read(BUILT_IN[model])
+    assert vocabulary is not None
+    for character in grammar.characters:
+        for action in WORDS["actions"]:
+            for direction in ("", "left", "counter-clockwise"):
+                motion = grammar.nearest_motion(character, Motion(action, direction, "slowly"))
+                prompt = grammar.write(character, [motion], "beach", night=True)
+                assert not vocabulary.unknown(prompt), prompt
+                subject = parse_prompt(prompt).subject
+                assert subject is not None
+                assert subject.concept == character
+    for scene in WORDS["scenes"]:
+        assert not vocabulary.unknown(grammar.scenes[scene])
+
+
+def test_no_character_word_is_listed_twice() -> None:
+    for name, entry in WORDS["characters"].items():
+        for phrase in f"{entry['known']}, {entry['similar']}".split(","):
+            assert look_up(tuple(phrase.split()))["character"].concept == name, phrase
