@@ -141,7 +141,10 @@ def test_json_mode_reports_messages_as_events(
     events = [json.loads(line) for line in done.stderr.splitlines()]
     assert {event["event"] for event in events} == {"message", "progress", "made"}
     repeated, memory, cut = [event["text"] for event in events if event["event"] == "message"]
-    assert repeated == "standard input: column `id` has repeated ids; row 2 (line 3) is x-2"
+    assert (
+        repeated
+        == "standard input: Column `id` contains duplicates. Renamed row 2 (line 3) to x-2."
+    )
     assert memory.startswith("max_memory on cpu")
     assert re.match(r"the prompt is longer than \d+ tokens; dropped: '.{60,76} \.\.\.'$", cut)
     monkeypatch.setenv("RANK", "0")
@@ -336,7 +339,7 @@ def test_deleted_working_directory_is_reported(
     with pytest.raises(SystemExit) as end:
         app(["generate", "a car", "--out", str(tmp_path)])
     assert end.value.code == 2
-    assert "the working folder was deleted; cd into another one" in capsys.readouterr().err
+    assert "The current directory no longer exists." in capsys.readouterr().err
 
 
 def test_unencodable_characters_are_escaped(monkeypatch: pytest.MonkeyPatch) -> None:

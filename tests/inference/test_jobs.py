@@ -100,73 +100,90 @@ def test_prompts_are_read(name: str, text: str, prompts: list[tuple[str, str]]) 
 @pytest.mark.parametrize(
     ("name", "content", "line"),
     [
-        ("a.csv", "", "is empty; it needs a column `prompt`"),
-        ("a.csv", "name,size\n1,2\n", "has no column `prompt`; the columns are name, size"),
-        ("a.csv", "id,prompt,seed\n1,a,-1\n", "column `seed` should be a whole number from 0"),
-        ("a.csv", f"id,prompt,seed\n1,a,{2**63}\n", "a whole number from 0 to 2^63 - 1, not '92"),
-        ("a.csv", "sep=;\nid,prompt\n1,a\n", "has no column `prompt`; the columns are id,prompt"),
-        ("a.csv", "id,prompt\n\n,\n", "has no prompts"),
+        ("a.csv", "", "is empty. It must have a `prompt` column"),
+        ("a.csv", "name,size\n1,2\n", "has no `prompt` column. Found these columns: name, size"),
+        ("a.csv", "id,prompt,seed\n1,a,-1\n", "column `seed` must be an integer from 0"),
+        ("a.csv", f"id,prompt,seed\n1,a,{2**63}\n", "an integer from 0 to 2^63 - 1, but got '92"),
+        (
+            "a.csv",
+            "sep=;\nid,prompt\n1,a\n",
+            "has no `prompt` column. Found these columns: id,prompt",
+        ),
+        ("a.csv", "id,prompt\n\n,\n", "contains no prompts"),
         ("a.csv", "id,prompt\n1,a\n2, \n", "row 2 (line 3): column `prompt` is empty"),
         ("a.csv", "id,prompt\n1,a\n2\n", "row 2 (line 3): column `prompt` is empty"),
         (
             "a.csv",
             "prompt;id\na; b;1\n",
-            "row 1 (line 2): has 3 columns, not 2; quote cells with semi",
+            "row 1 (line 2): Expected 2 columns, but found 3. Quote any cells that contain semi",
         ),
-        ("a.csv", "prompt,id\na, b,1\n", "row 1 (line 2): has 3 columns, not 2; quote"),
-        ("a.csv", 'id,prompt\n1,a\n2,"b\n3,c\n', "line 4: is not valid CSV"),
-        ("a.csv", 'id,prompt\n1,"a" b\n', "line 2: is not valid CSV"),
-        ("a.csv", f"prompt\n{'a car ' * 22_000}\n", "line 2: has a cell of more than 131,072"),
-        ("a.csv", b"id,prompt\n1,\xff\x00\x00", "is no text file"),
+        ("a.csv", "prompt,id\na, b,1\n", "row 1 (line 2): Expected 2 columns, but found 3. Quote"),
+        ("a.csv", 'id,prompt\n1,a\n2,"b\n3,c\n', "line 4: Invalid CSV"),
+        ("a.csv", 'id,prompt\n1,"a" b\n', "line 2: Invalid CSV"),
+        ("a.csv", f"prompt\n{'a car ' * 22_000}\n", "line 2: A cell is longer than 131,072"),
+        ("a.csv", b"id,prompt\n1,\xff\x00\x00", "is not a text file"),
         (
             "a.csv",
             "id,prompt\n1,schöne Flüße für Bären\n".encode() + b"\xff",
-            "UTF-8 text with damaged letters",
+            "contains invalid UTF-8 bytes",
         ),
         (
             "a.csv",
             f"id,prompt\n{'a' * 10_001},a\n",
-            "column `id` has 10,001 characters; write at m",
+            "column `id` has 10,001 characters, but the limit is",
         ),
-        ("a.jsonl", '{"prompt": "a", "motion": ["%s"]}' % ("a" * 100_000), "write at most 100,000"),
-        ("a.txt", "a" * 99_999, "has 99,999 characters; write at most 10,000"),
+        ("a.jsonl", '{"prompt": "a", "motion": ["%s"]}' % ("a" * 100_000), "the limit is 100,000"),
+        ("a.txt", "a" * 99_999, "has 99,999 characters, but the limit is 10,000"),
         ("a.jsonl", '{"prompt": "a"}\n{}\n', "row 2: column `prompt` is empty"),
-        ("a.jsonl", "[]", "has no prompts"),
-        ("a.jsonl", '{"prompt": "a"}\n3', "row 2: is no JSON object"),
+        ("a.jsonl", "[]", "contains no prompts"),
+        ("a.jsonl", '{"prompt": "a"}\n3', "row 2: Expected a JSON object"),
         (
             "a.jsonl",
             '{"prompt": "a"}\n{"prompt": "C:\\dir"}',
-            "line 2: is not valid JSON at `\\dir",
+            "line 2: Invalid JSON at `\\dir",
         ),
-        ("a.json", '{"prompt": "C:\\dir"}', "a backslash in a text is written twice"),
+        ("a.json", '{"prompt": "C:\\dir"}', "Backslashes in strings must be doubled"),
         (
             "a.json",
             '["a",\n"b\nc"]',
-            r'line 2: is not valid JSON at `"b`; a line break in a text is',
+            r'line 2: Invalid JSON at `"b`. Escape line breaks in strings',
         ),
-        ("a.json", "{'prompt': 'a'}", "texts have straight double quotes"),
-        ("a.json", '[{"prompt": "a}]', 'at `"a}]`; the quote of this text has no end'),
-        ("a.csv", "id,prompt,motion\n1,a,#REF!\n", "row 1 (line 2): column `motion` is #REF!"),
-        ("a.jsonl", '{"prompt": 3}', "row 1: column `prompt` should be text, not int"),
-        ("a.jsonl", '{"prompt": "a", "id": []}', "row 1: column `id` should be text, not list"),
-        ("a.jsonl", '{"prompt": "a \\ud83d"}', "`prompt` has half a character at position 3"),
-        ("a.jsonl", '{"prompt": "a", "motion": "\\ud83d"}', "`motion` has half a character"),
-        ("-", "caption_en\na\n", "input: has no column `prompt`; the columns are caption_en"),
+        ("a.json", "{'prompt': 'a'}", "Strings must use straight double quotes"),
+        ("a.json", '[{"prompt": "a}]', 'at `"a}]`. The string has no closing quote'),
+        (
+            "a.csv",
+            "id,prompt,motion\n1,a,#REF!\n",
+            "row 1 (line 2): Column `motion` contains the error #REF!",
+        ),
+        ("a.jsonl", '{"prompt": 3}', "row 1: column `prompt` must be text, but got int"),
+        ("a.jsonl", '{"prompt": "a", "id": []}', "row 1: column `id` must be text, but got list"),
+        (
+            "a.jsonl",
+            '{"prompt": "a \\ud83d"}',
+            "`prompt` contains an unpaired Unicode surrogate at position 3",
+        ),
+        (
+            "a.jsonl",
+            '{"prompt": "a", "motion": "\\ud83d"}',
+            "`motion` contains an unpaired Unicode surrogate",
+        ),
+        ("-", "caption_en\na\n", "input has no `prompt` column. Found these columns: caption_en"),
         # Unsupported formats and leftovers of failed downloads.
-        ("a.txt", "{\\rtf1\\ansi\n\\f0 a frog}", "is formatted text; save it as plain text"),
-        ("a.txt", "\ufeff\n<!DOCTYPE html>\n<p>", "is a web page; download the file itself"),
-        ("a.txt", "version https://git-lfs.github.com/spec/v1\n", "is a pointer of Git LFS"),
-        ("a.txt", "['a frog', 'a bell']", "texts have straight double quotes"),
+        ("a.txt", "{\\rtf1\\ansi\n\\f0 a frog}", "rich text (RTF) file. Save it as plain text"),
+        ("a.txt", "\ufeff\n<!DOCTYPE html>\n<p>", "HTML page. Download the raw file"),
+        ("a.txt", "version https://git-lfs.github.com/spec/v1\n", "is a Git LFS pointer"),
+        ("a.txt", "['a frog', 'a bell']", "Strings must use straight double quotes"),
         ("-", '{"prompt": ""}', "standard input, row 1: column `prompt` is empty"),
-        ("a.parquet", "PAR1 and no more", "cannot be read as Parquet"),
-        ("a.xlsx", b"PK\x03\x04 and no more", "is no workbook that can be read"),
+        ("a.parquet", "PAR1 and no more", "Cannot read a.parquet as Parquet"),
+        ("a.xlsx", b"PK\x03\x04 and no more", "Cannot read a.xlsx as a workbook"),
     ],
     ids=lambda value: repr(value)[:50],
 )
 def test_invalid_files_are_rejected(name: str, content: str | bytes, line: str) -> None:
     with pytest.raises(UserError) as error:
         read(name, content)
-    assert str(error.value).startswith("standard input" if name == "-" else name)
+    source = "standard input" if name == "-" else name
+    assert str(error.value).startswith((source, f"Cannot read {source}"))
     assert line in str(error.value)
     assert "\n" not in str(error.value)
     assert len(str(error.value)) < 300
@@ -205,15 +222,16 @@ def test_invalid_files_are_rejected(name: str, content: str | bytes, line: str) 
         ("a.json", '["a // b, ]", // no\n/* no */ "c",\n]', {"1": "a // b, ]", "2": "c"}, ""),
         ("a.jsonl", '# no\n{"prompt": "a"}\n{\n"prompt": "b"}', {"1": "a", "2": "b"}, ""),
         ("a.json", '[{"prompt": "a", "id": NaN, "seed": NaN}]', {"1": "a"}, ""),
-        ("a.csv", "id,prompt\n1,#REF!\n,a\n3,#N/A\n#N/A,b", {"2": "a", "4": "b"}, "; a cell is"),
+        ("a.csv", "id,prompt\n1,#REF!\n,a\n3,#N/A\n#N/A,b", {"2": "a", "4": "b"}, "Skipping this row"),
     ],
 )  # fmt: skip
 def test_non_prompt_lines_are_skipped(
     name: str, text: str, prompts: dict[str, str], skipped: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert dict(read(name, text)) == prompts
-    said = [record.getMessage() for record in caplog.records]
-    assert f": left out {skipped}".replace("out ;", "out;") in said[0] if skipped else not said
+    logged = [record.getMessage() for record in caplog.records]
+    expected = f": Skipped {skipped}" if skipped[:1].isdigit() else skipped
+    assert expected in logged[0] if skipped else not logged
 
 
 def test_curly_quotes_protect_commas(caplog: pytest.LogCaptureFixture) -> None:
@@ -231,9 +249,9 @@ def test_unreadable_paths(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "names", "line"),
     [
-        ('id,prompt\nA,"a\nb"\na,c\n', ["A", "a-2"], "row 2 (line 4) is a-2"),
-        ("id,prompt\n2,a\n,c\n", ["2", "2-2"], "row 2 (line 3) is 2-2"),
-        ("id,prompt\n1,a\n1,b\n1,c\n1-2,d\n", ["1", "1-3", "1-4", "1-2"], "row 3 (line 4) is 1-4"),
+        ('id,prompt\nA,"a\nb"\na,c\n', ["A", "a-2"], "row 2 (line 4) to a-2"),
+        ("id,prompt\n2,a\n,c\n", ["2", "2-2"], "row 2 (line 3) to 2-2"),
+        ("id,prompt\n1,a\n1,b\n1,c\n1-2,d\n", ["1", "1-3", "1-4", "1-2"], "row 3 (line 4) to 1-4"),
         ("id,prompt\n" + "1,a\n" * 6, ["1", *(f"1-{n}" for n in range(2, 7))], "and 2 more"),
     ],
 )
@@ -242,7 +260,7 @@ def test_duplicate_ids_are_numbered(
 ) -> None:
     assert [name for name, _ in read("a.csv", text)] == names
     (record,) = caplog.records
-    assert record.getMessage().startswith("a.csv: column `id` has repeated ids; row ")
+    assert record.getMessage().startswith("a.csv: Column `id` contains duplicates. Renamed row ")
     assert line in record.getMessage()
 
 
@@ -260,7 +278,9 @@ def test_parquet() -> None:
     parquet.write_table(pyarrow.table(rows), "a.parquet")
     assert read_prompts(Path("a.parquet")) == [("7", "a car, red"), ("2", "a fish")]
     parquet.write_table(pyarrow.table({"size": ["a car"]}), "b.parquet")
-    with pytest.raises(UserError, match=r"parquet: has no column `prompt`; the columns are size"):
+    with pytest.raises(
+        UserError, match=r"parquet has no `prompt` column. Found these columns: size"
+    ):
         read_prompts(Path("b.parquet"))
 
 
@@ -291,9 +311,9 @@ def test_seeds_depend_only_on_seed_id_and_repeat() -> None:
 )
 def test_encodings(encoding: str, text: str, caplog: pytest.LogCaptureFixture) -> None:
     assert read("a.csv", f"id,prompt\r\n1,{text}\r\n".encode(encoding)) == [("1", text)]
-    said = [record.getMessage() for record in caplog.records]
-    assert [line.split(".")[1] for line in said] == (
-        [] if encoding.startswith("utf") else [f"csv: is not UTF-8 text; read as {encoding}"]
+    logged = [record.getMessage() for record in caplog.records]
+    assert [line.split(".")[1] for line in logged] == (
+        [] if encoding.startswith("utf") else [f"csv is not UTF-8 and was read as {encoding}"]
     )
 
 
@@ -319,14 +339,14 @@ def test_windows_image_paths_are_resolved(tmp_path: Path, monkeypatch: pytest.Mo
 def test_unused_columns_warn_once(caplog: pytest.LogCaptureFixture) -> None:
     read("a.csv", "id,prompt,Style,size\n1,a,b,c\n2,a,b,c\n")
     assert [record.getMessage() for record in caplog.records] == [
-        "a.csv: not used: column `Style`, `size`"
+        "a.csv: Ignoring unused columns: `Style`, `size`"
     ]
 
 
 def test_unquoted_comma_warns(caplog: pytest.LogCaptureFixture) -> None:
     read("a.csv", "id,prompt,motion\n1,a frog falls, slowly\n")
     (record,) = caplog.records
-    assert "row 1 (line 2): 'slowly' is read as `motion`" in record.getMessage()
+    assert "row 1 (line 2): 'slowly' was read as the `motion` column" in record.getMessage()
     caplog.clear()
     read("a.csv", "id, prompt, motion\n1, a frog, falls\n")
     assert not caplog.records
@@ -377,7 +397,7 @@ def test_workbooks(name: str, caplog: pytest.LogCaptureFixture) -> None:
     assert not caplog.records
     comment = f"<row r='5'>{text('A5', '# snow')}</row><row r='6'>{text('B6', 'c')}</row>"
     assert read(name, workbook(rows + comment)) == [("7", "a, b"), ("3", "c")]
-    assert "left out 1 line " in caplog.text
+    assert "Skipped 1 line " in caplog.text
     assert read(name, workbook(rows, sheets=2)) == [("7", "a, b")]
     assert "only its first sheet is read, 'S1'" in caplog.text
     assert read(name, workbook(rows, sheets=2, hidden=1)) == [("7", "a, b")]
@@ -386,7 +406,7 @@ def test_workbooks(name: str, caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(UserError, match=r"has a password; save it without one"):
         read(name, locked)
     without = patch.dict("sys.modules", python_calamine=None)
-    with without, pytest.raises(UserError, match=r"is an Excel workbook; save it as CSV, or run"):
+    with without, pytest.raises(UserError, match=r"is an Excel workbook. Save it as CSV, or run"):
         read(name, workbook(rows))
 
 

@@ -19,6 +19,7 @@ TRAVEL_ACTIONS: Final = frozenset(("move", "walk", "run", "fly", "swim", "drive"
 """Actions that carry a character across the frame."""
 
 _TOKEN: Final = re.compile(r"[^\W\d_]+(?:'[^\W\d_]+)?|[^\w\s-]")
+_PARTICIPLE: Final = re.compile(r"[aeiouy].*ing$")
 _ARTICLES: Final = frozenset(("a", "an", "the", "his", "her", "its", "their", "my"))
 _PREPOSITIONS: Final = frozenset((
     "above", "across", "against", "along", "among", "around", "at", "behind", "below", "beneath",
@@ -163,10 +164,11 @@ def _choose_role(
     if "scene" in meanings and (after_preposition or has_subject or "character" not in meanings):
         return "scene"
     action, character = meanings.get("action"), meanings.get("character")
-    if after_article and not word.endswith("ing"):  # "a swing" is a noun, "a dancing dog" is not
+    is_participle = _PARTICIPLE.search(word) is not None
+    if after_article and not is_participle:  # "a swing" is a noun, "a dancing dog" is not
         action = None
     if action and character:
-        is_verb = word.endswith("ing") or (has_subject and word.endswith("s"))
+        is_verb = is_participle or (has_subject and word.endswith("s"))
         return "action" if is_verb or (action.known and not character.known) else "character"
     return "action" if action else "character" if character else None
 

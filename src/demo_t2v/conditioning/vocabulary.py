@@ -171,7 +171,8 @@ class Vocabulary:
             singular = name.removesuffix("s")
             if not any(singular in words for words in self._known_texts.values()):
                 singular = self.similar.get(name) or self.similar.get(singular) or singular
-            if singular not in self._words and (character := look_up((name,)).get("character")):
+            character = look_up((name,)).get("character")
+            if character and self._words.isdisjoint((name, singular)):
                 singular = character.concept
             yield from tokens(singular)
             yield name
