@@ -146,7 +146,9 @@ def test_json_mode_reports_messages_as_events(
         == "standard input: Column `id` contains duplicates. Renamed row 2 (line 3) to x-2."
     )
     assert memory.startswith("max_memory on cpu")
-    assert re.match(r"the prompt is longer than \d+ tokens; dropped: '.{60,76} \.\.\.'$", cut)
+    assert re.match(
+        r"Truncated a prompt longer than \d+ tokens\. Dropped text: '.{60,76} \.\.\.'$", cut
+    )
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "2")
     done = in_process.run(workdir, *words)

@@ -222,7 +222,7 @@ def test_invalid_files_are_rejected(name: str, content: str | bytes, line: str) 
         ("a.json", '["a // b, ]", // no\n/* no */ "c",\n]', {"1": "a // b, ]", "2": "c"}, ""),
         ("a.jsonl", '# no\n{"prompt": "a"}\n{\n"prompt": "b"}', {"1": "a", "2": "b"}, ""),
         ("a.json", '[{"prompt": "a", "id": NaN, "seed": NaN}]', {"1": "a"}, ""),
-        ("a.csv", "id,prompt\n1,#REF!\n,a\n3,#N/A\n#N/A,b", {"2": "a", "4": "b"}, "Skipping this row"),
+        ("a.csv", "id,prompt\n1,#REF!\n,a\n3,#N/A\n#N/A,b", {"2": "a", "4": "b"}, "Skipping"),
     ],
 )  # fmt: skip
 def test_non_prompt_lines_are_skipped(
@@ -403,7 +403,7 @@ def test_workbooks(name: str, caplog: pytest.LogCaptureFixture) -> None:
     assert read(name, workbook(rows, sheets=2, hidden=1)) == [("7", "a, b")]
     assert "'S2'" not in caplog.text  # it is the only visible sheet
     locked = b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1" + "EncryptedPackage".encode("utf-16-le")
-    with pytest.raises(UserError, match=r"has a password; save it without one"):
+    with pytest.raises(UserError, match=r"is password-protected. Save it without a password"):
         read(name, locked)
     without = patch.dict("sys.modules", python_calamine=None)
     with without, pytest.raises(UserError, match=r"is an Excel workbook. Save it as CSV, or run"):

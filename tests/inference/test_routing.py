@@ -5,11 +5,14 @@ import subprocess
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
+import numpy as np
 import pytest
 import torch
 
 from demo_t2v.config import InferenceConfig
+from demo_t2v.data.video import write_video
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.manifest import MANIFEST, read_manifest
 from demo_t2v.inference.routing import prepare_workload, route_jobs
@@ -159,6 +162,18 @@ def test_learn_motion_routes_by_content(workdir: Path, monkeypatch: pytest.Monke
     for base, content in (("tiny", "a dog in the park"), ("sprites", "a frog on the grass")):
         succeed(workdir, "learn-motion", clip, "--name", base, "--content", content, "--steps", 1)
         assert built_in_base(workdir / f"{base}.safetensors") == base
+
+
+def test_an_interrupted_sprites_run_of_learn_motion_keeps_its_model(
+    workdir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(workdir / "cache"))
+    write_video(np.zeros((16, 32, 32, 3), np.uint8), workdir / "clip.mp4", 8, "mp4")
+    command = ("learn-motion", "clip.mp4", "--name", "hop", "--content", "a dog", "--steps", 1)
+    with patch.object(MotionWord, "read", side_effect=KeyboardInterrupt):
+        assert in_process.run(workdir, *command, "--model", "sprites").returncode == 130
+    succeed(workdir, *command)
+    assert built_in_base(workdir / "hop.safetensors") == "sprites"
 
 
 def test_an_empty_prompt_is_an_error(workdir: Path) -> None:

@@ -14,6 +14,7 @@ from demo_t2v.conditioning.motion_words import check_name
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.messages import log_once, quoted
 from demo_t2v.inference.default_model import (
+    SECOND_MODEL,
     ModelChoice,
     built_in_argument,
     choose_model,
@@ -91,7 +92,12 @@ def _route(
     base: InferenceConfig, config: MotionWordTrainConfig, clips: list[Path]
 ) -> tuple[InferenceConfig, MotionWordTrainConfig]:
     """Choose the built-in model by the content prompt, or else by the origin of the clips."""
-    if config.content:
+    from demo_t2v.training.motion_words import has_interrupted_run  # imports torch
+
+    # Before version 0.6, every run without --model used `sprites`.
+    if has_interrupted_run(config, resolve(SECOND_MODEL), clips):
+        model = ModelChoice(SECOND_MODEL, f"Resuming an interrupted run with {SECOND_MODEL}.")
+    elif config.content:
         model = choose_model(config.content)
         content = substitute_prompt(model.name, config.content, f"<{config.name}>")
         config = config.model_copy(update={"content": content.prompt})
