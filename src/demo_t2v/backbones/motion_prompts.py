@@ -21,6 +21,7 @@ from diffusers.callbacks import MultiPipelineCallbacks, PipelineCallback
 from torch import Tensor
 
 from demo_t2v.backbones.guided_transformer import GuidedTransformer, TextInputs
+from demo_t2v.backbones.specs import frame_rate
 from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.conditioning.motion_text import MotionPrompts, as_motion_prompts
 from demo_t2v.conditioning.pipeline_inputs import (
@@ -39,7 +40,6 @@ from demo_t2v.diffusion.guidance import (
     make_guidance,
 )
 from demo_t2v.diffusion.schedulers import flow_shift_option
-from demo_t2v.loaders.model_folder import frame_rate
 from demo_t2v.loaders.pipeline_folder import DownloadMixin
 from demo_t2v.models.text import warn_of_cut
 

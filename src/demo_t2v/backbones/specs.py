@@ -1,37 +1,61 @@
-"""The default settings of a model's videos, and the published ones of Wan and LTX-Video.
+"""One `BackboneSpec` per supported pipeline class. This module does not import torch.
 
-Those of Wan are in `generate.py`, `wan/configs` and the README of github.com/Wan-Video/Wan2.1 and
-Wan2.2. The folders for diffusers have no settings but a flow shift, which the converter writes.
+To add a backbone, write its motion pipeline (see `wan.py`), export it from
+`demo_t2v.motion_pipelines` and add a record to `SPECS`.
+
+Wan's default settings come from `generate.py`, `wan/configs` and the READMEs of
+github.com/Wan-Video/Wan2.1 and Wan2.2. The diffusers checkpoints store none of them, only a flow
+shift written by the conversion script.
 """
 
 # ruff: noqa: RUF001  (Chinese commas)
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Any, Final, get_args
 
-from demo_t2v.diffusion.guidance import ALL_NOISE_LEVELS, Interval
-from demo_t2v.loaders.model_folder import class_name, frame_rate
+from demo_t2v.backbones import activations
+from demo_t2v.backbones.activations import Networks, Request
+from demo_t2v.config.inference import SchedulerName
+from demo_t2v.diffusion.guidance import ALL_NOISE_LEVELS, Interval, Scale
+from demo_t2v.loaders.model_folder import ModelError, class_name
 
-_NEGATIVE: Final = (
+Config = Mapping[str, Any]
+"""The contents of `model_index.json` or of a component's `config.json`."""
+
+_WAN_NEGATIVE: Final = (
     "色调艳丽，过曝，静态，细节模糊不清，字幕，风格，作品，画作，画面，静止，整体发灰，"
     "最差质量，低质量，JPEG压缩残留，丑陋的，残缺的，多余的手指，画得不好的手部，"
     "画得不好的脸部，畸形的，毁容的，形态畸形的肢体，手指融合，静止不动的画面，杂乱的背景，"
     "三条腿，背景人很多，倒着走"
 )
-"""Wan's negative prompt: overexposed, static, blurred, subtitles, deformed hands and so on."""
-_SHAKING: Final = "镜头晃动，"
-"""A shaking camera, which stands before it in Wan 2.1 from a picture."""
+"""Wan's negative prompt: overexposed, static, blurry, subtitles, deformed hands, and so on."""
+_CAMERA_SHAKE: Final = "镜头晃动，"
+"""Prepended to the negative prompt by Wan 2.1 I2V."""
 _LTX_NEGATIVE: Final = "worst quality, inconsistent motion, blurry, jittery, distorted"
-"""That of `ltx_video/inference.py` of github.com/Lightricks/LTX-Video."""
-_SMALLEST: Final = 1536
-"""Channels in the transformer of Wan 2.1 1.3B; that of 14B has 5,120."""
+"""From `ltx_video/inference.py` in github.com/Lightricks/LTX-Video."""
+_WAN_1_3B_WIDTH: Final = 1536
+"""Hidden size of the Wan 2.1 1.3B transformer (5,120 in the 14B model)."""
+_DEMO_OPTIONS: Final = (
+    "lora",
+    "motion_word",
+    "preset",
+    "cache",
+    "bypass_guidance_scale",
+    "motion_strength",
+    "speed",
+    "window_frames",
+    "window_stride",
+    "decode_chunk_size",
+    "deepspeed_config",
+)
+"""`InferenceConfig` options that only DEMO models support."""
 
 
 @dataclass(frozen=True)
 class ModelDefaults:
-    """The default settings of a model's videos; sizes in pixels."""
+    """A model's default generation settings. Sizes are in pixels."""
 
     steps: int
     guidance: float
@@ -39,23 +63,101 @@ class ModelDefaults:
     negative_prompt: str
     frames: int
     side: int
-    """Height, and also the width if that is None."""
+    """The height, and also the width if `width` is None."""
     width: int | None = None
     fps: int = 8
     guidance_2: float | None = None
-    """Guidance scale of the second transformer, if that has another one."""
+    """Guidance scale of the second transformer, if it differs from `guidance`."""
     flow_shift: float | None = None
-    """Shift of the noise levels in flow matching; None for a model that has none to choose."""
+    """Flow-matching timestep shift, or None if the model has no configurable shift."""
     flow_shift_480p: float | None = None
-    """The same for small videos, if they have another one."""
+    """Flow shift at 480p, if it differs from `flow_shift`."""
 
     def flow_shift_at(self, height: int, width: int) -> float | None:
-        """The shift for a size; small videos are nearer to 480x832 pixels than to 720x1280."""
+        """Return the flow shift for 480x832 or 720x1280, whichever is closer in pixel count."""
         is_small = height * width < (480 * 832 + 720 * 1280) / 2
         return self.flow_shift_480p if is_small and self.flow_shift_480p else self.flow_shift
 
 
-_WAN: Final = ModelDefaults(
+@dataclass(frozen=True, kw_only=True)
+class BackboneSpec:
+    """Describes one pipeline class: its components, defaults, constraints and memory use.
+
+    Properties that vary between checkpoints of one class are functions of the checkpoint's configs.
+    """
+
+    pipeline_class: str
+    """The class name in `model_index.json`."""
+    family: str
+    """The name used in messages."""
+    motion_pipeline: str | None
+    """The subclass in `demo_t2v.motion_pipelines`, or None for `DemoPipeline` itself."""
+
+    # Components
+    denoiser: str
+    """Name of the (first) denoiser component."""
+    denoiser_class: str
+    networks: tuple[str, ...]
+    """Names of all components that may have weights."""
+    has_motion_encoder: bool = False
+    """If False, the motion prompt is appended to the prompt and shares its text encoder."""
+    float32_components: tuple[str, ...] = ()
+    """Components that stay in float32 at any `--dtype`."""
+    half_dtype: str = "bfloat16"
+    """The 16-bit dtype that `--dtype auto` selects."""
+
+    # Default settings
+    defaults: Callable[[Config, Config, Config], ModelDefaults]
+    """Returns the default settings, given the index, the denoiser config and the VAE config."""
+    call_defaults: ModelDefaults | None = None
+    """Defaults of the diffusers pipeline's `__call__`, or None if the model stores its defaults."""
+    fps: Callable[[Config], int]
+    """Returns the training frame rate, given the index."""
+
+    # Constraints
+    size_multiple: Callable[[Config, Config], int]
+    """Returns the number that must divide height and width, given the denoiser and VAE configs."""
+    temporal_ratio: int
+    """Temporal compression ratio r of the VAE; `num_frames` must be r * k + 1."""
+    supports_image: Callable[[Config], bool]
+    """Returns True if a video can start from an image, given the index."""
+    requires_image: bool = False
+    unsupported_options: tuple[str, ...]
+    """`InferenceConfig` options that do not apply."""
+    flow_matching: bool = True
+    schedulers: tuple[str, ...] = ("dpm++", "unipc", "euler", "heun")
+    """Valid values of `--scheduler`."""
+    check_denoiser: Callable[[str, Config], None] = lambda _name, _denoiser: None
+    """Raises ModelError for a variant that the CLI cannot run, given its name and config."""
+
+    # Memory
+    decodes_in_chunks: bool = False
+    """If False, the pipeline call encodes the prompts and decodes the whole video itself."""
+    activation_bytes: Callable[[Networks, Request, int], dict[str, int]]
+    """Estimates the activation bytes per component, given the decode chunk size."""
+
+
+def _demo_defaults(index: Config, unet: Config, vae: Config) -> ModelDefaults:
+    negative_prompt = index.get("negative_prompt", "")
+    if not isinstance(negative_prompt, str):
+        raise TypeError(f"negative_prompt must be a string, but got {negative_prompt!r}")
+    low, high = index.get("guidance_interval", ALL_NOISE_LEVELS)
+    return ModelDefaults(
+        steps=int(index["num_inference_steps"]),
+        guidance=float(index["guidance_scale"]),
+        guidance_interval=Scale(1.0, (float(low), float(high))).interval,
+        negative_prompt=negative_prompt,
+        frames=int(unet["sample_frames"]),
+        side=int(unet["sample_size"]) * 2 ** (len(vae["block_out_channels"]) - 1),
+    )
+
+
+def _demo_size_multiple(unet: Config, vae: Config) -> int:
+    levels = len(unet["block_out_channels"]) + len(vae["block_out_channels"])
+    return int(unet.get("patch_size", 1) * 2 ** (levels - 2))
+
+
+_WAN_CALL: Final = ModelDefaults(
     steps=50,
     guidance=5.0,
     guidance_interval=ALL_NOISE_LEVELS,
@@ -64,41 +166,173 @@ _WAN: Final = ModelDefaults(
     side=480,
     width=832,
 )
-_LTX: Final = replace(_WAN, guidance=3.0, frames=161, side=512, width=704)
-DIFFUSERS_MODELS: Final[Mapping[str, ModelDefaults]] = {
-    "WanPipeline": _WAN,
-    "WanImageToVideoPipeline": _WAN,
-    "LTXPipeline": _LTX,
-    "LTXConditionPipeline": _LTX,  # from version 0.9.7 on
+_LTX_CALL: Final = replace(_WAN_CALL, guidance=3.0, frames=161, side=512, width=704)
+
+
+def _is_wan_ti2v(index: Config) -> bool:
+    """Return True for Wan 2.2 TI2V-5B, the only model that sets `expand_timesteps`."""
+    return bool(index.get("expand_timesteps"))
+
+
+def _wan_fps(index: Config) -> int:
+    return 24 if _is_wan_ti2v(index) else 16
+
+
+def _wan_defaults(index: Config, transformer: Config, _vae: Config) -> ModelDefaults:
+    defaults = replace(_WAN_CALL, negative_prompt=_WAN_NEGATIVE, fps=_wan_fps(index))
+    from_image = get_spec(index).requires_image
+    if _is_wan_ti2v(index):
+        return replace(defaults, frames=121, side=704, width=1280, flow_shift=5.0)
+    if index.get("boundary_ratio"):  # Wan 2.2 A14B
+        defaults = replace(defaults, steps=40, side=720, width=1280)
+        if from_image:
+            return replace(defaults, guidance=3.5, flow_shift=5.0)
+        return replace(defaults, guidance=4.0, guidance_2=3.0, flow_shift=12.0)
+    if from_image:
+        defaults = replace(defaults, steps=40, negative_prompt=_CAMERA_SHAKE + _WAN_NEGATIVE)
+    elif transformer and _hidden_size(transformer) <= _WAN_1_3B_WIDTH:
+        return replace(defaults, guidance=6.0, flow_shift=8.0)
+    return replace(defaults, flow_shift=5.0, flow_shift_480p=3.0)
+
+
+def _hidden_size(transformer: Config) -> int:
+    return int(transformer["num_attention_heads"] * transformer["attention_head_dim"])
+
+
+def _wan_size_multiple(transformer: Config, vae: Config) -> int:
+    factor = vae.get("scale_factor_spatial", 8)  # Wan 2.1 does not store it
+    return max(16, int(factor * transformer["patch_size"][1]))
+
+
+def _check_wan_denoiser(name: str, transformer: Config) -> None:
+    if transformer.get("pos_embed_seq_len"):  # Wan 2.1 FLF2V
+        raise ModelError(
+            f"{name} interpolates between two images, which the CLI does not support. In Python, "
+            "pass `image` and `last_image` to WanImageToVideoMotionPipeline."
+        )
+
+
+DEMO: Final = BackboneSpec(
+    pipeline_class="DemoPipeline",
+    family="DEMO",
+    motion_pipeline=None,
+    denoiser="unet",
+    denoiser_class="DemoUNet",
+    networks=(*activations.TEXT, *activations.DENOISING),
+    has_motion_encoder=True,
+    half_dtype="float16",
+    defaults=_demo_defaults,
+    fps=lambda _index: 8,
+    size_multiple=_demo_size_multiple,
+    temporal_ratio=1,
+    supports_image=lambda _index: False,
+    unsupported_options=("flow_shift",),
+    flow_matching=False,
+    schedulers=get_args(SchedulerName),
+    decodes_in_chunks=True,
+    activation_bytes=activations.estimate_demo,
+)
+WAN: Final = BackboneSpec(
+    pipeline_class="WanPipeline",
+    family="Wan",
+    motion_pipeline="WanMotionPipeline",
+    denoiser="transformer",
+    denoiser_class="WanTransformer3DModel",
+    networks=("text_encoder", "transformer", "transformer_2", "vae"),
+    float32_components=("vae",),  # as in the official code; half precision loses detail
+    defaults=_wan_defaults,
+    call_defaults=_WAN_CALL,
+    fps=_wan_fps,
+    size_multiple=_wan_size_multiple,
+    temporal_ratio=4,
+    supports_image=_is_wan_ti2v,
+    unsupported_options=_DEMO_OPTIONS,
+    check_denoiser=_check_wan_denoiser,
+    activation_bytes=activations.estimate_wan,
+)
+WAN_IMAGE_TO_VIDEO: Final = replace(
+    WAN,
+    pipeline_class="WanImageToVideoPipeline",
+    motion_pipeline="WanImageToVideoMotionPipeline",
+    supports_image=lambda _index: True,
+    requires_image=True,
+)
+LTX: Final = BackboneSpec(
+    pipeline_class="LTXPipeline",
+    family="LTX-Video",
+    motion_pipeline="LTXMotionPipeline",
+    denoiser="transformer",
+    denoiser_class="LTXVideoTransformer3DModel",
+    networks=("text_encoder", "transformer", "vae"),
+    float32_components=("vae",),
+    defaults=lambda index, *_configs: replace(
+        _LTX_CALL, negative_prompt=_LTX_NEGATIVE, fps=frame_rate(index)
+    ),
+    call_defaults=_LTX_CALL,
+    fps=lambda _index: 25,
+    size_multiple=lambda _transformer, _vae: 32,
+    temporal_ratio=8,
+    supports_image=lambda _index: True,
+    # The LTX pipelines compute their own noise levels.
+    unsupported_options=(*_DEMO_OPTIONS, "flow_shift", "scheduler"),
+    activation_bytes=activations.estimate_ltx,
+)
+LTX_CONDITION: Final = replace(  # LTX-Video 0.9.7 and later
+    LTX, pipeline_class="LTXConditionPipeline", motion_pipeline="LTXConditionMotionPipeline"
+)
+SPECS: Final[Mapping[str, BackboneSpec]] = {
+    spec.pipeline_class: spec for spec in (DEMO, WAN, WAN_IMAGE_TO_VIDEO, LTX, LTX_CONDITION)
 }
-"""The pipelines of diffusers that `motion_pipelines` extends, with the defaults of their calls."""
+"""The supported backbones by pipeline class."""
+DIFFUSERS_MODELS: Final[Mapping[str, ModelDefaults]] = {
+    name: spec.call_defaults for name, spec in SPECS.items() if spec.call_defaults is not None
+}
+"""The `__call__` defaults of the diffusers pipelines that `motion_pipelines` extends."""
 
 
-def diffusers_defaults(
-    index: Mapping[str, Any], transformer: Mapping[str, Any] | None = None
-) -> ModelDefaults:
-    """The published settings of a model of diffusers, by its index and its (first) transformer.
+def get_spec(index: Config, name: object = "The model") -> BackboneSpec:
+    """Return the spec of the pipeline class in a model's index.
 
-    Wan 2.2 has `expand_timesteps` (TI2V-5B) or `boundary_ratio` (A14B) in its index.
+    Raises:
+        ModelError: If the class is not supported. The message refers to the model as `name`.
     """
     kind = class_name(index)
-    own = replace(DIFFUSERS_MODELS[kind], fps=frame_rate(index))
-    if kind.startswith("LTX"):
-        return replace(own, negative_prompt=_LTX_NEGATIVE)
-    own, from_picture = replace(own, negative_prompt=_NEGATIVE), kind == "WanImageToVideoPipeline"
-    if index.get("expand_timesteps"):
-        return replace(own, frames=121, side=704, width=1280, flow_shift=5.0)
-    if index.get("boundary_ratio"):
-        own = replace(own, steps=40, side=720, width=1280)
-        if from_picture:
-            return replace(own, guidance=3.5, flow_shift=5.0)
-        return replace(own, guidance=4.0, guidance_2=3.0, flow_shift=12.0)
-    if from_picture:
-        own = replace(own, steps=40, negative_prompt=_SHAKING + _NEGATIVE)
-    elif transformer and _channels(transformer) <= _SMALLEST:
-        return replace(own, guidance=6.0, flow_shift=8.0)
-    return replace(own, flow_shift=5.0, flow_shift_480p=3.0)
+    if kind in SPECS:
+        return SPECS[kind]
+    hint = f"Supported classes are {', '.join(SPECS)}."
+    if kind == "TextToVideoSDPipeline":
+        hint = f"Convert it first with `demo-t2v convert {name} FOLDER`."
+    elif kind.startswith("LTX"):  # the latent upsampler, or LTX-2
+        hint = "Use one of the LTX-Video text-to-video models 0.9.0 to 0.9.8."
+    raise ModelError(f"{name} has the unsupported pipeline class {kind}. {hint}")
 
 
-def _channels(transformer: Mapping[str, Any]) -> int:
-    return int(transformer["num_attention_heads"] * transformer["attention_head_dim"])
+def spec_for_pipeline(pipeline: Any) -> BackboneSpec:
+    """Return the spec of a loaded pipeline, or raise ModelError if its class is not supported."""
+    if hasattr(pipeline, "content_encoder"):  # DemoPipeline or a subclass
+        return DEMO
+    return get_spec({"_class_name": getattr(pipeline, "diffusers_class", type(pipeline).__name__)})
+
+
+def spec_for_networks(networks: Networks) -> BackboneSpec:
+    """Return the first spec whose denoiser class is among `networks`, or raise ModelError."""
+    kinds = [network.kind for network in networks.values()]
+    for spec in SPECS.values():
+        if spec.denoiser_class in kinds:
+            return spec
+    raise ModelError(f"Cannot estimate memory: no supported denoiser among {', '.join(kinds)}.")
+
+
+def diffusers_defaults(index: Config, transformer: Config | None = None) -> ModelDefaults:
+    """Return the official settings of a diffusers model, given its (first) transformer's config."""
+    return get_spec(index).defaults(index, transformer or {}, {})
+
+
+def frame_rate(index: Config) -> int:
+    """Return the frame rate that a model was trained at."""
+    return get_spec(index).fps(index)
+
+
+def motion_class(kind: str) -> str | None:
+    """Return the name of the motion pipeline that extends the diffusers class `kind`."""
+    return get_spec({"_class_name": kind}).motion_pipeline

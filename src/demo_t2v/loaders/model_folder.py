@@ -29,6 +29,8 @@ BUILT_IN: Final[Mapping[str, Path]] = {
     "sprites-base": _ASSETS / "sprites" / "base",  # the base denoiser that DEMO is compared with
 }
 """The built-in models by name."""
+_SHARED_WEIGHTS: Final = {BUILT_IN["sprites-base"] / "vae": Path("..", "model", "vae")}
+"""Built-in components whose weights are stored only once, and their path relative to the model."""
 DEFAULT_MODEL: Final = "tiny"
 OWN_CLASSES: Final[Mapping[str, str]] = {
     "DemoUNet": "demo_t2v.models.unet",
@@ -73,6 +75,18 @@ def built_in_folder(name: str) -> Path | None:
     return BUILT_IN.get(name)
 
 
+def weights_folder(component: Path) -> Path:
+    """Return the folder that stores a component's weights, which is normally `component` itself.
+
+    `sprites-base` has the same VAE as `sprites`. Wheels cannot contain symlinks, so its `vae`
+    folder holds only the config, and the weights are read from the `sprites` folder.
+    """
+    for folder, shared in _SHARED_WEIGHTS.items():
+        if component.name == folder.name and component.resolve() == folder.resolve():
+            return component if _weights(component.glob("*")) else component.parent / shared
+    return component
+
+
 class ModelError(UserError):
     """A model that is missing or incomplete; the message is one line."""
 
@@ -106,20 +120,8 @@ def class_name(index: Mapping[str, Any]) -> str:
 
     For `WanMotionPipeline`, as in a folder for servers, it is `WanPipeline`.
     """
-    name = index.get("_class_name", "nothing known")
+    name = index.get("_class_name", "(none)")
     return str(name[-1] if isinstance(name, list) else name).replace("MotionPipeline", "Pipeline")
-
-
-def motion_class(kind: str) -> str:
-    """The class of `motion_pipelines` that extends a pipeline of diffusers."""
-    return kind.replace("Pipeline", "MotionPipeline")
-
-
-def frame_rate(index: Mapping[str, Any]) -> int:
-    """Frames a second of the videos that a model was trained for, by its index."""
-    if class_name(index).startswith("Wan"):
-        return 24 if index.get("expand_timesteps") else 16  # only 2.2 TI2V-5B has the key set
-    return 25 if class_name(index).startswith("LTX") else 8
 
 
 def check_files(folder: Path, index: Mapping[str, Any], without: Collection[str] = ()) -> None:
@@ -162,7 +164,7 @@ def check_component(name: str | Path, config: Mapping[str, Any], kinds: Sequence
 def component_folder(folder: Path, name: str) -> Path:
     """The folder of a component: in that of a model, or `folder` itself where it is alone."""
     alone = (folder / "config.json").is_file() and not (folder / name).exists()
-    return folder if alone else folder / name
+    return weights_folder(folder if alone else folder / name)
 
 
 def check_tokenizer(folder: Path) -> None:
@@ -179,6 +181,7 @@ def load_network(kind: Any, folder: Path, **options: Any) -> Any:
 
     Raises ModelError if the folder cannot be loaded or a weight is missing.
     """
+    folder = weights_folder(folder)
     variant = _only_variant([_weights(folder.glob("*"))])
     if "dtype" in options and hasattr(kind, "load_config"):  # a network of diffusers
         options[DTYPE] = options.pop("dtype")
@@ -221,7 +224,7 @@ def network_files(folder: Path) -> list[Path]:
 
 def weight_files(folder: Path, variant: str | None) -> list[Path]:
     """The files that a network of a variant is loaded from; safetensors if there are any."""
-    return _used(_weights(folder.glob("*")), variant)
+    return _used(_weights(weights_folder(folder).glob("*")), variant)
 
 
 def has_weights(folder: Path, without: Collection[str] = ()) -> bool:

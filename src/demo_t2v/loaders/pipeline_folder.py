@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
 import torch
-from diffusers import DDIMScheduler
+from diffusers import AutoencoderKL, DDIMScheduler
 from diffusers.loaders import peft
 from diffusers.pipelines.pipeline_loading_utils import LOADABLE_CLASSES
 from safetensors import safe_open
@@ -18,6 +18,7 @@ from safetensors import safe_open
 from demo_t2v.conditioning.speed import SpeedCalibration
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.atomic_io import make_readable, path_exists
+from demo_t2v.core.extras import repository
 from demo_t2v.loaders.base_model import set_base_model
 from demo_t2v.loaders.model_folder import (
     DTYPE,
@@ -36,8 +37,10 @@ from demo_t2v.loaders.model_folder import (
     files_to_load,
     first_line,
     has_weights,
+    load_network,
     only_variant,
     weight_files,
+    weights_folder,
 )
 
 if TYPE_CHECKING:
@@ -133,7 +136,8 @@ class FolderMixin(DownloadMixin):
             return adapted
         check_files(folder, index, options.keys())
         options = {"variant": only_variant(folder), **options}
-        pipeline: Any = super().from_pretrained(folder, **options)  # type: ignore[misc]
+        shared = _load_shared_vae(folder, options)
+        pipeline: Any = super().from_pretrained(folder, **options, **shared)  # type: ignore[misc]
         pipeline.register_to_config(_name_or_path=str(name))
         if not options.keys() & {"device_map", "quantization_config"}:  # these change the tensors
             for component, network in pipeline.components.items():
@@ -201,10 +205,20 @@ def write_imports(folder: Path) -> None:
 def write_import(file: Path, module: str, name: str, source: str | None = None) -> None:
     """Write a Python file with one class of a module, there called `source` (default: the same)."""
     file.parent.mkdir(parents=True, exist_ok=True)
-    from demo_t2v.core.extras import repository  # for saved models only
-
     text = _IMPORT.format(name=name, module=module, source=source or name, repository=repository())
     file.write_text(text, encoding="utf-8")
+
+
+def _load_shared_vae(folder: Path, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Load a VAE stored in another model's folder, where diffusers would not look for it."""
+    source = weights_folder(folder / "vae")
+    if "vae" in options or source == folder / "vae":
+        return {}
+    dtype = options[DTYPE]
+    if isinstance(dtype, Mapping):
+        dtype = dtype.get("vae", dtype.get("default", torch.float32))
+    extra = {key: options[key] for key in options.keys() & {"low_cpu_mem_usage"}}
+    return {"vae": load_network(AutoencoderKL, source, dtype=dtype, **extra)}
 
 
 def _adapt(pipeline: Any, folder: Path, index: Mapping[str, Any], given: Set[str]) -> None:

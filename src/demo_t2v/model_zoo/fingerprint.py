@@ -15,7 +15,7 @@ from filelock import FileLock, SoftFileLock
 
 from demo_t2v.core.atomic_io import atomic_write, digest, reason
 from demo_t2v.core.file_names import short_hash as short_hash
-from demo_t2v.loaders.model_folder import MODEL_FILES, ModelError
+from demo_t2v.loaders.model_folder import MODEL_FILES, ModelError, weights_folder
 
 FINGERPRINT: Final = "fingerprint.txt"
 """The file in which a model folder of the cache states its fingerprint."""
@@ -66,12 +66,16 @@ def fingerprint(folder: Path, base: Path | None = None) -> str:
     if stated.is_file() and folder.parent == cache():  # a copy elsewhere may have changed
         return stated.read_text(encoding="utf-8")
     combined = hashlib.sha256()
-    for file in sorted(file for pattern in MODEL_FILES for file in folder.glob(pattern)):
+    files = {file: file for pattern in MODEL_FILES for file in folder.glob(pattern)}
+    for component in folder.glob("*/"):  # shared weights are hashed as if they were stored here
+        shared = weights_folder(component).glob("*.safetensors")
+        files |= {component / file.name: file for file in shared}
+    for path, file in sorted(files.items()):
         try:
             content = _file_hash(file)
         except OSError as error:
             raise ModelError(f"{file}: cannot be read ({reason(error, file)})") from None
-        combined.update(f"{file.relative_to(folder).as_posix()} {content}\n".encode())
+        combined.update(f"{path.relative_to(folder).as_posix()} {content}\n".encode())
     return combined.hexdigest()[:16]
 
 

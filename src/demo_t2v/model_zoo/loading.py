@@ -9,13 +9,13 @@ from typing import Any
 import torch
 from diffusers.utils import is_accelerate_available
 
+from demo_t2v.backbones.specs import get_spec
 from demo_t2v.core.devices import SHARED_MEMORY, check_dtype
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.loaders.model_folder import (
     DTYPE,
     ModelError,
     first_line,
-    motion_class,
     only_variant,
     weight_files,
 )
@@ -46,12 +46,13 @@ def load_folder(
     dtype: Any = getattr(torch, precision)
     if base:  # its adapter is added before the weights are rounded
         dtype = {"default": dtype, "unet": torch.float32}
-    if kind != "DemoPipeline":
-        from demo_t2v import motion_pipelines  # diffusers' pipelines load slowly
+    spec = get_spec({"_class_name": kind}, folder)
+    if spec.motion_pipeline is not None:
+        from demo_t2v import motion_pipelines  # the Wan and LTX pipelines are slow to import
 
-        pipeline_class = getattr(motion_pipelines, motion_class(kind))
-        # As the models' authors do: the autoencoder loses detail in half precision.
-        dtype = {"default": dtype, "vae": torch.float32}
+        pipeline_class = getattr(motion_pipelines, spec.motion_pipeline)
+    if spec.float32_components:
+        dtype = {"default": dtype, **dict.fromkeys(spec.float32_components, torch.float32)}
     options = {DTYPE: dtype, "variant": variant, **dict.fromkeys(without)}
     try:
         pipeline = pipeline_class.from_pretrained(

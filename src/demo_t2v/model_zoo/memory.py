@@ -14,10 +14,17 @@ import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 from safetensors import SafetensorError, safe_open
 
+from demo_t2v.backbones.activations import DENOISING as DENOISING
+from demo_t2v.backbones.activations import ITEM_BYTES as ITEM_BYTES
+from demo_t2v.backbones.activations import TEXT as TEXT
+from demo_t2v.backbones.activations import Network as Network
+from demo_t2v.backbones.activations import Networks as Networks
+from demo_t2v.backbones.activations import Request as Request
+from demo_t2v.backbones.specs import DEMO, SPECS, spec_for_networks
 from demo_t2v.config import ConfigError
 from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.devices import SHARED_MEMORY, name_and_memory, resolve_device
@@ -27,11 +34,8 @@ from demo_t2v.model_zoo.model import ModelInfo
 
 Offload = Literal["none", "model", "sequential"]
 
-TEXT: Final = ("content_encoder", "motion_encoder")
-DENOISING: Final = ("unet", "vae")
-NETWORKS: Final = (*TEXT, "text_encoder", "transformer", "transformer_2", *DENOISING)
-"""Names of networks in the folders of all kinds of models."""
-ITEM_BYTES: Final[Mapping[str, int]] = {"float32": 4, "bfloat16": 2, "float16": 2}
+NETWORKS: Final = tuple(dict.fromkeys(name for spec in SPECS.values() for name in spec.networks))
+"""x"""
 RESERVE: Final[Mapping[str, int]] = {"cpu": 512 << 20, "gpu": 768 << 20}
 """Bytes for everything but weights and tensors. On the CPU these are Python and its libraries,
 about 400 MiB. On a GPU they are the driver's context and the libraries' workspaces, an unmeasured
@@ -40,50 +44,6 @@ OVERHEAD: Final[Mapping[str, float]] = {"cpu": 2.3, "gpu": 1.15}
 """Bytes on the device for each byte of live tensors. On the CPU the built-in model takes 2.2, from
 4 frames of 64x64 to four videos of 16 frames of 128x128: convolutions reorder tensors, and the
 allocator keeps memory. The value for GPUs is a guess."""
-
-
-@dataclass(frozen=True)
-class Network:
-    """One network of a model: its class, its parameters, and those of its largest tensor."""
-
-    name: str
-    kind: str
-    parameters: int
-    largest: int
-    config: Mapping[str, Any]
-
-
-Networks = Mapping[str, Network]
-"""A model's networks by their names in its folder."""
-
-
-@dataclass(frozen=True)
-class Request:
-    """Videos that are made at once: `batch` videos, sizes in pixels, `item` bytes a number.
-
-    The network makes `predictions` for each video in a step: 2 with guidance. It gets at
-    most `window` of the frames at once (None: all). A cache keeps the deep features of `cached`
-    frames for each prediction.
-    """
-
-    batch: int
-    frames: int
-    height: int
-    width: int
-    predictions: int
-    item: int
-    window: int | None = None
-    cached: int = 0
-
-    @property
-    def rows(self) -> int:
-        """Samples that a network processes at once."""
-        return self.batch * self.predictions
-
-    @property
-    def frames_at_once(self) -> int:
-        """Frames that the denoiser gets at once."""
-        return min(self.window or self.frames, self.frames)
 
 
 @dataclass(frozen=True)
@@ -112,7 +72,7 @@ def read_networks(folder: Path) -> dict[str, Network]:
     """The networks of the model in `folder`, from the headers of its files. Raises ModelError."""
     model = ModelInfo.read(str(folder), folder)
     kinds = {name: kind for name, _, kind in components(model.index)}
-    names = [name for name in NETWORKS if name in kinds]
+    names = [name for name in model.spec.networks if name in kinds]
     return {name: _read_network(model.components / name, kinds[name]) for name in names}
 
 
@@ -124,7 +84,7 @@ def plans(decode_chunk_size: int, device: str, networks: Networks | None = None)
     precision: without instructions for it, it is far slower.
     """
     chunks = [decode_chunk_size, *(size for size in (4, 1) if size < decode_chunk_size)]
-    whole = networks is not None and "transformer" in networks
+    whole = not (DEMO if networks is None else spec_for_networks(networks)).decodes_in_chunks
     if whole:
         yield Plan(decode_chunk_size, whole_videos=True)
     else:
@@ -142,7 +102,7 @@ def peak(networks: Networks, request: Request, plan: Plan, device: str) -> int:
     needs, weights = dict[str, float](), dict[str, int]()
     for name, network in networks.items():
         held = network.largest if plan.offload == "sequential" else network.parameters
-        in_float32 = name == "vae" and "transformer" in networks
+        in_float32 = name in spec_for_networks(networks).float32_components
         weights[name] = held * (ITEM_BYTES["float32"] if in_float32 else request.item)
         needs[name] = active[name] * OVERHEAD[kind]
     # The networks of a group are on the device at the same time.
@@ -208,7 +168,7 @@ def limit_to_device(model: ModelInfo, config: ResolvedConfig, videos: int) -> Re
     every = list(plans(config.decode_chunk_size, device, networks))
     needs = [peak(networks, request, plan, device) for plan in every]
     memory, beside = name_and_memory(device)[1], 0.0
-    if model.is_demo and videos > request.batch:
+    if model.spec.decodes_in_chunks and videos > request.batch:
         # Without a limit, a batch is decoded while the next one is denoised.
         active = activation_bytes(networks, request, every[0])
         overhead = OVERHEAD["cpu" if device == "cpu" else "gpu"]
@@ -239,53 +199,7 @@ def requested(model: ModelInfo, config: ResolvedConfig, videos: int) -> Request:
 
 def activation_bytes(networks: Networks, request: Request, plan: Plan) -> dict[str, int]:
     """The bytes that each network needs for its activations."""
-    if "transformer" in networks:
-        return _transformer_bytes(networks, request)
-    pixels = request.height * request.width
-    active = {}
-    for name in TEXT:
-        if name in networks:
-            config = networks[name].config
-            width, layers = config["hidden_size"], config["num_hidden_layers"]
-            per_token = (layers + 6) * width + 3 * config["intermediate_size"]
-            active[name] = request.rows * config["max_position_embeddings"] * per_token
-    unet, vae = (networks[name].config for name in DENOISING)
-    positions = pixels // 4 ** (len(vae["block_out_channels"]) - 1)
-    working = request.frames_at_once * _denoiser_width(unet)
-    cached = request.cached * _first_two(unet)[0]
-    active["unet"] = request.rows * positions * (working + cached)
-    first, second = _first_two(vae)
-    chunk = min(plan.decode_chunk_size, request.batch * request.frames)
-    active["vae"] = chunk * pixels * (4 * first + second + 1)
-    sizes = {name: count * request.item for name, count in active.items()}
-    # The chunk's frames: in the network's precision twice, in float32 twice. All frames: as bytes.
-    sizes["vae"] += chunk * pixels * 3 * (2 * request.item + 8)
-    sizes["vae"] += request.batch * request.frames * pixels * 3
-    return sizes
-
-
-def _transformer_bytes(networks: Networks, request: Request) -> dict[str, int]:
-    """The same for Wan and LTX-Video."""
-    config, vae = networks["transformer"].config, networks["vae"].config
-    if networks["vae"].kind == "AutoencoderKLWan":  # that of Wan 2.1 lacks the newer keys
-        cell, latent = vae.get("scale_factor_spatial", 8) * config["patch_size"][1], 4
-        channels = (vae.get("decoder_base_dim") or vae["base_dim"]) / (
-            vae.get("patch_size") or 1
-        ) ** 2
-        # It decodes one latent frame after another.
-        decoding = (84 if vae.get("is_residual") else 51) * channels + 4 * request.frames
-    else:
-        cell, latent, decoding = 32, 8, 35 * request.frames
-    pixels = request.batch * request.height * request.width
-    tokens = ((request.frames - 1) // latent + 1) * (pixels // cell**2)
-    width = config["num_attention_heads"] * config["attention_head_dim"]
-    numbers = 8 * width + 2 * config.get("ffn_dim", 4 * width)
-    active = dict.fromkeys(networks, tokens * numbers * request.item)
-    if "text_encoder" in networks:  # its tables of scores, of 512 tokens
-        active["text_encoder"] = (
-            request.rows * networks["text_encoder"].config["num_heads"] * 512**2 * 8
-        )
-    return active | {"vae": int(pixels * decoding * ITEM_BYTES["float32"])}
+    return spec_for_networks(networks).activation_bytes(networks, request, plan.decode_chunk_size)
 
 
 def readable_size(size: int) -> str:
@@ -293,24 +207,6 @@ def readable_size(size: int) -> str:
     if size >= 1 << 30:
         return f"{math.ceil(size / (1 << 30) * 10) / 10:.1f}GiB"
     return f"{math.ceil(size / (1 << 20))}MiB"
-
-
-def _denoiser_width(config: Mapping[str, Any]) -> int:
-    """Numbers for each position of the latents, at the worst moment of a forward pass.
-
-    At the full side that is a feed-forward in the first transformer, or the end of the way up,
-    where the skip connections weigh too: a feed-forward there, or a residual block.
-    """
-    first, second = _first_two(config)
-    layer = 21 if config["attention"][0] else 8
-    inner = config["num_input_heads"] * config["attention_head_dim"] if config["temporal"] else 0
-    last = (layer + config["layers_per_block"]) * first + 2 * second
-    return int(max(15 * inner + 3 * first, last))
-
-
-def _first_two(config: Mapping[str, Any]) -> tuple[int, int]:
-    widths = config["block_out_channels"]
-    return widths[0], widths[min(1, len(widths) - 1)]
 
 
 def _read_network(folder: Path, kind: str) -> Network:

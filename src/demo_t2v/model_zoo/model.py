@@ -9,8 +9,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal, Self, get_args
+from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
+from demo_t2v.backbones.specs import DEMO, SPECS, BackboneSpec, get_spec, spec_for_pipeline
 from demo_t2v.backbones.specs import DIFFUSERS_MODELS as DIFFUSERS_MODELS
 from demo_t2v.backbones.specs import ModelDefaults as ModelDefaults
 from demo_t2v.backbones.specs import diffusers_defaults as diffusers_defaults
@@ -21,14 +22,11 @@ from demo_t2v.config.inference import (
     SET_BY_PRESET,
     Preset,
     ResolvedConfig,
-    SchedulerName,
 )
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.messages import log_once
 from demo_t2v.diffusion.guidance import (
-    ALL_NOISE_LEVELS,
     NO_MOTION_BRANCH,
-    Scale,
     make_guidance,
 )
 from demo_t2v.loaders.model_folder import (
@@ -45,28 +43,10 @@ if TYPE_CHECKING:
 
 Dtype = Literal["auto", "float32", "bfloat16", "float16"]
 
-_ONLY_OF_DEMO: Final = (
-    "lora",
-    "motion_word",
-    "preset",
-    "cache",
-    "bypass_guidance_scale",
-    "motion_strength",
-    "speed",
-    "window_frames",
-    "window_stride",
-    "decode_chunk_size",
-    "deepspeed_config",
-)
-"""Options of `InferenceConfig` that need a DEMO model."""
-_LEFT_OUT: Final = ("motion_strength", "decode_chunk_size")
-"""Those of them that a model without a use for them leaves out; the others are errors."""
-_ONLY_OF_WAN: Final = ("flow_shift", "scheduler")
-"""Options that LTX-Video has no use for: its pipelines set the noise levels themselves."""
-_FLOW_SCHEDULERS: Final = ("dpm++", "unipc", "euler", "heun")
-"""Names of `demo_t2v.diffusion.schedulers.make_flow_scheduler`."""
-_CONVERTED: Final = 3.0
-"""The flow shift that diffusers' converter writes into the folders of Wan models."""
+_IGNORED_OPTIONS: Final = ("motion_strength", "decode_chunk_size")
+"""Options that only cause a warning when the model does not support them."""
+_CONVERTER_FLOW_SHIFT: Final = 3.0
+"""The flow shift that the diffusers conversion script writes for Wan models."""
 
 
 @dataclass(frozen=True)
@@ -94,17 +74,13 @@ class ModelInfo:
         if base := base_folder(folder, index):
             own = adapted_defaults(folder, index)
             index = read_object(base / "model_index.json") | own
-        is_demo = class_name(index) not in DIFFUSERS_MODELS
+        spec = get_spec(index, name)
         unet, vae = (
-            read_object((base or folder) / part / "config.json")
-            for part in ("unet" if is_demo else "transformer", "vae")
+            read_object((base or folder) / part / "config.json") for part in (spec.denoiser, "vae")
         )
-        if unet.get("pos_embed_seq_len"):  # Wan 2.1 FLF2V
-            raise ModelError(
-                f"{name}: makes videos between two pictures; in Python, "
-                "WanImageToVideoMotionPipeline takes them as image and last_image"
-            )
-        scheduler = {} if is_demo else read_object(folder / "scheduler/scheduler_config.json")
+        spec.check_denoiser(name, unet)
+        scheduler_file = folder / "scheduler/scheduler_config.json"
+        scheduler = read_object(scheduler_file) if spec.flow_matching else {}
         return cls(index, unet, vae, name, folder, base, scheduler)
 
     @property
@@ -118,79 +94,60 @@ class ModelInfo:
         return class_name(self.index)
 
     @property
+    def spec(self) -> BackboneSpec:
+        """The spec of the model's pipeline class. Raises ModelError for an unsupported class."""
+        return get_spec(self.index, self.name or "The model")
+
+    @property
     def is_demo(self) -> bool:
-        """Whether it has a DEMO network; else it is one of `DIFFUSERS_MODELS`."""
-        return self.kind not in DIFFUSERS_MODELS
+        """True for a DEMO model. Prefer the fields of `spec` to branching on this."""
+        return self.spec is DEMO
 
     @property
     def has_motion(self) -> bool:
-        """Whether it takes motion prompts."""
-        return not self.is_demo or bool(self.denoiser.get("motion", True))
+        """True if the model accepts motion prompts; a DEMO base model does not."""
+        return bool(self.denoiser.get("motion", True))
 
     @property
     def lacking(self) -> Sequence[str]:
-        """Options of `InferenceConfig` that it has no use for."""
-        if self.is_demo:
-            return ("flow_shift",) if self.has_motion else ("flow_shift", "motion_strength")
-        return _ONLY_OF_DEMO if self.defaults.flow_shift else (*_ONLY_OF_DEMO, *_ONLY_OF_WAN)
+        """The `InferenceConfig` options that the model does not support."""
+        options = self.spec.unsupported_options
+        return options if self.has_motion else (*options, "motion_strength")
 
     @property
     def schedulers(self) -> Sequence[str]:
-        """The names of the schedulers that it can have."""
-        return get_args(SchedulerName) if self.is_demo else _FLOW_SCHEDULERS
+        """The names of the supported schedulers."""
+        return self.spec.schedulers
 
     @property
     def side_step(self) -> int:
-        """Height and width in pixels are multiples of this."""
-        if self.kind.startswith("LTX"):
-            return 32
-        if not self.is_demo:  # the configuration of Wan 2.1 lacks the factor
-            factor = self.autoencoder.get("scale_factor_spatial", 8)
-            return max(16, int(factor * self.denoiser["patch_size"][1]))
-        levels = (len(part["block_out_channels"]) for part in (self.denoiser, self.autoencoder))
-        return int(self.denoiser.get("patch_size", 1) * 2 ** (sum(levels) - 2))
+        """The number of pixels that height and width must be a multiple of."""
+        return self.spec.size_multiple(self.denoiser, self.autoencoder)
 
     @property
     def frames_per_latent(self) -> int:
-        """Frames that it makes as one. Videos have 1 frame and a multiple of this."""
-        if self.is_demo:
-            return 1
-        return 8 if self.kind.startswith("LTX") else 4
+        """Temporal compression ratio r of the VAE; `num_frames` must be r * k + 1."""
+        return self.spec.temporal_ratio
 
     @property
     def needs_image(self) -> bool:
-        """Whether all of its videos start from a picture."""
-        return self.kind == "WanImageToVideoPipeline"
+        """True if the model requires an input image."""
+        return self.spec.requires_image
 
     @property
     def takes_image(self) -> bool:
-        """Whether its videos can start from a picture."""
-        return takes_image(self.index)
+        """True if the model accepts an input image."""
+        return self.spec.supports_image(self.index)
 
     @cached_property
     def defaults(self) -> ModelDefaults:
-        """The default settings of its videos. Raises ModelError."""
-        index = self.index
-        if not self.is_demo:
-            return diffusers_defaults(index, self.denoiser)
-        negative_prompt = index.get("negative_prompt", "")
-        if not isinstance(negative_prompt, str):
-            raise ModelError(
-                f"{self.name}: negative_prompt should be a text, not {negative_prompt!r}"
-            )
+        """The default generation settings. Raises ModelError if the config is invalid."""
+        spec = self.spec
         try:
-            low, high = index.get("guidance_interval", ALL_NOISE_LEVELS)
-            return ModelDefaults(
-                steps=int(index["num_inference_steps"]),
-                guidance=float(index["guidance_scale"]),
-                guidance_interval=Scale(1.0, (float(low), float(high))).interval,
-                negative_prompt=negative_prompt,
-                frames=int(self.denoiser["sample_frames"]),
-                side=int(self.denoiser["sample_size"])
-                * 2 ** (len(self.autoencoder["block_out_channels"]) - 1),
-            )
+            return spec.defaults(self.index, self.denoiser, self.autoencoder)
         except (KeyError, TypeError, ValueError) as error:
-            raise ModelError(f"{self.name}: its configuration has no usable {error}") from None
+            problem = f"missing key {error}" if isinstance(error, KeyError) else error
+            raise ModelError(f"{self.name} has an invalid config ({problem}).") from None
 
     @cached_property
     def fingerprint(self) -> str:
@@ -214,9 +171,12 @@ class ModelInfo:
         for key in self.lacking:
             if getattr(config, key) == InferenceConfig.model_fields[key].default:
                 continue
-            if key not in _LEFT_OUT:
-                owner = "Wan has" if key in _ONLY_OF_WAN else "a DEMO model has"
-                raise ConfigError(f"{key}: {config.model} has none, {owner}; leave it out")
+            if key not in _IGNORED_OPTIONS:
+                families = {s.family for s in SPECS.values() if key not in s.unsupported_options}
+                raise ConfigError(
+                    f"{config.model} does not support `{key}`. Remove the option or use a "
+                    f"{' or '.join(sorted(families))} model."
+                )
             log_once(f"{key}: has no effect with this model")
         own, preset = self.defaults, self._preset(config)
         values = {
@@ -244,7 +204,7 @@ class ModelInfo:
         """
         key = "shift" if "FlowMatch" in str(self.scheduler.get("_class_name")) else "flow_shift"
         own, shift = self.scheduler.get(key), config.flow_shift
-        if shift is None and own == _CONVERTED:
+        if shift is None and own == _CONVERTER_FLOW_SHIFT:
             shift = self.defaults.flow_shift_at(config.height, config.width)
         return None if shift == own else shift
 
@@ -258,10 +218,12 @@ class ModelInfo:
                     f"preset {config.preset} and {key} are both given: give one of them"
                 )
         if config.preset != "balanced" and self.defaults.guidance <= 1:
-            raise ConfigError(
-                f"preset {config.preset}: {config.model} is made for {self.defaults.steps} steps "
-                "without guidance; leave preset out"
-            )
+            if self.base is not None:  # a distilled LoRA only works at its trained step count
+                raise ConfigError(
+                    f"{config.model} is distilled for {self.defaults.steps} steps and does not "
+                    f"support --preset {config.preset}. Remove the option."
+                )
+            return Preset(steps=PRESETS[config.preset].steps)
         return PRESETS[config.preset]
 
     def _check(self, config: ResolvedConfig) -> None:
@@ -308,8 +270,8 @@ class ModelInfo:
         """
         _ = self.defaults  # raises an error for unusable ones
         device, precision = resolve_device(device, dtype)
-        if not self.is_demo and dtype == "auto" and precision == "float16":
-            precision = "bfloat16"  # in which these models were trained
+        if dtype == "auto" and precision == "float16":
+            precision = self.spec.half_dtype
         from demo_t2v.model_zoo.loading import load_folder, place  # loads all libraries
 
         pipeline: DemoPipeline = load_folder(
@@ -322,8 +284,9 @@ class ModelInfo:
 
 def model_of(pipeline: Any) -> ModelInfo:
     """The model of a loaded pipeline."""
-    if hasattr(pipeline, "unet"):
-        return ModelInfo(pipeline.config, pipeline.unet.config, pipeline.vae.config)
+    if spec_for_pipeline(pipeline) is DEMO:
+        index = {**pipeline.config, "_class_name": DEMO.pipeline_class}
+        return ModelInfo(index, pipeline.unet.config, pipeline.vae.config)
     (denoiser, *_) = pipeline.transformers.values()
     scheduler = {**pipeline.scheduler.config, "_class_name": type(pipeline.scheduler).__name__}
     return ModelInfo(pipeline.index, denoiser.config, pipeline.vae.config, scheduler=scheduler)
@@ -331,9 +294,7 @@ def model_of(pipeline: Any) -> ModelInfo:
 
 def takes_image(index: Mapping[str, Any]) -> bool:
     """Whether videos of a model can start from a picture, by its index."""
-    is_ti2v = bool(index.get("expand_timesteps"))  # Wan 2.2 TI2V-5B
-    kind = class_name(index)
-    return kind == "WanImageToVideoPipeline" or kind.startswith("LTX") or is_ti2v
+    return get_spec(index).supports_image(index)
 
 
 def check_kind(
@@ -347,23 +308,14 @@ def check_kind(
     `demo_only` also refuses those of `DIFFUSERS_MODELS`, which have no DEMO network, and
     `from_image` those whose videos cannot start from a picture.
     """
-    if from_image and not takes_image(index):
+    spec = get_spec(index, name)
+    if from_image and not spec.supports_image(index):
         raise ModelError(
-            f"image: {name} starts from no picture; use a model that does, such as "
-            "Wan-AI/Wan2.2-TI2V-5B-Diffusers, or leave it out"
+            f"{name} does not support an input image. Remove `--image` or use an image-to-video "
+            "model such as Wan-AI/Wan2.2-TI2V-5B-Diffusers."
         )
-    kind = class_name(index)
-    *names, last = DIFFUSERS_MODELS
-    needed = f"a DemoPipeline, {', '.join(names)} or {last} is needed"
-    if kind == "TextToVideoSDPipeline":
-        needed = f"`demo-t2v convert {name} FOLDER` makes a model folder of it"
-    elif demo_only and kind in DIFFUSERS_MODELS:
-        needed = "a DEMO model is needed here"
-    elif kind in ("DemoPipeline", *DIFFUSERS_MODELS):
-        return
-    elif kind.startswith("LTX"):  # its upscaler, and LTX-2
-        needed = "of LTX-Video, the text-to-video models 0.9.0 to 0.9.8 work"
-    raise ModelError(f"{name}: holds a {kind}; {needed}")
+    if demo_only and spec is not DEMO:
+        raise ModelError(f"{name} is a {spec.pipeline_class}, but a DEMO model is required.")
 
 
 def read_defaults(folder: Path) -> ModelDefaults:

@@ -15,6 +15,7 @@ from typing import Final
 
 import torch
 
+from demo_t2v.backbones.specs import motion_class
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import silence_library_logs
@@ -23,12 +24,10 @@ from demo_t2v.loaders.model_folder import (
     base_folder,
     class_name,
     components,
-    motion_class,
     only_variant,
     weight_files,
 )
 from demo_t2v.loaders.pipeline_folder import write_import, write_imports
-from demo_t2v.model_zoo.model import DIFFUSERS_MODELS
 from demo_t2v.model_zoo.readers import read_object
 from demo_t2v.pipeline import DemoPipeline
 
@@ -97,8 +96,8 @@ def _link(source: Path, target: Path) -> int:
 
 def _write_class(folder: Path, kind: str) -> None:
     """Write `pipeline.py`, and its class as a text into the index."""
-    if kind in DIFFUSERS_MODELS:
-        kind = motion_class(kind)
+    if motion_pipeline := motion_class(kind):
+        kind = motion_pipeline
         write_import(folder / "pipeline.py", "demo_t2v.motion_pipelines", kind)
     else:
         write_imports(folder)

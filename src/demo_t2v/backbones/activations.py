@@ -1,0 +1,138 @@
+"""Activation memory estimates for each backbone, computed from configs without importing torch.
+
+The formulas are fitted to tensor sizes counted for full-size models (`scripts/gpu/memory.py`) and
+small ones (`tests/model_zoo/test_memory.py`). Attention is assumed to use fused kernels, which do
+not materialize the score matrix.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+TEXT: Final = ("content_encoder", "motion_encoder")
+DENOISING: Final = ("unet", "vae")
+ITEM_BYTES: Final[Mapping[str, int]] = {"float32": 4, "bfloat16": 2, "float16": 2}
+
+
+@dataclass(frozen=True)
+class Network:
+    """One network of a model: its class, its parameters, and those of its largest tensor."""
+
+    name: str
+    kind: str
+    parameters: int
+    largest: int
+    config: Mapping[str, Any]
+
+
+Networks = Mapping[str, Network]
+"""A model's networks by their names in its folder."""
+
+
+@dataclass(frozen=True)
+class Request:
+    """Videos that are made at once: `batch` videos, sizes in pixels, `item` bytes a number.
+
+    The network makes `predictions` for each video in a step: 2 with guidance. It gets at
+    most `window` of the frames at once (None: all). A cache keeps the deep features of `cached`
+    frames for each prediction.
+    """
+
+    batch: int
+    frames: int
+    height: int
+    width: int
+    predictions: int
+    item: int
+    window: int | None = None
+    cached: int = 0
+
+    @property
+    def rows(self) -> int:
+        """Samples that a network processes at once."""
+        return self.batch * self.predictions
+
+    @property
+    def frames_at_once(self) -> int:
+        """Frames that the denoiser gets at once."""
+        return min(self.window or self.frames, self.frames)
+
+
+def estimate_demo(networks: Networks, request: Request, decode_chunk_size: int) -> dict[str, int]:
+    """Estimate the activation bytes of each component of a DEMO model."""
+    pixels = request.height * request.width
+    active = {}
+    for name in TEXT:
+        if name in networks:
+            config = networks[name].config
+            width, layers = config["hidden_size"], config["num_hidden_layers"]
+            per_token = (layers + 6) * width + 3 * config["intermediate_size"]
+            active[name] = request.rows * config["max_position_embeddings"] * per_token
+    unet, vae = (networks[name].config for name in DENOISING)
+    positions = pixels // 4 ** (len(vae["block_out_channels"]) - 1)
+    working = request.frames_at_once * _denoiser_width(unet)
+    cached = request.cached * _first_two(unet)[0]
+    active["unet"] = request.rows * positions * (working + cached)
+    first, second = _first_two(vae)
+    chunk = min(decode_chunk_size, request.batch * request.frames)
+    active["vae"] = chunk * pixels * (4 * first + second + 1)
+    sizes = {name: count * request.item for name, count in active.items()}
+    # The chunk's frames: in the network's precision twice, in float32 twice. All frames: as bytes.
+    sizes["vae"] += chunk * pixels * 3 * (2 * request.item + 8)
+    sizes["vae"] += request.batch * request.frames * pixels * 3
+    return sizes
+
+
+def estimate_wan(networks: Networks, request: Request, _decode_chunk_size: int) -> dict[str, int]:
+    """Estimate the activation bytes of each component of a Wan model."""
+    vae = networks["vae"].config  # Wan 2.1 lacks the keys that are read with `get`
+    stride = vae.get("scale_factor_spatial", 8) * networks["transformer"].config["patch_size"][1]
+    channels = (vae.get("decoder_base_dim") or vae["base_dim"]) / (vae.get("patch_size") or 1) ** 2
+    # The VAE decodes one latent frame at a time.
+    per_pixel = (84 if vae.get("is_residual") else 51) * channels + 4 * request.frames
+    return _estimate_transformer(networks, request, stride, 4, per_pixel)
+
+
+def estimate_ltx(networks: Networks, request: Request, _decode_chunk_size: int) -> dict[str, int]:
+    """Estimate the activation bytes of each component of an LTX-Video model."""
+    return _estimate_transformer(networks, request, 32, 8, 35 * request.frames)
+
+
+def _estimate_transformer(
+    networks: Networks,
+    request: Request,
+    pixels_per_token_side: int,
+    frames_per_latent: int,
+    vae_values_per_pixel: float,
+) -> dict[str, int]:
+    config = networks["transformer"].config
+    pixels = request.batch * request.height * request.width
+    latent_frames = (request.frames - 1) // frames_per_latent + 1
+    tokens = latent_frames * (pixels // pixels_per_token_side**2)
+    width = config["num_attention_heads"] * config["attention_head_dim"]
+    values_per_token = 8 * width + 2 * config.get("ffn_dim", 4 * width)
+    sizes = dict.fromkeys(networks, tokens * values_per_token * request.item)
+    if "text_encoder" in networks:  # T5 materializes its attention scores for 512 tokens
+        heads = networks["text_encoder"].config["num_heads"]
+        sizes["text_encoder"] = request.rows * heads * 512**2 * 8
+    return sizes | {"vae": int(pixels * vae_values_per_pixel * ITEM_BYTES["float32"])}
+
+
+def _denoiser_width(config: Mapping[str, Any]) -> int:
+    """Numbers for each position of the latents, at the worst moment of a forward pass.
+
+    At the full side that is a feed-forward in the first transformer, or the end of the way up,
+    where the skip connections weigh too: a feed-forward there, or a residual block.
+    """
+    first, second = _first_two(config)
+    layer = 21 if config["attention"][0] else 8
+    inner = config["num_input_heads"] * config["attention_head_dim"] if config["temporal"] else 0
+    last = (layer + config["layers_per_block"]) * first + 2 * second
+    return int(max(15 * inner + 3 * first, last))
+
+
+def _first_two(config: Mapping[str, Any]) -> tuple[int, int]:
+    widths = config["block_out_channels"]
+    return widths[0], widths[min(1, len(widths) - 1)]
