@@ -1,4 +1,4 @@
-"""LoRA: adapters are added, saved, loaded, weighted and removed."""
+"""Adding, saving, loading, scaling and removing LoRAs."""
 
 import json
 import shutil
@@ -25,8 +25,8 @@ from helpers.tiny_networks import tiny_unet
 PROJECTIONS = {"to_q", "to_k", "to_v", "to_out.0", "ff.net.0.proj", "ff.net.2"}
 
 
-def shake_adapters(pipeline: DemoPipeline) -> None:
-    """Give what an adapter adds a random value: as made, it adds nothing."""
+def randomize_loras(pipeline: DemoPipeline) -> None:
+    """Randomize the B matrices, which start at zero."""
     generator = torch.Generator().manual_seed(1)
     for part in (pipeline.unet, pipeline.motion_encoder):
         for name, weight in part.named_parameters():
@@ -36,7 +36,7 @@ def shake_adapters(pipeline: DemoPipeline) -> None:
 
 @pytest.fixture(scope="module")
 def model(tiny_pipeline: DemoPipeline) -> DemoPipeline:
-    """A model whose denoiser has one level, without adapters; no test changes it."""
+    """A read-only pipeline with a single-level UNet and no LoRA."""
     unet = tiny_unet(block_out_channels=(16,), attention=(True,))
     return in_one_step(changed(tiny_pipeline, unet=unet))
 
@@ -54,7 +54,7 @@ def base(model: DemoPipeline) -> Tensor:
 
 
 def copied(model: DemoPipeline) -> DemoPipeline:
-    """A pipeline with copies of the networks that adapters change."""
+    """Return a pipeline with its own copies of the components that LoRAs modify."""
     networks = {name: deepcopy(getattr(model, name)) for name in ("unet", "motion_encoder")}
     return changed(model, **networks)
 
@@ -66,15 +66,15 @@ def pipeline(model: DemoPipeline) -> DemoPipeline:
 
 @pytest.fixture(scope="module")
 def adapted(model: DemoPipeline) -> DemoPipeline:
-    """The model with a motion adapter; no test changes it."""
+    """A read-only copy of `model` with a motion LoRA."""
     pipeline = copied(model)
     add_lora(pipeline.unet, pipeline.motion_encoder, "motion", rank=2, alpha=3)
-    shake_adapters(pipeline)
+    randomize_loras(pipeline)
     return pipeline
 
 
 @pytest.fixture(scope="module")
-def wanted(adapted: DemoPipeline) -> Tensor:
+def expected(adapted: DemoPipeline) -> Tensor:
     return latents_of(adapted)
 
 
@@ -85,10 +85,7 @@ def saved(adapted: DemoPipeline, tmp_path_factory: pytest.TempPathFactory) -> Pa
     return folder
 
 
-def test_a_new_adapter_changes_nothing_until_it_is_trained(
-    pipeline: DemoPipeline, base: Tensor
-) -> None:
-    """Here one of all transformers."""
+def test_untrained_lora_does_not_change_the_output(pipeline: DemoPipeline, base: Tensor) -> None:
     linear = {
         name
         for name, layer in pipeline.unet.named_modules()
@@ -98,46 +95,46 @@ def test_a_new_adapter_changes_nothing_until_it_is_trained(
     assert not differ(latents_of(pipeline), base)
     names = get_peft_model_state_dict(pipeline.unet)
     assert {name.partition(".lora_")[0] for name in names} == linear
-    shake_adapters(pipeline)
+    randomize_loras(pipeline)
     assert differ(latents_of(pipeline), base)
 
 
-def test_the_motion_adapter_is_on_what_demo_adds_and_nowhere_else(
+def test_motion_lora_adapts_only_the_motion_branch(
     adapted: DemoPipeline, saved: Path, model: DemoPipeline
 ) -> None:
     layers = {name.partition(".lora_")[0] for name in load_file(saved / WEIGHT_NAME)}
     unet = {name for name in layers if name.startswith("unet.")}
     assert all(".motion_attentions." in name for name in unet)
     assert {p for p in PROJECTIONS if any(name.endswith(f".{p}") for name in unet)} == PROJECTIONS
-    # The last of the encoder's two layers has no effect.
+    # The second of the encoder's two layers is unused.
     attention = "motion_encoder.encoder.layers.0.self_attn"
     assert layers - unet == {f"{attention}.{p}_proj" for p in ("q", "k", "v", "out")}
     still = latents_of(model, motion_strength=0.0)
     assert not differ(latents_of(adapted, motion_strength=0.0), still)
 
 
-def test_a_saved_adapter_has_a_strength(
-    pipeline: DemoPipeline, saved: Path, wanted: Tensor, base: Tensor
+def test_loaded_lora_can_be_scaled(
+    pipeline: DemoPipeline, saved: Path, expected: Tensor, base: Tensor
 ) -> None:
-    with pytest.raises(UserError, match=r"adapter_name 'style.v1': .*; take 'style_v1'"):
+    with pytest.raises(UserError, match=r"adapter_name='style.v1' .* Use 'style_v1'"):
         pipeline.load_lora_weights(saved, "style.v1")
     pipeline.load_lora_weights(saved.parent, subfolder=saved.name, token=None)
-    assert not differ(latents_of(pipeline), wanted)
+    assert not differ(latents_of(pipeline), expected)
     pipeline.set_adapters("default_0", 0.0)
     assert not differ(latents_of(pipeline), base)
     pipeline.set_adapters("default_0", 0.5)
     half = latents_of(pipeline)
     assert differ(half, base)
-    assert differ(half, wanted)
+    assert differ(half, expected)
 
 
-def test_of_several_adapters_the_last_one_is_used(
-    pipeline: DemoPipeline, saved: Path, wanted: Tensor, base: Tensor, tmp_path: Path
+def test_last_loaded_lora_is_active(
+    pipeline: DemoPipeline, saved: Path, expected: Tensor, base: Tensor, tmp_path: Path
 ) -> None:
     tensors = load_file(saved / WEIGHT_NAME)
     pipeline.load_lora_weights(tensors, "first")  # alpha is the rank, 2, not 3
     pipeline.set_adapters("first", 1.5)
-    assert not differ(latents_of(pipeline), wanted)
+    assert not differ(latents_of(pipeline), expected)
     pipeline.disable_lora()
     assert not differ(latents_of(pipeline), base)
     denoiser = {name: -tensor for name, tensor in tensors.items() if name.startswith("unet.")}
@@ -146,40 +143,40 @@ def test_of_several_adapters_the_last_one_is_used(
     assert differ(alone, base)
     pipeline.set_adapters(["first", "second"])
     both = latents_of(pipeline)
-    assert differ(both, wanted)
+    assert differ(both, expected)
     assert differ(both, alone)
-    there = {"unet": ["first", "second"], "motion_encoder": ["first"]}
-    assert pipeline.get_list_adapters() == there
-    with pytest.raises(UserError, match="adapter_name None: cannot be saved; there are first, sec"):
+    loaded = {"unet": ["first", "second"], "motion_encoder": ["first"]}
+    assert pipeline.get_list_adapters() == loaded
+    with pytest.raises(UserError, match="adapter_name=None. Choose one of: first, second"):
         pipeline.save_lora_weights(tmp_path)
-    with pytest.raises(UserError, match="adapter_name 'first': is taken; so are first, second"):
+    with pytest.raises(UserError, match="'first' is already in use. .*: first, second"):
         pipeline.load_lora_weights(saved, "first")
 
 
-def test_the_file_is_diffusers_own(
-    adapted: DemoPipeline, pipeline: DemoPipeline, saved: Path, wanted: Tensor
+def test_saved_file_uses_the_diffusers_format(
+    adapted: DemoPipeline, pipeline: DemoPipeline, saved: Path, expected: Tensor
 ) -> None:
     with safe_open(saved / WEIGHT_NAME, "pt") as stored:
         settings = json.loads(stored.metadata()["lora_adapter_metadata"])
     for part in ("unet", "motion_encoder"):
         assert (settings[f"{part}.r"], settings[f"{part}.lora_alpha"]) == (2, 3)
-        # A path of this machine is private.
+        # Local paths must not leak into the file.
         assert settings[f"{part}.base_model_name_or_path"] is None
     pipeline.unet.load_lora_adapter(str(saved), prefix="unet", weight_name=WEIGHT_NAME)
     pipeline.motion_encoder = adapted.motion_encoder
-    assert not differ(latents_of(pipeline), wanted)
+    assert not differ(latents_of(pipeline), expected)
 
 
-def test_the_same_adapter_is_the_same_file(adapted: DemoPipeline, tmp_path: Path) -> None:
-    """safetensors writes its metadata in one of several orders, at random."""
+def test_saving_is_deterministic(adapted: DemoPipeline, tmp_path: Path) -> None:
+    """By default, safetensors writes metadata keys in random order."""
     files = [tmp_path / str(number) for number in range(6)]
     for folder in files:
         adapted.save_lora_weights(folder)
     assert len({(folder / WEIGHT_NAME).read_bytes() for folder in files}) == 1
 
 
-def test_a_fused_adapter_is_part_of_the_model(
-    pipeline: DemoPipeline, saved: Path, wanted: Tensor, tmp_path: Path
+def test_fused_lora_is_saved_with_the_model(
+    pipeline: DemoPipeline, saved: Path, expected: Tensor, tmp_path: Path
 ) -> None:
     pipeline.load_lora_weights(str(saved / WEIGHT_NAME))
     with pytest.raises(UserError, match="save_lora_weights"):
@@ -187,14 +184,14 @@ def test_a_fused_adapter_is_part_of_the_model(
     assert not (tmp_path / "model").exists()
     pipeline.fuse_lora(lora_scale=1.0)
     pipeline.unfuse_lora()
-    assert not differ(latents_of(pipeline), wanted)
+    assert not differ(latents_of(pipeline), expected)
     pipeline.fuse_lora()
     pipeline.unload_lora_weights()
     pipeline.save_pretrained(tmp_path / "model")
-    assert not differ(latents_of(load_saved(tmp_path / "model")), wanted)
+    assert not differ(latents_of(load_saved(tmp_path / "model")), expected)
 
 
-def test_without_its_last_adapter_a_model_has_its_own_layers(
+def test_deleting_the_last_lora_restores_the_original_layers(
     pipeline: DemoPipeline, saved: Path, base: Tensor
 ) -> None:
     names = list(pipeline.unet.state_dict())
@@ -205,13 +202,13 @@ def test_without_its_last_adapter_a_model_has_its_own_layers(
     assert not differ(latents_of(pipeline), base)
 
 
-def test_a_compiled_denoiser_takes_no_adapter(pipeline: DemoPipeline, saved: Path) -> None:
-    pipeline.unet._orig_mod = torch.nn.Identity()  # by which torch.compile wraps a network
-    with pytest.raises(UserError, match=r"unet: is compiled; load adapters before torch\.compile"):
+def test_compiled_unet_rejects_lora(pipeline: DemoPipeline, saved: Path) -> None:
+    pipeline.unet._orig_mod = torch.nn.Identity()  # set by torch.compile
+    with pytest.raises(UserError, match=r"`unet` is already compiled.* torch\.compile"):
         pipeline.load_lora_weights(saved)
 
 
-def test_it_loads_into_half_precision(folder: Path, saved: Path) -> None:
+def test_lora_loads_into_half_precision_model(folder: Path, saved: Path) -> None:
     pipeline = load_saved(folder, dtype=torch.bfloat16)
     before = latents_of(pipeline)
     pipeline.load_lora_weights(saved)
@@ -235,7 +232,7 @@ OTHER = FIRST.replace("to_k", "to_q")
         ({f"unet.mid.{n}.lora_A.weight": (2, 2) for n in range(12)}, "12 surplus: unet.mid.0.lora"),
     ],
 )
-def test_a_file_of_other_tensors_is_refused_in_one_line(
+def test_mismatched_tensors_give_a_one_line_error(
     pipeline: DemoPipeline,
     saved: Path,
     tmp_path: Path,
@@ -258,52 +255,50 @@ def test_a_file_of_other_tensors_is_refused_in_one_line(
     assert list(pipeline.unet.state_dict()) == before
 
 
-def test_what_is_no_adapter_is_refused_in_one_line(
+def test_invalid_lora_source_is_rejected(
     pipeline: DemoPipeline, saved: Path, tmp_path: Path
 ) -> None:
     (tmp_path / "pickle.bin").write_bytes(b"\x80\x04K\x01.")
     for name, text in (("list", "[1]"), ("text", '{"unet.r": "x"}')):
         save_file(load_file(saved / WEIGHT_NAME), tmp_path / name, {"lora_adapter_metadata": text})
     for source, message in (
-        (tmp_path / "nowhere", "there is no such adapter; use a file, a folder with"),
-        (tmp_path, "there is no such adapter"),
-        ("a/b/c", "there is no such adapter"),
-        ("x/y.safetensors", "there is no such adapter"),  # the hub is not asked
-        (tmp_path / "list", "is no JSON object"),
+        (tmp_path / "nowhere", "No such LoRA. Use a file, a folder that contains"),
+        (tmp_path, "No such LoRA"),
+        ("a/b/c", "No such LoRA"),
+        ("x/y.safetensors", "No such LoRA"),  # must not query the Hub
+        (tmp_path / "list", "must be a JSON object"),
         (tmp_path / "text", "'<=' not supported"),
-        ({}, "holds no tensors"),
+        ({}, "No LoRA tensors"),
     ):
         with pytest.raises(UserError, match=message):
             pipeline.load_lora_weights(source)
-    with pytest.raises(UserError, match=r"pickle\.bin: is no complete safetensors file"):
+    with pytest.raises(UserError, match=r"pickle\.bin is not a valid LoRA safetensors file"):
         pipeline.load_lora_weights(tmp_path, weight_name="pickle.bin")
-    with pytest.raises(UserError, match="adapter_name None: cannot be saved; there is no adapter"):
+    with pytest.raises(UserError, match="adapter_name=None. No LoRA is loaded"):
         pipeline.save_lora_weights(tmp_path)
 
 
-def test_another_adapter_of_the_same_training_is_named(saved: Path, tmp_path: Path) -> None:
-    """For a training's folder, and for a checkpoint that it has deleted."""
+def test_error_suggests_another_lora_from_the_same_run(saved: Path, tmp_path: Path) -> None:
+    """Covers a run folder and a checkpoint that the run has already deleted."""
     checkpoints = tmp_path / "checkpoints"
     for step in (200, 300):
         shutil.copytree(saved, checkpoints / f"{step:08}")
     for source in (tmp_path, checkpoints / "00000100"):
-        with pytest.raises(UserError, match=f"use {checkpoints}/00000300$"):
+        with pytest.raises(UserError, match=rf"Use {checkpoints}/00000300\.$"):
             adapter_file(source)
     shutil.copytree(saved, tmp_path / "final")
-    with pytest.raises(UserError, match=f"use {tmp_path}/final$"):
+    with pytest.raises(UserError, match=rf"Use {tmp_path}/final\.$"):
         adapter_file(tmp_path)
 
 
-def test_a_model_without_motion_takes_no_motion_adapter(pipeline: DemoPipeline) -> None:
-    with pytest.raises(UserError, match="has no motion transformers"):
+def test_model_without_motion_branch_rejects_motion_lora(pipeline: DemoPipeline) -> None:
+    with pytest.raises(UserError, match="requires motion transformers"):
         add_lora(pipeline.unet, None, "motion")
     add_lora(pipeline.unet, None, "all")
     assert list(pipeline.get_list_adapters()) == ["unet"]
 
 
-def test_the_command_line_adds_an_adapter_to_the_model(
-    folder: Path, saved: Path, tmp_path: Path
-) -> None:
+def test_cli_applies_lora(folder: Path, saved: Path, tmp_path: Path) -> None:
     def generate(out: str, *words: str) -> subprocess.CompletedProcess[str]:
         options = ("--model", folder, "--out", out, "--format", "png", "--steps", 1)
         return in_process.run(
@@ -325,7 +320,7 @@ def test_the_command_line_adds_an_adapter_to_the_model(
     assert_one_line(generate("full"), 2, "made with lora_hash")
 
 
-def test_without_peft_only_lora_is_missing(
+def test_only_lora_features_require_peft(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "peft", None)
@@ -339,5 +334,7 @@ def test_without_peft_only_lora_is_missing(
         lambda: pipeline.save_lora_weights("adapter"),
         lambda: add_lora(pipeline.unet, pipeline.motion_encoder),
     ):
-        with pytest.raises(UserError, match=r"^LoRA needs peft: pip install 'peft\S+'$"):
+        with pytest.raises(
+            UserError, match=r"requires peft\. Install it with: pip install 'peft\S+'$"
+        ):
             call()

@@ -1,4 +1,4 @@
-"""Adapters for ModelScopeT2V in files of other programs: MCM, T2V-Turbo, diffusers, kohya."""
+"""Loading ModelScopeT2V LoRAs in third-party formats: MCM, T2V-Turbo, diffusers and kohya."""
 
 import json
 import shutil
@@ -25,8 +25,8 @@ GUIDANCE = "time_embedding.cond_proj"
 
 
 @pytest.fixture(scope="module")
-def theirs() -> UNet3DConditionModel:
-    """diffusers' network of the same sizes, with an embedding of the guidance scale."""
+def diffusers_unet() -> UNet3DConditionModel:
+    """The equivalent diffusers UNet, with a guidance scale embedding."""
     return UNet3DConditionModel(
         block_out_channels=TINY["block_out_channels"], layers_per_block=1, norm_num_groups=8,
         cross_attention_dim=TINY["cross_attention_dim"], attention_head_dim=8,
@@ -36,14 +36,14 @@ def theirs() -> UNet3DConditionModel:
 
 
 @pytest.fixture(scope="module")
-def turbo(theirs: nn.Module, tmp_path_factory: Any) -> tuple[Path, dict[str, Tensor]]:
-    """T2V-Turbo's file, and each layer's update: B and A as matrices, multiplied.
+def turbo(diffusers_unet: nn.Module, tmp_path_factory: Any) -> tuple[Path, dict[str, Tensor]]:
+    """A LoRA in T2V-Turbo's format, and the update B A of each layer.
 
-    The rank is at most a layer's number of input and of output channels.
+    A layer's rank is capped by its input and output channel counts.
     """
     generator, tensors, updates = torch.Generator().manual_seed(0), [], {}
-    for name in layers_of(theirs):
-        weight = theirs.get_parameter(f"{name}.weight")
+    for name in layers_of(diffusers_unet):
+        weight = diffusers_unet.get_parameter(f"{name}.weight")
         out, into, *kernel = weight.shape
         rank = min(5, out, into)
         up = torch.randn(out, rank, *[1] * len(kernel), generator=generator) / 10
@@ -56,16 +56,16 @@ def turbo(theirs: nn.Module, tmp_path_factory: Any) -> tuple[Path, dict[str, Ten
 
 
 @pytest.fixture(scope="module")
-def mcm(theirs: nn.Module, tmp_path_factory: Any) -> tuple[Path, dict[str, Tensor]]:
-    """MCM's folder, written by peft, and each layer's update: alpha / r B A with alpha 8 and r 4.
+def mcm(diffusers_unet: nn.Module, tmp_path_factory: Any) -> tuple[Path, dict[str, Tensor]]:
+    """A LoRA saved by peft as in MCM, and the update (alpha / r) B A with alpha 8 and r 4.
 
-    MCM adapts all layers but the temporal convolutions.
+    MCM adapts all layers except the temporal convolutions.
     """
     ends = ("to_q", "to_k", "to_v", "to_out.0", "proj_in", "proj_out", "ff.net.0.proj", "ff.net.2")
     ends += ("conv1", "conv2", "conv_shortcut", "samplers.0.conv", "time_emb_proj")
-    names = [n for n in layers_of(theirs) if n.endswith(ends) and ".temp_convs." not in n]
+    names = [n for n in layers_of(diffusers_unet) if n.endswith(ends) and ".temp_convs." not in n]
     settings = LoraConfig(r=4, lora_alpha=8, target_modules=names)
-    student = get_peft_model(deepcopy(theirs), settings)
+    student = get_peft_model(deepcopy(diffusers_unet), settings)
     generator = torch.Generator().manual_seed(0)
     for name, weight in student.named_parameters():
         if ".lora_B." in name:
@@ -82,13 +82,13 @@ def mcm(theirs: nn.Module, tmp_path_factory: Any) -> tuple[Path, dict[str, Tenso
 
 @pytest.fixture
 def pipeline(tiny_pipeline: DemoPipeline) -> DemoPipeline:
-    """A DEMO pipeline with the layers of diffusers' network."""
+    """A DEMO pipeline with the same layers as the diffusers UNet."""
     sizes = {"attention": (True, False), "norm_num_groups": 8, "num_input_heads": 8}
     return in_one_step(changed(tiny_pipeline, unet=tiny_unet(**sizes)))
 
 
 def assert_adds(pipeline: DemoPipeline, adapter: Path, updates: dict[str, Tensor]) -> None:
-    """Fused, the weights in `updates` have moved by them, and no other weight has."""
+    """Assert that fusing the LoRA adds exactly `updates` and changes no other weight."""
     before, base = dict(deepcopy(pipeline.unet).named_parameters()), latents_of(pipeline)
     pipeline.load_lora_weights(adapter)
     adapted = latents_of(pipeline)
@@ -96,20 +96,20 @@ def assert_adds(pipeline: DemoPipeline, adapter: Path, updates: dict[str, Tensor
     pipeline.fuse_lora()
     pipeline.unload_lora_weights()
     for name, weight in pipeline.unet.named_parameters():
-        wanted = before[name] + updates.get(name.removesuffix(".weight"), torch.zeros(()))
-        torch.testing.assert_close(weight, wanted, rtol=1e-3, atol=1e-4)
+        expected = before[name] + updates.get(name.removesuffix(".weight"), torch.zeros(()))
+        torch.testing.assert_close(weight, expected, rtol=1e-3, atol=1e-4)
     torch.testing.assert_close(latents_of(pipeline), adapted, rtol=1e-3, atol=1e-3)
 
 
-def test_t2v_turbos_matrices_are_added_to_the_layers_in_diffusers_order(
+def test_t2v_turbo_matrices_follow_the_diffusers_layer_order(
     pipeline: DemoPipeline, turbo: tuple[Path, dict[str, Tensor]], caplog: pytest.LogCaptureFixture
 ) -> None:
     folder, updates = turbo
     assert_adds(pipeline, folder, {n: w for n, w in updates.items() if n != GUIDANCE})
-    assert f"embedding of the guidance scale ({GUIDANCE}) has no counterpart" in caplog.text
+    assert f"Skipping the LoRA's guidance scale embedding ({GUIDANCE})" in caplog.text
 
 
-def test_mcms_repository_is_an_adapter(
+def test_mcm_repository_loads_from_the_hub(
     pipeline: DemoPipeline, mcm: tuple[Path, dict[str, Tensor]], tmp_path: Path
 ) -> None:
     folder, updates = mcm
@@ -119,21 +119,21 @@ def test_mcms_repository_is_an_adapter(
         assert_adds(pipeline, "org/adapter", updates)
 
 
-@pytest.mark.parametrize("form", ["below peft's", "alone", "of kohya", "of diffusers"])
-def test_mcms_matrices_in_the_files_of_other_programs(
+@pytest.mark.parametrize("form", ["peft subfolder", "standalone", "kohya", "diffusers"])
+def test_mcm_weights_load_in_other_formats(
     pipeline: DemoPipeline, mcm: tuple[Path, dict[str, Tensor]], tmp_path: Path, form: str
 ) -> None:
-    """The alpha is 8 and the rank 4; only a file that is alone does not say so."""
+    """Alpha is 8 and the rank is 4. Only the standalone file does not record alpha."""
     folder, updates = mcm
     state = load_file(folder / "adapter_model.safetensors")
-    if form in ("below peft's", "alone"):  # MCM's `unet_lora`
+    if form in ("peft subfolder", "standalone"):  # MCM's `unet_lora`
         state = {f"unet.{name}": tensor for name, tensor in state.items()}
-        if form == "alone":
+        if form == "standalone":
             updates = {name: update / 2 for name, update in updates.items()}
         else:
             shutil.copy(folder / "adapter_config.json", tmp_path)
     else:
-        kohya = form == "of kohya"
+        kohya = form == "kohya"
         first, ends = ("lora_unet.", "lora_%s") if kohya else ("unet.", "lora.%s")
         plain = {name.removeprefix("base_model.model."): w for name, w in state.items()}
         layers = {name: first + name for name in updates}
@@ -149,7 +149,7 @@ def test_mcms_matrices_in_the_files_of_other_programs(
     assert_adds(pipeline, tmp_path / "unet_lora", updates)
 
 
-def test_what_is_no_adapter_of_these_is_refused(
+def test_invalid_third_party_lora_is_rejected(
     pipeline: DemoPipeline,
     mcm: tuple[Path, dict[str, Tensor]],
     turbo: tuple[Path, dict[str, Tensor]],
@@ -163,17 +163,17 @@ def test_what_is_no_adapter_of_these_is_refused(
     with pytest.raises(UserError, match=r"2 surplus: unet\.mid_block\.temp_convs\.7\.conv1\.2"):
         pipeline.load_lora_weights(folder)
     (folder / "adapter_config.json").write_text("[]")
-    with pytest.raises(UserError, match=r"adapter_config\.json: is no JSON object"):
+    with pytest.raises(UserError, match=r"adapter_config\.json must contain a JSON object"):
         pipeline.load_lora_weights(folder)
     (folder / "adapter_config.json").unlink()
-    with pytest.raises(UserError, match=r"adapter_config\.json: is missing"):
+    with pytest.raises(UserError, match=r"adapter_config\.json is missing"):
         pipeline.load_lora_weights(folder)
     matrices = torch.load(turbo[0] / "unet_lora.pt")
     for wrong, message in (
-        (matrices[:-4], rf"list of {len(matrices) - 4} tensors; an adapter of this denoiser has"),
-        ([*matrices[:2][::-1], *matrices[2:]], "conv_in: matrices of shapes"),
-        ({"a": matrices[0]}, "no torch file with a list of tensors"),
-        ([json.JSONDecoder], "no torch file with a list of tensors"),
+        (matrices[:-4], rf"list has {len(matrices) - 4} tensors, but a LoRA for this UNet has"),
+        ([*matrices[:2][::-1], *matrices[2:]], "matrices of conv_in have shapes"),
+        ({"a": matrices[0]}, "not a PyTorch file containing a list"),
+        ([json.JSONDecoder], "not a PyTorch file containing a list"),
     ):
         torch.save(wrong, tmp_path / "unet_lora.pt")
         with pytest.raises(UserError, match=message):

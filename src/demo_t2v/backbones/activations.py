@@ -18,7 +18,7 @@ ITEM_BYTES: Final[Mapping[str, int]] = {"float32": 4, "bfloat16": 2, "float16": 
 
 @dataclass(frozen=True)
 class Network:
-    """One network of a model: its class, its parameters, and those of its largest tensor."""
+    """A model component: its class, total parameter count, largest tensor size and config."""
 
     name: str
     kind: str
@@ -28,16 +28,16 @@ class Network:
 
 
 Networks = Mapping[str, Network]
-"""A model's networks by their names in its folder."""
+"""A model's components by folder name."""
 
 
 @dataclass(frozen=True)
 class Request:
-    """Videos that are made at once: `batch` videos, sizes in pixels, `item` bytes a number.
+    """Describes one batch of videos. Sizes are in pixels, and `item` is the bytes per element.
 
-    The network makes `predictions` for each video in a step: 2 with guidance. It gets at
-    most `window` of the frames at once (None: all). A cache keeps the deep features of `cached`
-    frames for each prediction.
+    `predictions` is the number of denoiser predictions per video and step (2 with CFG). The
+    denoiser sees at most `window` frames at once, or all frames if `window` is None. A feature
+    cache stores the deep features of `cached` frames per prediction.
     """
 
     batch: int
@@ -51,12 +51,12 @@ class Request:
 
     @property
     def rows(self) -> int:
-        """Samples that a network processes at once."""
+        """The effective batch size of a forward pass."""
         return self.batch * self.predictions
 
     @property
     def frames_at_once(self) -> int:
-        """Frames that the denoiser gets at once."""
+        """The number of frames in one denoiser pass."""
         return min(self.window or self.frames, self.frames)
 
 
@@ -73,13 +73,14 @@ def estimate_demo(networks: Networks, request: Request, decode_chunk_size: int) 
     unet, vae = (networks[name].config for name in DENOISING)
     positions = pixels // 4 ** (len(vae["block_out_channels"]) - 1)
     working = request.frames_at_once * _denoiser_width(unet)
-    cached = request.cached * _first_two(unet)[0]
+    cached = request.cached * _first_two_widths(unet)[0]
     active["unet"] = request.rows * positions * (working + cached)
-    first, second = _first_two(vae)
+    first, second = _first_two_widths(vae)
     chunk = min(decode_chunk_size, request.batch * request.frames)
     active["vae"] = chunk * pixels * (4 * first + second + 1)
     sizes = {name: count * request.item for name, count in active.items()}
-    # The chunk's frames: in the network's precision twice, in float32 twice. All frames: as bytes.
+    # The chunk exists twice in the model's dtype and twice in float32. All finished frames are kept
+    # as uint8.
     sizes["vae"] += chunk * pixels * 3 * (2 * request.item + 8)
     sizes["vae"] += request.batch * request.frames * pixels * 3
     return sizes
@@ -121,18 +122,18 @@ def _estimate_transformer(
 
 
 def _denoiser_width(config: Mapping[str, Any]) -> int:
-    """Numbers for each position of the latents, at the worst moment of a forward pass.
+    """Return the number of live values per latent position at the peak of a forward pass.
 
-    At the full side that is a feed-forward in the first transformer, or the end of the way up,
-    where the skip connections weigh too: a feed-forward there, or a residual block.
+    The peak is at full resolution: either in the feed-forward layer of the first transformer, or in
+    a feed-forward or residual block at the end of the up path, where skip connections add to it.
     """
-    first, second = _first_two(config)
+    first, second = _first_two_widths(config)
     layer = 21 if config["attention"][0] else 8
     inner = config["num_input_heads"] * config["attention_head_dim"] if config["temporal"] else 0
     last = (layer + config["layers_per_block"]) * first + 2 * second
     return int(max(15 * inner + 3 * first, last))
 
 
-def _first_two(config: Mapping[str, Any]) -> tuple[int, int]:
+def _first_two_widths(config: Mapping[str, Any]) -> tuple[int, int]:
     widths = config["block_out_channels"]
     return widths[0], widths[min(1, len(widths) - 1)]

@@ -1,4 +1,4 @@
-"""A transformer of diffusers under guidance, whose latent frames read texts of their own."""
+"""Wraps a diffusers transformer to add guidance and a separate text for each latent frame."""
 
 from __future__ import annotations
 
@@ -16,17 +16,18 @@ from torch.nn import functional as F
 from demo_t2v.diffusion.guidance import Condition, ContentMotionGuidance
 
 TextInputs = dict[str, Tensor]
-"""The text arguments of a transformer: `encoder_hidden_states` (B, N*L, D), and where it takes one
-an `encoder_attention_mask` (B, N*L). N is 1, or each of N latent frames has a text of L tokens."""
+"""A transformer's text inputs: `encoder_hidden_states` (B, N*L, D) and optionally
+`encoder_attention_mask` (B, N*L). N is 1 or the number of latent frames, with L tokens each.
+"""
 _SHARED_CACHES: Final = (FasterCacheConfig, PyramidAttentionBroadcastConfig)
-"""Caches of diffusers without a state for each cache context."""
+"""diffusers caches that do not keep a separate state per cache context."""
 
 
 class FrameTextProcessor:
-    """Cross-attention in which each of N latent frames reads a text of its own, of L tokens.
+    """Cross-attention in which each of N latent frames attends to its own text of L tokens.
 
-    `processor`, the module's own, gets the latent frames as a batch. Under diffusers' context
-    parallelism it gets those of which this process has tokens.
+    The wrapped `processor` receives the latent frames as a batch. With diffusers' context
+    parallelism, it receives only the frames for which this rank holds tokens.
     """
 
     def __init__(self, processor: Any, frames: int, length: int) -> None:
@@ -40,36 +41,39 @@ class FrameTextProcessor:
         attention_mask: Tensor | None = None,
         rotary_emb: Any = None,
     ) -> Tensor:
-        """(B, N*h*w, D), tokens (B, I+N*L, D) and their mask (B, 1, N*L) -> (B, N*h*w, D).
+        """Attend from hidden states (B, N*h*w, D) to tokens (B, I+N*L, D) with mask (B, 1, N*L).
 
-        The first I tokens are those of a picture, which all latent frames read.
+        The first I tokens are image tokens, which all latent frames attend to. The output has the
+        shape of the hidden states.
         """
         count = hidden_states.shape[1]
-        first, total = self._place(count)
-        size = total // self.frames  # tokens of a latent frame
+        first, total = self._locate_tokens(count)
+        size = total // self.frames  # tokens per latent frame
         frames = slice(first // size, -(-(first + count) // size))
         before, after = first - frames.start * size, frames.stop * size - first - count
-        if before or after:  # a part of a latent frame is on another device
+        if before or after:  # part of a latent frame is on another rank
             hidden_states = F.pad(hidden_states, (0, 0, before, after))
 
         def split(tokens: Tensor) -> Tensor:
-            own = rearrange(tokens, "b (f n) d -> b f n d", f=self.frames)[:, frames]
-            return own.flatten(0, 1)
+            per_frame = rearrange(tokens, "b (f n) d -> b f n d", f=self.frames)[:, frames]
+            return per_frame.flatten(0, 1)
 
         end = encoder_hidden_states.shape[1] - self.frames * self.length
         texts = split(encoder_hidden_states[:, end:])
-        own = frames.stop - frames.start
+        local_frames = frames.stop - frames.start
         if end:
-            picture = encoder_hidden_states[:, :end].repeat_interleave(own, 0)
-            texts = torch.cat([picture, texts], dim=1)
+            image_tokens = encoder_hidden_states[:, :end].repeat_interleave(local_frames, 0)
+            texts = torch.cat([image_tokens, texts], dim=1)
         if attention_mask is not None:
             attention_mask = split(attention_mask.mT).mT
-        queries = rearrange(hidden_states, "b (f n) d -> (b f) n d", f=own)
+        queries = rearrange(hidden_states, "b (f n) d -> (b f) n d", f=local_frames)
         output: Tensor = self.processor(attn, queries, texts, attention_mask, rotary_emb)
-        return rearrange(output, "(b f) n d -> b (f n) d", f=own)[:, before : before + count]
+        return rearrange(output, "(b f) n d -> b (f n) d", f=local_frames)[
+            :, before : before + count
+        ]
 
-    def _place(self, count: int) -> tuple[int, int]:
-        """The first of the `count` tokens of this process among all, and the number of all."""
+    def _locate_tokens(self, count: int) -> tuple[int, int]:
+        """Return the global offset of this rank's `count` tokens and the total token count."""
         config = getattr(self.processor, "_parallel_config", None)
         if config is None or config.context_parallel_config is None:
             return 0, count
@@ -82,7 +86,7 @@ class FrameTextProcessor:
 
 @contextmanager
 def frame_texts(transformer: nn.Module, frames: int, length: int) -> Iterator[None]:
-    """Within the block, each of the latent frames reads a text of its own, of `length` tokens."""
+    """Temporarily make each latent frame attend to its own text of `length` tokens."""
     attentions = [part for name, part in transformer.named_modules() if name.endswith("attn2")]
     processors = [attention.processor for attention in attentions]
     if frames > 1:
@@ -96,11 +100,11 @@ def frame_texts(transformer: nn.Module, frames: int, length: int) -> Iterator[No
 
 
 class GuidedTransformer:
-    """A transformer under guidance, which a pipeline calls in its place.
+    """A stand-in for a pipeline's transformer that returns guided predictions.
 
-    The transformer runs once for each condition that the guider asks for, with the arguments of the
-    call, those of this condition in `inputs`, and a cache context of its own. All other attributes
-    are the transformer's. Raises ValueError for a cache that would mix the conditions.
+    The transformer runs once per condition requested by the guider, with that condition's `inputs`
+    and a separate cache context. All other attributes are forwarded to the transformer. Raises
+    ValueError if an enabled cache would mix the conditions.
     """
 
     def __init__(
@@ -112,12 +116,13 @@ class GuidedTransformer:
     ) -> None:
         if isinstance(cache := getattr(transformer, "_cache_config", None), _SHARED_CACHES):
             raise ValueError(
-                f"{type(cache).__name__}: mixes the conditions of a motion_prompt or a guider; "
-                "enable another cache, such as FirstBlockCacheConfig"
+                f"{type(cache).__name__} shares one state across conditions, so it cannot be "
+                "combined with `motion_prompt` or `guider`. Use another cache, such as "
+                "FirstBlockCacheConfig."
             )
         self.transformer, self.inputs, self.guider = transformer, inputs, guider
         self.length = length
-        """Tokens of a text."""
+        """The number of tokens per text."""
         self._cache_options: dict[str, Any] = {}
 
     def __getattr__(self, name: str) -> Any:
@@ -125,24 +130,24 @@ class GuidedTransformer:
 
     @contextmanager
     def cache_context(self, _name: str, **options: Any) -> Iterator[None]:
-        """The step of the loop, for the cache contexts of all conditions."""
+        """Record the loop's cache options, to be applied to each condition's cache context."""
         self._cache_options = options
         yield
 
     def __call__(self, **call: Any) -> tuple[Tensor]:
-        """The guided prediction, in float32: guidance amplifies rounding."""
+        """Return the guided prediction in float32, because guidance amplifies rounding errors."""
         noise_level = float(call["timestep"].max()) / 1000
         return (self.guider(partial(self._predict, call), noise_level),)
 
     def _predict(self, call: dict[str, Any], conditions: Sequence[Condition]) -> list[Tensor]:
         predictions = []
         for condition in conditions:
-            given = self.inputs[condition].items()
-            changed = call | {name: value.to(call[name]) for name, value in given}
-            frames = changed["encoder_hidden_states"].shape[1] // self.length
+            condition_inputs = self.inputs[condition].items()
+            kwargs = call | {name: value.to(call[name]) for name, value in condition_inputs}
+            frames = kwargs["encoder_hidden_states"].shape[1] // self.length
             with (
                 frame_texts(self.transformer, frames, self.length),
                 self.transformer.cache_context(str(condition), **self._cache_options),
             ):
-                predictions.append(self.transformer(**changed)[0].float())
+                predictions.append(self.transformer(**kwargs)[0].float())
         return predictions

@@ -26,7 +26,7 @@ from demo_t2v.conditioning.pipeline_inputs import (
 
 
 class _LTXMixin(MotionPromptMixin):
-    """What all pipelines of LTX-Video have in common."""
+    """Text encoding and decoding shared by all LTX-Video pipelines."""
 
     vae: Any
     vae_temporal_compression_ratio: int
@@ -45,11 +45,11 @@ class _LTXMixin(MotionPromptMixin):
         return {"encoder_hidden_states": states, "encoder_attention_mask": mask}
 
     def decode(self, latents: Tensor, given: Mapping[str, Any]) -> Any:
-        """The output of a call for its latents (B, C, F, h, w), which are normalized.
+        """Decode normalized latents (B, C, F, h, w) into the pipeline output.
 
-        diffusers draws the decoder's noise by one generator on the device, and has an autoencoder
-        in the precision of the transformer. This takes several generators and those of the CPU, as
-        all other calls of diffusers do, and any precision.
+        diffusers samples the decoder noise with a single on-device generator and expects the VAE to
+        have the transformer's dtype. This version also accepts lists of generators, CPU generators
+        and any VAE dtype.
         """
         vae, pipeline = self.vae, cast(Any, self)
         latents = pipeline._denormalize_latents(
@@ -70,7 +70,7 @@ class _LTXMixin(MotionPromptMixin):
 
 @wraps(LTXImageToVideoPipeline.__call__)
 def _call_ltx(self: LTXImageToVideoMotionPipeline, **given: Any) -> Any:
-    """diffusers' call with another decoding."""
+    """Run the diffusers call, but decode with `_LTXMixin.decode`."""
     call = LTXImageToVideoPipeline.__call__
     bound = inspect.signature(call).bind(self, **given)
     bound.apply_defaults()
@@ -89,17 +89,17 @@ def _call_ltx(self: LTXImageToVideoMotionPipeline, **given: Any) -> Any:
 class LTXImageToVideoMotionPipeline(_LTXMixin, LTXImageToVideoPipeline):  # type: ignore[misc]
     """diffusers' `LTXImageToVideoPipeline` (LTX-Video) with motion prompts."""
 
-    diffusers_class = "LTXPipeline"  # one folder serves both
+    diffusers_class = "LTXPipeline"  # text-to-video and image-to-video share one checkpoint
     __call__ = with_motion_prompts(_call_ltx)
 
-    def prepare_latents(self, image: Tensor | None = None, *sizes: Any) -> Any:
-        """As in diffusers, for an autoencoder with a precision of its own."""
-        return super().prepare_latents(None if image is None else image.to(self.vae.dtype), *sizes)
+    def prepare_latents(self, image: Tensor | None = None, *args: Any) -> Any:
+        """Prepare the latents as in diffusers, after casting the image to the VAE's dtype."""
+        return super().prepare_latents(None if image is None else image.to(self.vae.dtype), *args)
 
 
 @wraps(LTXPipeline.__call__)
 def _call_ltx_text(self: LTXMotionPipeline, **given: Any) -> Any:
-    """diffusers' call, which has the decoder's timestep and noise for one video of each prompt."""
+    """Run the diffusers call with the decoder timestep and noise repeated for every video."""
     call = LTXPipeline.__call__
     bound = inspect.signature(call).bind(self, **given)
     bound.apply_defaults()
@@ -121,23 +121,23 @@ class LTXMotionPipeline(_LTXMixin, LTXPipeline):  # type: ignore[misc]
 
 
 @contextmanager
-def _without_advice() -> Iterator[None]:
-    """Within the block, the scheduler has no advice for the pipeline of diffusers that calls it."""
+def _suppress_timesteps_warning() -> Iterator[None]:
+    """Suppress a scheduler warning about how the diffusers pipeline calls it."""
     log = logging.getLogger(FlowMatchEulerDiscreteScheduler.__module__)
 
-    def is_other(record: logging.LogRecord) -> bool:
+    def keep(record: logging.LogRecord) -> bool:
         return "`timesteps` were passed without `sigmas`" not in record.getMessage()
 
-    log.addFilter(is_other)
+    log.addFilter(keep)
     try:
         yield
     finally:
-        log.removeFilter(is_other)
+        log.removeFilter(keep)
 
 
 @wraps(LTXConditionPipeline.__call__)
 def _call_ltx_condition(self: LTXConditionMotionPipeline, **given: Any) -> Any:
-    """diffusers' call with another decoding, and with a picture for each video."""
+    """Run the diffusers call with one image per video, and decode with `_LTXMixin.decode`."""
     call = LTXConditionPipeline.__call__
     bound = inspect.signature(call).bind(self, **given)
     bound.apply_defaults()
@@ -148,12 +148,15 @@ def _call_ltx_condition(self: LTXConditionMotionPipeline, **given: Any) -> Any:
     )
     indices = [getattr(condition, "frame_index", 0) for condition in conditions] + indices
     if isinstance(self.transformer, GuidedTransformer) and any(indices):
-        # Their tokens stand before those of the latent frames, which read texts of their own.
-        raise ValueError("frame_index: must be 0 with a motion_prompt or a guider")
+        # Such conditions prepend tokens, which would misalign the per-frame texts.
+        raise ValueError("`frame_index` must be 0 when `motion_prompt` or `guider` is given.")
     if isinstance(given["image"], list):
-        given["image"] = [given["image"]]  # one condition with a picture for each video
-    # This call gives the timesteps, which a scheduler with a shift for each size refuses.
-    with _without_advice(), self.scheduled(use_dynamic_shifting=False, shift_terminal=None):
+        given["image"] = [given["image"]]  # a single condition with one image per video
+    # This pipeline passes explicit timesteps, which dynamic shifting does not allow.
+    with (
+        _suppress_timesteps_warning(),
+        self.scheduled(use_dynamic_shifting=False, shift_terminal=None),
+    ):
         if given["output_type"] == "latent":
             return call(**given)
         (latents,) = call(**given | {"output_type": "latent", "return_dict": False})
@@ -161,10 +164,10 @@ def _call_ltx_condition(self: LTXConditionMotionPipeline, **given: Any) -> Any:
 
 
 class LTXConditionMotionPipeline(_LTXMixin, LTXConditionPipeline):  # type: ignore[misc]
-    """diffusers' `LTXConditionPipeline` (LTX-Video from 0.9.7 on) with motion prompts.
+    """diffusers' `LTXConditionPipeline` (LTX-Video 0.9.7 and later) with motion prompts.
 
-    A list as `image` has a picture for each prompt. `conditions` are those of diffusers; with a
-    motion prompt they are at frame 0.
+    `image` may be a list with one image per prompt. `conditions` works as in diffusers, but must
+    refer to frame 0 when a motion prompt is given.
     """
 
     diffusers_class = "LTXConditionPipeline"

@@ -1,8 +1,9 @@
-"""Motion prompts for diffusers' own pipelines of Wan and LTX-Video, from a text or a picture.
+"""Motion prompts for the diffusers Wan and LTX-Video pipelines (text-to-video and image-to-video).
 
-These models read one text, and were never trained for two. Here the text of each latent frame is
-the content prompt followed by that frame's motion prompt, and guidance compares the complete text
-with the content prompt alone. The denoising loop, and all else, is diffusers' own.
+These models have one text encoder and were not trained on separate motion prompts. Each latent
+frame is therefore conditioned on the content prompt followed by that frame's motion prompt, and
+motion guidance contrasts this combined text with the content prompt alone. The denoising loop and
+everything else come from diffusers unchanged.
 """
 
 from __future__ import annotations
@@ -44,37 +45,37 @@ from demo_t2v.loaders.pipeline_folder import DownloadMixin
 from demo_t2v.models.text import warn_of_cut
 
 WeightedTexts = tuple[list[str], Tensor]
-"""Texts and their weights (N, T): the same in all latent frames, or those of each."""
+"""T texts and their weights (N, T), where N is 1 or the number of latent frames."""
 
 _ARGUMENTS: Final = {
     "encoder_hidden_states": "prompt_embeds",
     "encoder_attention_mask": "prompt_attention_mask",
     "encoder_hidden_states_image": "image_embeds",
 }
-"""Arguments of a transformer, and their names in the call of its pipeline."""
-_PICTURES: Final = ("image", "last_image")
-_REFUSED: Final = {
-    "prompt_embeds": "give a prompt",
-    "prompt_attention_mask": "give a prompt",
-    "negative_prompt_embeds": "give a negative_prompt",
-    "negative_prompt_attention_mask": "give a negative_prompt",
-    "guidance_rescale": "leave it out",
+"""Maps transformer argument names to the corresponding pipeline arguments."""
+_IMAGE_ARGUMENTS: Final = ("image", "last_image")
+_CONFLICTING_ARGUMENTS: Final = {
+    "prompt_embeds": "Pass `prompt` instead.",
+    "prompt_attention_mask": "Pass `prompt` instead.",
+    "negative_prompt_embeds": "Pass `negative_prompt` instead.",
+    "negative_prompt_attention_mask": "Pass `negative_prompt` instead.",
+    "guidance_rescale": "Remove it.",
 }
-"""Arguments of diffusers that motion prompts have no use for, and what to do instead."""
+"""diffusers arguments that conflict with motion prompts, each with a suggested fix."""
 _WORD_AT_END: Final = re.compile(r"[0-9A-Za-z\u00c0-\u0dff]+$")
-"""In scripts with spaces between words; a Chinese text can be cut anywhere."""
+"""Matches the last word in scripts that separate words by spaces. Chinese can be cut anywhere."""
 
 
 class MotionPromptMixin(DownloadMixin):
-    """Motion prompts, and guidance scales of content and motion, for a pipeline of diffusers.
+    """Adds motion prompts and separate content and motion guidance to a diffusers pipeline.
 
-    A subclass says how the model encodes texts and how many frames are one latent frame.
+    Subclasses define how texts are encoded and how many frames map to one latent frame.
     """
 
     diffusers_class: ClassVar[str]
-    """The pipeline of diffusers that reads what this one saves."""
+    """The diffusers pipeline class that can load what this pipeline saves."""
     picture_class: ClassVar[Any] = None
-    """The class for videos of the same networks that start from a picture, if that is another."""
+    """The image-to-video class for the same components, if it is a separate class."""
     speed_calibration = None
     config: Any
     tokenizer: Any
@@ -82,17 +83,17 @@ class MotionPromptMixin(DownloadMixin):
 
     @staticmethod
     def clean_text(text: str) -> str:
-        """A text as the pipeline gives it to the tokenizer."""
+        """Apply the preprocessing that the pipeline performs before tokenization."""
         return text
 
     @property
     def index(self) -> dict[str, Any]:
-        """What the index of the model's folder says about it."""
+        """The equivalent of the model's `model_index.json`."""
         return {**self.config, "_class_name": self.diffusers_class}
 
     @property
     def transformers(self) -> dict[str, Any]:
-        """Its transformers by their names; Wan 2.2 A14B has two."""
+        """The transformers by component name. Wan 2.2 A14B has two."""
         networks = {name: getattr(self, name, None) for name in ("transformer", "transformer_2")}
         return {
             name: network.transformer if isinstance(network, GuidedTransformer) else network
@@ -102,19 +103,19 @@ class MotionPromptMixin(DownloadMixin):
 
     @property
     def frames_per_latent(self) -> int:
-        """Frames of the video in a latent frame; the first one has a single frame."""
+        """The number of video frames per latent frame. The first latent frame holds only one."""
         raise NotImplementedError
 
     def count_latents(self, num_frames: int) -> int:
-        """Latent frames of a video for which `num_frames` are requested."""
+        """Return the number of latent frames for a video of `num_frames` frames."""
         raise NotImplementedError
 
     def encode_texts(self, texts: list[str], length: int) -> TextInputs:
-        """The transformer's arguments for T texts: states (T, L, D), and a mask (T, L) if any."""
+        """Encode T texts into embeddings (T, L, D) and, if the model uses one, a mask (T, L)."""
         raise NotImplementedError
 
     def for_pictures(self) -> Any:
-        """A pipeline with the same networks whose videos start from a picture."""
+        """Return an image-to-video pipeline that shares this pipeline's components."""
         if self.picture_class is None:
             return self
         names = "boundary_ratio", "expand_timesteps"
@@ -125,7 +126,7 @@ class MotionPromptMixin(DownloadMixin):
         return pipeline
 
     def encode_pictures(self, _first: list[Any], _last: list[Any] | None, /) -> TextInputs:
-        """The transformer's arguments for the pictures of each video, beside the latents."""
+        """Return the extra transformer inputs for each video's first and last image."""
         return {}
 
     @contextmanager
@@ -135,7 +136,7 @@ class MotionPromptMixin(DownloadMixin):
         guiders: Mapping[str, ContentMotionGuidance],
         length: int,
     ) -> Iterator[None]:
-        """Within the block, calls of its transformers return guided predictions."""
+        """Temporarily wrap the transformers so that they return guided predictions."""
         try:
             for name, network in self.transformers.items():
                 vars(self)[name] = GuidedTransformer(network, inputs, guiders[name], length)
@@ -145,40 +146,44 @@ class MotionPromptMixin(DownloadMixin):
 
     @contextmanager
     def scheduled(self, **options: Any) -> Iterator[None]:
-        """Within the block, its scheduler has these options."""
-        own = self.scheduler
-        self.scheduler = type(own).from_config(own.config, **options)
+        """Temporarily override scheduler config options."""
+        original = self.scheduler
+        self.scheduler = type(original).from_config(original.config, **options)
         try:
             yield
         finally:
-            self.scheduler = own
+            self.scheduler = original
 
     def shifted(self, flow_shift: float | None) -> AbstractContextManager[None]:
-        """Within the block, its scheduler has this shift, or its own for None. Raises ValueError.
+        """Temporarily set the scheduler's flow shift. None keeps the current shift.
 
-        `from_config` of the scheduler with `shift` or `flow_shift` changes it for all calls.
+        To change the shift for all calls, rebuild the scheduler with `from_config` and pass `shift`
+        or `flow_shift`.
         """
         if flow_shift is None:
             return nullcontext()
         if not 0 < flow_shift < math.inf:
-            raise ValueError(f"flow_shift {flow_shift}: must be above 0")
+            raise ValueError(
+                f"`flow_shift` must be finite and greater than 0, but got {flow_shift}."
+            )
         return self.scheduled(**{flow_shift_option(self.scheduler): flow_shift})
 
     def _restore_transformers(self) -> None:
         vars(self).update(self.transformers)
 
     def maybe_free_model_hooks(self) -> None:
-        """As in diffusers, whose calls end with it: it offloads the transformers themselves."""
+        """Unwrap the transformers before diffusers offloads them at the end of a call."""
         self._restore_transformers()
         super().maybe_free_model_hooks()  # type: ignore[misc]
 
     def to_json_file(self, json_file_path: str | Path) -> None:
-        """Write the index, with diffusers' class."""
+        """Write the index with the name of the diffusers class, so that diffusers can load it."""
         super().to_json_file(json_file_path)  # type: ignore[misc]
         file = Path(json_file_path)
         text = file.read_text(encoding="utf-8")
         file.write_text(text.replace(type(self).__name__, self.diffusers_class), encoding="utf-8")
-        make_readable(file.parent.glob("*/*.safetensors"))  # they are there before the index
+        # The weights are written before the index.
+        make_readable(file.parent.glob("*/*.safetensors"))
 
     def texts(
         self,
@@ -187,9 +192,11 @@ class MotionPromptMixin(DownloadMixin):
         crossfade: float = 0.0,
         fps: float | None = None,
     ) -> dict[Condition, list[WeightedTexts]]:
-        """The texts of each video under each condition, for the given arguments of a call.
+        """Return each video's texts under each guidance condition, given the call arguments.
 
-        Raises ValueError, MotionPromptError.
+        Raises:
+            ValueError: If the number of prompts is inconsistent.
+            MotionPromptError: If a motion prompt is invalid or too long.
         """
         prompts, num_frames = as_list(given["prompt"]), given["num_frames"]
         length = given["max_sequence_length"]
@@ -201,32 +208,34 @@ class MotionPromptMixin(DownloadMixin):
             motions = as_motion_prompts(motion_prompt, fps, num_frames, prompts)
         check_length(len(prompts), "motion_prompt", motions)
         check_length(len(prompts), "negative_prompt", negatives)
-        # The default motion prompt of a DemoPipeline is the prompt, which is here already.
-        moving = [
+        # DemoPipeline's default motion prompt is the prompt itself, which must not be repeated
+        # here.
+        motion_only = [
             self.weigh_texts("" if motion == prompt else motion, num_frames, crossfade)
             for prompt, motion in zip(prompts, motions, strict=True)
         ]
         contents = [
-            self.cut_prompt(prompt, own, length)
-            for prompt, (own, _) in zip(prompts, moving, strict=True)
+            self.cut_prompt(prompt, motion_texts, length)
+            for prompt, (motion_texts, _) in zip(prompts, motion_only, strict=True)
         ]
         negatives = [self.cut_prompt(negative, [""], length) for negative in negatives]
-        complete = [
-            ([f"{content} {text}".strip() for text in own], weights)
-            for content, (own, weights) in zip(contents, moving, strict=True)
+        combined = [
+            ([f"{content} {text}".strip() for text in motion_texts], weights)
+            for content, (motion_texts, weights) in zip(contents, motion_only, strict=True)
         ]
         return {
-            PROMPTS: complete,
+            PROMPTS: combined,
             Condition(content=True, motion=False): [_one_text(text) for text in contents],
-            Condition(content=False, motion=True): moving,
+            Condition(content=False, motion=True): motion_only,
             NEGATIVES: [_one_text(text) for text in negatives],
         }
 
     def cut_prompt(self, prompt: str, motions: Sequence[str], length: int) -> str:
-        """The words of a prompt that fit before each of the motion prompts in `length` tokens.
+        """Truncate `prompt` so that it fits into `length` tokens together with any one of
+        `motions`.
 
-        What is left out is logged. Raises MotionPromptError for a motion prompt that is too long
-        by itself.
+        Logs a warning with the removed words. Raises MotionPromptError if a motion prompt alone is
+        too long.
         """
         prompt = self.clean_text(prompt)
 
@@ -241,20 +250,20 @@ class MotionPromptMixin(DownloadMixin):
         )
         if used > length:
             raise MotionPromptError(
-                f"motion prompt {textwrap.shorten(longest, 60)!r}: has {used} tokens, and the "
-                f"model reads {length}; shorten it"
+                f"The motion prompt {textwrap.shorten(longest, 60)!r} has {used} tokens, but the "
+                f"model accepts at most {length}. Shorten it."
             )
-        room, content = length - used, prompt
-        while len(tokens := tokenize(content).offset_mapping) > room:
-            cut, _ = tokens[room]
+        budget, content = length - used, prompt
+        while len(tokens := tokenize(content).offset_mapping) > budget:
+            cut, _ = tokens[budget]
             word = _WORD_AT_END.search(content, 0, cut + 1)
             content = content[: word.start() if word else cut].rstrip()
         if content != prompt:
-            warn_of_cut(room, prompt, prompt[len(content) :].strip())
+            warn_of_cut(budget, prompt, prompt[len(content) :].strip())
         return content
 
     def weigh_texts(self, motion: MotionPrompt, num_frames: int, crossfade: float) -> WeightedTexts:
-        """The texts of a motion prompt, and their weights. Raises MotionPromptError."""
+        """Split a motion prompt, blend or timeline into texts and per-frame weights."""
         if isinstance(motion, str):
             return _one_text(motion)
         timeline = motion if isinstance(motion, Timeline) else Timeline((0,), (motion,))
@@ -264,13 +273,13 @@ class MotionPromptMixin(DownloadMixin):
     def encode_videos(
         self, videos: Sequence[WeightedTexts], length: int, copies: int
     ) -> TextInputs:
-        """The arguments for `copies` of each video: the sums of its texts' states."""
-        texts = list(dict.fromkeys(text for own, _ in videos for text in own))
+        """Encode each video as a weighted sum of text embeddings, repeated `copies` times."""
+        texts = list(dict.fromkeys(text for video_texts, _ in videos for text in video_texts))
         encoded = self.encode_texts(texts, length)
         frames = max(len(weights) for _, weights in videos)
         rows = torch.zeros(len(videos), frames, len(texts))
-        for row, (own, weights) in zip(rows, videos, strict=True):
-            columns = torch.tensor([texts.index(text) for text in own])
+        for row, (video_texts, weights) in zip(rows, videos, strict=True):
+            columns = torch.tensor([texts.index(text) for text in video_texts])
             row.index_add_(1, columns, weights.expand(frames, -1))
         if torch.equal(rows, rows[:, :1].expand_as(rows)):
             rows = rows[:, :1]
@@ -285,15 +294,20 @@ class MotionPromptMixin(DownloadMixin):
 
 
 def with_motion_prompts(call: Callable[..., Any]) -> Callable[..., Any]:
-    """The call of a pipeline of diffusers with the motion arguments of `DemoPipeline`.
+    """Wrap a diffusers pipeline's `__call__` so that it accepts `DemoPipeline`'s motion arguments.
 
-    `motion_prompt` is a text, a blend or a timeline, or one for each prompt. `image` and
-    `last_image`, where the pipeline has them, are a picture, or a list with one for each prompt.
-    The frames of a timeline and of `motion_crossfade` are those of the video, which has `fps`
-    frames a second (default: the model's own). `guider` replaces `guidance_scale` and the scales of
-    content and motion, and `flow_shift` the shift in the configuration of the scheduler. Without
-    one of these arguments the call is diffusers' own. It raises MotionPromptError, and ValueError
-    for arguments that do not go together.
+    Without any of the following arguments, the call behaves exactly as in diffusers.
+
+    - `motion_prompt`: a string, blend or timeline, or a list with one per prompt.
+    - `motion_crossfade`, `fps`: timelines and crossfades count video frames at `fps`, which
+      defaults to the model's frame rate.
+    - `content_guidance_scale`, `motion_guidance_scale`: separate guidance scales. `guider` replaces
+      both of them and `guidance_scale`.
+    - `flow_shift`: overrides the shift in the scheduler config.
+    - `image`, `last_image`: where supported, these may be lists with one image per prompt.
+
+    The wrapped call raises MotionPromptError for an invalid motion prompt and ValueError for
+    conflicting arguments.
     """
     signature = inspect.signature(call)
 
@@ -310,7 +324,7 @@ def with_motion_prompts(call: Callable[..., Any]) -> Callable[..., Any]:
         fps: float | None = None,
         **options: Any,
     ) -> Any:
-        check_arguments(options, complete)
+        check_arguments(options, full_signature)
         bound = signature.bind(self, *args, **options)
         given = bound.arguments
         fps = fps or given.get("frame_rate") or frame_rate(self.index)
@@ -319,10 +333,10 @@ def with_motion_prompts(call: Callable[..., Any]) -> Callable[..., Any]:
         if motion_prompt is None:
             separates = (content_guidance_scale, motion_guidance_scale) != (None, None)
             if separates or (guider is not None and guider.separates):
-                raise ValueError("guidance of content and motion: needs a motion_prompt")
+                raise ValueError("Separate content and motion guidance requires a `motion_prompt`.")
             if guider is not None and guider == make_guidance(guider.content.value):
                 given["guidance_scale"], guider = guider.content.value, None
-            if guider is None and not _has_lists(given):
+            if guider is None and not _has_image_lists(given):
                 with self.shifted(flow_shift):
                     return call(**given)
         bound.apply_defaults()
@@ -331,7 +345,9 @@ def with_motion_prompts(call: Callable[..., Any]) -> Callable[..., Any]:
         scales = content_guidance_scale, motion_guidance_scale
         first = guider or make_guidance(given["guidance_scale"], *scales)
         if first.bypass.value:
-            raise ValueError("bypass_guidance_scale: the model has no motion branch")
+            raise ValueError(
+                "`bypass_guidance_scale` requires a motion branch, which this model lacks."
+            )
         second, scale_2 = first, given.get("guidance_scale_2")
         if scale_2 is not None:
             second, given["guidance_scale_2"] = make_guidance(scale_2, *scales), 1.0
@@ -341,58 +357,60 @@ def with_motion_prompts(call: Callable[..., Any]) -> Callable[..., Any]:
             for condition, videos in self.texts(given, motion_prompt, motion_crossfade, fps).items()
             if condition in (*first.conditions, *second.conditions)
         }
-        if _has_lists(given):
+        if _has_image_lists(given):
             count = len(as_list(given["prompt"]))
-            for name in _PICTURES:
+            for name in _IMAGE_ARGUMENTS:
                 check_length(count, name, value := given.get(name))
                 if value is not None:
-                    each = value if isinstance(value, list) else [value] * count
-                    given[name] = [picture for picture in each for _ in range(copies)]
-            pictures = self.encode_pictures(given["image"], given.get("last_image"))
-            inputs = {condition: texts | pictures for condition, texts in inputs.items()}
-            given |= {_ARGUMENTS[name]: value[:1] for name, value in pictures.items()}
+                    images = value if isinstance(value, list) else [value] * count
+                    given[name] = [image for image in images for _ in range(copies)]
+            image_inputs = self.encode_pictures(given["image"], given.get("last_image"))
+            inputs = {condition: texts | image_inputs for condition, texts in inputs.items()}
+            given |= {_ARGUMENTS[name]: value[:1] for name, value in image_inputs.items()}
         given |= {"prompt": None, "negative_prompt": None, "num_videos_per_prompt": 1}
-        # The loop has the complete texts, which callbacks may change.
+        # Pass the combined embeddings through the loop, so that callbacks can modify them.
         for name in ("encoder_hidden_states", "encoder_attention_mask"):
             if name in inputs[PROMPTS]:
                 given[_ARGUMENTS[name]] = inputs[PROMPTS].pop(name)
-        given["guidance_scale"] = 1.0  # the loop makes one prediction, which is guided
+        given["guidance_scale"] = 1.0  # the loop requests one prediction, which is already guided
         guiders = {"transformer": first, "transformer_2": second}
         with self.shifted(flow_shift), self.guided(inputs, guiders, length):
             return call(**given)
 
-    own = inspect.signature(motion_call).parameters.values()
+    motion_parameters = inspect.signature(motion_call).parameters.values()
     parameters = [*signature.parameters.values()]
-    parameters += [each for each in own if each.kind is each.KEYWORD_ONLY]
-    complete = inspect.Signature(parameters)
-    motion_call.__signature__ = with_any_argument(complete)  # type: ignore[attr-defined]
+    parameters += [
+        parameter for parameter in motion_parameters if parameter.kind is parameter.KEYWORD_ONLY
+    ]
+    full_signature = inspect.Signature(parameters)
+    motion_call.__signature__ = with_any_argument(full_signature)  # type: ignore[attr-defined]
     return motion_call
 
 
-def _has_lists(given: Mapping[str, Any]) -> bool:
-    """Whether the videos of a call have pictures of their own, which diffusers does not know."""
-    return any(isinstance(given.get(name), list) for name in _PICTURES)
+def _has_image_lists(given: Mapping[str, Any]) -> bool:
+    """Return True if the call has per-video images, which diffusers does not support."""
+    return any(isinstance(given.get(name), list) for name in _IMAGE_ARGUMENTS)
 
 
 def check_motion_arguments(given: Mapping[str, Any]) -> None:
-    """Raise ValueError for arguments of diffusers that a call with motion prompts cannot use."""
-    for name, right in _REFUSED.items():
+    """Raise ValueError for diffusers arguments that conflict with motion prompts."""
+    for name, fix in _CONFLICTING_ARGUMENTS.items():
         value = given.get(name)
         if isinstance(value, Tensor) or value:
-            raise ValueError(f"{name}: has no use with a motion_prompt or a guider; {right}")
+            raise ValueError(f"`{name}` cannot be combined with `motion_prompt` or `guider`. {fix}")
     if given["prompt"] is None:
-        raise ValueError("prompt: none given")
+        raise ValueError("`prompt` is required.")
     callback = given["callback_on_step_end"]
     tensors = given["callback_on_step_end_tensor_inputs"]
     if isinstance(callback, PipelineCallback | MultiPipelineCallbacks):
         tensors = callback.tensor_inputs
     if "negative_prompt_embeds" in tensors:
         raise ValueError(
-            "callback_on_step_end_tensor_inputs: negative_prompt_embeds has no use with a "
-            "motion_prompt or a guider; leave it out"
+            "`callback_on_step_end_tensor_inputs` cannot include `negative_prompt_embeds` when "
+            "`motion_prompt` or `guider` is given. Remove it."
         )
 
 
 def _one_text(text: str) -> WeightedTexts:
-    """A text for all latent frames."""
+    """Return a single text that applies to all latent frames."""
     return [text], torch.ones(1, 1)

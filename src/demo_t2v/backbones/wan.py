@@ -13,11 +13,11 @@ from torch import Tensor
 from demo_t2v.backbones.guided_transformer import TextInputs
 from demo_t2v.backbones.motion_prompts import MotionPromptMixin, with_motion_prompts
 
-_LENGTH: Final = 512  # tokens of a text in Wan 2.1's network for pictures
+_I2V_TEXT_LENGTH: Final = 512  # fixed text length of the Wan 2.1 I2V transformer
 
 
 class _WanMixin(MotionPromptMixin):
-    """What all pipelines of Wan have in common."""
+    """Text encoding and latent frame counting shared by all Wan pipelines."""
 
     clean_text = staticmethod(prompt_clean)
     vae_scale_factor_temporal: int
@@ -42,30 +42,31 @@ class _WanMixin(MotionPromptMixin):
 class WanImageToVideoMotionPipeline(_WanMixin, WanImageToVideoPipeline):  # type: ignore[misc]
     """diffusers' `WanImageToVideoPipeline` (Wan 2.1 and 2.2) with motion prompts.
 
-    diffusers takes one picture for all videos of a call; this takes one for each, too.
+    diffusers uses one image for the whole batch. This class also accepts one image per prompt.
     """
 
     diffusers_class = "WanImageToVideoPipeline"
     __call__ = with_motion_prompts(WanImageToVideoPipeline.__call__)
 
     def encode_texts(self, texts: list[str], length: int) -> TextInputs:
-        # diffusers takes what stands before the last 512 tokens for the picture's.
-        if self.image_encoder is not None and length != _LENGTH:
-            raise ValueError(f"max_sequence_length: must be {_LENGTH} with Wan 2.1, not {length}")
+        # diffusers treats everything before the last 512 tokens as image tokens.
+        if self.image_encoder is not None and length != _I2V_TEXT_LENGTH:
+            raise ValueError(
+                f"Wan 2.1 I2V requires max_sequence_length={_I2V_TEXT_LENGTH}, but got {length}."
+            )
         return super().encode_texts(texts, length)
 
     def encode_pictures(self, first: list[Any], last: list[Any] | None, /) -> TextInputs:
-        if self.image_encoder is None:  # Wan 2.2 has the picture in the latents only
+        if self.image_encoder is None:  # Wan 2.2 conditions on the image through the latents only
             return {}
-        # The transformer reads the states of two successive pictures as those of one video.
+        # The transformer treats two consecutive image embeddings as one video's first and last
+        # frame.
         pairs = first if last is None else chain(*zip(first, last, strict=True))
         return {"encoder_hidden_states_image": self.encode_image([*pairs])}
 
-    def check_inputs(
-        self, prompt: Any, negative_prompt: Any, image: Any, *sizes_and_states: Any
-    ) -> None:
-        """As in diffusers, with the first picture of a list."""
-        height, width, states, negative_states, embeds, *rest = sizes_and_states
+    def check_inputs(self, prompt: Any, negative_prompt: Any, image: Any, *args: Any) -> None:
+        """Validate the inputs as in diffusers, using the first image of a list."""
+        height, width, states, negative_states, embeds, *rest = args
         if isinstance(image, list):
             image, embeds = image[0], None
         super().check_inputs(
@@ -73,19 +74,19 @@ class WanImageToVideoMotionPipeline(_WanMixin, WanImageToVideoPipeline):  # type
         )
 
     def prepare_latents(self, image: Tensor, batch_size: int, *sizes: Any) -> Any:
-        """As in diffusers, picture by picture where there are several."""
+        """Prepare the latents as in diffusers, one image at a time if there are several."""
         if len(image) == 1:
             return super().prepare_latents(image, batch_size, *sizes)
         *shape, generator, latents, last_image = sizes
         generators = generator if isinstance(generator, list) else [generator] * batch_size
-        given = [None] * batch_size if latents is None else latents.chunk(batch_size)
+        noises = [None] * batch_size if latents is None else latents.chunk(batch_size)
         lasts = [None] * batch_size if last_image is None else last_image.chunk(batch_size)
         parts = [
             super(WanImageToVideoMotionPipeline, self).prepare_latents(
-                picture, 1, *shape, own, noise, last
+                first_image, 1, *shape, rng, noise, last
             )
-            for picture, own, noise, last in zip(
-                image.chunk(batch_size), generators, given, lasts, strict=True
+            for first_image, rng, noise, last in zip(
+                image.chunk(batch_size), generators, noises, lasts, strict=True
             )
         ]
         return tuple(map(torch.cat, zip(*parts, strict=True)))

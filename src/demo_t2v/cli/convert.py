@@ -1,4 +1,4 @@
-"""The command `demo-t2v convert`: published files to model folders, and the reverse."""
+"""`demo-t2v convert`: convert between official checkpoints and model folders."""
 
 from __future__ import annotations
 
@@ -16,47 +16,53 @@ from demo_t2v.model_zoo.resolve import HUB_ID, is_published, resolve
 
 
 class Precision(StrEnum):
-    """Precision of the written weights."""
+    """The dtype of the converted weights."""
 
     float32 = "float32"
     float16 = "float16"
 
 
 def convert(
-    source: Annotated[Path, typer.Argument(help="Published files, a model folder, an adapter.")],
-    out: Annotated[Path, typer.Argument(help="A new folder.")],
-    dtype: Annotated[Precision | None, typer.Option(help="Default: that of SOURCE.")] = None,
+    source: Annotated[
+        Path, typer.Argument(help="Official checkpoint files, a model folder or a LoRA.")
+    ],
+    out: Annotated[Path, typer.Argument(help="Output folder, which must not exist yet.")],
+    dtype: Annotated[
+        Precision | None, typer.Option(help="Output dtype. Defaults to the dtype of SOURCE.")
+    ] = None,
     start_motion: Annotated[
         bool,
-        typer.Option("--start-motion", help="Add a motion branch to a base model, to train it."),
+        typer.Option("--start-motion", help="Add a motion branch to a base model for training."),
     ] = False,
     published: Annotated[
         bool,
-        typer.Option("--published", help="Write the published .pth files instead."),
+        typer.Option("--published", help="Export .pth files in the official format."),
     ] = False,
     clip: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="With --published: open_clip_pytorch_model.bin."),
+        typer.Option(
+            metavar="FILE", help="Path to open_clip_pytorch_model.bin (with --published)."
+        ),
     ] = None,
     base: Annotated[
         Path | None,
         typer.Option(
             metavar="FOLDER",
-            help="With --published and a checkpoint: the model that its training started from.",
+            help="Model that the training run started from (with --published and a checkpoint).",
         ),
     ] = None,
     for_servers: Annotated[
         bool,
-        typer.Option("--for-servers", help="Write a folder for SGLang and vLLM-Omni instead."),
+        typer.Option("--for-servers", help="Export a folder for SGLang and vLLM-Omni."),
     ] = False,
 ) -> None:
-    """Convert published files to a model folder, or a model folder to published files.
+    """Convert official checkpoints to a model folder, or export a model or LoRA.
 
-    SOURCE is a folder with the published .pth files, one of these files, a folder of diffusers'
-    text-to-video-ms-1.7b, or a hub repository: one that `demo-t2v download` has stored, or one with
-    such a folder. With --published, it is a model folder, a training's log_dir or a checkpoint.
-    With --for-servers, it is any --model of `demo-t2v generate`. An adapter becomes files for
-    diffusers and for ComfyUI.
+    By default, SOURCE is a folder of official .pth files, one of those files, a diffusers
+    text-to-video-ms-1.7b folder or repository, or a repository fetched by `demo-t2v download`. With
+    --published, SOURCE is a model folder, a training run's log_dir or a checkpoint. With
+    --for-servers, it is any model that `demo-t2v generate` accepts. If SOURCE is a LoRA, it is
+    exported for diffusers and ComfyUI.
     """
     options: dict[str, object] = {"--clip": clip, "--base": base}
     if published or for_servers:
@@ -66,8 +72,8 @@ def convert(
     for option, value in options.items():
         if value:
             mode = "--for-servers" if for_servers else "--published"
-            problem = "cannot be combined with" if published or for_servers else "needs"
-            raise UserError(f"{option}: {problem} {mode}")
+            problem = "cannot be combined with" if published or for_servers else "requires"
+            raise UserError(f"{option} {problem} {mode}.")
     check_new_folder(out)  # before anything is downloaded or read
     if for_servers:
         model = resolve(str(source)).folder
@@ -82,7 +88,7 @@ def convert(
         from demo_t2v.model_zoo.convert.lora_export import export_adapter
 
         if start_motion:
-            raise UserError(f"--start-motion: is for a base model, and {source} is an adapter")
+            raise UserError(f"--start-motion requires a base model, but {source} is a LoRA.")
         export_adapter(source, out, dtype.value if dtype else None)
     else:
         from demo_t2v.model_zoo.convert.importer import check_convertible
@@ -97,6 +103,6 @@ def convert(
 
 
 def is_adapter(source: Path) -> bool:
-    """Whether this is an adapter's file, or its folder, and no model."""
+    """Return True if `source` is a LoRA file or folder rather than a model."""
     is_model = (source / "model_index.json").is_file()
     return source.suffix == ".safetensors" or (any(source.glob("*lora*")) and not is_model)

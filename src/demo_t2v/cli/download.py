@@ -1,4 +1,4 @@
-"""The command `demo-t2v download`: the published weights."""
+"""`demo-t2v download`: fetch the official weights."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import typer
 
 
 class PublishedModel(StrEnum):
-    """The models of the published weights."""
+    """The models with official weights."""
 
     base = "base"
     demo = "demo"
@@ -20,7 +20,7 @@ def download(
     models: Annotated[
         list[PublishedModel] | None,
         typer.Argument(
-            help="The base model alone, DEMO, or both (default: demo).",
+            help="Models to download: base, demo or both (default: demo).",
             show_default=False,
         ),
     ] = None,
@@ -28,14 +28,14 @@ def download(
         Path | None,
         typer.Option(
             metavar="FOLDER",
-            help="Store the files in FOLDER/modelscopet2v and FOLDER/demo, as in the published "
-            "code.",
+            help="Save to FOLDER/modelscopet2v and FOLDER/demo, the layout of the official code.",
         ),
     ] = None,
 ) -> None:
-    """Download the published weights into the hub's cache; resumes a partial download.
+    """Download the official weights to the Hugging Face cache.
 
-    Prints the files. `--model Ryan-PR/DEMO`, or the base model's repository, then loads them.
+    Resumes an interrupted download and prints the file paths. Afterward, load the weights with
+    `--model Ryan-PR/DEMO` or the base model's repository ID.
     """
     from demo_t2v.model_zoo.convert.download import HUB_FILES, licences
     from demo_t2v.model_zoo.convert.download import download as download_files

@@ -1,1 +1,1 @@
-"""How models and adapters are stored, found and loaded."""
+"""Storage formats and loading of model folders, LoRAs and motion tokens."""

@@ -1,8 +1,8 @@
-"""LoRA adapters (arXiv 2106.09685) by peft: adding, loading and saving them.
+"""Add, load, save and merge LoRAs (arXiv 2106.09685).
 
-The file has diffusers' format: safetensors whose keys have the component as prefix (`unet.`,
-`content_encoder.`, `motion_encoder.`), and peft's configuration as JSON in the metadata.
-`lora_files` reads those of other programs, too. peft is imported only by functions that need it.
+Files use the diffusers format: safetensors whose keys are prefixed with the component (`unet.`,
+`content_encoder.`, `motion_encoder.`), with the peft config as JSON in the metadata. `lora_files`
+also reads the formats of other tools. peft is optional and is imported on demand.
 """
 
 from __future__ import annotations
@@ -43,7 +43,8 @@ from demo_t2v.models.state_dicts import (
 )
 from demo_t2v.models.unet import DemoUNet
 
-# Keys of peft's configuration that are read from a file. Others can change the base or import code.
+# The peft config keys that are read from a file. Other keys could modify the base model or import
+# code.
 _CONFIG_KEYS: Final = ("r", "lora_alpha", "rank_pattern", "alpha_pattern", "use_rslora")
 
 
@@ -55,19 +56,21 @@ def add_lora(
     alpha: float | None = None,
     adapter_name: str = "default",
 ) -> None:
-    """Add a new adapter to the layers of `target` and freeze all other weights of both networks.
+    """Add a new LoRA to the `target` layers and freeze all other weights of both models.
 
-    An untrained adapter does not change the output. Its update of a weight is multiplied by
-    `alpha` / `rank` (None: 1). Raises UserError without peft, and for a target that the model
-    does not have.
+    An untrained LoRA does not change the output. Its weight update is scaled by `alpha / rank`, and
+    `alpha` defaults to `rank`.
+
+    Raises:
+        UserError: If peft is not installed or the model has no `target` layers.
     """
     require_peft()
     from peft import LoraConfig
 
     if target == "motion" and (motion_encoder is None or not unet.config.motion):
         raise UserError(
-            "LoRA's target motion: this model has no motion transformers and motion encoder; "
-            "use a DEMO model, or the target all"
+            "The LoRA target `motion` requires motion transformers and a motion encoder, which "
+            "this model lacks. Use a DEMO model or the target `all`."
         )
     unet.requires_grad_(False)
     if motion_encoder is not None:
@@ -81,11 +84,13 @@ def add_lora(
 
 
 def merge_lora(network: nn.Module, source: str | Path, component: str) -> None:
-    """Add an adapter's update to the weights of a network, without peft.
+    """Merge a LoRA into the weights of `network` without using peft.
 
-    `source` is a file or a folder with `WEIGHT_NAME`, whose tensors of `component` count. A weight
-    W becomes W + alpha / r B A (arXiv 2106.09685, eq. 3). Raises UserError for tensors that do not
-    belong to the network.
+    Each weight W becomes W + (alpha / r) B A (arXiv 2106.09685, eq. 3). `source` is a LoRA file or
+    a folder containing `WEIGHT_NAME`, and `component` is the key prefix of its tensors.
+
+    Raises:
+        UserError: If the tensors do not match `network`.
     """
     label, tensors, settings = read_adapter(source, WEIGHT_NAME)
     matrices, settings = (select_component(component, part) for part in (tensors, settings))
@@ -118,19 +123,20 @@ def write_adapter(
     adapter_name: str = "default",
     weight_name: str = WEIGHT_NAME,
 ) -> None:
-    """Write an adapter, with the `networks` that have it by component, into a folder.
+    """Save a LoRA to `folder`. The same LoRA always produces the same bytes.
 
-    `weights` replace those of the networks; their names begin with the component. The same adapter
-    is the same file.
+    `networks` maps component names to the models that contain the LoRA. If `weights` is given,
+    these tensors are saved instead of the models' current ones; their keys start with the component
+    name. The file records the base model if the UNet was tagged by `base_model.set_base_model`.
     """
     from peft.utils import get_peft_model_state_dict
 
     tensors, settings = dict[str, Tensor](), dict[str, Any]()
     for component, network in networks.items():
-        own = None if weights is None else select_component(component, weights)
-        state = get_peft_model_state_dict(network, own, adapter_name)
+        overrides = None if weights is None else select_component(component, weights)
+        state = get_peft_model_state_dict(network, overrides, adapter_name)
         tensors |= {f"{component}.{key}": tensor.contiguous() for key, tensor in state.items()}
-        # The path of the base on this machine is private.
+        # Do not leak the local path of the base model.
         config = network.peft_config[adapter_name].to_dict() | {"base_model_name_or_path": None}
         settings |= {f"{component}.{key}": value for key, value in config.items()}
     make_folder(folder)
@@ -148,10 +154,14 @@ def load_adapter(
     weight_name: str = WEIGHT_NAME,
     **options: Any,
 ) -> None:
-    """Add an adapter's layers to the `networks` by component, some of which may be None.
+    """Load a LoRA into `networks`, which maps component names to models or None.
 
-    `options` are those of `lora_files.adapter_file`. Raises UserError, before it changes one, for
-    tensors that are missing, surplus or of wrong shape.
+    `options` are forwarded to `lora_files.adapter_file`. Logs a warning if the LoRA fits but was
+    trained on another base model.
+
+    Raises:
+        UserError: If tensors are missing, unexpected or have the wrong shape. No model is modified
+            in that case.
     """
     from peft.utils import set_peft_model_state_dict
 
@@ -163,10 +173,12 @@ def load_adapter(
         for component, module in networks.items():
             matrices = select_component(component, tensors)
             if hasattr(module, "_orig_mod"):
-                raise UserError(f"{component}: is compiled; load adapters before torch.compile")
+                raise UserError(
+                    f"`{component}` is already compiled. Load LoRAs before calling torch.compile."
+                )
             if module is not None and matrices:
-                own = select_component(component, settings)
-                config, shapes = _peft_config(module, matrices, own)
+                peft_settings = select_component(component, settings)
+                config, shapes = _peft_config(module, matrices, peft_settings)
                 adapters.append((module, matrices, config))
                 expected |= {f"{component}.{key}": shape for key, shape in shapes.items()}
         check_state_dict(tensors, expected)
@@ -177,10 +189,10 @@ def load_adapter(
             f"{label}: This LoRA does not fit the loaded model. Pass its base model with "
             f"`--model`. {error}"
         ) from None
-    except (TypeError, ValueError) as error:  # raised by peft for unusable settings
+    except (TypeError, ValueError) as error:  # peft rejected the settings
         raise UserError(f"{label}: {' '.join(str(error).split())}") from None
     if not adapters:
-        raise UserError(f"{label}: holds no tensors; it must hold those of an adapter")
+        raise UserError(f"{label}: No LoRA tensors were found.")
     warn_if_other_model(label, "LoRA", base, model)
     for module, matrices, config in adapters:
         module.add_adapter(config, name)
@@ -188,32 +200,31 @@ def load_adapter(
 
 
 def require_peft() -> None:
-    """Raise UserError without peft."""
+    """Raise UserError if peft is not installed."""
     if not USE_PEFT_BACKEND:
-        raise UserError(f"LoRA needs peft: {install_command('lora')}")
+        raise UserError(f"LoRA support requires peft. Install it with: {install_command('lora')}")
 
 
 def _peft_config(
     module: nn.Module, tensors: Mapping[str, Tensor], settings: Mapping[str, Any]
 ) -> tuple[Any, dict[str, Shape]]:
-    """peft's configuration for a component's tensors, and the shapes that it requires of them.
-
-    peft computes the shapes on a copy of `module` on the meta device.
-    """
+    """Return a component's peft config and the expected shapes, computed on the meta device."""
     from peft import LoraConfig
     from peft.utils import get_peft_model_state_dict
 
-    kind: Any = type(module)
+    module_class: Any = type(module)
     with torch.device("meta"):
-        bare = (kind.from_config if isinstance(module, ModelMixin) else kind)(module.config)
-        named = {name.partition(".lora_")[0] for name in tensors}
-        layers = [name for name in layers_of(bare) if name in named]
+        meta_module = (
+            module_class.from_config if isinstance(module, ModelMixin) else module_class
+        )(module.config)
+        adapted = {name.partition(".lora_")[0] for name in tensors}
+        layers = [name for name in layers_of(meta_module) if name in adapted]
         rank = next((len(t) for name, t in tensors.items() if ".lora_A." in name and t.ndim), 1)
         values = {"r": rank, "lora_alpha": rank}
         values |= {key: settings[key] for key in _CONFIG_KEYS if key in settings}
         config = LoraConfig(target_modules=layers, **values)  # type: ignore[arg-type]
         if not layers:
             return config, {}
-        bare.add_adapter(config)
-    state = get_peft_model_state_dict(bare, adapter_name="default")
+        meta_module.add_adapter(config)
+    state = get_peft_model_state_dict(meta_module, adapter_name="default")
     return config, {name: tuple(tensor.shape) for name, tensor in state.items()}

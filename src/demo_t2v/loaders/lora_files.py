@@ -1,18 +1,17 @@
-"""Files of LoRA adapters, as several programs write them.
+"""Read LoRA files in the formats of several tools.
 
-All of them become tensors `<component>.<layer>.lora_A.weight`, and `lora_B`, with peft's settings.
-Layers of diffusers' `UNet3DConditionModel` have the names of DemoUNet's.
+Every format is converted to `<component>.<layer>.lora_A.weight` and `lora_B.weight` tensors plus
+peft settings. DemoUNet uses the same layer names as diffusers' `UNet3DConditionModel`.
 
-- This project, and diffusers: `pytorch_lora_weights.safetensors`, whose keys have the component as
-  prefix (`unet.`). Settings are in the metadata, or alphas beside the matrices.
-- peft's own folder, as of MCM (arXiv 2406.06890, huggingface.co/yhzhai/mcm): tensors
-  `base_model.model.<layer>.lora_A.weight`, and settings in `adapter_config.json`. MCM's folder
-  `unet_lora` has the same tensors once more, with `unet.` before their names.
-- kohya's tools: `lora_unet_<layer>.lora_down.weight`, `lora_up` and `alpha`, with `_` for each `.`
-  in the layer's name.
-- T2V-Turbo (arXiv 2405.18750, huggingface.co/jiachenli-ucsb/T2V-Turbo-MS): a list of tensors
-  without names. They are the matrices B and A of each linear layer and convolution of diffusers'
-  network, in the order of its modules.
+- This package and diffusers: `pytorch_lora_weights.safetensors`, with keys prefixed by the
+  component (`unet.`). The settings are in the metadata, or alphas are stored next to the matrices.
+- peft folders, such as MCM (arXiv 2406.06890, huggingface.co/yhzhai/mcm): keys
+  `base_model.model.<layer>.lora_A.weight`, with the settings in `adapter_config.json`. MCM's
+  `unet_lora` folder repeats the same tensors with a `unet.` prefix.
+- kohya: `lora_unet_<layer>.lora_down.weight`, `lora_up.weight` and `alpha`, with each `.` in the
+  layer name replaced by `_`.
+- T2V-Turbo (arXiv 2405.18750, huggingface.co/jiachenli-ucsb/T2V-Turbo-MS): an unnamed list of the B
+  and A matrices of every linear and convolution layer in the diffusers UNet, in module order.
 """
 
 from __future__ import annotations
@@ -37,8 +36,8 @@ from demo_t2v.models.state_dicts import StateDictError
 from demo_t2v.models.unet import DemoUNet
 
 METADATA: Final = "lora_adapter_metadata"
-"""The key of the metadata where diffusers keeps peft's settings."""
-_OTHER_NAMES: Final = ("adapter_model.safetensors", "unet_lora.pt")  # of peft and T2V-Turbo
+"""The metadata key under which diffusers stores the peft settings."""
+_OTHER_NAMES: Final = ("adapter_model.safetensors", "unet_lora.pt")  # peft, T2V-Turbo
 _PEFT_SETTINGS: Final = "adapter_config.json"
 _PEFT_PREFIX: Final = "base_model.model."
 _KOHYA_PREFIX: Final = "lora_unet_"
@@ -50,18 +49,22 @@ _log = logging.getLogger(__name__)
 def adapter_file(
     source: str | Path, weight_name: str = WEIGHT_NAME, subfolder: str | None = None, **options: Any
 ) -> Path:
-    """The local file of an adapter in `source`, also of MCM or T2V-Turbo.
+    """Return the local path of the LoRA file in `source`, downloading it if necessary.
 
-    `subfolder` is one of the folder or repository, and `options` are those of `core.hub.download`.
-    Raises UserError for an adapter that does not exist, ConnectionError if the hub does not answer.
+    The file names of MCM and T2V-Turbo are recognized too. `subfolder` is relative to the folder or
+    Hub repository, and `options` are forwarded to `core.hub.download`.
+
+    Raises:
+        UserError: If the LoRA does not exist.
+        ConnectionError: If the Hub is unreachable.
     """
     names = weight_name, *_OTHER_NAMES, _PEFT_SETTINGS
     first, *others, settings = (str(PurePosixPath(subfolder or "", name)) for name in names)
-    return find_weight_file(source, first, "adapter", UserError, others, [settings], **options)
+    return find_weight_file(source, first, "LoRA", UserError, others, [settings], **options)
 
 
 def layers_of(network: nn.Module) -> list[str]:
-    """The names of a network's linear layers and convolutions, which LoRA can adapt."""
+    """Return the names of the linear and convolution layers, which are the ones LoRA can adapt."""
     kinds = nn.Linear | nn.Conv2d | nn.Conv3d
     return [name for name, layer in network.named_modules() if isinstance(layer, kinds)]
 
@@ -72,13 +75,13 @@ def read_adapter(
     unet: DemoUNet | None = None,
     **options: Any,
 ) -> tuple[str, dict[str, Tensor], dict[str, Any]]:
-    """The source's name in messages, its tensors, and peft's settings, {} if there are none.
+    """Read a LoRA and return a label for messages, its tensors and its peft settings.
 
-    Files of kohya's tools and lists of tensors need the denoiser to name their tensors. `options`
-    are those of `adapter_file`.
+    The kohya and T2V-Turbo formats need `unet` to recover the layer names. `options` are forwarded
+    to `adapter_file`.
     """
     if isinstance(source, Mapping):
-        return "the tensors given", *_with_own_settings(dict(source))
+        return "state dict", *_infer_settings(dict(source))
     file = adapter_file(source, weight_name, **options)
     if file.suffix == ".pt" and unet is not None:
         return str(file), *_read_list(file, unet)
@@ -87,37 +90,40 @@ def read_adapter(
             tensors = {name: stored.get_tensor(name) for name in stored.keys()}  # noqa: SIM118
             settings = json.loads((stored.metadata() or {}).get(METADATA, "{}"))
     except (SafetensorError, OSError, ValueError):
-        raise UserError(f"{file}: is no complete safetensors file of an adapter") from None
+        raise UserError(
+            f"{file} is not a valid LoRA safetensors file. It may be incomplete."
+        ) from None
     if not isinstance(settings, dict):
-        raise UserError(f"{file}: its {METADATA} is no JSON object of peft's settings")
+        raise UserError(
+            f"{file}: The `{METADATA}` metadata must be a JSON object of peft settings."
+        )
     if any(_PEFT_PREFIX in name for name in tensors):
         settings = settings or _peft_settings(file, any(n.startswith("unet.") for n in tensors))
         tensors = {f"unet.{name.rpartition(_PEFT_PREFIX)[2]}": w for name, w in tensors.items()}
     if unet is not None and any(name.startswith(_KOHYA_PREFIX) for name in tensors):
         tensors = _from_kohya(tensors, unet)
-    return str(file), *((tensors, settings) if settings else _with_own_settings(tensors))
+    return str(file), *((tensors, settings) if settings else _infer_settings(tensors))
 
 
-def _peft_settings(file: Path, by_diffusers: bool) -> dict[str, Any]:
-    """The settings that belong to a file of peft's tensors.
-
-    One that diffusers has written may be in a folder below them, or be alone. Raises UserError.
-    """
+def _peft_settings(file: Path, saved_by_diffusers: bool) -> dict[str, Any]:
+    """Read a peft file's `adapter_config.json`, which diffusers may put one level up or omit."""
     settings_file = file.with_name(_PEFT_SETTINGS)
-    if by_diffusers and not settings_file.is_file():
+    if saved_by_diffusers and not settings_file.is_file():
         settings_file = file.parent.absolute().with_name(_PEFT_SETTINGS)
         if not settings_file.is_file():
             return {}
     if not settings_file.is_file():
-        raise UserError(f"{settings_file}: is missing; it has the adapter's settings")
+        raise UserError(
+            f"{settings_file} is missing. It is required for the LoRA's rank and alpha."
+        )
     settings = read_json(settings_file)
     if not isinstance(settings, dict):
-        raise UserError(f"{settings_file}: is no JSON object of peft's settings")
+        raise UserError(f"{settings_file} must contain a JSON object of peft settings.")
     return {f"unet.{key}": value for key, value in settings.items()}
 
 
 def _from_kohya(tensors: Mapping[str, Tensor], unet: DemoUNet) -> dict[str, Tensor]:
-    """The tensors of kohya's tools as diffusers names them; unknown ones keep their names."""
+    """Convert kohya keys to diffusers keys, keeping unknown layer names."""
     with torch.device("meta"):
         layers = layers_of(type(unet).from_config(unet.config))
     names = {_KOHYA_PREFIX + layer.replace(".", "_"): f"unet.{layer}" for layer in layers}
@@ -128,13 +134,10 @@ def _from_kohya(tensors: Mapping[str, Tensor], unet: DemoUNet) -> dict[str, Tens
     return renamed
 
 
-def _with_own_settings(
+def _infer_settings(
     tensors: Mapping[str, Tensor],
 ) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """Tensors without settings by peft's names, and the settings that their shapes and alphas say.
-
-    As in diffusers, the alpha of a layer without one is its rank.
-    """
+    """Convert keys to peft names and infer the settings, with alpha defaulting to the rank."""
     found: dict[str, Tensor] = convert_unet_state_dict_to_peft(tensors)
     alphas = {name: found.pop(name) for name in [*found] if name.endswith(".alpha")}
     settings = dict[str, Any]()
@@ -149,14 +152,17 @@ def _with_own_settings(
             layer: float(alphas.pop(f"{prefix}{layer}.alpha", rank))
             for layer, rank in ranks.items()
         }
-        settings |= {f"{prefix}{key}": value for key, value in _settings(ranks, scales).items()}
+        settings |= {
+            f"{prefix}{key}": value for key, value in _build_settings(ranks, scales).items()
+        }
     return found | alphas, settings
 
 
-def _settings(ranks: Mapping[str, int], alphas: Mapping[str, float]) -> dict[str, Any]:
-    """peft's settings for the rank and the alpha of each layer.
+def _build_settings(ranks: Mapping[str, int], alphas: Mapping[str, float]) -> dict[str, Any]:
+    """Build peft settings from per-layer ranks and alphas.
 
-    Only layers with other values than most are listed: peft compares each name with each layer.
+    Only layers that differ from the most common value are listed, because peft matches every
+    pattern against every layer.
     """
     settings = dict[str, Any]()
     for key, pattern, values in (
@@ -164,51 +170,51 @@ def _settings(ranks: Mapping[str, int], alphas: Mapping[str, float]) -> dict[str
         ("lora_alpha", "alpha_pattern", alphas),
     ):
         if values:
-            usual = settings[key] = Counter(values.values()).most_common(1)[0][0]
-            settings[pattern] = {layer: v for layer, v in values.items() if v != usual}
+            default = settings[key] = Counter(values.values()).most_common(1)[0][0]
+            settings[pattern] = {layer: v for layer, v in values.items() if v != default}
     return settings
 
 
 def _read_list(file: Path, unet: DemoUNet) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """The named tensors and settings of a list of tensors in a torch file. Raises UserError."""
+    """Read a T2V-Turbo tensor list and return its named tensors and settings."""
     try:
         tensors = torch.load(file, map_location="cpu", weights_only=True)
-    except Exception:  # any error of pickle or of the archive
+    except Exception:  # pickle and zipfile raise many error types
         tensors = None
     if not isinstance(tensors, list) or not all(isinstance(item, Tensor) for item in tensors):
-        raise UserError(f"{file}: is no torch file with a list of tensors of an adapter")
+        raise UserError(f"{file} is not a PyTorch file containing a list of LoRA tensors.")
     try:
-        return _with_own_settings(_name_tensors([tensor.detach() for tensor in tensors], unet))
+        return _infer_settings(_name_tensors([tensor.detach() for tensor in tensors], unet))
     except StateDictError as error:
         raise UserError(f"{file}: {error}") from None
 
 
 def _name_tensors(tensors: Sequence[Tensor], unet: DemoUNet) -> dict[str, Tensor]:
-    """The tensors of a list by their names in the component `unet`.
+    """Assign UNet layer names to a T2V-Turbo tensor list, or raise StateDictError.
 
-    The embedding of a guidance scale, which the student has in addition, has no counterpart: it is
-    left out with a warning. Raises StateDictError for a list of another network.
+    DemoUNet has no guidance scale embedding, so the tensors of that layer are skipped with a
+    warning.
     """
     layers = _diffusers_layers(unet)
     if len(tensors) != 2 * len(layers):
         layers.pop(_GUIDANCE_EMBEDDING)
     if len(tensors) != 2 * len(layers):
         raise StateDictError(
-            f"is a list of {len(tensors)} tensors; an adapter of this denoiser has "
-            f"{2 * len(layers)}, or {2 * len(layers) + 2} with an embedding of the guidance scale"
+            f"The list has {len(tensors)} tensors, but a LoRA for this UNet has "
+            f"{2 * len(layers)}, or {2 * len(layers) + 2} with a guidance scale embedding."
         )
     named = dict[str, Tensor]()
     pairs = zip(tensors[::2], tensors[1::2], strict=True)
     for (name, shape), (up, down) in zip(layers.items(), pairs, strict=True):
         if (up.shape[:1], down.shape[1:]) != (shape[:1], shape[1:]) or len(down) != up.shape[1]:
             raise StateDictError(
-                f"{name}: matrices of shapes {tuple(up.shape)} and {tuple(down.shape)} do not fit "
-                f"its weight of shape {tuple(shape)}"
+                f"The LoRA matrices of {name} have shapes {tuple(up.shape)} and "
+                f"{tuple(down.shape)}, which do not fit its weight of shape {tuple(shape)}."
             )
         if name == _GUIDANCE_EMBEDDING:
             _log.warning(
-                "the adapter's embedding of the guidance scale (%s) has no counterpart in this "
-                "denoiser and is left out; use guidance_scale 1",
+                "Skipping the LoRA's guidance scale embedding (%s) because this UNet has no such "
+                "layer. Use a guidance scale of 1.",
                 name,
             )
             continue
@@ -217,12 +223,18 @@ def _name_tensors(tensors: Sequence[Tensor], unet: DemoUNet) -> dict[str, Tensor
 
 
 def _diffusers_layers(unet: DemoUNet) -> dict[str, torch.Size]:
-    """The layers of diffusers' network of the same sizes, in order, with their weights' shapes."""
-    from diffusers import UNet3DConditionModel  # loads slowly, and few adapters need it
+    """Return the layer names and weight shapes of the equivalent diffusers UNet, in order."""
+    from diffusers import UNet3DConditionModel  # slow to import and rarely needed
 
     sizes = unet.config
-    down = ["CrossAttnDownBlock3D" if has else "DownBlock3D" for has in sizes.attention]
-    up = ["CrossAttnUpBlock3D" if has else "UpBlock3D" for has in reversed(sizes.attention)]
+    down = [
+        "CrossAttnDownBlock3D" if has_attention else "DownBlock3D"
+        for has_attention in sizes.attention
+    ]
+    up = [
+        "CrossAttnUpBlock3D" if has_attention else "UpBlock3D"
+        for has_attention in reversed(sizes.attention)
+    ]
     keys = ["in_channels", "out_channels", "layers_per_block", "cross_attention_dim"]
     keys += ["attention_head_dim", "norm_num_groups", "block_out_channels"]
     with torch.device("meta"):

@@ -1,4 +1,6 @@
-"""Adapters of a pipeline. `lora` reads and writes their files, and is loaded with the first one."""
+"""LoRA methods of `DemoPipeline`. The `lora` module, which handles the files, is imported on
+demand.
+"""
 
 from __future__ import annotations
 
@@ -14,15 +16,15 @@ from torch import Tensor, nn
 from demo_t2v.core.errors import UserError
 from demo_t2v.loaders.model_folder import HUB_OPTIONS, WEIGHT_NAME
 
-_NO_EFFECT: Final = ("use_safetensors", "low_cpu_mem_usage", "proxies")
+_IGNORED_OPTIONS: Final = ("use_safetensors", "low_cpu_mem_usage", "proxies")
 
 
 class LoraMixin(LoraBaseMixin):
-    """Adapters of a pipeline, with diffusers' methods.
+    """Adds the diffusers LoRA API to a pipeline.
 
-    Inherited: `set_adapters(names, weights)`, where the weight 0 is the base model and 1 the
-    adapter as trained, `enable_lora`, `disable_lora`, `delete_adapters`, `unload_lora_weights` and
-    `get_list_adapters`.
+    `set_adapters(names, weights)`, `enable_lora`, `disable_lora`, `delete_adapters`,
+    `unload_lora_weights` and `get_list_adapters` work as in diffusers. A weight of 0 gives the base
+    model, and 1 applies the LoRA as trained.
     """
 
     _lora_loadable_modules = ["unet", "content_encoder", "motion_encoder"]  # noqa: RUF012
@@ -35,28 +37,38 @@ class LoraMixin(LoraBaseMixin):
         subfolder: str | None = None,
         **options: Any,
     ) -> None:
-        """Load an adapter and activate it with weight 1; adapters loaded before become inactive.
+        """Load a LoRA and activate it with weight 1, deactivating previously loaded LoRAs.
 
-        `source` is a file, a folder or a hub repository with `weight_name` in it or in its
-        `subfolder`, or a state dict, whose alpha is its rank. Files of MCM and T2V-Turbo are read,
-        too. The `options` are diffusers' own: `cache_dir`, `force_download`, `local_files_only`,
-        `revision` and `token` for the hub, and three without an effect here: `use_safetensors`,
-        `low_cpu_mem_usage`, `proxies`.
-        `set_adapters` activates several. Load adapters before sequential offloading. Raises
-        UserError, without changing the pipeline, if peft or the file is missing, if a tensor is
-        missing, surplus or of wrong shape, or if the name is in use or cannot be one;
-        ConnectionError if the hub does not answer; TypeError for other options.
+        Use `set_adapters` to activate several at once, and load LoRAs before enabling sequential
+        offloading. The diffusers, peft (MCM), kohya and T2V-Turbo formats are supported. A LoRA
+        that fits but was trained on another base model is loaded with a warning.
+
+        Args:
+            source: A file, folder, Hub repository or state dict. For a state dict, alpha defaults
+                to the rank.
+            adapter_name: The name to register. Defaults to the first unused `default_<n>`.
+            weight_name: The file name in the folder or repository.
+            subfolder: The subfolder that contains the file.
+            **options: The Hub options `cache_dir`, `force_download`, `local_files_only`, `revision`
+                and `token`. `use_safetensors`, `low_cpu_mem_usage` and `proxies` are accepted and
+                ignored.
+
+        Raises:
+            UserError: If peft or the file is missing, the tensors do not fit the model, or the name
+                is invalid or already in use. The pipeline is left unchanged.
+            ConnectionError: If the Hub is unreachable.
+            TypeError: If an option is unknown.
         """
-        for option in options.keys() - {*HUB_OPTIONS, *_NO_EFFECT}:
-            raise TypeError(f"{option}: is no argument of load_lora_weights")
+        for option in options.keys() - {*HUB_OPTIONS, *_IGNORED_OPTIONS}:
+            raise TypeError(f"load_lora_weights() got an unexpected keyword argument {option!r}.")
         from demo_t2v.loaders.lora import load_adapter, require_peft
 
         require_peft()
-        name = self._unused_name(adapter_name)
-        given = {key: options[key] for key in HUB_OPTIONS if options.get(key) is not None}
+        name = self._resolve_adapter_name(adapter_name)
+        hub_options = {key: options[key] for key in HUB_OPTIONS if options.get(key) is not None}
         networks = {key: getattr(self, key) for key in self._lora_loadable_modules}
         load_adapter(
-            networks, source, name, weight_name or WEIGHT_NAME, subfolder=subfolder, **given
+            networks, source, name, weight_name or WEIGHT_NAME, subfolder=subfolder, **hub_options
         )
         self.enable_lora()  # layers of earlier adapters may be disabled
         self.set_adapters(name)
@@ -67,9 +79,15 @@ class LoraMixin(LoraBaseMixin):
         adapter_name: str | None = None,
         weight_name: str = WEIGHT_NAME,
     ) -> None:
-        """Write one adapter, with all its components, as `weight_name` into a folder.
+        """Save one LoRA, including all its components and the name of a built-in base model.
 
-        `adapter_name` is optional where there is only one. Raises UserError for an unknown adapter.
+        Args:
+            save_directory: The folder to write to.
+            adapter_name: The LoRA to save. Optional if only one is loaded.
+            weight_name: The name of the file.
+
+        Raises:
+            UserError: If no such LoRA is loaded.
         """
         from demo_t2v.loaders.lora import require_peft, write_adapter
 
@@ -78,52 +96,57 @@ class LoraMixin(LoraBaseMixin):
         names = sorted({name for adapters in loaded.values() for name in adapters})
         name = names[0] if adapter_name is None and len(names) == 1 else adapter_name
         if name is None or name not in names:
-            there = f"there are {', '.join(names)}" if names else "there is no adapter"
-            raise UserError(f"adapter_name {name!r}: cannot be saved; {there}")
+            hint = f"Choose one of: {', '.join(names)}." if names else "No LoRA is loaded."
+            raise UserError(f"Cannot save adapter_name={name!r}. {hint}")
         networks = {key: getattr(self, key) for key, adapters in loaded.items() if name in adapters}
         write_adapter(Path(save_directory), networks, None, name, weight_name)
 
     def fuse_lora(self, components: list[str] | None = None, **options: Any) -> None:
-        """Add the active adapters to the base weights; `options` as in diffusers (`lora_scale`).
+        """Merge the active LoRAs into the base weights, with diffusers options such as
+        `lora_scale`.
 
-        After `unload_lora_weights` the pipeline can be saved as a model without adapters.
+        Call `unload_lora_weights` afterward to save the result as a regular model.
         """
         super().fuse_lora(components or self._lora_loadable_modules, **options)
 
     def unfuse_lora(self, components: list[str] | None = None, **options: Any) -> None:
-        """Subtract fused adapters from the base weights."""
+        """Subtract the fused LoRAs from the base weights."""
         super().unfuse_lora(components or self._lora_loadable_modules, **options)
 
     def delete_adapters(self, adapter_names: list[str] | str) -> None:
-        """Delete adapters as in diffusers. Without any the networks have their own layers again."""
+        """Delete LoRAs as in diffusers, and restore the original layers if none remain."""
         super().delete_adapters(adapter_names)
         if not self.get_list_adapters():
             self.unload_lora_weights()
 
     def save_pretrained(self, *args: Any, **options: Any) -> None:
-        """Save as in diffusers. Raises UserError with adapters: peft renames the base's tensors."""
+        """Save the model. Raises UserError if LoRAs are loaded, since peft renames the weights."""
         networks = [getattr(self, name) for name in self._lora_loadable_modules]
         keys = (key for net in networks if net is not None for key in net.state_dict())
         if any(".base_layer." in key for key in keys):
             raise UserError(
-                "the pipeline has adapters: save them by save_lora_weights, and the model after "
-                "unload_lora_weights, or with them in it after fuse_lora and unload_lora_weights"
+                "Cannot save a pipeline with LoRAs loaded. Save them with save_lora_weights() or "
+                "merge them with fuse_lora(), then call unload_lora_weights()."
             )
         super().save_pretrained(*args, **options)
 
-    def _unused_name(self, wanted: str | None) -> str:
-        """`wanted`, or the first unused `default_<n>`. Raises UserError for one that cannot be."""
-        if wanted:
+    def _resolve_adapter_name(self, requested: str | None) -> str:
+        """Validate a requested adapter name, or return the first unused `default_<n>`."""
+        if requested:
             try:
-                nn.ModuleDict({wanted: nn.Identity()})  # peft has the layers of an adapter in one
+                nn.ModuleDict({requested: nn.Identity()})  # peft stores LoRA layers in a ModuleDict
             except KeyError:
-                right = re.sub(r"\W", "_", wanted)
-                right = f"{right}_1" if right == wanted else right
+                suggestion = re.sub(r"\W", "_", requested)
+                suggestion = f"{suggestion}_1" if suggestion == requested else suggestion
                 raise UserError(
-                    f"adapter_name {wanted!r}: cannot be the name of torch's layers; take {right!r}"
+                    f"adapter_name={requested!r} is not a valid PyTorch module name. Use "
+                    f"{suggestion!r} instead."
                 ) from None
         taken = {name for names in self.get_list_adapters().values() for name in names}
-        if wanted in taken:
-            raise UserError(f"adapter_name {wanted!r}: is taken; so are {', '.join(sorted(taken))}")
+        if requested in taken:
+            raise UserError(
+                f"adapter_name={requested!r} is already in use. Choose a name other than: "
+                f"{', '.join(sorted(taken))}."
+            )
         free = (name for name in map("default_{}".format, count()) if name not in taken)
-        return wanted or next(free)
+        return requested or next(free)

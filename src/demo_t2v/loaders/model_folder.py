@@ -1,7 +1,7 @@
-"""Model folders: what is in them, and whether it is complete.
+"""The layout of model folders, and checks that a folder is complete.
 
-diffusers and transformers replace what a folder lacks: missing weights by random numbers, a missing
-tokenizer by an empty one. This module raises ModelError instead.
+diffusers and transformers silently replace missing weights with random ones and a missing tokenizer
+with an empty one. The functions in this module raise ModelError instead.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ _ASSETS: Final = Path(__file__).parent.parent / "assets"
 BUILT_IN: Final[Mapping[str, Path]] = {
     "tiny": _ASSETS / "tiny" / "model",
     "toys": _ASSETS / "toys" / "model",
-    "toys-fast": _ASSETS / "toys" / "model",  # the same: it needs no student for four steps
+    "toys-fast": _ASSETS / "toys" / "model",  # `toys` needs no distillation for 4 steps
     "sprites": _ASSETS / "sprites" / "model",
-    "sprites-fast": _ASSETS / "sprites" / "fast",  # its student of four steps
-    "sprites-base": _ASSETS / "sprites" / "base",  # the base denoiser that DEMO is compared with
+    "sprites-fast": _ASSETS / "sprites" / "fast",  # 4-step distilled model
+    "sprites-base": _ASSETS / "sprites" / "base",  # baseline without a motion branch
 }
 """The built-in models by name."""
 _SHARED_WEIGHTS: Final = {BUILT_IN["sprites-base"] / "vae": Path("..", "model", "vae")}
@@ -37,31 +37,31 @@ OWN_CLASSES: Final[Mapping[str, str]] = {
     "ModelScopeDDIMScheduler": "demo_t2v.diffusion.schedulers",
     "OpenCLIPTokenizer": "demo_t2v.models.tokenizer",
 }
-"""This package's classes among a pipeline's components: class name -> module."""
+"""The component classes defined in this package, mapped to their modules."""
 MODEL_FILES: Final = ("model_index.json", "*/*.json", "*/*.safetensors", "*/*.txt", "*/*.model")
 """Patterns of the files that make up a model folder."""
 EXTRA_FILES: Final = (SPEED_FILE, VOCABULARY_FILE)
-"""Files of a model folder that belong to no component; fingerprints leave them out."""
+"""Model files that belong to no component. They are excluded from fingerprints."""
 COMPONENT_FILES: Final = ("*.json", "*.safetensors", "*.bin", "*.txt", "*.model")
-"""Patterns of the files in a folder with one component."""
+"""Patterns of the files in a single-component folder."""
 AUTOENCODER: Final = ("AutoencoderKL",)
 TEXT_ENCODER: Final = ("clip", "clip_text_model")
-"""Kinds of components for `check_component`."""
+"""Component types accepted by `check_component`."""
 BASE_KEY: Final = "base_model"
 WEIGHT_NAME: Final = "pytorch_lora_weights.safetensors"
-"""The file of an adapter, as diffusers names it."""
+"""The diffusers file name for a LoRA."""
 HUB_OPTIONS: Final = ("cache_dir", "force_download", "local_files_only", "revision", "token")
-"""Options of diffusers' loading methods that `core.hub.download` takes."""
+"""The diffusers loading options that `core.hub.download` accepts."""
 DEFAULT_KEYS: Final = ("num_inference_steps", "guidance_scale", "negative_prompt")
-"""The defaults of a call in a pipeline's configuration."""
-_TOKENIZER: Final = (("tokenizer.json",), ("vocab.json", "merges.txt"), ("spiece.model",))
+"""The pipeline config keys that store default call arguments."""
+_TOKENIZER_FILES: Final = (("tokenizer.json",), ("vocab.json", "merges.txt"), ("spiece.model",))
 _Weights = Mapping[str | None, list[Path]]
-"""The weight files of a network by their variant."""
+"""A component's weight files by variant."""
 _WEIGHTS: Final = re.compile(r"[^.]+?(\.(?P<variant>[^.]+?))?(-\d+-of-\d+)?\.(safetensors|bin)")
-OLD_DIFFUSERS: Final = [int(each) for each in version("diffusers").split(".")[:2]] < [0, 40]
-"""Whether diffusers is older than 0.40, as the one that SGLang needs."""
+OLD_DIFFUSERS: Final = [int(part) for part in version("diffusers").split(".")[:2]] < [0, 40]
+"""True for diffusers versions before 0.40, such as the one SGLang requires."""
 DTYPE: Final = "torch_dtype" if OLD_DIFFUSERS else "dtype"
-"""The argument of diffusers' `from_pretrained` for the precision."""
+"""The name of the dtype argument of diffusers' `from_pretrained`."""
 
 
 def built_in_folder(name: str) -> Path | None:
@@ -83,133 +83,142 @@ def weights_folder(component: Path) -> Path:
     """
     for folder, shared in _SHARED_WEIGHTS.items():
         if component.name == folder.name and component.resolve() == folder.resolve():
-            return component if _weights(component.glob("*")) else component.parent / shared
+            return component if _group_weights(component.glob("*")) else component.parent / shared
     return component
 
 
 class ModelError(UserError):
-    """A model that is missing or incomplete; the message is one line."""
+    """Raised with a one-line message when a model is missing, incomplete or unsupported."""
 
 
 def base_folder(folder: Path, index: Mapping[str, Any]) -> Path | None:
-    """The folder of the model that an adapted one differs from; None for a complete model.
+    """Return the base model folder of an adapted model, or None for a complete model.
 
-    An adapted folder has the defaults of a call and `base_model`, the path of its base from there,
-    in `model_index.json`, a DDIM scheduler, and in `unet` an adapter (LoRA, arXiv 2106.09685) in
-    place of the weights. Raises ModelError for a base that is no complete model.
+    An adapted model stores a LoRA (arXiv 2106.09685) in `unet` instead of full weights, plus a DDIM
+    scheduler. Its `model_index.json` holds the default call arguments and `base_model`, the path of
+    the base relative to the folder.
+
+    Raises:
+        ModelError: If the base is not a complete model.
     """
     if (name := index.get(BASE_KEY)) is None:
         return None
     base = folder / str(name)
     if not (base / "unet" / "config.json").is_file():
         raise ModelError(
-            f"{folder / 'model_index.json'}: base_model {name} is no folder of a complete model"
+            f"{folder / 'model_index.json'}: base_model {name} is not a complete model folder."
         )
     return base
 
 
 def adapted_defaults(folder: Path, index: Mapping[str, Any]) -> dict[str, Any]:
-    """The defaults of a call in the index of an adapted folder. Raises ModelError."""
+    """Return an adapted model's default call arguments, or raise ModelError if any are missing."""
     if missing := [key for key in DEFAULT_KEYS if key not in index]:
-        raise ModelError(f"{folder / 'model_index.json'}: has no {' and no '.join(missing)}")
+        raise ModelError(
+            f"{folder / 'model_index.json'} is missing the keys: {', '.join(missing)}."
+        )
     return {key: index[key] for key in DEFAULT_KEYS}
 
 
 def class_name(index: Mapping[str, Any]) -> str:
-    """The pipeline's class that an index names, alone or as [file, class].
+    """Return the pipeline class in an index, where it is stored as a string or as [file, class].
 
-    For `WanMotionPipeline`, as in a folder for servers, it is `WanPipeline`.
+    Motion pipelines, which server folders name, map to their parent class: `WanMotionPipeline`
+    becomes `WanPipeline`.
     """
     name = index.get("_class_name", "(none)")
     return str(name[-1] if isinstance(name, list) else name).replace("MotionPipeline", "Pipeline")
 
 
 def check_files(folder: Path, index: Mapping[str, Any], without: Collection[str] = ()) -> None:
-    """Raise ModelError unless each component, except those in `without`, has its files.
+    """Raise ModelError if a component that is not listed in `without` lacks required files.
 
-    transformers makes an empty tokenizer of missing files, to which all prompts are the same.
+    Without its files, transformers builds an empty tokenizer that encodes all prompts identically.
     """
     for name, _, kind in components(index):
         if name in without:
             continue
         if not (folder / name).is_dir():
-            raise ModelError(f"{folder / name}: is missing; the model folder is incomplete")
+            raise ModelError(f"{folder / name} is missing, so the model folder is incomplete.")
         if "Tokenizer" in kind:
             check_tokenizer(folder / name)
             continue
         files = [folder / name / file for file in _config_names(kind)]
         if not any(file.is_file() for file in files):
-            raise ModelError(f"{files[0]}: is missing; the model folder is incomplete")
+            raise ModelError(f"{files[0]} is missing, so the model folder is incomplete.")
 
 
 def _config_names(kind: str) -> Sequence[str]:
-    """The names that the configuration of a component may have, by the component's class."""
+    """Return the possible config file names for a component class."""
     if "Scheduler" in kind:
         return ("scheduler_config.json",)
-    if "Processor" in kind or "FeatureExtractor" in kind:  # as of CLIP's pictures
+    if "Processor" in kind or "FeatureExtractor" in kind:  # e.g. CLIP's image processor
         return "preprocessor_config.json", "processor_config.json"
     return ("config.json",)
 
 
 def check_component(name: str | Path, config: Mapping[str, Any], kinds: Sequence[str]) -> None:
-    """Raise ModelError unless the `config.json` of a network is of one of these kinds.
+    """Raise ModelError unless a component's `config.json` has one of the given types.
 
-    They are classes of diffusers (`AutoencoderKL`) or model types of transformers (`clip`).
+    `kinds` are diffusers class names (`AutoencoderKL`) or transformers model types (`clip`).
     """
-    kind = config.get("_class_name") or config.get("model_type") or "no known network"
+    kind = config.get("_class_name") or config.get("model_type") or "an unknown model"
     if kind not in kinds:
-        raise ModelError(f"{name}: holds {kind}; {' or '.join(kinds)} is needed here")
+        raise ModelError(f"{name} contains {kind}, but {' or '.join(kinds)} is required.")
 
 
 def component_folder(folder: Path, name: str) -> Path:
-    """The folder of a component: in that of a model, or `folder` itself where it is alone."""
-    alone = (folder / "config.json").is_file() and not (folder / name).exists()
-    return weights_folder(folder if alone else folder / name)
+    """Return a component's subfolder, or `folder` itself if it holds only that component."""
+    is_standalone = (folder / "config.json").is_file() and not (folder / name).exists()
+    return weights_folder(folder if is_standalone else folder / name)
 
 
 def check_tokenizer(folder: Path) -> None:
-    """Raise ModelError unless a tokenizer's folder has its files."""
-    if not any(all((folder / file).is_file() for file in files) for files in _TOKENIZER):
+    """Raise ModelError if a tokenizer folder lacks its vocabulary files."""
+    if not any(all((folder / file).is_file() for file in files) for files in _TOKENIZER_FILES):
         raise ModelError(
-            f"{folder}: has no tokenizer.json (nor vocab.json with merges.txt); "
-            "the tokenizer is incomplete, get it again"
+            f"{folder} contains neither tokenizer.json nor vocab.json and merges.txt. Download "
+            "the tokenizer again."
         )
 
 
 def load_network(kind: Any, folder: Path, **options: Any) -> Any:
-    """Load a network by `kind.from_pretrained`, in its only variant (`fp16`) if there is no other.
+    """Load a component with `kind.from_pretrained`, selecting its variant (`fp16`) if it has just
+    one.
 
-    Raises ModelError if the folder cannot be loaded or a weight is missing.
+    Raises:
+        ModelError: If the folder cannot be loaded or a weight is missing.
     """
     folder = weights_folder(folder)
-    variant = _only_variant([_weights(folder.glob("*"))])
-    if "dtype" in options and hasattr(kind, "load_config"):  # a network of diffusers
+    variant = _only_variant([_group_weights(folder.glob("*"))])
+    if "dtype" in options and hasattr(kind, "load_config"):  # a diffusers model
         options[DTYPE] = options.pop("dtype")
     try:
         network, found = kind.from_pretrained(
             folder, variant=variant, output_loading_info=True, **options
         )
-    except UnpicklingError:  # torch advises to run what is in the file
+    except UnpicklingError:  # torch's message would suggest unsafe loading
         raise ModelError(
-            f"{folder}: its weights are damaged, or name code, and are not read; get them again"
+            f"{folder}: The weights are corrupt or reference executable code, so they were not "
+            "loaded. Download them again."
         ) from None
     except (OSError, ValueError, KeyError, TypeError, RuntimeError) as error:
-        raise ModelError(f"{folder}: cannot be loaded ({first_line(error)})") from None
+        raise ModelError(f"{folder} cannot be loaded ({first_line(error)}).") from None
     check_missing(folder, sorted(found["missing_keys"]))
     return network
 
 
 def init_arguments(network: Any) -> dict[str, Any]:
-    """The arguments that a diffusers network was built with, to build a changed one.
+    """Return the constructor arguments of a diffusers model, for building a modified copy.
 
-    diffusers' own entries begin with `_`; one of them would reset changed arguments to defaults.
+    Private entries are dropped, because `_use_default_values` would reset the modified arguments.
     """
     return {key: value for key, value in network.config.items() if not key.startswith("_")}
 
 
 def only_variant(folder: Path) -> str | None:
-    """The variant (`fp16`) of a model, if one of its networks has weights of this variant only."""
-    return _only_variant(_weights(network.glob("*")) for network in folder.glob("*/"))
+    """Return a model's variant (`fp16`) if one of its components exists only in that variant."""
+    return _only_variant(_group_weights(network.glob("*")) for network in folder.glob("*/"))
 
 
 def _only_variant(networks: Iterable[_Weights]) -> str | None:
@@ -218,19 +227,19 @@ def _only_variant(networks: Iterable[_Weights]) -> str | None:
 
 
 def network_files(folder: Path) -> list[Path]:
-    """The files that `load_network` reads a network's weights from; several if it is in shards."""
-    return weight_files(folder, _only_variant([_weights(folder.glob("*"))]))
+    """Return the weight file or shards that `load_network` reads."""
+    return weight_files(folder, _only_variant([_group_weights(folder.glob("*"))]))
 
 
 def weight_files(folder: Path, variant: str | None) -> list[Path]:
-    """The files that a network of a variant is loaded from; safetensors if there are any."""
-    return _used(_weights(weights_folder(folder).glob("*")), variant)
+    """Return a component's weight files for a variant, preferring safetensors."""
+    return _select_files(_group_weights(weights_folder(folder).glob("*")), variant)
 
 
 def has_weights(folder: Path, without: Collection[str] = ()) -> bool:
-    """Whether a component, or each one of a model, has all files that it is loaded from.
+    """Return True if a component or model folder has all the files needed to load it.
 
-    Components of a model in `without` do not count.
+    Components listed in `without` are not checked.
     """
     if not (folder / "model_index.json").is_file():
         return (folder / "config.json").is_file() and _has_shards(network_files(folder))
@@ -238,7 +247,7 @@ def has_weights(folder: Path, without: Collection[str] = ()) -> bool:
     try:
         index = json.loads((folder / "model_index.json").read_text(encoding="utf-8"))
         check_files(folder, index, without)
-    except ValueError:  # a ModelError too
+    except ValueError:  # includes ModelError
         return False
     networks = (config.parent for config in folder.glob("*/config.json"))
     return all(
@@ -249,12 +258,12 @@ def has_weights(folder: Path, without: Collection[str] = ()) -> bool:
 
 
 def _has_shards(files: Sequence[Path]) -> bool:
-    """Whether there is a file of weights, or all shards of it."""
+    """Return True if `files` is a single weight file or a complete set of shards."""
     shards = re.search(r"-of-(\d+)\.", files[0].name) if files else None
     return len(files) >= (int(shards[1]) if shards else 1)
 
 
-def _used(weights: _Weights, variant: str | None) -> list[Path]:
+def _select_files(weights: _Weights, variant: str | None) -> list[Path]:
     files = weights.get(variant) or weights.get(None, [])
     return [file for file in files if file.suffix == ".safetensors"] or files
 
@@ -262,7 +271,7 @@ def _used(weights: _Weights, variant: str | None) -> list[Path]:
 def files_to_load(
     names: Collection[str], patterns: Iterable[str], variant: str | None = None
 ) -> list[str]:
-    """The files in a repository that match `patterns`, without `unused_weights`."""
+    """Return the repository files that match `patterns`, excluding `unused_weights`."""
     unused = set(unused_weights(names, variant))
     return [
         name
@@ -273,33 +282,33 @@ def files_to_load(
 
 
 def unused_weights(names: Iterable[str], variant: str | None = None) -> list[str]:
-    """The weights in a repository that no network is loaded from: other variants and formats.
+    """Return the repository's weight files that are not loaded: other variants and formats.
 
-    `variant` None is the only one of a network that has no other.
+    If `variant` is None, it is inferred as in `only_variant`.
     """
     networks: dict[Path, list[Path]] = {}
     for file in map(Path, names):
         networks.setdefault(file.parent, []).append(file)
-    weights = [_weights(files) for files in networks.values()]
+    weights = [_group_weights(files) for files in networks.values()]
     variant = variant or _only_variant(weights)
     return [
         file.as_posix()
         for network in weights
-        for file in {*chain(*network.values())} - {*_used(network, variant)}
+        for file in {*chain(*network.values())} - {*_select_files(network, variant)}
     ]
 
 
 def check_missing(folder: Path, missing: list[str]) -> None:
-    """Raise ModelError where tensors are missing in the files of a network."""
+    """Raise ModelError if `missing` lists any tensors absent from a component's files."""
     if missing:
         raise ModelError(
-            f"{folder}: {len(missing)} tensors are missing, {', '.join(missing[:10])}; "
-            "the model is incomplete, get it again"
+            f"{folder}: {len(missing)} tensors are missing ({', '.join(missing[:10])}). Download "
+            "the model again."
         )
 
 
-def _weights(files: Iterable[Path]) -> _Weights:
-    """The weights among the files of a network."""
+def _group_weights(files: Iterable[Path]) -> _Weights:
+    """Group a component's weight files by variant."""
     found: dict[str | None, list[Path]] = {}
     for file in sorted(files):
         if match := _WEIGHTS.fullmatch(file.name):
@@ -308,14 +317,14 @@ def _weights(files: Iterable[Path]) -> _Weights:
 
 
 def first_line(error: Exception) -> str:
-    """The first line of an error's message."""
+    """Return the first line of an exception's message."""
     return (str(error).strip().splitlines() or [type(error).__name__])[0]
 
 
 def components(index: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
-    """Name, module and class of each component in an index, without those that are null.
+    """Yield the name, module and class of each non-null component in an index.
 
-    Other lists, such as `guidance_interval`, have no names.
+    Lists of numbers, such as `guidance_interval`, are skipped.
     """
     for name, value in index.items():
         if isinstance(value, list | tuple) and name != "_class_name" and isinstance(value[0], str):

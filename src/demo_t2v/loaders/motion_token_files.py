@@ -1,7 +1,7 @@
-"""Files of motion words, which `conditioning.motion_words` describes.
+"""Read and write motion token files (see `conditioning.motion_words`).
 
-The file is safetensors with `vectors` (K, D) and `null_state` (D,), and in the metadata the name,
-the width D, the number of vectors K and the version of the format.
+A file is in safetensors format and holds `vectors` (K, D) and `null_state` (D,). Its metadata has
+the token name, the width D, the vector count K, the format version and, if known, the base model.
 """
 
 from __future__ import annotations
@@ -37,16 +37,16 @@ _VERSION: Final = "1"
 
 @dataclass(frozen=True)
 class MotionWord:
-    """A learned motion.
+    """A learned motion token.
 
-    Raises MotionWordError for a bad name, and for tensors of other shapes or that are not finite.
+    Raises MotionWordError if the name is invalid or the tensors are misshapen or not finite.
     """
 
     name: str
     vectors: Tensor
-    """(K, D), float32: the tokens' vectors that the motion encoder reads in place of `<name>`."""
+    """(K, D), float32: the embeddings that replace `<name>` at the motion encoder's input."""
     null_state: Tensor
-    """(D,): the motion encoder's [eot] state of the empty text, which identifies the model."""
+    """(D,): the [eot] hidden state of the empty prompt, which identifies the motion encoder."""
     base_model: str | None = None
     """The recorded base model (see `loaders.base_model`), or None if the file records none."""
 
@@ -54,17 +54,19 @@ class MotionWord:
         check_name(self.name)
         if self.vectors.ndim != 2 or not self.vectors.numel():
             raise MotionWordError(
-                f"motion word {self.name}: has vectors of shape {tuple(self.vectors.shape)}; "
-                "it should be (K, D)"
+                f"Motion token {self.name} has vectors of shape {tuple(self.vectors.shape)}, but "
+                "(K, D) is expected."
             )
         width = self.vectors.shape[1]
         if self.null_state.shape != (width,):
-            raise MotionWordError(f"motion word {self.name}: its two tensors differ in width")
+            raise MotionWordError(
+                f"The `vectors` and `null_state` of motion token {self.name} differ in width."
+            )
         if not (self.vectors.isfinite().all() and self.null_state.isfinite().all()):
-            raise MotionWordError(f"motion word {self.name}: has numbers that are not finite")
+            raise MotionWordError(f"Motion token {self.name} contains values that are not finite.")
 
     def save(self, file: Path) -> None:
-        """Write the word; the file appears when it is complete. Raises OSError."""
+        """Write the token to `file` atomically."""
         count, width = self.vectors.shape
         metadata = {"format": "pt", _VERSION_KEY: _VERSION, "name": self.name}
         metadata |= {"width": str(width), "num_vectors": str(count)}
@@ -76,25 +78,34 @@ class MotionWord:
 
     @classmethod
     def read(cls, source: str | Path, weight_name: str = WEIGHT_NAME) -> Self:
-        """The word in a file, or in a folder or hub repository that has `weight_name`.
+        """Read a token from a file, or from `weight_name` in a folder or Hub repository.
 
-        Only safetensors of at most 200 kB are read. Raises MotionWordError for another file,
-        ConnectionError if the hub does not answer.
+        Raises:
+            MotionWordError: If the file is not a motion token in safetensors format, or is larger
+                than 200 kB.
+            ConnectionError: If the Hub is unreachable.
         """
         file = word_file(source, weight_name)
-        wrong = MotionWordError(f"{file}: is no complete safetensors file of a motion word")
+        invalid = MotionWordError(
+            f"{file} is not a valid motion token file. Create one with `demo-t2v learn-motion`."
+        )
         if file.stat().st_size > MAX_BYTES:
-            raise MotionWordError(f"{file}: is larger than {MAX_BYTES // 1000} kB; no motion word")
+            raise MotionWordError(
+                f"{file} is larger than {MAX_BYTES // 1000} kB, so it is not a motion token."
+            )
         try:
             with safe_open(file, framework="pt") as stored:
                 metadata = stored.metadata() or {}
                 tensors = {name: stored.get_tensor(name) for name in stored.keys()}  # noqa: SIM118
         except (SafetensorError, OSError, ValueError):
-            raise wrong from None
+            raise invalid from None
         if tensors.keys() != {"vectors", "null_state"} or _VERSION_KEY not in metadata:
-            raise wrong
+            raise invalid
         if (version := metadata[_VERSION_KEY]) != _VERSION:
-            raise MotionWordError(f"{file}: has format {version}; this program reads {_VERSION}")
+            raise MotionWordError(
+                f"{file} uses format version {version}, but only version {_VERSION} is supported. "
+                "Update demo-t2v."
+            )
         try:
             name, base_model = metadata.get("name", ""), metadata.get(METADATA_KEY)
             return cls(name, tensors["vectors"], tensors["null_state"], base_model)
@@ -103,15 +114,17 @@ class MotionWord:
 
 
 def word_file(source: str | Path, weight_name: str = WEIGHT_NAME) -> Path:
-    """The local file of a motion word in `source`: a file, a folder or a hub repository.
+    """Return the local path of the motion token in a file, folder or Hub repository.
 
-    Raises MotionWordError where there is none, ConnectionError if the hub does not answer.
+    Raises:
+        MotionWordError: If there is no such token.
+        ConnectionError: If the Hub is unreachable.
     """
-    return find_weight_file(source, weight_name, "motion word", MotionWordError)
+    return find_weight_file(source, weight_name, "motion token", MotionWordError)
 
 
 def null_state(encode: TextConditioner) -> Tensor:
-    """The motion encoder's [eot] state (D,) of the empty text, which identifies its model."""
+    """Return the motion encoder's [eot] hidden state (D,) for the empty prompt."""
     ids = encode.tokens([""])
     with torch.no_grad():
         states = encode.motion_states(ids)

@@ -1,4 +1,4 @@
-"""Loading of motion words into a pipeline."""
+"""Motion token methods of `DemoPipeline`."""
 
 from __future__ import annotations
 
@@ -16,46 +16,64 @@ if TYPE_CHECKING:
 
 
 class MotionWordMixin:
-    """Loading of motion words, similar to diffusers' `load_textual_inversion`."""
+    """Loads learned motion tokens, like diffusers' `load_textual_inversion`."""
 
     motion_words: dict[str, Tensor]
-    """The vectors (K, D) of each loaded word, by name."""
+    """The embeddings (K, D) of each loaded token, by name."""
 
     def load_motion_word(
         self, source: str | Path, name: str | None = None, weight_name: str = WEIGHT_NAME
     ) -> None:
-        """Load a motion word; motion prompts then read `<name>` (default: the word's own name).
+        """Load a learned motion token for use as `<name>` in motion prompts.
 
-        `source` is a file, or a folder or a hub repository with `weight_name`. Raises
-        MotionWordError, without changing the pipeline, for a model without a motion branch, a file
-        that is no motion word, a word of another model and a name in use; ConnectionError if the
-        hub does not answer.
+        A token learned on another built-in model with the same architecture is loaded with a
+        warning.
+
+        Args:
+            source: A token file, or a folder or Hub repository that contains `weight_name`.
+            name: The name to use in prompts. Defaults to the name stored in the file.
+            weight_name: The file name in the folder or repository.
+
+        Raises:
+            MotionWordError: If the model has no motion branch, the file is not a motion token, the
+                token does not fit the model, or the name is already in use. The pipeline is left
+                unchanged.
+            ConnectionError: If the Hub is unreachable.
         """
         from demo_t2v.loaders.motion_token_files import MotionWord, check_model, word_file
 
         encode = self.text_conditioner()
         if encode.motion_encoder is None:
-            raise MotionWordError(f"{source}: this model has no motion branch to read motion words")
+            raise MotionWordError(
+                f"Cannot load the motion token {source} because this model has no motion branch."
+            )
         file = word_file(source, weight_name)
         word = MotionWord.read(file)
         name = word.name if name is None else name
         check_name(name)
         if name in self.motion_words:
-            raise MotionWordError(f"{source}: <{name}> is loaded already; give another name")
+            raise MotionWordError(f"{source}: <{name}> is already loaded. Use a different name.")
         model = get_base_model(getattr(self, "unet", None))
         check_model(word, encode, source, read_base(file), model)
         self.motion_words[name] = word.vectors
 
     def unload_motion_words(self, names: Sequence[str] | None = None) -> None:
-        """Forget the words (default: all). Raises KeyError for a name that is not loaded."""
+        """Unload motion tokens.
+
+        Args:
+            names: The tokens to unload. Defaults to all of them.
+
+        Raises:
+            KeyError: If a name is not loaded.
+        """
         for name in list(self.motion_words) if names is None else names:
             del self.motion_words[name]
 
     def text_conditioner(self) -> TextConditioner:
-        """The encoders of this pipeline with its motion words."""
+        """Return a `TextConditioner` for this pipeline's text encoders and motion tokens."""
         from demo_t2v.models.text import TextConditioner
 
-        pipeline: Any = self  # the mixin's type lacks the components
+        pipeline: Any = self  # the mixin does not declare the components
         return TextConditioner(
             pipeline.tokenizer,
             pipeline.content_encoder,

@@ -1,4 +1,4 @@
-"""How a pipeline is read from its folder, and saved so that plain diffusers can load it."""
+"""Load a pipeline from a model folder, and save it in a form that plain diffusers can load."""
 
 from __future__ import annotations
 
@@ -61,19 +61,23 @@ __all__ = ["{name}"]
 
 
 class DownloadMixin:
-    """A pipeline whose `from_pretrained` gets a repository of the hub by `core.hub`.
+    """Makes `from_pretrained` download Hub repositories through `core.hub`.
 
-    Other than by diffusers' own `download`, a mirror without lists of files is enough, and a model
-    in the cache needs no network.
+    Unlike diffusers' `download`, this works with mirrors that cannot list files, and a cached model
+    needs no network access.
     """
 
     @classmethod
     def download(cls, pretrained_model_name: str | Path, **options: Any) -> str:
-        """Download a model, with its speed calibration and its vocabulary; returns its folder.
+        """Download a model with its speed calibration and vocabulary, and return the local folder.
 
-        Of the `options` of diffusers `cache_dir`, `force_download`, `local_files_only`, `revision`,
-        `token` and `variant` count, and components, which are then left out. Without a network
-        the model is the one in the cache. Raises ModelError, ConnectionError.
+        The supported `options` are `cache_dir`, `force_download`, `local_files_only`, `revision`,
+        `token` and `variant`. Components passed as options are not downloaded. When offline, the
+        cached model is used.
+
+        Raises:
+            ModelError: If the repository is not accessible.
+            ConnectionError: If the Hub is unreachable and the model is not cached.
         """
         from demo_t2v.core.hub import RepositoryError, download
 
@@ -82,14 +86,14 @@ class DownloadMixin:
             files = files_to_load(repository.files, patterns, options.get("variant"))
             return [file for file in files if file.partition("/")[0] not in options]
 
-        given = {key: options[key] for key in HUB_OPTIONS if options.get(key) is not None}
+        hub_options = {key: options[key] for key in HUB_OPTIONS if options.get(key) is not None}
         try:
             folder = download(
                 str(pretrained_model_name),
                 choose,
                 lambda folder: has_weights(folder, options.keys()),
                 EXTRA_FILES,
-                **given,
+                **hub_options,
             )
         except RepositoryError as error:
             raise ModelError(str(error)) from None
@@ -97,42 +101,54 @@ class DownloadMixin:
 
 
 class FolderMixin(DownloadMixin):
-    """A pipeline that loads complete folders only, and saves them for `DiffusionPipeline` too.
+    """Validates model folders on load, and saves folders that `DiffusionPipeline` can load too.
 
-    A saved folder has small Python files that import the pipeline's class and those of
-    `OWN_CLASSES`. `DiffusionPipeline.from_pretrained` runs them with `trust_remote_code=True`; the
-    pipeline's own `from_pretrained` runs no file of the folder.
+    A saved folder contains small Python files that import the pipeline class and `OWN_CLASSES`.
+    `DiffusionPipeline.from_pretrained` runs these files when given `trust_remote_code=True`. This
+    class's `from_pretrained` never runs code from the folder.
     """
 
     speed_calibration: SpeedCalibration | None = None
-    """The speeds of the model's videos, if they were measured."""
+    """The measured speeds of the model's videos, if the model is calibrated."""
     vocabulary: Vocabulary | None = None
-    """The words that the model saw in training, if they are few."""
+    """The words seen in training, if the model has a small vocabulary."""
 
     @classmethod
     def from_pretrained(cls, pretrained_model_name_or_path: str | Path, **options: Any) -> Self:
-        """Load a model as in diffusers, or a built-in model by its name, such as `sprites`.
+        """Load a built-in model, a model folder or a Hub repository.
 
-        A folder of this name with a model goes first. Weights of a single variant (`fp16`) need no
-        `variant`. A folder with an adapter (`base_folder`) gives its base model with the adapter
-        added to the weights. Raises ModelError if files or weights of a component are missing.
+        A folder that holds only a LoRA and names its base, such as `sprites-fast`, loads as the
+        base model with the LoRA merged in.
+
+        Args:
+            pretrained_model_name_or_path: A built-in name such as `tiny`, a folder or a repository
+                ID. A local model folder takes precedence over a built-in model of the same name.
+            **options: The options of diffusers' `from_pretrained`. `dtype` defaults to float32.
+                `variant` can be omitted if the weights exist in only one variant, such as `fp16`.
+
+        Returns:
+            The loaded pipeline.
+
+        Raises:
+            ModelError: If files or weights of a component are missing or corrupt.
+            ConnectionError: If the Hub is unreachable and the model is not cached.
         """
         name = pretrained_model_name_or_path
-        # Without a precision, transformers would take that of the files, and diffusers float32.
-        given = [options.pop(key, None) for key in ("dtype", "torch_dtype")]
-        options[DTYPE] = given[0] or given[1] or torch.float32
-        diffusers_class: Any = cls  # the mixin's type lacks the methods of DiffusionPipeline
+        # By default, transformers would use the stored dtype and diffusers would use float32.
+        dtypes = [options.pop(key, None) for key in ("dtype", "torch_dtype")]
+        options[DTYPE] = dtypes[0] or dtypes[1] or torch.float32
+        diffusers_class: Any = cls  # the mixin does not declare DiffusionPipeline's methods
         folder = Path(name)
         if not (folder / "model_index.json").exists():
             folder = built_in_folder(str(name)) or folder
         if not folder.is_dir():
             if path_exists(folder):
-                raise ModelError(f"{name}: is no folder of a model")
+                raise ModelError(f"{name} is not a model folder.")
             folder = Path(diffusers_class.download(name, **options))
         index = diffusers_class.load_config(folder)
         if (base := base_folder(folder, index)) is not None:
             adapted = cls.from_pretrained(base, **options)
-            _adapt(adapted, folder, index, options.keys())
+            _apply_adapted_model(adapted, folder, index, options.keys())
             return adapted
         check_files(folder, index, options.keys())
         options = {"variant": only_variant(folder), **options}
@@ -151,10 +167,16 @@ class FolderMixin(DownloadMixin):
         return loaded
 
     def save_pretrained(self, save_directory: str | Path, *args: Any, **options: Any) -> None:
-        """Save the model as in diffusers, with its speed calibration and its vocabulary."""
-        pipeline: Any = self  # the mixin's type lacks the components
+        """Save the model together with its speed calibration and vocabulary.
+
+        Args:
+            save_directory: The folder to write to.
+            *args: Forwarded to diffusers' `save_pretrained`.
+            **options: Forwarded to diffusers' `save_pretrained`.
+        """
+        pipeline: Any = self  # the mixin does not declare the components
         tokenizer = getattr(pipeline.tokenizer, "backend_tokenizer", None)
-        if tokenizer is not None:  # its file would have the settings of the last call
+        if tokenizer is not None:  # otherwise the settings of the last call would be saved
             tokenizer.no_truncation()
             tokenizer.no_padding()
         super().save_pretrained(str(save_directory), *args, **options)  # type: ignore[misc]
@@ -162,7 +184,7 @@ class FolderMixin(DownloadMixin):
 
     @classmethod
     def _dict_from_json_file(cls, json_file: str | Path, **options: Any) -> dict[str, Any]:
-        """The index, naming this package's modules instead of the folder's Python files."""
+        """Read the index, replacing references to the folder's Python files with this package."""
         index: dict[str, Any] = super()._dict_from_json_file(  # type: ignore[misc]
             json_file, **options
         )
@@ -174,7 +196,7 @@ class FolderMixin(DownloadMixin):
         return index
 
     def save_config(self, save_directory: str | Path, **options: Any) -> None:
-        """As in diffusers, with the `EXTRA_FILES` and `write_imports`."""
+        """Save the index as in diffusers, plus `EXTRA_FILES` and the files of `write_imports`."""
         super().save_config(save_directory, **options)  # type: ignore[misc]
         folder = Path(save_directory)
         write_imports(folder)
@@ -186,14 +208,14 @@ class FolderMixin(DownloadMixin):
 
 
 def write_imports(folder: Path) -> None:
-    """Let `DiffusionPipeline` find the classes of this package that a saved model has.
+    """Make this package's classes in a saved model discoverable by `DiffusionPipeline`.
 
-    Each gets a small Python file that imports it, and the index names that file.
+    Each class gets a small Python file that imports it, and the index is updated to name that file.
     """
     file = folder / "model_index.json"
     index = json.loads(file.read_text(encoding="utf-8"))
-    own = [(name, kind) for name, _, kind in components(index) if kind in OWN_CLASSES]
-    for name, kind in own:
+    custom = [(name, kind) for name, _, kind in components(index) if kind in OWN_CLASSES]
+    for name, kind in custom:
         write_import(folder / name / f"demo_{name}.py", OWN_CLASSES[kind], kind)
         index[name] = [f"demo_{name}", kind]
     source = "DemoVideoPipeline as DemoPipeline"
@@ -203,7 +225,7 @@ def write_imports(folder: Path) -> None:
 
 
 def write_import(file: Path, module: str, name: str, source: str | None = None) -> None:
-    """Write a Python file with one class of a module, there called `source` (default: the same)."""
+    """Write a Python file that exports `name` from `module`, imported as `source` if given."""
     file.parent.mkdir(parents=True, exist_ok=True)
     text = _IMPORT.format(name=name, module=module, source=source or name, repository=repository())
     file.write_text(text, encoding="utf-8")
@@ -221,16 +243,15 @@ def _load_shared_vae(folder: Path, options: Mapping[str, Any]) -> dict[str, Any]
     return {"vae": load_network(AutoencoderKL, source, dtype=dtype, **extra)}
 
 
-def _adapt(pipeline: Any, folder: Path, index: Mapping[str, Any], given: Set[str]) -> None:
-    """Give the pipeline of a base model what an adapted folder changes, except `given` arguments.
-
-    Raises UserError.
-    """
+def _apply_adapted_model(
+    pipeline: Any, folder: Path, index: Mapping[str, Any], given: Set[str]
+) -> None:
+    """Apply an adapted model's LoRA, scheduler and defaults, except for the `given` arguments."""
     defaults = adapted_defaults(folder, index)
     try:
         scheduler = DDIMScheduler.from_pretrained(folder / "scheduler")
     except (OSError, ValueError) as error:
-        raise ModelError(f"{folder / 'scheduler'}: cannot be read ({first_line(error)})") from None
+        raise ModelError(f"{folder / 'scheduler'} cannot be read ({first_line(error)}).") from None
     if "unet" not in given:
         from demo_t2v.loaders.lora import merge_lora
 
@@ -242,37 +263,39 @@ def _adapt(pipeline: Any, folder: Path, index: Mapping[str, Any], given: Set[str
 
 
 def check_components(unet: Any, tokenizer: Any, content_encoder: Any, motion_encoder: Any) -> None:
-    """Raise ModelError for components that do not fit each other; a component may be None."""
+    """Raise ModelError if the components are incompatible. Any component may be None."""
     if content_encoder is None:
         return
     if unet is not None and unet.config.motion and motion_encoder is None:
-        raise ModelError("motion_encoder: is missing; the denoiser has motion transformers")
+        raise ModelError(
+            "`motion_encoder` is missing, but the UNet has motion transformers that require it."
+        )
     tokens, expected = len(tokenizer), content_encoder.config.vocab_size
     if tokens != expected:
         raise ModelError(
-            f"tokenizer: has {tokens} tokens, and the content encoder {expected}; "
-            "files of the tokenizer are missing or another model's"
+            f"The tokenizer has {tokens} tokens, but the content encoder expects {expected}. The "
+            "tokenizer files are incomplete or belong to another model."
         )
 
 
 def check_weights(folder: Path, network: Any, variant: str | None = None) -> None:
-    """Raise ModelError unless every weight of a loaded network comes from a file and is finite.
+    """Raise ModelError unless every weight of a component was loaded from a file and is finite.
 
-    The libraries draw missing weights at random, with a warning at most.
+    diffusers and transformers initialize missing weights randomly, with at most a warning.
     """
-    stored = _stored(folder, variant)
+    stored = _read_tensor_names(folder, variant)
     weights = network.state_dict()
     check_missing(folder, [name for name in weights if name not in stored])
-    damaged = [name for name, weight in weights.items() if not weight.isfinite().all()]
-    if damaged:
+    non_finite = [name for name, weight in weights.items() if not weight.isfinite().all()]
+    if non_finite:
         raise ModelError(
-            f"{folder}: {damaged[0]} has numbers that are not finite; the weights are "
-            "damaged, or too large for float16: try --dtype float32"
+            f"{folder}: {non_finite[0]} contains values that are not finite, so the weights are "
+            "corrupt or overflow float16. Try `--dtype float32`."
         )
 
 
-def _stored(folder: Path, variant: str | None) -> set[str]:
-    """The names of the tensors in the files that a network of this variant is loaded from."""
+def _read_tensor_names(folder: Path, variant: str | None) -> set[str]:
+    """Return the tensor names in a component's weight files."""
     stored: set[str] = set()
     for file in weight_files(folder, variant):
         if file.suffix == ".bin":
@@ -284,14 +307,14 @@ def _stored(folder: Path, variant: str | None) -> set[str]:
 
 
 def register_classes() -> None:
-    """Let diffusers load and save `OWN_CLASSES` from this package, like transformers' classes.
+    """Register `OWN_CLASSES` so that diffusers can load and save them like transformers classes.
 
-    Modular Diffusers looks for them by the names that `write_imports` gives to their files.
+    Modular Diffusers looks them up by the module names that `write_imports` uses.
     """
     for component, (name, module) in zip(
         ("unet", "scheduler", "tokenizer"), OWN_CLASSES.items(), strict=True
     ):
         LOADABLE_CLASSES[module] = {name: ["save_pretrained", "from_pretrained"]}
         sys.modules[f"demo_{component}"] = import_module(module)
-    if OLD_DIFFUSERS:  # it scales the adapters of its own networks only
+    if OLD_DIFFUSERS:  # older versions only scale the LoRAs of diffusers' own models
         peft._SET_ADAPTER_SCALE_FN_MAPPING["DemoUNet"] = lambda _, weights: weights

@@ -1,4 +1,4 @@
-"""Adapted models (`demo_t2v.loaders.model_folder.base_folder`): saves and completes them."""
+"""Save adapted models (see `loaders.model_folder.base_folder`) and merge them for training."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from demo_t2v.pipeline import DemoPipeline
 
 
 def save_adapted(pipeline: DemoPipeline, folder: Path, base: Path) -> None:
-    """Save the adapter of a pipeline's denoiser, its scheduler and its defaults.
+    """Save a pipeline's UNet LoRA, scheduler and default settings as an adapted model.
 
-    `base` is the folder of the model that the adapter was trained on.
+    `base` is the folder of the model that the LoRA was trained on.
     """
     make_folder(folder)
     pipeline.save_lora_weights(folder / "unet")
@@ -32,16 +32,14 @@ def save_adapted(pipeline: DemoPipeline, folder: Path, base: Path) -> None:
 
 
 def complete_folder(model: ModelInfo) -> Path:
-    """The folder of an adapted model with all its weights, written once, in the cache.
-
-    A training reads the networks from there. Raises UserError.
-    """
+    """Return a cached copy of an adapted model with its LoRA merged, for training to load."""
 
     def write(complete: Path) -> None:
         pipeline = DemoPipeline.from_pretrained(model.folder, dtype=torch.float32)
         with atomic_write(complete) as partial:
             pipeline.save_pretrained(partial)
-            # The files differ between machines: by rounding, paths and versions.
+            # Keep the source's fingerprint, because rounding, paths and library versions make the
+            # merged files differ between machines.
             (partial / FINGERPRINT).write_text(model.fingerprint, encoding="utf-8")
 
     silence_library_logs()

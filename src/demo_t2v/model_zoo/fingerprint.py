@@ -1,4 +1,4 @@
-"""Hashes that identify a model's files, and the cache of hashes and of converted models."""
+"""Model fingerprints, and the cache for file hashes and converted models."""
 
 from __future__ import annotations
 
@@ -18,35 +18,37 @@ from demo_t2v.core.file_names import short_hash as short_hash
 from demo_t2v.loaders.model_folder import MODEL_FILES, ModelError, weights_folder
 
 FINGERPRINT: Final = "fingerprint.txt"
-"""The file in which a model folder of the cache states its fingerprint."""
-_ADAPTED: Final = 2  # raised where the same files become another adapted model
-_CACHED_FROM: Final = 32 << 20
-"""Size in bytes from which a file's hash is cached."""
-_SETTLED: Final = 2.0
-"""Seconds. Hashes of newer files are not cached: a second change may leave their time the same."""
+"""The file in which a cached model folder stores its fingerprint."""
+_ADAPTED_VERSION: Final = (
+    2  # increment when the same files start to produce a different adapted model
+)
+_MIN_CACHED_BYTES: Final = 32 << 20
+"""Hashes are cached for files of at least this many bytes."""
+_MIN_AGE_SECONDS: Final = 2.0
+"""Minimum file age in seconds for caching a hash; a quick second write may not change the mtime."""
 
 
 def cache() -> Path:
-    """Folder of converted models and hashes: `demo-t2v` below `$XDG_CACHE_HOME` or `~/.cache`.
+    """Return the cache folder, `demo-t2v` in `$XDG_CACHE_HOME` or `~/.cache`.
 
-    Raises RuntimeError for a user without a home folder.
+    Raises RuntimeError if the user has no home directory.
     """
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "demo-t2v"
 
 
 def cached_folder(name: str, write: Callable[[Path], object]) -> Path:
-    """The folder of the cache with a name, a hash of its contents; `write` makes it once."""
+    """Return the cache folder `name` (a content hash), calling `write` to create it if needed."""
     folder = cache() / name
     if not folder.exists():
         folder.parent.mkdir(parents=True, exist_ok=True)
-        with _locked(folder):  # of several processes one writes
+        with _locked(folder):  # only one process writes
             if not folder.exists():
                 write(folder)
     return folder
 
 
 def _locked(folder: Path) -> AbstractContextManager[object]:
-    """Keep other processes out by a lock, on a disk without locks by a file that exists."""
+    """Acquire a file lock, falling back to a soft lock on file systems without locking."""
     try:
         return FileLock(folder.with_suffix(".lock")).acquire()
     except (OSError, NotImplementedError):
@@ -54,17 +56,17 @@ def _locked(folder: Path) -> AbstractContextManager[object]:
 
 
 def fingerprint(folder: Path, base: Path | None = None) -> str:
-    """Sixteen hexadecimal digits of the SHA-256 of a model's files. Raises ModelError.
+    """Return the first 16 hex digits of a SHA-256 over a model's files.
 
-    For an adapted model `base` is the folder of its base. Hashes of large files are cached by path,
-    size and modification time. A model that this program made from other files states the hash of
-    those files.
+    For an adapted model, `base` is the folder of its base model. Hashes of large files are cached
+    by path, size and modification time. A merged model in the cache reports the fingerprint of its
+    source. Raises ModelError if a file cannot be read.
     """
     if base is not None:
-        return short_hash(f"{_ADAPTED} {fingerprint(folder)} {fingerprint(base)}")
-    stated = folder / FINGERPRINT
-    if stated.is_file() and folder.parent == cache():  # a copy elsewhere may have changed
-        return stated.read_text(encoding="utf-8")
+        return short_hash(f"{_ADAPTED_VERSION} {fingerprint(folder)} {fingerprint(base)}")
+    stored = folder / FINGERPRINT
+    if stored.is_file() and folder.parent == cache():  # a copy elsewhere may have changed
+        return stored.read_text(encoding="utf-8")
     combined = hashlib.sha256()
     files = {file: file for pattern in MODEL_FILES for file in folder.glob(pattern)}
     for component in folder.glob("*/"):  # shared weights are hashed as if they were stored here
@@ -74,24 +76,24 @@ def fingerprint(folder: Path, base: Path | None = None) -> str:
         try:
             content = _file_hash(file)
         except OSError as error:
-            raise ModelError(f"{file}: cannot be read ({reason(error, file)})") from None
+            raise ModelError(f"{file} cannot be read ({reason(error, file)}).") from None
         combined.update(f"{path.relative_to(folder).as_posix()} {content}\n".encode())
     return combined.hexdigest()[:16]
 
 
 def _file_hash(file: Path) -> str:
-    """The file's SHA-256; that of a large file is cached, if the cache allows. Raises OSError."""
-    state = file.stat()
-    if state.st_size < _CACHED_FROM or not state.st_mtime_ns:  # a disk without times
+    """Return a file's SHA-256, using the cache for large files when possible."""
+    stat = file.stat()
+    if stat.st_size < _MIN_CACHED_BYTES or not stat.st_mtime_ns:  # the file system has no mtimes
         return digest(file)
-    key = os.fsencode(f"{file.resolve()} {state.st_size} {state.st_mtime_ns}")
+    key = os.fsencode(f"{file.resolve()} {stat.st_size} {stat.st_mtime_ns}")
     name = hashlib.sha256(key).hexdigest()
     with suppress(OSError, ValueError, RuntimeError):
-        known = (cache() / "fingerprints" / name).read_text(encoding="ascii")
-        if re.fullmatch("[0-9a-f]{64}", known):
-            return known
+        cached = (cache() / "fingerprints" / name).read_text(encoding="ascii")
+        if re.fullmatch("[0-9a-f]{64}", cached):
+            return cached
     content = digest(file)
-    if time.time() - state.st_mtime > _SETTLED:
+    if time.time() - stat.st_mtime > _MIN_AGE_SECONDS:
         with suppress(OSError, RuntimeError):
             folder = cache() / "fingerprints"
             folder.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""Downloads a model from the hub, where there is room for it."""
+"""Download a model from the Hugging Face Hub after checking disk space and memory."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ from demo_t2v.model_zoo.model import Dtype
 from demo_t2v.model_zoo.readers import read_object
 
 _log = logging.getLogger(__name__)
-_LARGE: Final = 1 << 30
-"""Size in bytes from which a message announces a download."""
+_LARGE_DOWNLOAD_BYTES: Final = 1 << 30
+"""Downloads larger than this many bytes are announced."""
 
 
 def download(
@@ -37,32 +37,37 @@ def download(
     device: str = "auto",
     dtype: Dtype = "float32",
 ) -> Path:
-    """The folder of a hub repository's model in the hub's cache.
+    """Download a Hub repository's model and return its folder in the Hub cache.
 
-    `checks` are by the names of the files that may describe it: `model_index.json` of a whole model
-    or `config.json` of a single component. Each gets the content of its file before weights are
-    downloaded, and raises ModelError for another kind. Raises ModelError for a repository without a
-    model, and for weights that fit neither the disk nor, in the precision `dtype`, the memory;
-    ConnectionError.
+    `checks` maps the files that may describe the model (`model_index.json` for a pipeline,
+    `config.json` for a single component) to validators. A validator receives the file's contents
+    before any weights are downloaded and raises ModelError for an unsuitable model.
+
+    Raises:
+        ModelError: If the repository has no suitable model, or the weights do not fit on disk or in
+            memory at `dtype`.
+        ConnectionError: If the Hub is unreachable.
     """
 
     def choose(repository: Repository) -> list[str]:
         config = next((file for file in checks if file in repository.files), None)
         if config is None:
-            missing = " and no ".join(checks)
-            raise ModelError(f"{name}: the hub's repository is no diffusers model (no {missing})")
+            missing = " or ".join(checks)
+            raise ModelError(
+                f"The Hub repository {name} is not a diffusers model: it has no {missing}."
+            )
         folder = repository.download([config])
         checks[config](read_object(folder / config))
         patterns = COMPONENT_FILES if config == "config.json" else (*MODEL_FILES, *EXTRA_FILES)
         files = files_to_load(repository.files, patterns)
         weights = [file for file in files if file.endswith((".safetensors", ".bin"))]
-        if has_weights(folder):  # perhaps of a variant that Python code asked for
+        if has_weights(folder):  # possibly a variant that was requested from Python
             return [file for file in files if file not in weights]
-        _check_room(repository, weights, resolve_device(device, dtype)[1])
+        _check_resources(repository, weights, resolve_device(device, dtype)[1])
         return files
 
     if path_exists(Path(name)):
-        raise ModelError(f"{name}: is no folder of a model")
+        raise ModelError(f"{name} is not a model folder.")
     try:
         folder = download_files(name, choose, has_weights, EXTRA_FILES)
     except RepositoryError as error:
@@ -72,26 +77,26 @@ def download(
     return folder
 
 
-def _check_room(repository: Repository, weights: Sequence[str], precision: str) -> None:
-    """Announce a large download. Raises ModelError where there is no room for the model."""
+def _check_resources(repository: Repository, weights: Sequence[str], precision: str) -> None:
+    """Announce a large download, and raise ModelError if disk space or memory is insufficient."""
     name, missing = repository.name, repository.missing_bytes(weights)
     folder = Path(hub.constants.HF_HUB_CACHE)
     while not folder.exists():
         folder = folder.parent
-    _compare(name, f"disk space in {folder}", missing, shutil.disk_usage(folder).free)
-    if missing <= _LARGE:
+    _require(name, f"disk space in {folder}", missing, shutil.disk_usage(folder).free)
+    if missing <= _LARGE_DOWNLOAD_BYTES:
         return
     values = sum(repository.count_values(file) for file in weights if file.endswith("safetensors"))
     size = values * ITEM_BYTES[precision]
-    rooms = (name_and_memory(device)[1] for device in {"cpu", process_device()})
-    _compare(name, f"memory in {precision}", size, sum(rooms))
-    line = "%s: %.1f GB of weights to download, %.1f GB to hold in memory"
-    _log.warning(line, name, missing / 1e9, size / 1e9)
+    capacities = (name_and_memory(device)[1] for device in {"cpu", process_device()})
+    _require(name, f"memory in {precision}", size, sum(capacities))
+    message = "%s: Downloading %.1f GB of weights, which need %.1f GB of memory."
+    _log.warning(message, name, missing / 1e9, size / 1e9)
 
 
-def _compare(name: str, what: str, needed: int, room: int) -> None:
-    if needed > room:
+def _require(name: str, resource: str, needed: int, available: int) -> None:
+    if needed > available:
         raise ModelError(
-            f"{name}: its weights need {needed / 1e9:.1f} GB of {what}, and there are "
-            f"{room / 1e9:.1f} GB"
+            f"The weights of {name} need {needed / 1e9:.1f} GB of {resource}, but only "
+            f"{available / 1e9:.1f} GB are available."
         )

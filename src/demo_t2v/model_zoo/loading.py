@@ -1,4 +1,4 @@
-"""Reads a pipeline from its folder, and puts it where it runs. Imports all libraries."""
+"""Load a pipeline from a folder and move it to a device. Importing this module imports torch."""
 
 from __future__ import annotations
 
@@ -31,10 +31,11 @@ def load_folder(
     offload: str,
     without: Sequence[str],
 ) -> Any:
-    """The pipeline of a folder on the CPU, without some of its components.
+    """Load the pipeline in `folder` on the CPU, skipping the components in `without`.
 
-    `base` is that of an adapted model, and `kind` the class that its index names. Raises UserError
-    for a model that cannot be read, and for a device that cannot run it so.
+    `base` is the base folder of an adapted model, and `kind` is the pipeline class in the index.
+    Raises UserError if the model cannot be read or the device does not support `precision` or
+    `offload`.
     """
     if offload != "none":
         _check_offload(offload, device)
@@ -44,7 +45,7 @@ def load_folder(
     _check_safetensors(base or folder, variant, without)
     pipeline_class: Any = DemoPipeline
     dtype: Any = getattr(torch, precision)
-    if base:  # its adapter is added before the weights are rounded
+    if base:  # merge the LoRA in float32 before casting
         dtype = {"default": dtype, "unet": torch.float32}
     spec = get_spec({"_class_name": kind}, folder)
     if spec.motion_pipeline is not None:
@@ -61,16 +62,16 @@ def load_folder(
     except ModelError:
         raise
     except (OSError, ValueError, KeyError, TypeError, AttributeError, RuntimeError) as error:
-        raise ModelError(f"{folder}: cannot be loaded ({first_line(error)})") from error
+        raise ModelError(f"{folder} cannot be loaded ({first_line(error)}).") from error
     if base and pipeline.unet is not None:
-        torch.nn.Module.to(pipeline.unet, getattr(torch, precision))  # diffusers' own warns
+        torch.nn.Module.to(pipeline.unet, getattr(torch, precision))  # diffusers' `to` would warn
     pipeline.set_progress_bar_config(disable=True)
     return pipeline
 
 
 def place(pipeline: Any, device: str, offload: str) -> None:
-    """Move a pipeline to a device, or let its parts move there when they are needed."""
-    # By number: of a bare kind, diffusers would take the first device for every process.
+    """Move a pipeline to `device`, or enable CPU offloading."""
+    # Pass the device index, or diffusers would put every process on the first device.
     if offload == "none":
         pipeline.to(device)
     elif offload == "model":
@@ -80,22 +81,25 @@ def place(pipeline: Any, device: str, offload: str) -> None:
 
 
 def _check_offload(offload: str, device: str) -> None:
-    """Raise ModelError where nothing can be offloaded."""
+    """Raise ModelError if CPU offloading is unavailable."""
     kind = device.partition(":")[0]
     if kind in SHARED_MEMORY:
         raise ModelError(
-            f"offload {offload}: needs a GPU with memory of its own; on {kind} use none"
+            f"`--offload {offload}` requires a GPU with dedicated memory. Use `--offload none` on "
+            f"{kind}."
         )
     if not is_accelerate_available():
-        raise ModelError(f"offload {offload}: needs accelerate; run `pip install accelerate`")
+        raise ModelError(
+            f"`--offload {offload}` requires accelerate. Run `pip install accelerate`."
+        )
 
 
 def _check_safetensors(folder: Path, variant: str | None, without: Sequence[str]) -> None:
-    """Raise ModelError for weights in pickle files, which no fingerprint covers."""
+    """Raise ModelError for pickled weights, which fingerprints do not cover."""
     for part in (part for part in folder.glob("*/") if part.name not in without):
         files = weight_files(part, variant)
         if files and files[0].suffix == ".bin":
             raise ModelError(
-                f"{files[0]}: only safetensors are read; DemoPipeline.from_pretrained(FOLDER)"
-                ".save_pretrained(NEW_FOLDER) in Python writes them"
+                f"{files[0]}: Only safetensors weights are supported. Convert the model in Python "
+                "with DemoPipeline.from_pretrained(FOLDER).save_pretrained(NEW_FOLDER)."
             )

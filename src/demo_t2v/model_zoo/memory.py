@@ -1,10 +1,7 @@
-"""The memory that a model needs, and the fastest way to stay below a limit.
+"""Estimate a model's peak memory and pick the fastest execution plan that fits a budget.
 
-Only the headers of the files are read. The formulas are fitted to the counted bytes of all tensors,
-for models of the published sizes (`scripts/gpu/memory.py`) and small ones
-(`tests/model_zoo/test_memory.py`).
-Attention is counted as fused kernels do it, without its table of scores. `RESERVE` and `OVERHEAD`
-cover the rest.
+Only the headers of the weight files are read. Activations are estimated by `backbones.activations`,
+and `RESERVE` and `OVERHEAD` account for everything else.
 """
 
 from __future__ import annotations
@@ -35,41 +32,42 @@ from demo_t2v.model_zoo.model import ModelInfo
 Offload = Literal["none", "model", "sequential"]
 
 NETWORKS: Final = tuple(dict.fromkeys(name for spec in SPECS.values() for name in spec.networks))
-"""x"""
+"""The component names used by any backbone."""
 RESERVE: Final[Mapping[str, int]] = {"cpu": 512 << 20, "gpu": 768 << 20}
-"""Bytes for everything but weights and tensors. On the CPU these are Python and its libraries,
-about 400 MiB. On a GPU they are the driver's context and the libraries' workspaces, an unmeasured
-guess."""
+"""Bytes needed in addition to weights and activations. On the CPU, Python and its libraries use
+about 400 MiB. The GPU value, for the driver context and library workspaces, is an unmeasured guess.
+"""
 OVERHEAD: Final[Mapping[str, float]] = {"cpu": 2.3, "gpu": 1.15}
-"""Bytes on the device for each byte of live tensors. On the CPU the built-in model takes 2.2, from
-4 frames of 64x64 to four videos of 16 frames of 128x128: convolutions reorder tensors, and the
-allocator keeps memory. The value for GPUs is a guess."""
+"""Device bytes per byte of live tensors. On the CPU, `sprites` uses 2.2, from 4 frames at 64x64 up
+to four 16-frame videos at 128x128, because convolutions reorder tensors and the allocator retains
+memory. The GPU value is a guess.
+"""
 
 
 @dataclass(frozen=True)
 class Plan:
-    """One way to run: what stays off the device, and how many frames are decoded at once."""
+    """An execution plan: what is kept off the device, and how many frames are decoded at once."""
 
     decode_chunk_size: int
     drop_text: bool = False
     offload: Offload = "none"
     whole_videos: bool = False
-    """Whether the model decodes all frames at once, whatever `decode_chunk_size` is."""
+    """True if the model decodes all frames at once and ignores `decode_chunk_size`."""
 
     def __str__(self) -> str:
-        way = "all parts in memory"
+        description = "all parts in memory"
         if self.offload != "none":
-            way = f"{self.offload} offload"
+            description = f"{self.offload} offload"
         elif self.drop_text:
-            way = "text encoders dropped after encoding"
+            description = "text encoders dropped after encoding"
         if self.whole_videos:
-            return way
+            return description
         frames = "1 frame" if self.decode_chunk_size == 1 else f"{self.decode_chunk_size} frames"
-        return f"{way}, {frames} decoded at once"
+        return f"{description}, {frames} decoded at once"
 
 
 def read_networks(folder: Path) -> dict[str, Network]:
-    """The networks of the model in `folder`, from the headers of its files. Raises ModelError."""
+    """Describe the components of the model in `folder` from file headers, or raise ModelError."""
     model = ModelInfo.read(str(folder), folder)
     kinds = {name: kind for name, _, kind in components(model.index)}
     names = [name for name in model.spec.networks if name in kinds]
@@ -77,11 +75,11 @@ def read_networks(folder: Path) -> dict[str, Network]:
 
 
 def plans(decode_chunk_size: int, device: str, networks: Networks | None = None) -> Iterator[Plan]:
-    """Every plan for at most `decode_chunk_size` frames decoded at once, the fastest first.
+    """Yield all plans that decode at most `decode_chunk_size` frames at once, fastest first.
 
-    Models of diffusers decode whole videos, and encode all texts first. Where a device has the
-    CPU's memory, there is nothing to offload to. On the CPU a plan also has no use for a lower
-    precision: without instructions for it, it is far slower.
+    Wan and LTX-Video decode whole videos and encode all prompts up front. Devices that share memory
+    with the CPU have no offloading plans. No plan lowers the precision, which is much slower on
+    CPUs without native support.
     """
     chunks = [decode_chunk_size, *(size for size in (4, 1) if size < decode_chunk_size)]
     whole = not (DEMO if networks is None else spec_for_networks(networks)).decodes_in_chunks
@@ -96,7 +94,7 @@ def plans(decode_chunk_size: int, device: str, networks: Networks | None = None)
 
 
 def peak(networks: Networks, request: Request, plan: Plan, device: str) -> int:
-    """Bytes on the device at the worst moment of a run; on the CPU, of the process."""
+    """Estimate the peak memory of a run in bytes: VRAM on a GPU, process memory on the CPU."""
     kind = "cpu" if device == "cpu" else "gpu"
     active = activation_bytes(networks, request, plan)
     needs, weights = dict[str, float](), dict[str, int]()
@@ -105,7 +103,7 @@ def peak(networks: Networks, request: Request, plan: Plan, device: str) -> int:
         in_float32 = name in spec_for_networks(networks).float32_components
         weights[name] = held * (ITEM_BYTES["float32"] if in_float32 else request.item)
         needs[name] = active[name] * OVERHEAD[kind]
-    # The networks of a group are on the device at the same time.
+    # The components in a group are on the device at the same time.
     if plan.offload != "none":
         groups = [[name] for name in networks]
     elif plan.drop_text:
@@ -123,29 +121,33 @@ def fastest_plan(
     device: str,
     limit: int,
 ) -> tuple[Plan, int]:
-    """The fastest plan whose peak is within `limit` bytes, and the peak. Raises ModelError."""
-    every = plans(decode_chunk_size, device, networks)
-    peaks = [(plan, peak(networks, request, plan, device)) for plan in every]
+    """Return the fastest plan that fits in `limit` bytes and its peak, or raise ModelError."""
+    candidates = plans(decode_chunk_size, device, networks)
+    peaks = [(plan, peak(networks, request, plan, device)) for plan in candidates]
     for plan, need in peaks:
         if need <= limit:
             return plan, need
-    least = min(need for _, need in peaks)
+    minimum = min(need for _, need in peaks)
     raise ModelError(
-        f"max_memory {readable_size(limit)}: the least for this model is {readable_size(least)} "
-        f"({request.batch} videos of {request.frames} frames, {request.height}x{request.width}); "
-        "lower batch_size, num_frames, height or width"
+        f"`max_memory` is {readable_size(limit)}, but this model needs at least "
+        f"{readable_size(minimum)} for {request.batch} videos of {request.frames} frames at "
+        f"{request.height}x{request.width}. Reduce batch_size, num_frames, height or width."
     )
 
 
 def plan_for(model: ModelInfo, config: ResolvedConfig, videos: int) -> tuple[Plan, str]:
-    """The plan for so many videos with `config`, and one line about it if `max_memory` is set.
+    """Return the plan for generating `videos` videos, and a summary if `max_memory` is set.
 
-    Raises ModelError where nothing fits, ConfigError where `offload` is set too.
+    Raises:
+        ModelError: If no plan fits.
+        ConfigError: If both `max_memory` and `offload` are set.
     """
     if config.max_memory is None:
         return Plan(config.decode_chunk_size, offload=config.offload), ""
     if config.offload != "none":
-        raise ConfigError("max_memory: picks the offload by itself; leave offload out")
+        raise ConfigError(
+            "`max_memory` selects the offloading strategy automatically. Remove `offload`."
+        )
     device, dtype = resolve_device(config.device, config.dtype)
     networks, request = read_networks(model.folder), requested(model, config, videos)
     plan, need = fastest_plan(
@@ -156,31 +158,31 @@ def plan_for(model: ModelInfo, config: ResolvedConfig, videos: int) -> tuple[Pla
 
 
 def limit_to_device(model: ModelInfo, config: ResolvedConfig, videos: int) -> ResolvedConfig:
-    """The same configuration, with the device's memory as `max_memory` if the model needs a plan.
+    """Set `max_memory` to the device's memory if the model would not fit otherwise.
 
-    Where `config` chooses what is in memory, or no plan fits, it stays as it is.
+    The config is returned unchanged if it already controls memory use or if no plan fits.
     """
     chosen = (config.max_memory, config.lora, config.deepspeed_config)
-    if config.offload != "none" or config.compile or any(each is not None for each in chosen):
+    if config.offload != "none" or config.compile or any(option is not None for option in chosen):
         return config
     device, _ = resolve_device(config.device, config.dtype)
     networks, request = read_networks(model.folder), requested(model, config, videos)
-    every = list(plans(config.decode_chunk_size, device, networks))
-    needs = [peak(networks, request, plan, device) for plan in every]
-    memory, beside = name_and_memory(device)[1], 0.0
+    candidates = list(plans(config.decode_chunk_size, device, networks))
+    needs = [peak(networks, request, plan, device) for plan in candidates]
+    memory, overlap = name_and_memory(device)[1], 0.0
     if model.spec.decodes_in_chunks and videos > request.batch:
         # Without a limit, a batch is decoded while the next one is denoised.
-        active = activation_bytes(networks, request, every[0])
+        active = activation_bytes(networks, request, candidates[0])
         overhead = OVERHEAD["cpu" if device == "cpu" else "gpu"]
-        beside = min(active[name] for name in DENOISING) * overhead
-    if needs[0] + beside <= memory or min(needs) > memory:
+        overlap = min(active[name] for name in DENOISING) * overhead
+    if needs[0] + overlap <= memory or min(needs) > memory:
         return config
     return config.model_copy(update={"max_memory": memory})
 
 
 def requested(model: ModelInfo, config: ResolvedConfig, videos: int) -> Request:
-    """The request for one batch of videos."""
-    from demo_t2v.diffusion.windows import split_windows  # torch loads slowly
+    """Return the `Request` for one batch of videos."""
+    from demo_t2v.diffusion.windows import split_windows  # imports torch
 
     window = config.window_frames or model.defaults.frames
     windows = split_windows(config.num_frames, window, config.window_stride)
@@ -193,17 +195,17 @@ def requested(model: ModelInfo, config: ResolvedConfig, videos: int) -> Request:
         predictions=make_guidance(**config.guidance).max_predictions,
         item=ITEM_BYTES[resolve_device(config.device, config.dtype)[1]],
         window=window,
-        cached=copies * sum(each.stop - each.start for each in windows),
+        cached=copies * sum(span.stop - span.start for span in windows),
     )
 
 
 def activation_bytes(networks: Networks, request: Request, plan: Plan) -> dict[str, int]:
-    """The bytes that each network needs for its activations."""
+    """Estimate the activation bytes of each component."""
     return spec_for_networks(networks).activation_bytes(networks, request, plan.decode_chunk_size)
 
 
 def readable_size(size: int) -> str:
-    """Bytes as a person reads them: 7.5GiB, 512MiB; never less than they are."""
+    """Format a byte count as `7.5GiB` or `512MiB`, rounding up."""
     if size >= 1 << 30:
         return f"{math.ceil(size / (1 << 30) * 10) / 10:.1f}GiB"
     return f"{math.ceil(size / (1 << 20))}MiB"
@@ -211,17 +213,19 @@ def readable_size(size: int) -> str:
 
 def _read_network(folder: Path, kind: str) -> Network:
     files = weight_files(folder, only_variant(folder.parent))
-    sizes = [size for file in files if file.suffix == ".safetensors" for size in _tensors(file)]
+    sizes = [
+        size for file in files if file.suffix == ".safetensors" for size in _tensor_sizes(file)
+    ]
     if not sizes:
-        raise ModelError(f"{folder}: has no *.safetensors, from which its size could be read")
+        raise ModelError(f"{folder} has no *.safetensors files, so its size cannot be determined.")
     config = json.loads((folder / "config.json").read_text(encoding="utf-8"))
     return Network(folder.name, kind, sum(sizes), max(sizes), config)
 
 
-def _tensors(file: Path) -> Iterator[int]:
-    """The number of values in each tensor of a safetensors file, from its header."""
+def _tensor_sizes(file: Path) -> Iterator[int]:
+    """Yield the element count of each tensor in a safetensors file, reading only the header."""
     try:
         with safe_open(file, "np") as stored:
             yield from (math.prod(stored.get_slice(k).get_shape()) for k in stored.keys())  # noqa: SIM118
     except SafetensorError:
-        raise ModelError(f"{file}: is not a safetensors file") from None
+        raise ModelError(f"{file} is not a valid safetensors file.") from None

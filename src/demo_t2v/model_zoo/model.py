@@ -1,6 +1,6 @@
-"""A model: its files, the default settings of its videos, and what it can do.
+"""`ModelInfo`: a model's files, default settings and capabilities, available without loading it.
 
-Beside those of DEMO there are models of diffusers, to which this project gives motion prompts.
+This covers DEMO models and the diffusers backbones in `backbones.specs`.
 """
 
 from __future__ import annotations
@@ -51,29 +51,29 @@ _CONVERTER_FLOW_SHIFT: Final = 3.0
 
 @dataclass(frozen=True)
 class ModelInfo:
-    """A model by its configurations. `resolve` finds one by its name."""
+    """Describes a model by its configs. Use `resolve` to look one up by name."""
 
     index: Mapping[str, Any]
-    """What `model_index.json` says about it."""
+    """The contents of `model_index.json`."""
     denoiser: Mapping[str, Any]
     autoencoder: Mapping[str, Any]
-    """The configurations of these networks."""
+    """The configs of the denoiser and the VAE."""
     name: str = ""
     folder: Path = Path()
-    """A pipeline that was made in Python has none."""
+    """Unset for a pipeline that was built in Python."""
     base: Path | None = None
-    """For an adapted model the folder of its base, which has its components."""
+    """For an adapted model, the base folder that holds its components."""
     scheduler: Mapping[str, Any] = field(default_factory=dict)
-    """The configuration of the scheduler, for a model of `DIFFUSERS_MODELS`."""
+    """The scheduler config of a flow-matching model."""
 
     @classmethod
     def read(cls, name: str, folder: Path, demo_only: bool = False) -> Self:
-        """The model in a folder, whose weights are not read. Raises ModelError, as `check_kind`."""
+        """Read the configs in a model folder. Raises ModelError as `check_kind` does."""
         index = read_object(folder / "model_index.json")
         check_kind(name, index, demo_only)
         if base := base_folder(folder, index):
-            own = adapted_defaults(folder, index)
-            index = read_object(base / "model_index.json") | own
+            defaults = adapted_defaults(folder, index)
+            index = read_object(base / "model_index.json") | defaults
         spec = get_spec(index, name)
         unet, vae = (
             read_object((base or folder) / part / "config.json") for part in (spec.denoiser, "vae")
@@ -85,12 +85,12 @@ class ModelInfo:
 
     @property
     def components(self) -> Path:
-        """The folder of its components."""
+        """The folder that holds the model's components."""
         return self.base or self.folder
 
     @property
     def kind(self) -> str:
-        """The class of its pipeline, in this package or in diffusers."""
+        """The name of the pipeline class."""
         return class_name(self.index)
 
     @property
@@ -151,20 +151,22 @@ class ModelInfo:
 
     @cached_property
     def fingerprint(self) -> str:
-        """Sixteen hexadecimal digits that identify the model's files. Raises ModelError."""
+        """Sixteen hex digits that identify the model's files. Raises ModelError."""
         return fingerprint(self.folder, self.base)
 
     @cached_property
     def speed_calibration(self) -> SpeedCalibration | None:
-        """The calibration of `speed`, if the model has one. Raises SpeedError."""
+        """The calibration for `speed`, if the model has one. Raises SpeedError."""
         return SpeedCalibration.read(self.components)
 
     def complete(self, config: InferenceConfig) -> ResolvedConfig:
-        """The configuration with the model's values, and those of its preset, for None.
+        """Fill the unset options of `config` from its preset and the model's defaults.
 
-        An option without an effect is logged. Raises ConfigError for sizes and windows that the
-        model cannot have, for guidance of the motion without a motion branch, for other options
-        that the model lacks, and for a preset that does not go with them or with the model.
+        Logs a warning for options that have no effect.
+
+        Raises:
+            ConfigError: If the model does not support the requested size, window, guidance, preset
+                or another option, or if the preset conflicts with an explicit option.
         """
         if isinstance(config, ResolvedConfig):
             return config
@@ -177,45 +179,47 @@ class ModelInfo:
                     f"{config.model} does not support `{key}`. Remove the option or use a "
                     f"{' or '.join(sorted(families))} model."
                 )
-            log_once(f"{key}: has no effect with this model")
-        own, preset = self.defaults, self._preset(config)
+            log_once(f"`{key}` has no effect with this model.")
+        defaults, preset = self.defaults, self._preset(config)
         values = {
-            "height": own.side,
-            "width": own.width or own.side,
-            "num_frames": own.frames,
-            "num_inference_steps": max(1, round(preset.steps * own.steps)),
+            "height": defaults.side,
+            "width": defaults.width or defaults.side,
+            "num_frames": defaults.frames,
+            "num_inference_steps": max(1, round(preset.steps * defaults.steps)),
             "scheduler": preset.scheduler,
-            "guidance_scale": own.guidance,
-            "guidance_interval": preset.guidance_interval or own.guidance_interval,
-            "negative_prompt": own.negative_prompt,
+            "guidance_scale": defaults.guidance,
+            "guidance_interval": preset.guidance_interval or defaults.guidance_interval,
+            "negative_prompt": defaults.negative_prompt,
         }
         changes = {key: value for key, value in values.items() if getattr(config, key) is None}
         changes["preset"] = None
         if "fps" not in config.model_fields_set:
-            changes["fps"] = own.fps
-        complete: ResolvedConfig = load(ResolvedConfig, None, (), config.model_dump() | changes)
-        self._check(complete)
-        return complete.model_copy(update={"flow_shift": self._flow_shift(complete)})
+            changes["fps"] = defaults.fps
+        resolved: ResolvedConfig = load(ResolvedConfig, None, (), config.model_dump() | changes)
+        self._check(resolved)
+        return resolved.model_copy(update={"flow_shift": self._flow_shift(resolved)})
 
     def _flow_shift(self, config: ResolvedConfig) -> float | None:
-        """The shift of the noise levels; None for that of the model's scheduler.
+        """Return the flow shift to apply, or None to keep the scheduler's.
 
-        A scheduler with another shift than all converted folders have keeps it.
+        A scheduler whose shift differs from the converter's default was tuned on purpose and is
+        kept.
         """
         key = "shift" if "FlowMatch" in str(self.scheduler.get("_class_name")) else "flow_shift"
-        own, shift = self.scheduler.get(key), config.flow_shift
-        if shift is None and own == _CONVERTER_FLOW_SHIFT:
+        stored, shift = self.scheduler.get(key), config.flow_shift
+        if shift is None and stored == _CONVERTER_FLOW_SHIFT:
             shift = self.defaults.flow_shift_at(config.height, config.width)
-        return None if shift == own else shift
+        return None if shift == stored else shift
 
     def _preset(self, config: InferenceConfig) -> Preset:
-        """The preset of a configuration, by default `balanced`. Raises ConfigError."""
+        """Return the config's preset (`balanced` by default), or raise ConfigError."""
         if config.preset is None:
             return PRESETS["balanced"]
         for key in SET_BY_PRESET:
             if getattr(config, key) is not None:
                 raise ConfigError(
-                    f"preset {config.preset} and {key} are both given: give one of them"
+                    f"The preset `{config.preset}` already sets `{key}`. Remove one of the two "
+                    "options."
                 )
         if config.preset != "balanced" and self.defaults.guidance <= 1:
             if self.base is not None:  # a distilled LoRA only works at its trained step count
@@ -227,10 +231,13 @@ class ModelInfo:
         return PRESETS[config.preset]
 
     def _check(self, config: ResolvedConfig) -> None:
-        """Raise ConfigError for sizes, windows and so on that the model cannot have."""
+        """Raise ConfigError for an unsupported scheduler, size, window or guidance."""
         if config.scheduler not in (None, *self.schedulers):
             names = ", ".join(self.schedulers)
-            raise ConfigError(f"scheduler {config.scheduler}: {config.model} has {names}")
+            raise ConfigError(
+                f"{config.model} does not support the scheduler `{config.scheduler}`. Choose one "
+                f"of: {names}."
+            )
         for name, unit, first in (
             ("height", self.side_step, 0),
             ("width", self.side_step, 0),
@@ -239,15 +246,15 @@ class ModelInfo:
             value = getattr(config, name)
             if (value - first) % unit:
                 below = max((value - first) // unit, 1 - first) * unit + first
-                right = (
+                expected = (
                     f"a multiple of {unit}{' plus 1' * first}, such as {below} or {below + unit}"
                 )
-                raise ConfigError(f"{name} {value}: must be {right}")
+                raise ConfigError(f"`{name}` must be {expected}, but got {value}.")
         window = config.window_frames or self.defaults.frames
         if config.window_stride is not None and config.window_stride > window:
             raise ConfigError(
-                f"window_stride: should be at most the window's {window} frames, "
-                f"not {config.window_stride}"
+                f"`window_stride` must not exceed the window size of {window} frames, but got "
+                f"{config.window_stride}."
             )
         if make_guidance(**config.guidance).separates and not self.has_motion:
             raise ConfigError(NO_MOTION_BRANCH)
@@ -261,18 +268,24 @@ class ModelInfo:
         without: Sequence[str] = (),
         on_device: bool = True,
     ) -> DemoPipeline:
-        """Load the model, ready to be called, in the precision that it runs in.
+        """Load the pipeline for inference.
 
-        `device` and `dtype` as for `devices.resolve_device`. `offload` keeps networks or single
-        layers in the CPU's memory until a GPU needs them; `without` names components to leave out.
-        Without `on_device` the model stays on the CPU, in the precision of the device. Raises
-        UserError.
+        Args:
+            device: The target device, as in `devices.resolve_device`.
+            dtype: The precision, as in `devices.resolve_device`.
+            offload: Keep components (`model`) or layers (`sequential`) in CPU memory until the GPU
+                needs them.
+            without: Components to skip.
+            on_device: If False, leave the pipeline on the CPU, in the target device's dtype.
+
+        Raises:
+            UserError: If the model cannot be loaded or cannot run on the device.
         """
-        _ = self.defaults  # raises an error for unusable ones
+        _ = self.defaults  # fail early if the defaults are invalid
         device, precision = resolve_device(device, dtype)
         if dtype == "auto" and precision == "float16":
             precision = self.spec.half_dtype
-        from demo_t2v.model_zoo.loading import load_folder, place  # loads all libraries
+        from demo_t2v.model_zoo.loading import load_folder, place  # imports torch and diffusers
 
         pipeline: DemoPipeline = load_folder(
             self.folder, self.base, self.kind, device, precision, offload, without
@@ -283,7 +296,7 @@ class ModelInfo:
 
 
 def model_of(pipeline: Any) -> ModelInfo:
-    """The model of a loaded pipeline."""
+    """Return the `ModelInfo` of a loaded pipeline."""
     if spec_for_pipeline(pipeline) is DEMO:
         index = {**pipeline.config, "_class_name": DEMO.pipeline_class}
         return ModelInfo(index, pipeline.unet.config, pipeline.vae.config)
@@ -293,7 +306,7 @@ def model_of(pipeline: Any) -> ModelInfo:
 
 
 def takes_image(index: Mapping[str, Any]) -> bool:
-    """Whether videos of a model can start from a picture, by its index."""
+    """Return True if the model with this index accepts an input image."""
     return get_spec(index).supports_image(index)
 
 
@@ -303,10 +316,10 @@ def check_kind(
     demo_only: bool = False,
     from_image: bool = False,
 ) -> None:
-    """Raise ModelError for a model whose index names a pipeline that is of no use here.
+    """Raise ModelError if the pipeline class in a model's index is not supported.
 
-    `demo_only` also refuses those of `DIFFUSERS_MODELS`, which have no DEMO network, and
-    `from_image` those whose videos cannot start from a picture.
+    `demo_only` additionally requires a DEMO model, and `from_image` requires image-to-video
+    support.
     """
     spec = get_spec(index, name)
     if from_image and not spec.supports_image(index):
@@ -319,10 +332,10 @@ def check_kind(
 
 
 def read_defaults(folder: Path) -> ModelDefaults:
-    """The default settings of the DEMO model in `folder`, without loading it. Raises ModelError."""
+    """Return the default settings of the DEMO model in `folder` without loading its weights."""
     return ModelInfo.read(str(folder), folder, demo_only=True).defaults
 
 
 def read_negative_prompt(folder: Path) -> str:
-    """The default negative prompt of the model in `folder`. Raises ModelError."""
+    """Return the default negative prompt of the DEMO model in `folder`."""
     return read_defaults(folder).negative_prompt

@@ -1,4 +1,4 @@
-"""What every other file of this package needs: repository names, readers of JSON and tensors."""
+"""Repository names and the JSON and tensor readers shared across `model_zoo`."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 PUBLISHED: Final = ("ali-vilab/modelscope-damo-text-to-video-synthesis", "Ryan-PR/DEMO")
-"""The hub's repositories of the published weights: the base model's, and DEMO's."""
+"""The Hub repositories of the official weights: the base model and DEMO."""
 HUB_ID: Final = re.compile(r"(?!(models|datasets|spaces)/)[\w-][\w.-]*/[\w-][\w.-]*", re.ASCII)
-"""A repository of the hub. The first three names are its own pages': `models/demo` is a folder."""
+"""Matches a Hub repository ID. The Hub reserves the excluded names, so `models/demo` is a folder.
+"""
 
 
 def is_published(name: str) -> bool:
-    """Whether a name is of published files: on this machine, or on the hub."""
+    """Return True if `name` refers to official checkpoint files, locally or on the Hub."""
     path, suffix = Path(name), Path(name).suffix
     if suffix == ".pth" or (suffix == ".bin" and "," in name):
         return True
@@ -29,25 +30,25 @@ def is_published(name: str) -> bool:
 
 
 def read_object(file: Path) -> dict[str, Any]:
-    """The object in one of a model's JSON files. Raises ModelError."""
+    """Read a JSON object from a model file, or raise ModelError."""
     try:
         tree = json.loads(file.read_text(encoding="utf-8"))
     except (FileNotFoundError, NotADirectoryError):
-        raise ModelError(f"{file}: is missing; the model folder is incomplete") from None
+        raise ModelError(f"{file} is missing, so the model folder is incomplete.") from None
     except (ValueError, RecursionError):
         tree = None
     if not isinstance(tree, dict):
-        raise ModelError(f"{file}: is not the JSON of a model")
+        raise ModelError(f"{file} is not a valid model config. Expected a JSON object.")
     return tree
 
 
 def read_tensors(file: Path) -> dict[str, Tensor]:
-    """A safetensors file's tensors by name, mapped into memory. Raises ModelError."""
+    """Memory-map the tensors of a safetensors file, or raise ModelError."""
     from safetensors import SafetensorError
     from safetensors.torch import load_file
 
     try:
         tensors: dict[str, Tensor] = load_file(file)
     except (OSError, SafetensorError) as error:
-        raise ModelError(f"{file}: cannot be read ({first_line(error)})") from None
+        raise ModelError(f"{file} cannot be read ({first_line(error)}).") from None
     return tensors

@@ -1,4 +1,4 @@
-"""Finds a model by its name: built in, a folder, or a repository on the hub."""
+"""Resolve a model name to a built-in model, a local folder or a Hub repository."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from demo_t2v.core.atomic_io import describe_broken_link, path_exists
 from demo_t2v.loaders.model_folder import (
+    DEFAULT_MODEL,
     ModelError,
     built_in_folder,
     check_component,
@@ -26,7 +27,9 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-_CONVERSION: Final = 2  # raised where the same published files become another folder
+_CONVERSION_VERSION: Final = (
+    2  # increment when the same official files start to convert differently
+)
 
 
 def resolve(
@@ -37,17 +40,26 @@ def resolve(
     dtype: Dtype = "auto",
     from_image: bool = False,
 ) -> ModelInfo:
-    """Find a model: built in (`sprites`), a folder, or a hub repository (downloaded).
+    """Look up a model by name, downloading or converting it if necessary.
 
-    `sprites` is the built-in model also where there is a folder of this name, which is `./sprites`.
-    Published weights are converted once, into a folder below `cache()`. Their name is that of a
-    folder with the `.pth` files, of the denoiser's file, of a published repository, or a list of
-    files with commas (`PublishedFiles.find`). `to_train` adds what DEMO's training starts from:
-    motion transformers, CLIP's image tower, and an adapted model's weights. `demo_only` refuses the
-    models of diffusers, which have no DEMO network, and `from_image` those whose videos cannot
-    start from a picture. `device` and `dtype`, as for `ModelInfo.load`, decide whether there is
-    memory for a model that is not downloaded yet. Raises ModelError when there is no such model,
-    ConnectionError when the hub cannot be reached.
+    Built-in names take precedence over local folders, so a folder named `sprites` must be written
+    as `./sprites`. The exception is `tiny` (see `built_in_folder`). Official weights are converted
+    once and stored in `cache()`.
+
+    Args:
+        name: A built-in name, a model folder or a Hub repository. For official weights, also a
+            folder of `.pth` files, the UNet file, or a comma-separated list of files (see
+            `PublishedFiles.find`).
+        to_train: Add what training needs: motion transformers, CLIP's image tower, and the merged
+            weights of an adapted model. Implies `demo_only`.
+        demo_only: Reject Wan and LTX-Video models.
+        device: The target device, used to check before downloading that the model fits in memory.
+        dtype: The target precision, used for the same check.
+        from_image: Reject models that do not accept an input image.
+
+    Raises:
+        ModelError: If the model does not exist or is not supported.
+        ConnectionError: If the Hub is unreachable.
     """
     demo_only = demo_only or to_train
     check = partial(check_kind, name, demo_only=demo_only, from_image=from_image)
@@ -56,7 +68,7 @@ def resolve(
         check(read_object(folder / "model_index.json"))
     elif is_published(name):
         check({"_class_name": "DemoPipeline"})
-        folder = _converted(name, to_train)
+        folder = _convert_cached(name, to_train)
     elif not path_exists(folder) and HUB_ID.fullmatch(name):
         from demo_t2v.model_zoo.hub_download import download
 
@@ -64,17 +76,21 @@ def resolve(
             name, {"model_index.json": check}, device, "float32" if to_train else dtype
         )
     else:
-        remedy = "use sprites, a folder with model_index.json, or a hub repository as org/name"
+        remedy = (
+            f"use a built-in model such as `{DEFAULT_MODEL}`, a folder with model_index.json, or "
+            "a Hub repository (org/name)"
+        )
         is_folder = name and folder.is_dir()
-        what = "is a folder without model_index.json" if is_folder else "is no model"
-        what = describe_broken_link(folder) or what
-        if folder.parent == Path("models"):  # where the published code has its weights
+        problem = "is a folder without model_index.json" if is_folder else "was not found"
+        if link := describe_broken_link(folder):
+            problem = f"cannot be read: {link}"
+        if folder.parent == Path("models"):  # the weights folder of the official code
             remedy = f"run `bash models/download.sh`, or {remedy}"
         if is_folder and (folder / "final/model_index.json").is_file():
             remedy = f"use {folder / 'final'}"
         elif is_folder and any(folder.glob("*lora*.safetensors")):
-            what, remedy = "is an adapter, not a model", "use it as lora, with its model"
-        raise ModelError(f"{name or 'an empty name'}: {what}; {remedy}")
+            problem, remedy = "is a LoRA, not a model", "pass it with `--lora` instead"
+        raise ModelError(f"The model {name!r} {problem}. {remedy[0].upper()}{remedy[1:]}.")
     model = ModelInfo.read(name, folder, demo_only)
     if model.base is None or not to_train:
         return model
@@ -83,8 +99,8 @@ def resolve(
     return ModelInfo.read(name, complete_folder(model))
 
 
-def _converted(name: str, to_train: bool) -> Path:
-    """The folder that published files become, made anew when one of them has changed."""
+def _convert_cached(name: str, to_train: bool) -> Path:
+    """Return the converted copy of official weights, reconverting if a source file has changed."""
     from demo_t2v.model_zoo.convert.download import downloaded, stored
     from demo_t2v.model_zoo.convert.files import PublishedFiles
     from demo_t2v.model_zoo.convert.importer import convert
@@ -94,28 +110,30 @@ def _converted(name: str, to_train: bool) -> Path:
     else:
         files = PublishedFiles.find(Path(name if Path(name).exists() else stored(name)))
     if files is None:
-        raise ModelError(f"{name}: has .pth files, but no denoiser among them")
+        raise ModelError(f"{name} contains .pth files, but none of them is a UNet checkpoint.")
     states = [(str(file.resolve()), file.stat().st_size, file.stat().st_mtime_ns) for file in files]
-    source = [_CONVERSION, states, "to train"] if to_train else [_CONVERSION, states]
-    starts = to_train and files.motion_encoder is None
+    source = (
+        [_CONVERSION_VERSION, states, "to train"] if to_train else [_CONVERSION_VERSION, states]
+    )
+    start_motion = to_train and files.motion_encoder is None
     try:
         return cached_folder(
             short_hash(json.dumps(source)),
-            lambda folder: convert(files, folder, start_motion=starts, image_tower=to_train),
+            lambda folder: convert(files, folder, start_motion=start_motion, image_tower=to_train),
         )
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
         raise ModelError(
-            f"{cache()}: the disk has no room for the converted weights of {name}; free some GB, "
-            "or XDG_CACHE_HOME may name another disk"
+            f"Not enough disk space in {cache()} to convert {name}. Free several GB or set "
+            "XDG_CACHE_HOME to another disk."
         ) from None
 
 
 def resolve_component(name: str, *kinds: str) -> Path:
-    """The folder of a single component: a folder or hub repository with `config.json` at its root.
+    """Return the folder of a single component, given a folder or repository with a `config.json`.
 
-    `kinds` are as for `check_component`. Raises ModelError, ConnectionError.
+    `kinds` are the types accepted by `check_component`. Raises ModelError or ConnectionError.
     """
     folder = Path(name)
     check = partial(check_component, name, kinds=kinds)
@@ -123,12 +141,12 @@ def resolve_component(name: str, *kinds: str) -> Path:
         check(read_object(folder / "config.json"))
         return folder
     if not HUB_ID.fullmatch(name):
-        raise ModelError(f"{name}: is neither a folder nor a repository as org/name")
+        raise ModelError(f"{name} is neither a folder nor a Hub repository (org/name).")
     from demo_t2v.model_zoo.hub_download import download
 
     return download(name, {"config.json": check})
 
 
 def load_pipeline(name: str, device: str = "auto", dtype: Dtype = "auto") -> DemoPipeline:
-    """`resolve(name).load(device, dtype)`, with the errors of both."""
+    """Resolve and load a model; shorthand for `resolve(name).load(device, dtype)`."""
     return resolve(name, device=device, dtype=dtype).load(device, dtype)

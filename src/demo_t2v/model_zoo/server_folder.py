@@ -1,7 +1,7 @@
-"""A second folder of a model, for servers that read the pipeline's class as a plain text.
+"""Export a model for servers that expect the pipeline class as a plain string.
 
-SGLang and vLLM-Omni look this text up. `DiffusionPipeline` alone needs the list [file, class] of a
-saved folder, and finds `pipeline.py` by it.
+SGLang and vLLM-Omni look up `_class_name` as a string. A regular saved folder stores the list
+[file, class] instead, which `DiffusionPipeline` needs to find `pipeline.py`.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ _TEXTS: Final = ("*.json", "*.txt", "*.model")
 
 
 def write_server_folder(model: Path, folder: Path) -> None:
-    """Write the folder of a model that SGLang and vLLM-Omni load.
+    """Write a model folder that SGLang and vLLM-Omni can load.
 
-    The weights are hard links to those of `model`, or copies where links cannot be made, and have
-    no variant in their names, since SGLang asks for none. An adapted model has weights of its own
-    there. Raises UserError if `folder` exists or lies in `model`.
+    The weights are hard-linked from `model`, or copied if linking fails. Variants are dropped from
+    the file names because SGLang does not request one. An adapted model is saved with merged
+    weights. Raises UserError if `folder` exists or is inside `model`.
     """
     if folder.resolve().is_relative_to(model.resolve()):
-        raise UserError(f"{folder}: lies in the folder of the model; name one outside of it")
+        raise UserError(f"{folder} is inside the model folder. Choose a location outside it.")
     index = read_object(model / "model_index.json")
     variant = only_variant(model)
     copied = 0
@@ -60,7 +60,7 @@ def write_server_folder(model: Path, folder: Path) -> None:
         _write_class(partial, class_name(index))
     if copied:
         _log.warning(
-            "%s: has copies of the weights, %.1f MB, since links to %s cannot be made there",
+            "%s: Copied %.1f MB of weights because hard links to %s could not be created.",
             folder,
             copied / 1e6,
             model,
@@ -68,7 +68,7 @@ def write_server_folder(model: Path, folder: Path) -> None:
 
 
 def _write_component(source: Path, target: Path, variant: str | None) -> int:
-    """Write a component's files; returns the size in bytes of the weights that are copied."""
+    """Write a component's files and return the number of weight bytes that had to be copied."""
     copied = 0
     weights = weight_files(source, variant)
     suffix = f".{variant}" if variant else ""
@@ -76,7 +76,7 @@ def _write_component(source: Path, target: Path, variant: str | None) -> int:
         copied += _link(file, target / file.name.replace(suffix, "", 1))
     for file in (file for pattern in _TEXTS for file in source.glob(pattern)):
         text = file.read_bytes()
-        if ".index." in file.name:  # the list of the weights' files
+        if ".index." in file.name:  # the shard index
             if not weights or weights[0].name.encode() not in text:
                 continue
             text = text.replace(suffix.encode(), b"")
@@ -85,9 +85,9 @@ def _write_component(source: Path, target: Path, variant: str | None) -> int:
 
 
 def _link(source: Path, target: Path) -> int:
-    """Link a file, or copy it where that fails; returns the number of bytes that are copied."""
+    """Hard-link a file, falling back to a copy, and return the number of bytes copied."""
     try:
-        os.link(source.resolve(), target)  # a file of the hub's cache is a link itself
+        os.link(source.resolve(), target)  # files in the Hub cache are symlinks
     except OSError:
         shutil.copyfile(source, target)
         return target.stat().st_size
@@ -95,7 +95,7 @@ def _link(source: Path, target: Path) -> int:
 
 
 def _write_class(folder: Path, kind: str) -> None:
-    """Write `pipeline.py`, and its class as a text into the index."""
+    """Write `pipeline.py` and store its class in the index as a plain string."""
     if motion_pipeline := motion_class(kind):
         kind = motion_pipeline
         write_import(folder / "pipeline.py", "demo_t2v.motion_pipelines", kind)

@@ -1,6 +1,6 @@
-# Figures of the paper's tables, taken from two transcriptions that others made of it. A figure is
-# here only if both have it and agree. UCF-101 and EvalCrafter, CLIPSIM, FID on WebVid-10M, and the
-# rows of other models do not meet this.
+# Results from the paper's tables, taken from two independent third-party transcriptions. A value is
+# listed only if both transcriptions include it and agree. That excludes UCF-101, EvalCrafter,
+# CLIPSIM, FID on WebVid-10M and the rows of other models.
 source: "Ruan et al., NeurIPS 2024, arXiv 2410.24219"
 benchmarks:
   msr-vtt:

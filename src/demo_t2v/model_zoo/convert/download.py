@@ -1,4 +1,4 @@
-"""The original checkpoint files from the Hugging Face Hub, through its client and its cache."""
+"""Download the official checkpoint files through the Hugging Face Hub client and its cache."""
 
 from __future__ import annotations
 
@@ -38,82 +38,85 @@ HUB_FILES: Final[Mapping[Literal["base", "demo"], HubFiles]] = {
     "base": {BASE_REPOSITORY: (BASE, AUTOENCODER, CLIP)},
     "demo": {BASE_REPOSITORY: (AUTOENCODER, CLIP), DEMO_REPOSITORY: (DEMO, MOTION_ENCODER)},
 }
-"""The files of each model."""
+"""The files that each model needs."""
 FOLDERS: Final = {
     BASE_REPOSITORY: BASE_FOLDERS,
     DEMO_REPOSITORY: ("demo", DEMO_REPOSITORY.rpartition("/")[2]),
 }
-"""Names of each repository's folder: in the published code, and after a `git clone`."""
+"""Each repository's folder names: in the official code, and after `git clone`."""
 
 
 def model_of(repository: str) -> Literal["base", "demo"]:
-    """The model whose denoiser a published repository has: a key of `HUB_FILES`."""
+    """Return the `HUB_FILES` key of the model whose UNet is in `repository`."""
     return "demo" if repository == DEMO_REPOSITORY else "base"
 
 
 def licences(files: HubFiles) -> Iterator[str]:
-    """One line for each repository: the licence of its files."""
+    """Yield a license notice for each repository."""
     for repository in files:
-        licence = "CC BY-NC 4.0: no commercial use"
+        terms = "CC BY-NC 4.0 (no commercial use)"
         if repository == DEMO_REPOSITORY:
-            licence = (
-                f"{_stated_licence(repository)}; its weights began as the base model's, "
-                "so the above holds"
+            terms = (
+                f"{_stated_license(repository)}. The weights derive from the base model, so its "
+                "license also applies"
             )
-        yield f"{repository}: licence {licence}"
+        yield f"{repository} license: {terms}."
 
 
-def _stated_licence(repository: str) -> str:
+def _stated_license(repository: str) -> str:
     try:
         card = HfApi().model_info(repository, timeout=hub.SECONDS).card_data
-    except Exception as error:  # the download reports what is wrong with the network
-        return f"not known ({first_line(error)})"
-    licence = card.get("license") if card else None
-    return str(licence or "not stated by its authors")
+    except Exception as error:  # the download itself reports network errors
+        return f"unknown ({first_line(error)})"
+    terms = card.get("license") if card else None
+    return str(terms or "not stated by the authors")
 
 
 class DownloadError(UserError, ConnectionError):
-    """Published files that cannot be had; the message says how to go on, and what is missing."""
+    """Raised when official files cannot be downloaded. The message explains how to proceed."""
 
 
 def download(files: HubFiles) -> Iterator[Path]:
-    """Download the files into the hub's cache, and yield each one's path.
+    """Download the files to the Hub cache and yield their paths, skipping completed files.
 
-    Finished files stay. Raises UserError where the disk has no room for the others, and
-    DownloadError.
+    Raises:
+        UserError: If there is not enough disk space.
+        DownloadError: If a download fails.
     """
-    check_room(Path(constants.HF_HUB_CACHE), _missing_bytes(files), "HF_HOME may name another disk")
+    check_room(
+        Path(constants.HF_HUB_CACHE), _missing_bytes(files), "Set HF_HOME to use another disk."
+    )
     for repository, names in files.items():
         for name in names:
             try:
                 yield _download(repository, name)
             except (hub.RepositoryError, ConnectionError) as error:
-                by_hand = "; ".join(
-                    f"{', '.join(each)} from https://huggingface.co/{source}"
-                    for source, each in files.items()
+                manual_steps = "; ".join(
+                    f"{', '.join(filenames)} from https://huggingface.co/{source}"
+                    for source, filenames in files.items()
                 )
                 raise DownloadError(
-                    f"{name}: is not downloaded ({first_line(error)}); run this again, or put "
-                    f"{by_hand} into one folder, and give that folder to --model"
+                    f"Could not download {name} ({first_line(error)}). Try again, or put "
+                    f"{manual_steps} into one folder and pass that folder to --model."
                 ) from None
 
 
 def check_room(folder: Path, missing: int, remedy: str) -> None:
-    """Announce the download of so many bytes. Raises UserError where the disk is too small."""
+    """Announce a download of `missing` bytes, or raise UserError if it does not fit on the disk."""
     while not folder.exists():
         folder = folder.parent
     free = shutil.disk_usage(folder).free
     if missing > free:
         raise UserError(
-            f"{folder}: the weights need {missing / 1e9:.1f} GB more on this disk, and "
-            f"{free / 1e9:.1f} GB are free; {remedy}"
+            f"The weights need another {missing / 1e9:.1f} GB in {folder}, but only "
+            f"{free / 1e9:.1f} GB are free. {remedy}"
         )
     if missing:
-        _log.warning("%s: %.1f GB to download", folder, missing / 1e9)
+        _log.warning("Downloading %.1f GB to %s.", missing / 1e9, folder)
 
 
 def _missing_bytes(files: HubFiles) -> int:
-    """The size of those files that are not in the cache; 0 where the hub does not tell."""
+    """Return the total size of the uncached files, or 0 if the Hub does not report it."""
     missing = 0
     for repository, names in files.items():
         for name in names:
@@ -122,7 +125,7 @@ def _missing_bytes(files: HubFiles) -> int:
             try:
                 url = hf_hub_url(repository, name)
                 missing += get_hf_file_metadata(url, timeout=hub.SECONDS).size or 0
-            except Exception:  # the download reports what is wrong with the network
+            except Exception:  # the download itself reports network errors
                 return 0
     return missing
 
@@ -135,10 +138,7 @@ def _download(repository: str, name: str) -> Path:
 
 
 def downloaded(repository: str) -> PublishedFiles:
-    """The files of a repository's model in the hub's cache.
-
-    Raises ModelError if one of them is missing.
-    """
+    """Return a repository's model files from the Hub cache. Raises ModelError if incomplete."""
     model = model_of(repository)
     found: dict[str, Path] = {}
     for source, names in HUB_FILES[model].items():
@@ -146,23 +146,24 @@ def downloaded(repository: str) -> PublishedFiles:
             cached = try_to_load_from_cache(source, name)
             if not isinstance(cached, str):
                 raise ModelError(
-                    f"{repository}: {name} is not downloaded; run `demo-t2v download {model}`"
+                    f"{name} of {repository} has not been downloaded. Run `demo-t2v download "
+                    f"{model}`."
                 )
             found[name] = Path(cached)
     return PublishedFiles.of(found[DEMO if model == "demo" else BASE], found)
 
 
 def stored(files: str) -> str:
-    """A list of published files with commas, where missing ones are replaced by those of a
-    `git clone` in the same place, or by what `download` has stored.
+    """Replace missing paths in a comma-separated list with files from a `git clone` or the Hub
+    cache.
 
-    So the configurations of the published code find their weights wherever they are. A file in a
-    folder of another name is not replaced: it may be of another model.
+    This lets configs from the official code find their weights. Only paths in one of the official
+    folder names are replaced, because other paths may refer to a different model.
     """
-    return ",".join(map(_stored, files.split(",")))
+    return ",".join(map(_find_stored, files.split(",")))
 
 
-def _stored(file: str) -> str:
+def _find_stored(file: str) -> str:
     path = Path(file)
     for repository, folders in FOLDERS.items():
         if path.parent.name not in folders or path.exists():

@@ -1,4 +1,4 @@
-"""A model folder or a training checkpoint -> original `.pth` files, for the published code."""
+"""Export a model folder or training checkpoint as `.pth` files for the official code."""
 
 from __future__ import annotations
 
@@ -37,16 +37,21 @@ _Weights = Mapping[str, Tensor]
 
 
 def export(source: Path, out: Path, clip: Path | None = None, base: Path | None = None) -> None:
-    """Write `demo.pth` and `motion_encoder.pth`, or a base model's file, into a new folder.
+    """Write `demo.pth` and `motion_encoder.pth`, or a base model's checkpoint, to a new folder.
 
-    `source` is a model folder, a training run's `log_dir` or one of its checkpoints
-    (`checkpoints/00000400`; its averaged weights are preferred). A checkpoint holds only what is
-    trained; the rest is taken from `base`, the model folder that the training started from.
-    `motion_encoder.pth` also holds OpenCLIP's text head, which a pipeline does not have. It comes
-    from `clip`, the file `open_clip_pytorch_model.bin`.
+    Args:
+        source: A model folder, a training run's `log_dir`, or a checkpoint such as
+            `checkpoints/00000400`. A checkpoint's EMA weights are preferred. Checkpoints do not
+            record their noise schedule, so exporting one logs a warning.
+        out: The folder to create.
+        clip: The path of `open_clip_pytorch_model.bin`. It supplies OpenCLIP's text head, which
+            `motion_encoder.pth` includes but pipelines do not.
+        base: The model folder that training started from. It supplies the frozen weights that a
+            checkpoint omits.
 
-    Raises ModelError, also for a model of another noise schedule than the published code's, and
-    then writes nothing. A checkpoint does not state its noise schedule, and a warning says so.
+    Raises:
+        ModelError: If the model's architecture or noise schedule differs from the official one.
+            Nothing is written in that case.
     """
     trained, encoder = _read(source, base)
     try:
@@ -54,15 +59,15 @@ def export(source: Path, out: Path, clip: Path | None = None, base: Path | None 
             unet = infer_denoiser(trained)
         denoiser = denoiser_to_original(trained, unet)
     except StateDictError as error:
-        raise _unexportable(source, error) from None
+        raise _export_error(source, error) from None
     files: dict[str, Any]
     if not unet.config.motion:
         files = {BASE: denoiser}
     else:
         if clip is None:
             raise ModelError(
-                f"{MOTION_ENCODER}: holds {' and '.join(sorted(HEAD))} too; give --clip "
-                "open_clip_pytorch_model.bin, which has them"
+                f"{MOTION_ENCODER} must include {' and '.join(sorted(HEAD))}. Provide them with "
+                "`--clip open_clip_pytorch_model.bin`."
             )
         files = {
             DEMO: {"unet_state_dict": denoiser},
@@ -74,10 +79,7 @@ def export(source: Path, out: Path, clip: Path | None = None, base: Path | None 
 
 
 def _read(source: Path, base: Path | None) -> tuple[_Weights, _Weights]:
-    """The weights of a model folder, of a finished run or of a checkpoint completed by `base`.
-
-    They are the denoiser's, and the motion encoder's, which are empty for a base model.
-    """
+    """Return the UNet and motion encoder weights. A base model has no motion encoder weights."""
     folder = source / "final" if (source / "final").is_dir() else source
     if (folder / "unet").is_dir():
         check_noise_schedule(folder / "scheduler" / "scheduler_config.json")
@@ -86,14 +88,14 @@ def _read(source: Path, base: Path | None) -> tuple[_Weights, _Weights]:
     files = [file for file in files if file.is_file()]
     if not files:
         raise ModelError(
-            f"{source}: is no pipeline's folder, no training run with a `final` and no checkpoint"
+            f"{source} is not a model folder, a finished training run or a checkpoint."
         )
     _log.warning(
-        "%s: a checkpoint does not state its noise schedule; the published code samples with "
-        "prediction_type epsilon and beta_end 0.012",
+        "%s: Checkpoints do not record their noise schedule. The official code assumes "
+        "prediction_type epsilon and beta_end 0.012.",
         source,
     )
-    # The average has only the trained tensors; they replace the ones of the same name.
+    # The EMA file holds only the trained tensors, which override those of the same name.
     state = {name: tensor for file in files for name, tensor in read_tensors(file).items()}
     denoiser = select_component("unet", state)
     encoder = select_component("motion_encoder", state)
@@ -101,35 +103,40 @@ def _read(source: Path, base: Path | None) -> tuple[_Weights, _Weights]:
         return denoiser, encoder
     if not (base / "unet").is_dir():
         raise ModelError(
-            f"{base}: is no pipeline's folder; --base is the model that the training started from"
+            f"{base} is not a model folder. Set --base to the model that the training run started "
+            "from."
         )
     check_noise_schedule(base / "scheduler" / "scheduler_config.json")
-    # Training starts the motion encoder of a base model as a copy of the content encoder.
+    # Training initializes a base model's motion encoder from its content encoder.
     base_encoder = read_weights(base / "motion_encoder") or read_weights(base / "content_encoder")
     return _complete(denoiser, read_weights(base / "unet")), _complete(encoder, base_encoder)
 
 
 def _complete(trained: _Weights, base: _Weights) -> _Weights:
-    """The trained tensors, and in their precision those of `base`; empty if none is trained."""
+    """Fill in untrained tensors from `base`, cast to the trained dtype. Empty if nothing was
+    trained.
+    """
     dtype = next((tensor.dtype for tensor in trained.values()), None)
     return {name: base[name].to(dtype) for name in base if dtype} | dict(trained)
 
 
 def _motion_encoder(source: Path, trained: _Weights, clip: Path) -> _Weights:
-    """The content of `motion_encoder.pth`: the trained text tower and OpenCLIP's text head."""
+    """Build `motion_encoder.pth` from the trained text tower and OpenCLIP's text head."""
     original = read_torch_file(clip)
     missing = [name for name in HEAD if name not in original]
     if missing:
-        raise ModelError(f"{clip}: has no {', '.join(missing)}; it is no file of OpenCLIP's")
+        raise ModelError(f"{clip} is not an OpenCLIP checkpoint: it has no {', '.join(missing)}.")
     encoder = to_openclip(trained)
     try:
         check_state_dict(encoder, shapes_of(text_tower(original)))
     except StateDictError as error:
-        raise _unexportable(source, error) from None
+        raise _export_error(source, error) from None
     return encoder | {name: original[name] for name in HEAD}
 
 
-def _unexportable(source: Path, error: StateDictError) -> ModelError:
+def _export_error(source: Path, error: StateDictError) -> ModelError:
     is_checkpoint = (source / "state.json").is_file()
-    hint = "; a checkpoint has only trained weights: see --base" if is_checkpoint else ""
-    return ModelError(f"{source}: does not have the published layout ({error}){hint}")
+    hint = " Checkpoints hold only the trained weights, so pass --base." if is_checkpoint else ""
+    return ModelError(
+        f"{source} does not match the official architecture ({str(error).rstrip('.')}).{hint}"
+    )

@@ -1,4 +1,4 @@
-"""The published files in folders of their own, where the published code has them."""
+"""Download the official files into the folder layout that the official code expects."""
 
 from __future__ import annotations
 
@@ -18,10 +18,13 @@ from demo_t2v.model_zoo.convert.download import FOLDERS, DownloadError, HubFiles
 
 
 def download_to(parent: Path, files: HubFiles) -> Iterator[Path]:
-    """Download the files into `modelscopet2v` and `demo` below `parent`, and yield their paths.
+    """Download the files to `parent/modelscopet2v` and `parent/demo`, and yield their paths.
 
-    A folder that `git clone` has made there is used. Finished files stay, and an interrupted one
-    continues. Raises UserError where the disk has no room for what is missing, and DownloadError.
+    Folders created by `git clone` are reused. Completed files are skipped and partial ones resumed.
+
+    Raises:
+        UserError: If there is not enough disk space.
+        DownloadError: If a download fails.
     """
     folders = {
         repository: next((parent / name for name in names if (parent / name).is_dir()), None)
@@ -36,54 +39,56 @@ def download_to(parent: Path, files: HubFiles) -> Iterator[Path]:
             for repository, names in files.items():
                 downloads += [_Download.plan(repository, folders[repository] / n) for n in names]
             missing = sum(download.missing for download in downloads)
-            check_room(parent, missing, "--to may name another disk")
+            check_room(parent, missing, "Use --to to choose another disk.")
             for download in downloads:
                 repository = download.repository
                 download.finish()
                 yield download.file
     except UserError:
         raise
-    except Exception as error:  # of the client, or of its network library
-        by_hand = "; ".join(
+    except Exception as error:  # from the Hub client or its HTTP library
+        manual_steps = "; ".join(
             f"{', '.join(names)} from https://huggingface.co/{name} into {folders[name]}"
             for name, names in files.items()
         )
-        reason = f"{repository}: is not downloaded ({first_line(error)})"
-        raise DownloadError(f"{reason}; run this again, or put {by_hand}") from None
+        reason = f"Could not download {repository} ({first_line(error)})."
+        raise DownloadError(f"{reason} Try again, or put {manual_steps}.") from None
 
 
 @dataclass(frozen=True)
 class _Download:
-    """One file: where it comes from, and how much of it is missing."""
+    """Tracks the source and progress of one file."""
 
     repository: str
     file: Path
     partial: Path | None = None
-    """The file until it is whole; None if it is there."""
+    """The temporary file, or None if the download is already complete."""
     size: int = 0
-    """Bytes of the whole file."""
+    """The total size in bytes."""
     missing: int = 0
-    """Bytes that the disk needs for it."""
+    """The number of bytes still to download."""
 
     @classmethod
     def plan(cls, repository: str, file: Path) -> _Download:
-        """Ask the hub for the file's size. Without a network, a file that is there is good."""
+        """Query the Hub for the file size. When offline, an existing file is assumed to be
+        complete.
+        """
         present = file.stat().st_size if file.is_file() else 0
         try:
-            known = get_hf_file_metadata(hf_hub_url(repository, file.name))
+            metadata = get_hf_file_metadata(hf_hub_url(repository, file.name))
         except Exception:
             if present:
                 return cls(repository, file)
             raise
-        size = known.size or 0
+        size = metadata.size or 0
         if present == size:
             return cls(repository, file)
-        partial = file.with_name(f"{file.name}.{str(known.etag)[:8]}.part")
-        begun = partial.stat().st_size if partial.is_file() else 0
-        return cls(repository, file, partial, size, size - begun)
+        partial = file.with_name(f"{file.name}.{str(metadata.etag)[:8]}.part")
+        downloaded = partial.stat().st_size if partial.is_file() else 0
+        return cls(repository, file, partial, size, size - downloaded)
 
     def finish(self) -> None:
-        """Copy the file from the hub's cache, or download the rest. The client resumes none."""
+        """Copy the file from the Hub cache, or resume its download (the Hub client cannot)."""
         if self.partial is None:
             return
         self.file.parent.mkdir(exist_ok=True)

@@ -1,6 +1,6 @@
-"""Original checkpoint files, or diffusers' folder of the base model -> a DemoPipeline folder.
+"""Convert official checkpoints, or the base model's diffusers folder, to a DemoPipeline folder.
 
-Tensors are copied file by file, a few at a time, so no network has to fit into memory.
+Tensors are copied one shard at a time, so no component has to fit in memory.
 """
 
 from __future__ import annotations
@@ -70,23 +70,23 @@ NEGATIVE_PROMPT: Final = (
     "Distorted, discontinuous, Ugly, blurry, low resolution, motionless, static, disfigured, "
     "disconnected limbs, Ugly faces, incomplete arms"
 )
-"""DEMO's published training uses this prompt in place of a dropped one, for guidance."""
+"""The unconditional prompt that DEMO's official training substitutes for dropped prompts."""
 
 
 @dataclass(frozen=True)
 class SourceNetwork:
-    """A network to convert, and where its tensors come from."""
+    """A component to convert and the source of its tensors."""
 
     network: Any
-    """Gives the class and the sizes; its own weights are not used."""
+    """Provides the class and config only; its weights are not used."""
     file: Path
-    """The file or folder of the tensors, for messages."""
+    """The source file or folder, for error messages."""
     read: Callable[[], Mapping[str, Tensor]]
-    """Returns the network's state dict, mapped into memory."""
+    """Returns the memory-mapped state dict."""
 
 
 SourceNetworks = dict[str, SourceNetwork]
-"""By component name: `unet`, `vae`, `content_encoder`, `motion_encoder`, and `clip`."""
+"""Keyed by component: `unet`, `vae`, `content_encoder`, `motion_encoder` and `clip`."""
 
 
 def convert(
@@ -96,23 +96,32 @@ def convert(
     start_motion: bool = False,
     image_tower: bool = False,
 ) -> None:
-    """Convert published files, or a folder with some, to a DemoPipeline folder.
+    """Convert official checkpoints to a DemoPipeline folder.
 
-    `source` may also be the name of their repository, after `demo-t2v download`, or a folder of
-    diffusers' `TextToVideoSDPipeline` (`text-to-video-ms-1.7b`). `dtype` None keeps the precision
-    of each file. `start_motion` makes a base model a DEMO to train: motion transformers and motion
-    encoder start as copies of the content transformers and the content encoder. With `start_motion`
-    or `image_tower`, OpenCLIP's image tower is written to `clip/` for the regularization loss, if
-    the source has one. DEMO gets its published negative prompt, the base model the empty text, as
-    in its own pipeline.
+    DEMO is saved with its official negative prompt. The base model is saved with an empty one, as
+    in its original pipeline.
 
-    Raises ModelError, and then writes nothing; UserError if `out` exists.
+    Args:
+        source: Official files, their folder, their repository ID (after `demo-t2v download`), or a
+            diffusers `TextToVideoSDPipeline` folder (`text-to-video-ms-1.7b`).
+        out: The folder to create.
+        dtype: The output dtype. None keeps the dtype of each file.
+        start_motion: Turn a base model into an untrained DEMO model, by initializing the motion
+            transformers and motion encoder from their content counterparts. Implies `image_tower`.
+        image_tower: If the source has OpenCLIP's image tower, write it to `clip/` for the
+            regularization loss.
+
+    Raises:
+        ModelError: If the source is invalid. Nothing is written in that case.
+        UserError: If `out` exists.
     """
     sources = _open(source)
     negative_prompt = NEGATIVE_PROMPT if "motion_encoder" in sources else ""
     if start_motion:
         if "motion_encoder" in sources:
-            raise ModelError(f"{sources['unet'].file}: is a DEMO already; its motion has started")
+            raise ModelError(
+                f"{sources['unet'].file} already has a motion branch. Remove --start-motion."
+            )
         sources = _with_motion(sources)
     elif not image_tower:
         sources.pop("clip", None)
@@ -129,46 +138,47 @@ def _open(source: Path | PublishedFiles) -> SourceNetworks:
     files = PublishedFiles.find(source)
     if files is None:
         if not source.exists():
-            raise ModelError(f"{source}: there is no such file or folder")
+            raise ModelError(f"{source} does not exist.")
         if (source / "final" / "model_index.json").is_file():
             model = source / "final"
-            raise ModelError(f"{model}: is a model already; --published writes its .pth files")
+            raise ModelError(
+                f"{model} is already a model folder. Use --published to export it as .pth files."
+            )
         raise ModelError(
-            f"{source}: holds neither published .pth files nor a folder of diffusers' "
-            "text-to-video-ms-1.7b"
+            f"{source} contains neither official .pth files nor a diffusers text-to-video-ms-1.7b "
+            "model."
         )
     return _open_published(files)
 
 
 def _open_published(files: PublishedFiles) -> SourceNetworks:
-    """The networks of published files; their widths and depths are those of the tensors."""
+    """Open the components in official files, inferring their sizes from the tensors."""
     denoiser, vae, clip = files.denoiser, files.autoencoder, files.clip
     sources = {
-        "unet": _published(
+        "unet": _open_file(
             denoiser, (DEMO, BASE), infer_denoiser_from_original, denoiser_from_original
         ),
-        "vae": _published(vae, (AUTOENCODER,), infer_autoencoder, autoencoder_from_original),
-        "content_encoder": _published(clip, (CLIP,), infer_text_encoder, text_from_openclip),
-        "clip": _published(clip, (CLIP,), infer_clip, clip_from_openclip),
+        "vae": _open_file(vae, (AUTOENCODER,), infer_autoencoder, autoencoder_from_original),
+        "content_encoder": _open_file(clip, (CLIP,), infer_text_encoder, text_from_openclip),
+        "clip": _open_file(clip, (CLIP,), infer_clip, clip_from_openclip),
     }
     if files.motion_encoder is not None:
-        same = sources["content_encoder"].network
-        sources["motion_encoder"] = _published(
-            files.motion_encoder, (MOTION_ENCODER,), lambda _: same, text_from_openclip
+        text_encoder = sources["content_encoder"].network
+        sources["motion_encoder"] = _open_file(
+            files.motion_encoder, (MOTION_ENCODER,), lambda _: text_encoder, text_from_openclip
         )
     return sources
 
 
-def _published(
+def _open_file(
     file: Path,
     names: tuple[str, ...],
     infer: Callable[[Mapping[str, Tensor]], Any],
     key_map: Callable[[dict[str, Tensor], Any], dict[str, Tensor]],
 ) -> SourceNetwork:
-    """The network that `infer` makes for a file's tensors, which `key_map` renames.
+    """Open one official file, building its model with `infer` and renaming its keys with `key_map`.
 
-    `names` are those of the published files with such a network. Raises ModelError for a file of
-    something else.
+    `names` are the official file names for this component. Raises ModelError for any other content.
     """
     state = read_torch_file(file)
     try:
@@ -176,30 +186,32 @@ def _published(
             network = infer(state)
         key_map(state, network)
     except StateDictError as error:
-        is_another = file.name in NAMES and file.name not in names
-        end = f"; {' or '.join(names)} belongs here" if is_another else remedy(file)
-        raise ModelError(f"{file}: {error}{end}") from None
+        is_other_file = file.name in NAMES and file.name not in names
+        hint = (
+            f" Expected {' or '.join(names)} in this position." if is_other_file else remedy(file)
+        )
+        raise ModelError(f"{file}: {str(error).rstrip('.')}.{hint}") from None
     return SourceNetwork(network, file, lambda: key_map(read_torch_file(file), network))
 
 
 def check_convertible(name: str | Path, index: Mapping[str, Any]) -> None:
-    """Raise ModelError for a pipeline of diffusers that `convert` does not read."""
+    """Raise ModelError if `convert` does not support the pipeline class in `index`."""
     if (kind := class_name(index)) != "TextToVideoSDPipeline":
-        raise ModelError(f"{name}: holds a {kind}; a TextToVideoSDPipeline is needed")
+        raise ModelError(f"{name} is a {kind}, but only a TextToVideoSDPipeline can be converted.")
 
 
 def _open_diffusers(folder: Path) -> SourceNetworks:
-    """The networks of a `TextToVideoSDPipeline` folder (`text-to-video-ms-1.7b`).
+    """Open the components of a `TextToVideoSDPipeline` folder (`text-to-video-ms-1.7b`).
 
-    Its text encoder lacks OpenCLIP's last layer, whose output no model uses. A layer of zeros,
-    which is the identity, takes its place.
+    Its text encoder lacks OpenCLIP's last layer, whose output is never used. An all-zero layer,
+    which acts as the identity, is added in its place.
     """
     check_convertible(folder, read_object(folder / "model_index.json"))
     scheduler = folder / "scheduler" / "scheduler_config.json"
     if scheduler.is_file():
         check_noise_schedule(scheduler)
     if not network_files(folder / "unet"):
-        raise ModelError(f"{folder / 'unet'}: has no weights")
+        raise ModelError(f"{folder / 'unet'} contains no weights.")
     unet = _diffusers_denoiser(folder / "unet")
     vae = load_network(AutoencoderKL, folder / "vae")
     encoder, encoder_state = _with_last_layer(load_network(CLIPTextModel, folder / "text_encoder"))
@@ -217,10 +229,7 @@ def _open_diffusers(folder: Path) -> SourceNetworks:
 
 
 def _diffusers_denoiser(folder: Path) -> DemoUNet:
-    """The DemoUNet without motion that has the sizes of a `UNet3DConditionModel`, untrained.
-
-    Raises ModelError.
-    """
+    """Build a DemoUNet without a motion branch from a `UNet3DConditionModel` config."""
     sizes = read_object(folder / "config.json")
     keys = ["block_out_channels", "layers_per_block", "cross_attention_dim", "attention_head_dim"]
     keys += ["norm_num_groups", "in_channels", "out_channels"]
@@ -233,26 +242,26 @@ def _diffusers_denoiser(folder: Path) -> DemoUNet:
                 **{key: sizes[key] for key in keys},
             )
     except (KeyError, ValueError, TypeError, RuntimeError) as error:
-        raise ModelError(f"{folder}: cannot be read ({first_line(error)})") from None
+        raise ModelError(f"{folder} cannot be read ({first_line(error)}).") from None
     return unet
 
 
-def _with_last_layer(shorter: CLIPTextModel) -> tuple[CLIPTextModel, dict[str, Tensor]]:
-    """The encoder with one layer more, on the meta device, and the tensors of all its layers."""
-    layers = shorter.config.num_hidden_layers
-    sizes = {**shorter.config.to_dict(), "num_hidden_layers": layers + 1, "pad_token_id": 0}
+def _with_last_layer(original: CLIPTextModel) -> tuple[CLIPTextModel, dict[str, Tensor]]:
+    """Return a meta-device encoder with one extra all-zero layer, and its state dict."""
+    layers = original.config.num_hidden_layers
+    sizes = {**original.config.to_dict(), "num_hidden_layers": layers + 1, "pad_token_id": 0}
     with torch.device("meta"):
         encoder = CLIPTextModel(CLIPTextConfig(**sizes))
     zeros = {
-        name: torch.zeros(tensor.shape, dtype=shorter.dtype)
+        name: torch.zeros(tensor.shape, dtype=original.dtype)
         for name, tensor in encoder.state_dict().items()
         if f".layers.{layers}." in name
     }
-    return encoder, shorter.state_dict() | zeros
+    return encoder, original.state_dict() | zeros
 
 
 def _with_motion(sources: SourceNetworks) -> SourceNetworks:
-    """DEMO before its training: copies of the content networks are its motion networks."""
+    """Add a motion branch initialized from the content transformers and content encoder."""
     base = sources["unet"]
     with torch.device("meta"):
         unet = DemoUNet(**{**init_arguments(base.network), "motion": True})
@@ -276,10 +285,12 @@ def _with_motion(sources: SourceNetworks) -> SourceNetworks:
 def write_pipeline(
     sources: SourceNetworks, out: Path, dtype: ConvertedDtype | None, negative_prompt: str
 ) -> None:
-    """Write a complete pipeline folder with ModelScopeT2V's scheduler, or nothing.
+    """Atomically write a pipeline folder with ModelScopeT2V's scheduler.
 
-    Raises ModelError for tensors that do not belong to their network, were damaged, are not finite,
-    or do not fit into float16; UserError if `out` exists.
+    Raises:
+        ModelError: If tensors do not match their component, are corrupt, are not finite or overflow
+            float16.
+        UserError: If `out` exists.
     """
     networks = {name: source.network for name, source in sources.items() if name != "clip"}
     pipeline = DemoPipeline(
@@ -308,7 +319,7 @@ def write_pipeline(
 
 
 def modelscope_scheduler() -> ModelScopeDDIMScheduler:
-    """ModelScopeT2V's DDIM: for 50 steps, t = 981, ..., 21, 1, then a step to t = 0."""
+    """Return ModelScopeT2V's DDIM scheduler (50 steps: t = 981, ..., 21, 1, then t = 0)."""
     return ModelScopeDDIMScheduler(
         beta_start=0.00085,
         beta_end=0.012,
@@ -320,13 +331,13 @@ def modelscope_scheduler() -> ModelScopeDDIMScheduler:
 
 
 def check_noise_schedule(file: Path) -> None:
-    """Raise ModelError unless a `scheduler_config.json` has ModelScopeT2V's noise schedule."""
-    ours, theirs = read_json(file), modelscope_scheduler().config
+    """Raise ModelError unless a `scheduler_config.json` uses ModelScopeT2V's noise schedule."""
+    actual, official = read_json(file), modelscope_scheduler().config
     for key in ("prediction_type", "beta_start", "beta_end", "beta_schedule"):
-        if ours.get(key, theirs[key]) != theirs[key]:
+        if actual.get(key, official[key]) != official[key]:
             raise ModelError(
-                f"{file}: {key} is {ours[key]}, and the published code samples with {theirs[key]}; "
-                "only a model trained with that can be exported"
+                f"{file}: {key} is {actual[key]}, but the official code requires {official[key]}. "
+                "Only models trained with that value can be exported."
             )
 
 
@@ -336,9 +347,9 @@ def _write_network(
     dtype: ConvertedDtype | None,
     progress: Callable[[int], Any],
 ) -> None:
-    """Write a network's configuration and weights as its own library saves them.
+    """Write a component's config and weights in the format of diffusers or transformers.
 
-    Calls `progress` with the number of parameters in each file that is written.
+    `progress` is called with the parameter count of each shard written.
     """
     if isinstance(source.network, PreTrainedModel):
         source.network.config.architectures = [type(source.network).__name__]
@@ -359,7 +370,7 @@ def _write_network(
     )
     del state
     for file, names in plan.filename_to_tensors.items():
-        state = source.read()  # read again for each file: this frees the pages of the last one
+        state = source.read()  # reopening frees the previous shard's pages
         check_intact(source.file, {name: state[name] for name in names})
         tensors = {name: _cast(state[name], target, f"{source.file}: {name}") for name in names}
         save_file(tensors, folder / file, metadata={"format": "pt"})
@@ -372,13 +383,13 @@ def _write_network(
 
 
 def _cast(tensor: Tensor, dtype: torch.dtype, name: str) -> Tensor:
-    """A contiguous copy in another precision; `name` is for errors."""
+    """Return a contiguous copy in `dtype`. `name` is used in error messages."""
     if not tensor.isfinite().all():
         raise ModelError(
-            f"{name} has numbers that are not finite, as after an overflow of float16; "
-            "the weights are damaged, take them in float32"
+            f"{name} contains values that are not finite, possibly from a float16 overflow. Use a "
+            "float32 copy of the weights."
         )
-    cast = tensor.to(dtype, copy=True).contiguous()  # safetensors refuses shared memory
+    cast = tensor.to(dtype, copy=True).contiguous()  # safetensors rejects shared storage
     if not cast.isfinite().all():
-        raise ModelError(f"{name} does not fit into float16; give --dtype float32")
+        raise ModelError(f"{name} overflows float16. Use `--dtype float32`.")
     return cast

@@ -1,7 +1,7 @@
-"""Key maps between the original checkpoints and this project's networks, on state dicts.
+"""State dict key mappings between the official checkpoints and this package's models.
 
-They cover the autoencoder (`VQGAN_autoencoder.pth`, Latent Diffusion's names) and the denoisers
-(`text2video_pytorch_model.pth`, `demo.pth`, ModelScopeT2V's names).
+The mappings cover the VAE (`VQGAN_autoencoder.pth`, Latent Diffusion keys) and the UNets
+(`text2video_pytorch_model.pth` and `demo.pth`, ModelScopeT2V keys).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ AUTOENCODER_PREFIX: Final = "first_stage_model."
 
 
 def modelscope_autoencoder(width: int = 128) -> AutoencoderKL:
-    """ModelScopeT2V's autoencoder, untrained; `width` is the channels of its first level."""
+    """Build an untrained ModelScopeT2V VAE with `width` channels in its first level."""
     return AutoencoderKL(
         down_block_types=("DownEncoderBlock2D",) * 4,
         up_block_types=("UpDecoderBlock2D",) * 4,
@@ -32,45 +32,44 @@ def modelscope_autoencoder(width: int = 128) -> AutoencoderKL:
 
 
 def infer_autoencoder(state: Mapping[str, Tensor]) -> AutoencoderKL:
-    """The untrained network of an original autoencoder's tensors, in their width.
-
-    Raises StateDictError for tensors of something else.
-    """
+    """Build an untrained VAE that matches an official state dict, or raise StateDictError."""
     first = state.get(AUTOENCODER_PREFIX + "encoder.conv_in.weight")
     if first is None:
-        raise StateDictError(f"is no published autoencoder; it has no {AUTOENCODER_PREFIX}encoder")
+        raise StateDictError(
+            f"Not an official VAE checkpoint: it has no {AUTOENCODER_PREFIX}encoder."
+        )
     return modelscope_autoencoder(first.shape[0])
 
 
 def autoencoder_from_original(
     state: Mapping[str, Tensor], network: AutoencoderKL
 ) -> dict[str, Tensor]:
-    """The original `state_dict` as a state dict of `network` (which may be on the meta device).
+    """Convert an official VAE state dict to the keys of `network`, which may be on the meta device.
 
-    Names outside `first_stage_model.` are ignored. Raises StateDictError for a missing, surplus or
-    misshapen tensor.
+    Keys outside `first_stage_model.` are ignored. Raises StateDictError if a tensor is missing,
+    unexpected or has the wrong shape.
     """
     original = {
         name.removeprefix(AUTOENCODER_PREFIX): tensor
         for name, tensor in state.items()
         if name.startswith(AUTOENCODER_PREFIX)
     }
-    # The converter reads one number of each kernel of the attention's 1x1 convolutions; as matrices
-    # (C, C), which it only renames, kernels of another size are found by their shape.
+    # The diffusers converter reads only one value from each kernel of the attention's 1x1
+    # convolutions. Flattening them to (C, C) lets the shape check catch other kernel sizes.
     original = {
         name: tensor.flatten(1) if ".attn_1." in name and tensor.ndim == 4 else tensor
         for name, tensor in original.items()
     }
     converted = convert_ldm_vae_checkpoint(original, network.config)
     converted = {name: tensor for name, tensor in converted.items() if tensor is not None}
-    # It skips unknown tensors without a word.
+    # The converter silently skips unknown tensors.
     used = {id(tensor) for tensor in converted.values()}
     surplus = {name: tensor for name, tensor in original.items() if id(tensor) not in used}
     check_state_dict(converted | surplus, shapes_of(network.state_dict()))
     return converted
 
 
-# This project's module names -> ModelScopeT2V's. A resnet's are relative to it.
+# Our module names mapped to ModelScopeT2V's. ResNet names are relative to their block.
 _RESNET: Final = {
     "norm1": "in_layers.0",
     "conv1": "in_layers.2",
@@ -88,18 +87,18 @@ _INPUT_AND_OUTPUT: Final = {
     "conv_out": "out.2",
 }
 _LAYER: Final = ("resnets", "attentions", "motion_attentions", "temp_attentions")
-"""The modules of a layer in the original order. Only DEMO has motion transformers."""
+"""The modules of a layer, in the official order. Only DEMO has motion transformers."""
 
 
 def has_motion(names: Iterable[str]) -> bool:
-    """Whether the original tensor names are those of DEMO: its middle block is longer."""
+    """Return True if official keys belong to DEMO, whose middle block has one more module."""
     return any(name.startswith("middle_block.4.") for name in names)
 
 
 def infer_denoiser_from_original(state: Mapping[str, Tensor]) -> DemoUNet:
-    """The untrained network of an original denoiser's tensors, in their width, with 64-wide heads.
+    """Build an untrained UNet with 64-channel heads that matches an official state dict.
 
-    Raises StateDictError for tensors of something else.
+    Raises StateDictError if the tensors belong to another model.
     """
     names = (
         "input_blocks.0.0.weight",
@@ -110,10 +109,10 @@ def infer_denoiser_from_original(state: Mapping[str, Tensor]) -> DemoUNet:
 
 
 def infer_denoiser(state: Mapping[str, Tensor]) -> DemoUNet:
-    """The same for the tensors of a DemoUNet.
+    """Build an untrained UNet with the official architecture that matches a DemoUNet state dict.
 
-    The original layout has four levels. Tensors of a DemoUNet with other levels do not fit the
-    result: `denoiser_to_original` refuses them.
+    The official architecture has four levels. A DemoUNet with a different number of levels does not
+    fit the result, and `denoiser_to_original` rejects it.
     """
     names = (
         "conv_in.weight",
@@ -126,14 +125,14 @@ def infer_denoiser(state: Mapping[str, Tensor]) -> DemoUNet:
 def _infer_denoiser(
     state: Mapping[str, Tensor], names: tuple[str, str, str], motion: bool
 ) -> DemoUNet:
-    """The network whose sizes the three named weights have.
+    """Build a UNet from the shapes of three named weights.
 
-    They are the first convolution, the input projection of the first transformer, and the first
-    projection of text states to keys.
+    They are the input convolution, the first transformer's input projection, and the first
+    cross-attention key projection.
     """
     missing = [name for name in names if name not in state or state[name].ndim < 2]
     if missing:
-        raise StateDictError(f"is no video denoiser; it has no {', '.join(missing)}")
+        raise StateDictError(f"Not a video UNet checkpoint: it has no {', '.join(missing)}.")
     conv_in, proj_in, to_k = (state[name].shape for name in names)
     network: DemoUNet = DemoUNet(
         in_channels=conv_in[1],
@@ -147,9 +146,9 @@ def _infer_denoiser(
 
 
 def denoiser_from_original(state: Mapping[str, Tensor], unet: DemoUNet) -> dict[str, Tensor]:
-    """An original denoiser's tensors as a state dict of `unet` (which may be on the meta device).
+    """Convert an official UNet state dict to the keys of `unet`, which may be on the meta device.
 
-    Raises StateDictError for a missing, surplus or misshapen tensor.
+    Raises StateDictError if a tensor is missing, unexpected or has the wrong shape.
     """
     ours, names = shapes_of(unet.state_dict()), original_names(unet)
     check_state_dict(state, {names[n]: _original_shape(n, shape) for n, shape in ours.items()})
@@ -157,18 +156,18 @@ def denoiser_from_original(state: Mapping[str, Tensor], unet: DemoUNet) -> dict[
 
 
 def denoiser_to_original(state: Mapping[str, Tensor], unet: DemoUNet) -> dict[str, Tensor]:
-    """The inverse: tensors of `unet` under their original names and in the original shapes."""
+    """Convert a state dict of `unet` to the official keys and shapes."""
     ours, names = shapes_of(unet.state_dict()), original_names(unet)
     check_state_dict(state, ours)
     return {names[n]: w.reshape(_original_shape(n, ours[n])) for n, w in state.items()}
 
 
 def original_names(unet: DemoUNet) -> dict[str, str]:
-    """This project's parameter name -> the original one."""
+    """Map each parameter name of `unet` to its official name."""
     modules = _original_modules(unet)
     names = {}
     for name in unet.state_dict():
-        # The longest module name that is in the table: the rest is the same on both sides.
+        # Find the longest module prefix in the table; the rest of the name is the same in both.
         module = name
         while module not in modules:
             module = module.rpartition(".")[0]
@@ -177,7 +176,7 @@ def original_names(unet: DemoUNet) -> dict[str, str]:
 
 
 def _original_modules(unet: DemoUNet) -> dict[str, str]:
-    """This project's module name -> the original one, for the modules of `unet` with tensors."""
+    """Map each module of `unet` that has parameters to its official name."""
     modules = dict(_INPUT_AND_OUTPUT)
     layers: dict[str, list[str]] = {}
     number = 1
@@ -201,22 +200,22 @@ def _original_modules(unet: DemoUNet) -> dict[str, str]:
             modules[module] = f"{layer}.{position}"
             if ".resnets." in module:
                 ends = {f"{module}.{ours}": theirs for ours, theirs in _RESNET.items()}
-                # The original name is misspelled.
+                # The official name is misspelled.
                 ends[module.replace("resnets", "temp_convs")] = "temopral_conv"
                 modules |= {ours: f"{layer}.{position}.{theirs}" for ours, theirs in ends.items()}
     return modules
 
 
 def _layer(unet: DemoUNet, block: str, index: int) -> list[str]:
-    """The names of one layer's modules, in the original order."""
+    """Return the module names of one layer, in the official order."""
     lists = unet.get_submodule(block)
     return [f"{block}.{kind}.{index}" for kind in _LAYER if len(getattr(lists, kind, ())) > index]
 
 
 def _original_shape(name: str, shape: Shape) -> Shape:
-    """A parameter's original shape; `name` is this project's.
+    """Return the official shape of the DemoUNet parameter `name`.
 
-    The temporal transformers' projections (C, C) are convolutions over the frames there.
+    The official code implements the temporal transformers' (C, C) projections as 1D convolutions.
     """
     temporal = "temp_attentions." in name or name.startswith("transformer_in.")
     projection = name.endswith(("proj_in.weight", "proj_out.weight"))

@@ -1,10 +1,10 @@
-"""An adapter -> files with which other programs add it to ModelScopeT2V.
+"""Export a LoRA in the formats that other tools use for ModelScopeT2V.
 
-- `adapter_model.safetensors` and `adapter_config.json` are peft's, for diffusers' pipeline:
-  its own `load_lora_weights` has no counterpart in `UNet3DConditionModel`.
-- `comfyui.safetensors` is for ComfyUI, where the extension ComfyUI_ModelScopeT2V loads the
-  network: `lora_unet_<layer>.lora_up.weight`, `lora_down` and `alpha`, with the original name of
-  each layer and `_` for each `.` in it.
+- `adapter_model.safetensors` and `adapter_config.json` use the peft format. They are meant for the
+  diffusers pipeline, whose `load_lora_weights` does not support `UNet3DConditionModel`.
+- `comfyui.safetensors` is for ComfyUI with the ComfyUI_ModelScopeT2V extension. Its keys are
+  `lora_unet_<layer>.lora_up.weight`, `lora_down.weight` and `alpha`, where `<layer>` is the
+  official layer name with each `.` replaced by `_`.
 """
 
 from __future__ import annotations
@@ -32,35 +32,41 @@ from demo_t2v.models.state_dicts import (
 )
 from demo_t2v.models.unet import DemoUNet
 
-_OWN: Final = (".motion_attentions.", "motion_encoder.")
-"""What DEMO adds to ModelScopeT2V, in the names of an adapter's layers."""
+_DEMO_LAYERS: Final = (".motion_attentions.", "motion_encoder.")
+"""Key fragments of the layers that DEMO adds to ModelScopeT2V."""
 _SETTINGS: Final = ("r", "lora_alpha", "rank_pattern", "alpha_pattern", "use_rslora")
-"""peft's settings that shape an adapter."""
+"""The peft settings that determine a LoRA's ranks and scales."""
 _log = logging.getLogger(__name__)
 
 
 def export_adapter(
     source: Path, out: Path, dtype: str | None = None, unet: DemoUNet | None = None
 ) -> None:
-    """Write an adapter for other programs into a new folder.
+    """Export a LoRA for other tools to a new folder.
 
-    `dtype` None keeps the precision. `unet` is a network of the adapted sizes, by default
-    ModelScopeT2V's. Layers that only DEMO has are left out with a warning. Raises UserError for an
-    adapter without others, and for one of another network.
+    If `dtype` is None, the stored dtype is kept. `unet` defines the architecture and defaults to
+    ModelScopeT2V's. Layers that exist only in DEMO are skipped with a warning.
+
+    Raises:
+        UserError: If the LoRA adapts only DEMO's layers or was trained on another architecture.
     """
     if unet is None:
         with torch.device("meta"):
             unet = DemoUNet(motion=False)
     label, tensors, settings = read_adapter(source, WEIGHT_NAME, unet)
-    shared = {name: w for name, w in tensors.items() if not any(own in name for own in _OWN)}
+    shared = {
+        name: w
+        for name, w in tensors.items()
+        if not any(fragment in name for fragment in _DEMO_LAYERS)
+    }
     if not shared:
         raise UserError(
-            f"{label}: adapts only what DEMO adds, which other programs do not have; "
-            "train one with `lora: {target: all}`"
+            f"{label} adapts only DEMO's motion branch, which other tools do not have. Train a "
+            "LoRA with `lora.target=all` instead."
         )
     if len(shared) < len(tensors):
         _log.warning(
-            "%s: %d of %d layers are left out, which only DEMO has",
+            "%s: Skipping %d of %d layers that exist only in DEMO.",
             *(label, (len(tensors) - len(shared)) // 2, len(tensors) // 2),
         )
     tensors = {
@@ -70,7 +76,7 @@ def export_adapter(
     try:
         layers = _layers(tensors, unet)
     except StateDictError as error:
-        raise UserError(f"{label}: is no adapter of ModelScopeT2V's network; {error}") from None
+        raise UserError(f"{label} is not a LoRA for the ModelScopeT2V UNet. {error}") from None
     settings = select_component("unet", settings)
     with atomic_write(out, new_folder=True) as folder:
         _write_for_peft(folder, tensors, [*layers], settings)
@@ -79,7 +85,7 @@ def export_adapter(
 
 
 def _layers(tensors: Mapping[str, Tensor], unet: DemoUNet) -> dict[str, int]:
-    """The rank of each adapted layer. Raises StateDictError for tensors that do not fit `unet`."""
+    """Return the rank of each adapted layer, or raise StateDictError if `unet` does not match."""
     weights, ranks, expected = dict(unet.named_parameters()), dict[str, int](), dict[str, Shape]()
     for layer in dict.fromkeys(name.partition(".lora_")[0] for name in tensors):
         down, weight = tensors.get(f"{layer}.lora_A.weight"), weights.get(f"{layer}.weight")
@@ -102,11 +108,11 @@ def _write_for_peft(
 
 
 def _alpha(layer: str, rank: int, settings: Mapping[str, Any]) -> float:
-    """The number that, divided by the rank, scales a layer's update."""
+    """Return a layer's effective alpha, so that its update is scaled by alpha / rank."""
     patterns = settings.get("alpha_pattern") or {}
-    usual = settings.get("lora_alpha", rank)
+    default = settings.get("lora_alpha", rank)
     found = (patterns[name] for name in patterns if re.fullmatch(rf"(.*\.)?({name})", layer))
-    return float(next(found, usual)) * (rank**0.5 if settings.get("use_rslora") else 1)
+    return float(next(found, default)) * (rank**0.5 if settings.get("use_rslora") else 1)
 
 
 def _for_comfyui(
@@ -115,9 +121,9 @@ def _for_comfyui(
     names, state = original_names(unet), dict[str, Tensor]()
     for layer, alpha in scales.items():
         name = names[f"{layer}.weight"].removesuffix(".weight")
-        name = re.sub(r"\.op$", ".0.op", name)  # ComfyUI has another module round it
+        name = re.sub(r"\.op$", ".0.op", name)  # ComfyUI wraps this layer in another module
         key = f"lora_unet_{name.replace('.', '_')}"
         state[f"{key}.alpha"] = torch.tensor(alpha)
-        for ours, theirs in (("A", "down"), ("B", "up")):
-            state[f"{key}.lora_{theirs}.weight"] = tensors[f"{layer}.lora_{ours}.weight"]
+        for peft_name, comfy_name in (("A", "down"), ("B", "up")):
+            state[f"{key}.lora_{comfy_name}.weight"] = tensors[f"{layer}.lora_{peft_name}.weight"]
     return state

@@ -1,8 +1,8 @@
-"""OpenCLIP's checkpoints and tokenizer, converted to and from transformers' CLIP.
+"""Convert OpenCLIP checkpoints and the OpenCLIP tokenizer to and from transformers' CLIP.
 
-The key maps are for `open_clip_pytorch_model.bin` (text and image tower) and for
-`motion_encoder.pth` (text tower). OpenCLIP keeps query, key and value of a layer in one tensor, and
-multiplies by its projections from the right.
+The key mappings cover `open_clip_pytorch_model.bin` (text and image towers) and
+`motion_encoder.pth` (text tower). OpenCLIP fuses each layer's query, key and value into one tensor
+and stores its projections transposed.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from transformers import CLIPConfig, CLIPModel, CLIPTextConfig, CLIPTextModel
 from demo_t2v.models.state_dicts import StateDictError, check_state_dict, shapes_of
 from demo_t2v.models.tokenizer import OpenCLIPTokenizer, clip_vocabulary
 
-# transformers' names -> OpenCLIP's, applied one after another; the text tower's first.
+# Rules that turn transformers keys into OpenCLIP keys, applied in order.
 _RULES: Final = (
     (r"^text_model\.", ""),
     (r"^text_projection\.weight$", "text_projection"),
@@ -40,20 +40,20 @@ _RULES: Final = (
     (r"\bmlp\.fc1\b", "mlp.c_fc"),
     (r"\bmlp\.fc2\b", "mlp.c_proj"),
 )
-_BUFFERS: Final = frozenset({"attn_mask"})  # older files hold this constant, too
+_BUFFERS: Final = frozenset({"attn_mask"})  # a constant stored by older checkpoints
 HEAD: Final = frozenset({"text_projection", "logit_scale"})
-"""Tensors of the text tower that do not belong to the text encoder."""
+"""Text tower tensors that are not part of the text encoder."""
 
 _TRANSPOSED: Final = ("text_projection.weight", "visual_projection.weight")
 
 _BYTE_PAIRS: Final = Path(__file__).parents[2] / "assets/openclip/bpe_simple_vocab_16e6.txt.gz"
-_MERGES: Final = 49_152 - 256 - 2  # CLIP uses the first of the file's pairs
+_MERGES: Final = 49_152 - 256 - 2  # CLIP uses only this many of the file's merges
 
 
 def clip_tokenizer() -> OpenCLIPTokenizer:
-    """OpenCLIP's tokenizer, that of github.com/openai/CLIP (`clip/simple_tokenizer.py`).
+    """Build OpenCLIP's tokenizer (`clip/simple_tokenizer.py` in github.com/openai/CLIP).
 
-    It does not pad: OpenCLIP pads with token 0, which is also the token of `!`.
+    It has no pad token, because OpenCLIP pads with ID 0, which also encodes `!`.
     """
     with gzip.open(_BYTE_PAIRS, "rt", encoding="utf-8") as file:
         lines = file.read().split("\n")[1 : _MERGES + 1]
@@ -63,17 +63,17 @@ def clip_tokenizer() -> OpenCLIPTokenizer:
 
 
 def infer_text_encoder(state: Mapping[str, Tensor]) -> CLIPTextModel:
-    """The untrained text encoder of a file's tensors; heads are 64 wide, as in ViT-H-14.
+    """Build an untrained text encoder that matches a state dict, with ViT-H-14's head size of 64.
 
-    Raises StateDictError for tensors of something else.
+    Raises StateDictError if the tensors belong to another model.
     """
     return CLIPTextModel(CLIPTextConfig(**_text_sizes(state)))
 
 
 def infer_clip(state: Mapping[str, Tensor]) -> CLIPModel:
-    """Both towers of a file's tensors, untrained; image heads are 80 wide, as in ViT-H-14.
+    """Build an untrained CLIP that matches a state dict, with ViT-H-14's image head size of 80.
 
-    Raises StateDictError for tensors of something else.
+    Raises StateDictError if the tensors belong to another model.
     """
     text = _text_sizes(state)
     names = ("visual.conv1.weight", "visual.positional_embedding", "text_projection")
@@ -112,22 +112,23 @@ def _tower_sizes(
 def _shapes(state: Mapping[str, Tensor], names: tuple[str, ...]) -> list[torch.Size]:
     missing = [name for name in names if name not in state]
     if missing:
-        raise StateDictError(f"is no file of OpenCLIP's; it has no {', '.join(missing)}")
+        raise StateDictError(f"Not an OpenCLIP checkpoint: it has no {', '.join(missing)}.")
     return [state[name].shape for name in names]
 
 
 def text_from_openclip(state: Mapping[str, Tensor], encoder: CLIPTextModel) -> dict[str, Tensor]:
-    """The text tower of either file as a state dict of `encoder` (which may be on the meta device).
+    """Convert an OpenCLIP text tower to the keys of `encoder`, which may be on the meta device.
 
-    The text projection and the image tower are left out. Raises StateDictError for a missing,
-    surplus or misshapen tensor.
+    The text projection and the image tower are dropped. Raises StateDictError if a tensor is
+    missing, unexpected or has the wrong shape.
     """
-    # diffusers' convert_open_clip_checkpoint has no image tower and no inverse, and skips unknowns.
+    # diffusers' convert_open_clip_checkpoint is not used because it has no inverse, ignores the
+    # image tower and skips unknown keys.
     return _from_openclip(text_tower(state), encoder.state_dict())
 
 
 def text_tower(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """The text tower's weights of either file, without `HEAD`."""
+    """Return the text tower's weights from an OpenCLIP state dict, excluding `HEAD`."""
     return {
         name: tensor
         for name, tensor in state.items()
@@ -136,39 +137,39 @@ def text_tower(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 
 def clip_from_openclip(state: Mapping[str, Tensor], model: CLIPModel) -> dict[str, Tensor]:
-    """Both towers as a state dict of `model` (which may be on the meta device).
+    """Convert both OpenCLIP towers to the keys of `model`, which may be on the meta device.
 
-    Raises StateDictError for a missing, surplus or misshapen tensor.
+    Raises StateDictError if a tensor is missing, unexpected or has the wrong shape.
     """
     towers = {name: tensor for name, tensor in state.items() if name not in _BUFFERS}
     return _from_openclip(towers, model.state_dict())
 
 
-def _from_openclip(state: Mapping[str, Tensor], ours: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def _from_openclip(state: Mapping[str, Tensor], target: Mapping[str, Tensor]) -> dict[str, Tensor]:
     with torch.device("meta"):
-        expected = to_openclip({name: torch.empty(w.shape) for name, w in ours.items()})
+        expected = to_openclip({name: torch.empty(w.shape) for name, w in target.items()})
     check_state_dict(state, shapes_of(expected))
     converted = {}
-    for name in ours:
+    for name in target:
         tensor = state[_openclip_name(name)]
-        third = _third_of_qkv(name)
-        if third is not None:
-            tensor = tensor.chunk(3)[third]
+        index = _qkv_index(name)
+        if index is not None:
+            tensor = tensor.chunk(3)[index]
         converted[name] = tensor.T if name in _TRANSPOSED else tensor
     return converted
 
 
 def to_openclip(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """The inverse of both: the tensors of a text encoder or of a CLIP under OpenCLIP's names."""
+    """Convert the state dict of a transformers text encoder or CLIP model to OpenCLIP keys."""
     converted: dict[str, Tensor] = {}
-    thirds: dict[str, dict[int, Tensor]] = {}
+    qkv_parts: dict[str, dict[int, Tensor]] = {}
     for name, tensor in state.items():
-        third = _third_of_qkv(name)
-        if third is None:
+        index = _qkv_index(name)
+        if index is None:
             converted[_openclip_name(name)] = tensor.T if name in _TRANSPOSED else tensor
         else:
-            thirds.setdefault(_openclip_name(name), {})[third] = tensor
-    joined = {name: torch.cat([qkv[n] for n in range(3)]) for name, qkv in thirds.items()}
+            qkv_parts.setdefault(_openclip_name(name), {})[index] = tensor
+    joined = {name: torch.cat([qkv[n] for n in range(3)]) for name, qkv in qkv_parts.items()}
     return converted | joined
 
 
@@ -178,7 +179,7 @@ def _openclip_name(name: str) -> str:
     return name
 
 
-def _third_of_qkv(name: str) -> int | None:
-    """The index of a query, key or value in OpenCLIP's joint tensor; None for other tensors."""
+def _qkv_index(name: str) -> int | None:
+    """Return the position of a query, key or value in OpenCLIP's fused tensor, or None."""
     found = re.search(r"\bself_attn\.([qkv])_proj\.", name)
     return "qkv".index(found[1]) if found else None

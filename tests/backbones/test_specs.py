@@ -1,0 +1,51 @@
+"""The backbone records and the errors for unknown pipeline classes."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from demo_t2v import motion_pipelines
+from demo_t2v.backbones.activations import Network
+from demo_t2v.backbones.specs import (
+    DEMO,
+    SPECS,
+    WAN,
+    BackboneSpec,
+    frame_rate,
+    spec_for_networks,
+    spec_for_pipeline,
+)
+from demo_t2v.config import InferenceConfig
+from demo_t2v.loaders.model_folder import ModelError
+from demo_t2v.model_zoo.model import ModelInfo, model_of
+from demo_t2v.pipeline import DemoPipeline, DemoVideoPipeline
+from helpers.tiny_video_models import wan_components
+
+
+@pytest.mark.parametrize("spec", SPECS.values(), ids=SPECS)
+def test_spec_names_existing_classes_and_options(spec: BackboneSpec) -> None:
+    assert set(spec.unsupported_options) <= InferenceConfig.model_fields.keys()
+    assert {spec.denoiser, *spec.float32_components} <= set(spec.networks)
+    if spec.motion_pipeline is not None:
+        pipeline_class = getattr(motion_pipelines, spec.motion_pipeline)
+        assert pipeline_class.diffusers_class == spec.pipeline_class
+
+
+def test_loaded_pipelines_have_a_spec(tiny_pipeline: DemoPipeline) -> None:
+    assert model_of(DemoVideoPipeline(**tiny_pipeline.components)).spec is DEMO
+    assert model_of(motion_pipelines.WanMotionPipeline(**wan_components())).spec is WAN
+
+
+def test_unknown_class_never_falls_back_to_another_backbone() -> None:
+    index = {"_class_name": "WanVACEPipeline"}
+    transformer = Network("transformer", "CogVideoXTransformer3DModel", 1, 1, {})
+    for lookup in (
+        lambda: ModelInfo(index, {}, {}).defaults,
+        lambda: ModelInfo(index, {}, {}).frames_per_latent,
+        lambda: frame_rate(index),
+        lambda: spec_for_pipeline(SimpleNamespace(unet=None)),
+    ):
+        with pytest.raises(ModelError, match="unsupported pipeline class"):
+            lookup()
+    with pytest.raises(ModelError, match="no supported denoiser among CogVideoX"):
+        spec_for_networks({"transformer": transformer})

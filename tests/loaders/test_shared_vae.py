@@ -1,0 +1,68 @@
+"""`sprites-base` reads its VAE weights from the `sprites` folder."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+from diffusers import AutoencoderKL, DiffusionPipeline
+
+from demo_t2v.loaders.model_folder import BUILT_IN, component_folder, has_weights, load_network
+from demo_t2v.model_zoo.fingerprint import fingerprint
+from demo_t2v.model_zoo.memory import read_networks
+from demo_t2v.model_zoo.resolve import load_pipeline, resolve
+from demo_t2v.model_zoo.server_folder import write_server_folder
+from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.training.data.features import network_hash
+
+BASE, SPRITES = BUILT_IN["sprites-base"], BUILT_IN["sprites"]
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The folder as released in version 0.5, with its own copy of the VAE weights."""
+    folder = Path(shutil.copytree(BASE, tmp_path_factory.mktemp("released") / "base"))
+    shutil.copy(SPRITES / "vae/diffusion_pytorch_model.safetensors", folder / "vae")
+    return folder
+
+
+def test_vae_weights_are_stored_once() -> None:
+    assert [file.name for file in (BASE / "vae").iterdir()] == ["config.json"]
+    assert (BASE / "vae/config.json").read_bytes() == (SPRITES / "vae/config.json").read_bytes()
+    assert has_weights(BASE)
+
+
+def test_stored_hashes_and_sizes_are_unchanged(released: Path) -> None:
+    assert resolve("sprites-base").fingerprint == fingerprint(released) == "d67b9124abb4df91"
+    assert network_hash(component_folder(BASE, "vae")) == network_hash(released / "vae")
+    assert read_networks(BASE) == read_networks(released)
+
+
+def generate(pipeline: DemoPipeline) -> torch.Tensor:
+    options = {"num_frames": 2, "height": 32, "width": 32, "num_inference_steps": 1}
+    generator = torch.Generator().manual_seed(0)
+    return pipeline("a frog falls", generator=generator, output_type="pt", **options).frames
+
+
+def test_every_loading_route_gives_the_same_frames(released: Path, tmp_path: Path) -> None:
+    expected = generate(DemoPipeline.from_pretrained(released))
+    DemoPipeline.from_pretrained("sprites-base").save_pretrained(tmp_path / "saved")
+    write_server_folder(BASE, tmp_path / "served")
+    for pipeline in (
+        DemoPipeline.from_pretrained("sprites-base"),
+        DemoPipeline.from_pretrained(BASE),
+        load_pipeline("sprites-base", "cpu"),
+        load_pipeline(str(BASE), "cpu"),
+        load_pipeline(str(tmp_path / "served"), "cpu"),
+    ):
+        assert torch.equal(generate(pipeline), expected)
+    saved = DiffusionPipeline.from_pretrained(tmp_path / "saved", trust_remote_code=True)
+    torch.testing.assert_close(generate(saved), expected)
+
+
+def test_loading_options_apply_to_the_shared_vae() -> None:
+    assert DemoPipeline.from_pretrained(BASE, dtype=torch.bfloat16).vae.dtype == torch.bfloat16
+    dtypes = {"default": torch.bfloat16, "vae": torch.float32}
+    assert DemoPipeline.from_pretrained(BASE, dtype=dtypes).vae.dtype == torch.float32
+    assert DemoPipeline.from_pretrained(BASE, vae=None).vae is None
+    assert load_network(AutoencoderKL, BASE / "vae").config.latent_channels == 8
