@@ -1,4 +1,4 @@
-"""Motion prompts on diffusers' own pipelines, by tiny Wan and LTX-Video models."""
+"""Motion prompts in the diffusers Wan and LTX-Video pipelines, tested with tiny models."""
 
 import inspect
 import json
@@ -51,7 +51,7 @@ LENGTH = 16
 
 
 def latents(pipeline: Any, prompt: str = CONTENT, steps: int = 2, **options: Any) -> Tensor:
-    """A video of 17 frames from the same noise in every call."""
+    """Generate 17 frames from a fixed seed."""
     pipeline.set_progress_bar_config(disable=True)
     frames: Tensor = pipeline(
         prompt,
@@ -66,8 +66,8 @@ def latents(pipeline: Any, prompt: str = CONTENT, steps: int = 2, **options: Any
     return frames
 
 
-def given(prompt: str, negative_prompt: str = "") -> dict[str, Any]:
-    """Arguments of a call."""
+def call_arguments(prompt: str, negative_prompt: str = "") -> dict[str, Any]:
+    """Return the call arguments that `texts` reads."""
     names = "prompt", "negative_prompt", "num_frames", "max_sequence_length"
     return dict(zip(names, (prompt, negative_prompt, 17, LENGTH), strict=True))
 
@@ -89,24 +89,24 @@ def ltx() -> LTXMotionPipeline:
         (LTXMotionPipeline, LTXPipeline, ltx_components, 3.0),
     ],
 )
-def test_one_motion_is_the_joined_text(
+def test_single_motion_prompt_equals_the_concatenated_prompt(
     ours: Any, plain: Any, components: Any, scale: float
 ) -> None:
     parts = components()
     pipeline = ours(**parts)
-    right = latents(plain(**parts), f"{CONTENT} {LEFT}")
+    expected = latents(plain(**parts), f"{CONTENT} {LEFT}")
     for options in ({}, {"guider": make_guidance(scale)}):
-        assert torch.equal(latents(pipeline, f"{CONTENT} {LEFT}", **options), right)
+        assert torch.equal(latents(pipeline, f"{CONTENT} {LEFT}", **options), expected)
     for options in ({"motion_prompt": LEFT}, {"motion_prompt": [(0, LEFT), (9, LEFT)]}):
         # diffusers runs both predictions of LTX-Video as one batch, which rounds differently.
-        difference = (latents(pipeline, **options) - right).abs().max()
+        difference = (latents(pipeline, **options) - expected).abs().max()
         assert difference <= (0 if plain is WanPipeline else 1e-4)
     turned = latents(pipeline, motion_prompt=[(0, LEFT), (9, UP)])
-    assert not torch.allclose(turned, right, atol=1e-4)
+    assert not torch.allclose(turned, expected, atol=1e-4)
 
 
 def add_one(_pipeline: Any, _step: int, _time: Any, tensors: dict[str, Tensor]) -> dict[str, Any]:
-    """A callback of diffusers."""
+    """Add 1 to the latents, as a diffusers step callback."""
     return {"latents": tensors["latents"] + 1}
 
 
@@ -123,46 +123,46 @@ def add_one(_pipeline: Any, _step: int, _time: Any, tensors: dict[str, Tensor]) 
         ("ltx", {"output_type": "pt", "decode_timestep": 0.3, "decode_noise_scale": 0.5}),
     ],
 )
-def test_arguments_of_diffusers_act(
+def test_diffusers_arguments_work_with_motion_prompts(
     request: pytest.FixtureRequest, model: str, options: dict[str, Any]
 ) -> None:
-    """As with the joined text, and otherwise than without them."""
+    """Each argument changes the result, in the same way as for the concatenated prompt."""
     pipeline = request.getfixturevalue(model)
     prompt = options.pop("prompt", CONTENT)
     joined = f"{prompt} {LEFT}" if isinstance(prompt, str) else [f"{one} {LEFT}" for one in prompt]
     motion = LEFT if isinstance(prompt, str) else [LEFT] * len(prompt)
     found = latents(pipeline, prompt, motion_prompt=motion, **options)
     assert torch.allclose(found, latents(pipeline, joined, **options), atol=1e-4)
-    usual = latents(pipeline, joined, output_type=options.get("output_type", "latent"))
-    assert found.shape != usual.shape or not torch.allclose(found, usual, atol=1e-3)
+    baseline = latents(pipeline, joined, output_type=options.get("output_type", "latent"))
+    assert found.shape != baseline.shape or not torch.allclose(found, baseline, atol=1e-3)
 
 
-def test_caches_of_diffusers_keep_the_guidance(ltx: LTXMotionPipeline) -> None:
-    """The first step of the first block cache is exact, if each condition has its own."""
+def test_first_block_cache_preserves_guidance(ltx: LTXMotionPipeline) -> None:
+    """The first step is exact only if each condition has a separate cache."""
     transformer = ltx.transformer
     options = {"motion_prompt": LEFT, "content_guidance_scale": 3.0, "motion_guidance_scale": 8.0}
-    right = latents(ltx, steps=1, **options)
+    expected = latents(ltx, steps=1, **options)
     transformer.enable_cache(FirstBlockCacheConfig(threshold=100.0))
     try:
-        assert torch.equal(latents(ltx, steps=1, **options), right)
+        assert torch.equal(latents(ltx, steps=1, **options), expected)
         assert ltx.transformer is transformer
     finally:
         transformer.disable_cache()
 
 
-def test_a_cache_that_mixes_the_conditions_is_refused(ltx: LTXMotionPipeline) -> None:
+def test_cache_shared_across_conditions_is_rejected(ltx: LTXMotionPipeline) -> None:
     config = PyramidAttentionBroadcastConfig(
         spatial_attention_block_skip_range=2, current_timestep_callback=lambda: 500
     )
     ltx.transformer.enable_cache(config)
     try:
-        with pytest.raises(ValueError, match="PyramidAttentionBroadcastConfig: mixes"):
+        with pytest.raises(ValueError, match="PyramidAttentionBroadcastConfig shares one state"):
             latents(ltx, motion_prompt=LEFT)
     finally:
         ltx.transformer.disable_cache()
 
 
-def test_the_scale_of_an_adapter() -> None:
+def test_lora_scale_is_applied() -> None:
     pipeline = WanMotionPipeline(**wan_components())
     pipeline.transformer.add_adapter(
         LoraConfig(r=1, target_modules=["to_q", "to_v"], init_lora_weights=False)
@@ -173,8 +173,8 @@ def test_the_scale_of_an_adapter() -> None:
     assert not torch.allclose(found, latents(pipeline, motion_prompt=LEFT), atol=1e-4)
 
 
-def test_each_latent_frame_reads_its_own_text(wan: WanMotionPipeline) -> None:
-    """Three frames of four tokens, by the module's own processor frame by frame."""
+def test_each_latent_frame_attends_to_its_text(wan: WanMotionPipeline) -> None:
+    """Compare three frames of four tokens with the original processor run frame by frame."""
     attention = wan.transformer.blocks[0].attn2
     hidden, texts = torch.randn(2, 12, 24), torch.randn(2, 3 * LENGTH, 24)
     processor = FrameTextProcessor(attention.processor, 3, LENGTH)
@@ -187,20 +187,20 @@ def test_each_latent_frame_reads_its_own_text(wan: WanMotionPipeline) -> None:
 
 
 def check_parallel_timeline(rank: int, group: Path) -> None:
-    """Fail unless two processes with half of the tokens make the video of one."""
+    """Assert that two ranks with half of the tokens each match a single process."""
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-    torch.accelerator.device_count = lambda: 1  # diffusers asks, also on a CPU
+    torch.accelerator.device_count = lambda: 1  # diffusers queries this even on a CPU
     pipeline = WanMotionPipeline(**wan_components())
     alone = latents(pipeline, motion_prompt=[(0, LEFT), (9, UP)])
-    limit = timedelta(minutes=2)  # for the other process, which may have failed
+    limit = timedelta(minutes=2)  # in case the other rank has failed
     distributed.init_process_group("gloo", f"file://{group}", limit, rank=rank, world_size=2)
     pipeline.transformer.enable_parallelism(config=ContextParallelConfig(ulysses_degree=2))
     both = latents(pipeline, motion_prompt=[(0, LEFT), (9, UP)])
     torch.testing.assert_close(both, alone, rtol=0, atol=1e-5)
 
 
-def test_a_timeline_under_context_parallelism(tmp_path: Path) -> None:
-    """The third of five latent frames is on both devices."""
+def test_timeline_works_with_context_parallelism(tmp_path: Path) -> None:
+    """The third of five latent frames is split across both ranks."""
     context = multiprocessing.get_context("fork")
     processes = [
         context.Process(target=check_parallel_timeline, args=(rank, tmp_path / "group"))
@@ -213,53 +213,53 @@ def test_a_timeline_under_context_parallelism(tmp_path: Path) -> None:
     assert [process.exitcode for process in processes] == [0, 0]
 
 
-def test_the_weights_of_latent_frames(wan: WanMotionPipeline) -> None:
-    """Latent frames are the frames 0, 1 to 4, 5 to 8 and so on; their middles are 0, 3, 7, ..."""
+def test_timeline_weights_per_latent_frame(wan: WanMotionPipeline) -> None:
+    """Latent frames cover frames 0, 1 to 4, 5 to 8, ..., and are centered at 0, 3, 7, ..."""
 
     def second(start: int, crossfade: float = 0.0) -> list[float]:
         timeline = [(0, "a"), (start, "b")]
-        ((texts, weights),) = wan.texts(given(""), timeline, crossfade)[PROMPTS]
+        ((texts, weights),) = wan.texts(call_arguments(""), timeline, crossfade)[PROMPTS]
         assert texts == ["a", "b"]
         assert torch.allclose(weights.sum(1), torch.ones(5))
         return [round(value, 3) for value in weights[:, 1].tolist()]
 
     assert second(7) == [0, 0, 1, 1, 1]
     assert second(8) == [0, 0, 0, 1, 1]
-    # Linear from frame 4 to 12, and 8 is its middle: (3.5, 7.5, 11.5, 15.5) - 4 by 8.
+    # A linear ramp from frame 4 to 12, centered at 8: ((3.5, 7.5, 11.5, 15.5) - 4) / 8.
     assert second(8, 8) == [0, 0, 0.438, 0.938, 1]
 
 
-def test_content_and_motion_have_scales_of_their_own(wan: WanMotionPipeline) -> None:
-    """A single Euler step is linear in the prediction, so its results combine as predictions do."""
+def test_content_and_motion_have_separate_guidance_scales(wan: WanMotionPipeline) -> None:
+    """One Euler step is linear in the prediction, so the results combine like predictions."""
     nothing, content, complete = (
         latents(wan, text, 1, guidance_scale=1.0)
         for text in ("blurry", CONTENT, f"{CONTENT} {LEFT}")
     )
     scales = {"content_guidance_scale": 3.0, "motion_guidance_scale": 8.0}
     found = latents(wan, steps=1, motion_prompt=LEFT, negative_prompt="blurry", **scales)
-    right = nothing + 3 * (content - nothing) + 8 * (complete - content)
-    assert torch.allclose(found, right, atol=1e-4)
+    expected = nothing + 3 * (content - nothing) + 8 * (complete - content)
+    assert torch.allclose(found, expected, atol=1e-4)
     assert (complete - content).abs().max() > 0.01
 
 
 @pytest.mark.parametrize("version", ["A14B", "TI2V-5B"])
-def test_wan_2_2(version: str) -> None:
-    """A14B has two transformers, and TI2V-5B a timestep for each token."""
+def test_wan_2_2_matches_diffusers(version: str) -> None:
+    """A14B has two transformers, and TI2V-5B uses per-token timesteps."""
     parts, options = wan_components() | {"expand_timesteps": True}, dict[str, float]()
     if version == "A14B":
         parts = wan_components() | {"transformer_2": wan_transformer(), "boundary_ratio": 0.9}
         options = {"guidance_scale": 4.0, "guidance_scale_2": 2.0}
-    right = latents(WanPipeline(**parts), f"{CONTENT} {LEFT}", **options)
+    expected = latents(WanPipeline(**parts), f"{CONTENT} {LEFT}", **options)
     pipeline = WanMotionPipeline(**parts)
-    assert torch.equal(latents(pipeline, motion_prompt=LEFT, **options), right)
+    assert torch.equal(latents(pipeline, motion_prompt=LEFT, **options), expected)
 
 
-def test_a_long_prompt_makes_room_for_its_motion(
+def test_long_prompt_is_truncated_to_fit_the_motion_prompt(
     wan: WanMotionPipeline, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """14 of the 16 tokens are words, and the longest motion prompt has 4."""
+    """Of the 16 tokens, 14 are available for text. The longest motion prompt needs 4."""
     long = "the car moves to the left " * 2
-    arguments = given(f"{long}and rises", f"{long}the car falls")
+    arguments = call_arguments(f"{long}and rises", f"{long}the car falls")
     texts = wan.texts(arguments, [(0, UP), (9, LEFT)])
     kept = "the car moves to the left the car moves to"
     assert texts[PROMPTS][0][0] == [f"{kept} {UP}", f"{kept} {LEFT}"]
@@ -269,12 +269,12 @@ def test_a_long_prompt_makes_room_for_its_motion(
         "the prompt is longer than 10 tokens; dropped: 'the left and rises'",
         "the prompt is longer than 14 tokens; dropped: 'falls'",
     ]
-    # A word of several tokens is left out as a whole, a Chinese text up to the token.
+    # A multi-token word is dropped entirely, while Chinese is cut at a token boundary.
     assert wan.cut_prompt("moves zebrafish", [""], 5) == "moves"
     assert wan.cut_prompt("\u5c0f\u718a\u732b", [""], 9) == "\u5c0f\u718a"
 
 
-def test_each_prompt_of_a_batch_has_its_motion(wan: WanMotionPipeline) -> None:
+def test_each_prompt_in_a_batch_uses_its_motion_prompt(wan: WanMotionPipeline) -> None:
     motions = [LEFT, [(0, LEFT), (9, UP)]]
     noise = torch.randn(1, 4, 5, 4, 4)
     both = latents(
@@ -288,8 +288,8 @@ def test_each_prompt_of_a_batch_has_its_motion(wan: WanMotionPipeline) -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"motion_guidance_scale": 7.0}, "needs a motion_prompt"),
-        ({"motion_prompt": LEFT, "prompt": None}, "prompt: none given"),
+        ({"motion_guidance_scale": 7.0}, "requires a `motion_prompt`"),
+        ({"motion_prompt": LEFT, "prompt": None}, "`prompt` is required"),
         ({"motion_prompt": [LEFT, UP]}, "motion_prompt: 2 given for 1 prompts"),
         ({"motion_prompt": [(0, LEFT), (17, UP)]}, "frame 17 is beyond the clip"),
         (
@@ -302,11 +302,11 @@ def test_each_prompt_of_a_batch_has_its_motion(wan: WanMotionPipeline) -> None:
         ),
         (
             {"motion_prompt": [UP, " ".join([LEFT] * 4)], "prompt": [CONTENT, CONTENT]},
-            "motion prompt 'moves .*has 16 tokens, and the model reads 14; shorten it",
+            "motion prompt 'moves .*has 16 tokens, but the model accepts at most 14. Shorten it",
         ),
     ],
 )
-def test_impossible_arguments(
+def test_invalid_arguments_are_rejected(
     wan: WanMotionPipeline, options: dict[str, Any], message: str
 ) -> None:
     with pytest.raises((ValueError, MotionPromptError), match=message):
@@ -324,28 +324,33 @@ def test_impossible_arguments(
         ("callback_on_step_end_tensor_inputs", ["latents", "negative_prompt_embeds"]),
     ],
 )
-def test_arguments_without_a_use_are_refused(ltx: LTXMotionPipeline, name: str, value: Any) -> None:
-    with pytest.raises(ValueError, match=f"^{name}: .*motion_prompt or a guider; "):
+def test_arguments_that_conflict_with_motion_prompts_are_rejected(
+    ltx: LTXMotionPipeline, name: str, value: Any
+) -> None:
+    with pytest.raises(ValueError, match=f"^`{name}` .*`motion_prompt` or `guider`"):
         latents(ltx, motion_prompt=LEFT, **{name: value})
 
 
 @pytest.mark.parametrize("name", DIFFUSERS_MODELS)
-def test_the_defaults_are_those_of_diffusers(name: str) -> None:
+def test_call_defaults_match_diffusers(name: str) -> None:
     plain = getattr(diffusers, name)
     known = {
         key: value.default for key, value in inspect.signature(plain.__call__).parameters.items()
     }
-    own = DIFFUSERS_MODELS[name]
-    assert (own.side, own.width, own.frames) == (
+    defaults = DIFFUSERS_MODELS[name]
+    assert (defaults.side, defaults.width, defaults.frames) == (
         known["height"],
         known["width"],
         known["num_frames"],
     )
-    assert (own.steps, own.guidance) == (known["num_inference_steps"], known["guidance_scale"])
+    assert (defaults.steps, defaults.guidance) == (
+        known["num_inference_steps"],
+        known["guidance_scale"],
+    )
 
 
-def test_both_transformers_of_wan_2_2(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They are compiled, and have guidance scales of their own unless others are configured."""
+def test_both_wan_2_2_transformers_are_prepared(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both are compiled, and each keeps its default guidance scale unless one is configured."""
     compiled: list[Any] = []
     monkeypatch.setattr("demo_t2v.core.compiler.compile_blocks", compiled.append)
     parts = wan_components() | {"transformer_2": wan_transformer(), "boundary_ratio": 0.875}
@@ -358,7 +363,7 @@ def test_both_transformers_of_wan_2_2(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "guidance_scale_2" not in own_arguments(pipeline, config)
 
 
-def test_what_ltx_video_reads_besides_prompts(ltx: LTXMotionPipeline) -> None:
+def test_ltx_receives_fps_and_decoder_noise(ltx: LTXMotionPipeline) -> None:
     arguments = own_arguments(ltx, model_of(ltx).complete(InferenceConfig(fps=8)))
     decoding = {"decode_timestep": 0.05, "decode_noise_scale": 0.025}
     assert arguments == {"fps": 8, "output_type": "np"} | decoding
@@ -366,15 +371,15 @@ def test_what_ltx_video_reads_besides_prompts(ltx: LTXMotionPipeline) -> None:
 
 @pytest.fixture(scope="module")
 def folder(wan: WanMotionPipeline, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with the model `wan`, which diffusers reads, too."""
-    place = tmp_path_factory.mktemp("wan")
-    wan.save_pretrained(place / "wan")
-    assert type(DiffusionPipeline.from_pretrained(place / "wan")) is WanPipeline
-    return place
+    """A folder with the saved model `wan`, which plain diffusers can load too."""
+    root = tmp_path_factory.mktemp("wan")
+    wan.save_pretrained(root / "wan")
+    assert type(DiffusionPipeline.from_pretrained(root / "wan")) is WanPipeline
+    return root
 
 
-def test_a_tokenizer_of_sentencepiece_alone(tmp_path: Path) -> None:
-    """The repository of LTX-Video has no `tokenizer.json`."""
+def test_sentencepiece_only_tokenizer_loads(tmp_path: Path) -> None:
+    """The LTX-Video repository has no `tokenizer.json`."""
     from sentencepiece import SentencePieceTrainer
 
     LTXMotionPipeline(**ltx_components()).save_pretrained(tmp_path)
@@ -403,7 +408,7 @@ def test_a_tokenizer_of_sentencepiece_alone(tmp_path: Path) -> None:
 SMALL = ("--model", "wan", "--height", "16", "--width", "32", "--frames", "9", "--steps", "1")
 
 
-def test_the_command_line_makes_its_videos(folder: Path) -> None:
+def test_cli_generates_with_wan(folder: Path) -> None:
     rows = ["id,prompt,motion", f'1,"{CONTENT}",0: rises; 5: falls', f'2,"{CONTENT}",']
     (folder / "list.csv").write_text("\n".join(rows))
     words = ("generate", "--prompts", "list.csv", *SMALL, "--max-memory", "8GB", "--json")
@@ -415,8 +420,8 @@ def test_the_command_line_makes_its_videos(folder: Path) -> None:
     assert json.loads(in_process.run(folder, *words).stdout)["skipped"] == 2
 
 
-def test_memory_without_the_factors_of_the_autoencoder(folder: Path) -> None:
-    """The configuration of Wan 2.1's autoencoder does not have them."""
+def test_memory_estimate_works_without_vae_scale_factors(folder: Path) -> None:
+    """The Wan 2.1 VAE config omits the scale factors."""
     networks = read_networks(folder / "wan")
     request = Request(batch=1, frames=81, height=480, width=832, predictions=2, item=2)
     factors = ("scale_factor_spatial", "scale_factor_temporal")
@@ -427,45 +432,45 @@ def test_memory_without_the_factors_of_the_autoencoder(folder: Path) -> None:
     )
 
 
-def test_offloading_keeps_the_videos(folder: Path) -> None:
-    """On a pretended GPU, where the second video finds the transformer offloaded."""
+def test_offloading_does_not_change_the_videos(folder: Path) -> None:
+    """On a simulated GPU, the second video starts with the transformer offloaded."""
     words = ("generate", CONTENT, "--motion", "0: rises", "--motion", "5: falls", *SMALL)
     words += ("--repeat", "2", "--batch-size", "1", "--format", "png", "--dtype", "float32")
     made = run(folder, *words, "--offload", "model", "--out", "gpu", command=ON_GPU)
     assert made.returncode == 0, made.stderr
     assert in_process.run(folder, *words, "--device", "cpu", "--out", "cpu").returncode == 0
     for video in (folder / "cpu").glob("*/"):
-        right, found = (read_frames(folder / device / video.name) for device in ("cpu", "gpu"))
-        assert np.abs(right.astype(int) - found).max() <= 1  # the devices round differently
+        expected, found = (read_frames(folder / device / video.name) for device in ("cpu", "gpu"))
+        assert np.abs(expected.astype(int) - found).max() <= 1  # the devices round differently
 
 
 @pytest.fixture
 def hub(folder: Path, tmp_path: Path) -> Iterator[type[FolderHub]]:
-    """A hub with the model in the repository `org/wan`."""
+    """Serve the model as the repository `org/wan`."""
     shutil.copytree(folder / "wan", tmp_path / "hub/org/wan")
     handler = type("Hub", (FolderHub,), {"folder": tmp_path / "hub", "sent": []})
     with serve(handler) as address, hub_at(address, tmp_path):
         yield handler
 
 
-def test_a_repository_of_the_hub(
+def test_cli_downloads_a_hub_repository(
     hub: type[FolderHub],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Large weights are announced; here that is all over 10 kB."""
-    monkeypatch.setattr("demo_t2v.model_zoo.hub_download._LARGE", 10_000)
+    """Large downloads are announced. The threshold is lowered to 10 kB here."""
+    monkeypatch.setattr("demo_t2v.model_zoo.hub_download._LARGE_DOWNLOAD_BYTES", 10_000)
     words = ("generate", CONTENT, "--motion-prompt", LEFT, *SMALL, "--model", "org/wan", "--json")
     done = in_process.run(tmp_path, *words)
     assert done.returncode == 0, done.stderr
     assert len(json.loads(done.stdout)["videos"]) == 1
-    assert "org/wan: 0.0 GB of weights to download, 0.0 GB to hold in memory" in caplog.messages
+    assert "org/wan: Downloading 0.0 GB of weights, which need 0.0 GB of memory." in caplog.messages
     names = [name for name, _ in hub.sent]
     weights = [name for name in names if name.endswith(".safetensors")]
     parts = {name.partition("/")[0] for name in weights}
     assert parts == {"text_encoder", "transformer", "vae"}
-    assert len(weights) == 2 * len(parts)  # their headers first
+    assert len(weights) == 2 * len(parts)  # the headers are fetched first
     assert len(names) == len(set(names)) + len(parts)
 
 
@@ -477,7 +482,9 @@ def test_python_code_loads_a_repository(hub: type[FolderHub], tmp_path: Path) ->
 
 
 @pytest.mark.usefixtures("hub")
-def test_the_rest_of_a_download_needs_room_for_itself_only(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resumed_download_needs_space_only_for_missing_files(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     weights = resolve("org/wan").folder / "vae/diffusion_pytorch_model.safetensors"
     size = weights.stat().st_size
     weights.resolve().unlink()
@@ -490,9 +497,9 @@ def test_the_rest_of_a_download_needs_room_for_itself_only(monkeypatch: pytest.M
 @pytest.mark.parametrize(
     ("disk", "memory", "dtype", "line"),
     [
-        (30, 16, "float32", "its weights need 20.0 GB of memory in float32, and there are 16.0 GB"),
-        (30, 8, "bfloat16", "its weights need 10.0 GB of memory in bfloat16, and there are 8.0 GB"),
-        (15, 64, "float32", "its weights need 20.0 GB of disk space in "),
+        (30, 16, "float32", "need 20.0 GB of memory in float32, but only 16.0 GB"),
+        (30, 8, "bfloat16", "need 10.0 GB of memory in bfloat16, but only 8.0 GB"),
+        (15, 64, "float32", "need 20.0 GB of disk space in "),
     ],
 )
 def test_a_model_that_is_too_large_is_not_downloaded(
@@ -516,7 +523,7 @@ def test_a_model_that_is_too_large_is_not_downloaded(
     )
     words = ("generate", CONTENT, "--model", "org/wan", "--device", "cpu", "--dtype", dtype)
     done = in_process.run(tmp_path, *words)
-    assert_one_line(done, 2, f"org/wan: {line}")
+    assert_one_line(done, 2, f"The weights of org/wan {line}")
     assert [file.name for file in tmp_path.rglob("snapshots/*/*")] == ["model_index.json"]
 
 
@@ -524,27 +531,27 @@ def test_a_model_that_is_too_large_is_not_downloaded(
     ("words", "message"),
     [
         (["--motion-guidance", "7"], "need a motion prompt with wan; use guidance_scale"),
-        (["--frames", "10"], "num_frames 10: must be a multiple of 4 plus 1, such as 9 or 13"),
-        (["--height", "40"], "height 40: must be a multiple of 16, such as 32 or 48"),
-        (["--speed", "2x"], "speed: wan has none, a DEMO model has"),
+        (["--frames", "10"], "`num_frames` must be a multiple of 4 plus 1, such as 9 or 13"),
+        (["--height", "40"], "`height` must be a multiple of 16, such as 32 or 48"),
+        (["--speed", "2x"], "wan does not support `speed`. Remove the option or use a DEMO model."),
         (["--motion", "0: a", "--motion", "5: b", "--motion", "6: c"], "frames 5 to 8 as one"),
-        (["--max-memory", "10MB"], "the least for this model is"),
+        (["--max-memory", "10MB"], "this model needs at least"),
         (["--motion-prompt", "rises " * 600], "motion prompt 'rises rises "),
     ],
 )
-def test_what_the_model_cannot_do(folder: Path, words: list[str], message: str) -> None:
+def test_unsupported_settings_are_rejected(folder: Path, words: list[str], message: str) -> None:
     done = in_process.run(folder, "generate", CONTENT, *SMALL, "--out", "new", *words)
     assert_one_line(done, 2, message)
     assert not (folder / "new").exists()
 
 
 @pytest.mark.parametrize("command", [["explain", "a car"], ["evaluate", "sensitivity"]])
-def test_commands_that_need_a_demo_model(folder: Path, command: list[str]) -> None:
+def test_demo_only_commands_reject_wan(folder: Path, command: list[str]) -> None:
     done = in_process.run(folder, *command, "--model", "wan")
-    assert_one_line(done, 2, "wan: holds a WanPipeline; a DEMO model is needed here")
+    assert_one_line(done, 2, "wan is a WanPipeline, but a DEMO model is required")
 
 
-def test_the_page_makes_its_videos(folder: Path, tmp_path: Path) -> None:
+def test_web_ui_generates_with_wan(folder: Path, tmp_path: Path) -> None:
     session = open_session(InferenceConfig(model=str(folder / "wan"), device="cpu"), tmp_path)
     limits = session.limits
     assert {"compare", "attention"}.isdisjoint(limits.tabs)

@@ -1,4 +1,4 @@
-"""Settings of Wan and LTX-Video as their authors publish them, and the flow shift."""
+"""The official default settings of Wan and LTX-Video, and the flow shift."""
 
 import hashlib
 import json
@@ -49,8 +49,8 @@ SMALL = {"num_attention_heads": 12, "attention_head_dim": 128}  # 1.3B
 CONVERTED = {"_class_name": "UniPCMultistepScheduler", "flow_shift": 3.0}
 VAE = {"scale_factor_spatial": 8}
 NEGATIVE, SHAKING = "ce96e0324e4b54ce", "\u955c\u5934\u6643\u52a8\uff0c"
-"""SHA-256 of `sample_neg_prompt` in `wan/configs/shared_config.py`; what Wan 2.1 I2V adds to it."""
-WAN, PICTURE = {"_class_name": "WanPipeline"}, {"_class_name": "WanImageToVideoPipeline"}
+"""SHA-256 of `sample_neg_prompt` in `wan/configs/shared_config.py`, and the Wan 2.1 I2V prefix."""
+WAN, I2V = {"_class_name": "WanPipeline"}, {"_class_name": "WanImageToVideoPipeline"}
 
 
 def model(
@@ -65,14 +65,14 @@ def model(
     [
         (model(WAN, SMALL), (480, 832, 81, 16), 50, (6.0, None), 8.0),
         (model(WAN, LARGE), (480, 832, 81, 16), 50, (5.0, None), None),
-        (model(PICTURE, LARGE), (480, 832, 81, 16), 40, (5.0, None), None),
+        (model(I2V, LARGE), (480, 832, 81, 16), 40, (5.0, None), None),
         (
             model(WAN | {"boundary_ratio": 0.875}, LARGE),
             (720, 1280, 81, 16),
             *(40, (4.0, 3.0), 12.0),
         ),
         (
-            model(PICTURE | {"boundary_ratio": 0.9}, LARGE),
+            model(I2V | {"boundary_ratio": 0.9}, LARGE),
             (720, 1280, 81, 16),
             *(40, (3.5, None), 5.0),
         ),
@@ -84,14 +84,14 @@ def model(
         (model({"_class_name": "LTXPipeline"}, SMALL), (512, 704, 161, 25), 50, (3.0, None), None),
     ],
 )
-def test_published_settings(
+def test_defaults_match_the_official_settings(
     published: ModelInfo,
     size: tuple[int, ...],
     steps: int,
     guidance: tuple[float, float | None],
     shift: float | None,
 ) -> None:
-    """A shift of None is that of the folder's scheduler, here 3."""
+    """A shift of None keeps the shift of the saved scheduler, which is 3 here."""
     config = published.complete(InferenceConfig())
     assert (config.height, config.width, config.num_frames, config.fps) == size
     assert config.num_inference_steps == steps
@@ -100,13 +100,13 @@ def test_published_settings(
     if published.kind == "LTXPipeline":
         assert config.negative_prompt.startswith("worst quality, ")
         return
-    from_picture = "boundary_ratio" not in published.index and published.needs_image
-    assert config.negative_prompt.startswith(SHAKING) == from_picture
+    from_image = "boundary_ratio" not in published.index and published.needs_image
+    assert config.negative_prompt.startswith(SHAKING) == from_image
     text = config.negative_prompt.removeprefix(SHAKING)
     assert hashlib.sha256(text.encode()).hexdigest().startswith(NEGATIVE)
 
 
-@pytest.mark.parametrize("index", [WAN, PICTURE])
+@pytest.mark.parametrize("index", [WAN, I2V])
 def test_the_flow_shift_of_wan_2_1_14b_depends_on_the_size(index: dict[str, Any]) -> None:
     wan = model(index, LARGE)
 
@@ -126,8 +126,8 @@ def test_the_flow_shift_of_wan_2_1_14b_depends_on_the_size(index: dict[str, Any]
         {"_class_name": "FlowMatchEulerDiscreteScheduler", "shift": 1.0, "flow_shift": 3.0},
     ],
 )
-def test_a_scheduler_with_another_shift_keeps_it(scheduler: dict[str, Any]) -> None:
-    """That of a fine-tuned model; the converter writes 3 for all."""
+def test_custom_scheduler_shift_is_kept(scheduler: dict[str, Any]) -> None:
+    """The converter always writes 3, so any other value was set for a fine-tuned model."""
     assert model(WAN, LARGE, scheduler).complete(InferenceConfig(height=720)).flow_shift is None
 
 
@@ -156,25 +156,25 @@ SCHEDULERS = {
 
 
 @pytest.mark.parametrize("name", SCHEDULERS)
-def test_the_flow_shift_of_a_call(name: str) -> None:
-    """As in diffusers with a scheduler of this shift; that of the pipeline keeps its own."""
-    own, parts = SCHEDULERS[name], wan_components()
-    pipeline = WanMotionPipeline(**parts | {"scheduler": own})
-    shifted = type(own).from_config(own.config, **{name: 7.0})
-    right = latents(WanPipeline(**parts | {"scheduler": shifted}), "a car rises")
-    assert torch.equal(latents(pipeline, "a car rises", flow_shift=7.0), right)
-    assert torch.equal(latents(pipeline, motion_prompt="rises", flow_shift=7.0), right)
-    assert pipeline.scheduler is own
-    assert (latents(pipeline, "a car rises") - right).abs().max() > 0.01
+def test_flow_shift_argument_applies_to_one_call(name: str) -> None:
+    """The result matches diffusers with a shifted scheduler, and the pipeline is unchanged."""
+    original, parts = SCHEDULERS[name], wan_components()
+    pipeline = WanMotionPipeline(**parts | {"scheduler": original})
+    shifted = type(original).from_config(original.config, **{name: 7.0})
+    expected = latents(WanPipeline(**parts | {"scheduler": shifted}), "a car rises")
+    assert torch.equal(latents(pipeline, "a car rises", flow_shift=7.0), expected)
+    assert torch.equal(latents(pipeline, motion_prompt="rises", flow_shift=7.0), expected)
+    assert pipeline.scheduler is original
+    assert (latents(pipeline, "a car rises") - expected).abs().max() > 0.01
 
 
 @pytest.mark.parametrize("name", ["dpm++", "unipc", "euler", "heun"])
 def test_another_scheduler_keeps_the_shift(name: str) -> None:
-    """The noise levels go through 5 s / (1 + 4 s), whose middle is 5/6."""
-    own = UniPCMultistepScheduler(
+    """A shift of 5 maps sigma to 5 sigma / (1 + 4 sigma), which is 5/6 at sigma = 1/2."""
+    original = UniPCMultistepScheduler(
         prediction_type="flow_prediction", use_flow_sigmas=True, flow_shift=5.0
     )
-    scheduler = make_flow_scheduler(name, own)
+    scheduler = make_flow_scheduler(name, original)
     scheduler.set_timesteps(999)
     assert (scheduler.sigmas - 5 / 6).abs().min() < 0.01
     pipeline = WanMotionPipeline(**wan_components() | {"scheduler": scheduler})
@@ -183,25 +183,25 @@ def test_another_scheduler_keeps_the_shift(name: str) -> None:
 
 
 @pytest.mark.parametrize("shift", [0.0, -1.0, float("nan"), float("inf")])
-def test_an_impossible_shift_in_python(shift: float) -> None:
-    with pytest.raises(ValueError, match=r"^flow_shift .*: must be above 0"):
+def test_invalid_flow_shift_is_rejected(shift: float) -> None:
+    with pytest.raises(ValueError, match=r"^`flow_shift` must be finite and greater than 0"):
         latents(WanMotionPipeline(**wan_components()), flow_shift=shift)
 
 
-def test_ltx_video_has_no_shift_to_choose() -> None:
+def test_ltx_video_rejects_flow_shift() -> None:
     scheduler = FlowMatchEulerDiscreteScheduler(use_dynamic_shifting=True)
     pipeline = LTXMotionPipeline(**ltx_components() | {"scheduler": scheduler})
     with pytest.raises(ValueError, match="flow_shift: FlowMatchEulerDiscreteScheduler has none"):
         latents(pipeline, flow_shift=3.0)
-    with pytest.raises(ConfigError, match="flow_shift: ltx has none, Wan has"):
+    with pytest.raises(ConfigError, match=r"ltx does not support `flow_shift`.* a Wan model"):
         model_of(pipeline).complete(InferenceConfig(model="ltx", flow_shift=3.0))
 
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    place = tmp_path_factory.mktemp("models")
-    WanMotionPipeline(**wan_components()).save_pretrained(place / "wan")
-    return place
+    root = tmp_path_factory.mktemp("models")
+    WanMotionPipeline(**wan_components()).save_pretrained(root / "wan")
+    return root
 
 
 VIDEO = ("generate", "a car", "--model", "wan", "--height", "16", "--width", "16")
@@ -215,16 +215,20 @@ VIDEO += ("--frames", "5", "--steps", "1")
         (("--flow-shift", "-1"), "flow_shift: Input should be greater than 0 (got -1.0)"),
         (("--flow-shift", "nan"), "flow_shift: Input should be a finite number (got nan)"),
         (("--flow-shift", "abc"), "'--flow-shift': Input should be a valid number"),
-        (("--flow-shift", "5", "--model", "sprites"), "flow_shift: sprites has none, Wan has"),
-        (("--scheduler", "ddim"), "scheduler ddim: wan has dpm++, unipc, euler, heun"),
+        (("--flow-shift", "5", "--model", "sprites"), "sprites does not support `flow_shift`"),
+        (("--scheduler", "ddim"), "scheduler `ddim`. Choose one of: dpm++, unipc, euler, heun"),
     ],
 )
-def test_bad_input(folder: Path, words: tuple[str, ...], line: str) -> None:
+def test_cli_rejects_invalid_shift_or_scheduler(
+    folder: Path, words: tuple[str, ...], line: str
+) -> None:
     in_process.assert_refused(folder, line, *VIDEO, *words)
 
 
-def test_videos_of_the_former_defaults(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """They had the scheduler's own shift, which their manifest does not name."""
+def test_existing_output_folder_keeps_its_earlier_defaults(
+    folder: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Older videos used the scheduler's shift, which their manifest does not record."""
     earlier = ("--guidance", "5", "--negative", "", "--flow-shift", "3")
     words = (*VIDEO, "--out", "earlier")
     assert in_process.run(folder, *words, *earlier).returncode == 0
@@ -243,8 +247,8 @@ def test_videos_of_the_former_defaults(folder: Path, caplog: pytest.LogCaptureFi
     assert_one_line(in_process.run(folder, *words, "--flow-shift", "8"), 2, *refused)
 
 
-def test_the_page_has_a_field_for_the_shift(folder: Path, tmp_path: Path) -> None:
-    """0 is the model's own."""
+def test_web_ui_has_a_flow_shift_field(folder: Path, tmp_path: Path) -> None:
+    """A value of 0 selects the model's default."""
     session = open_session(InferenceConfig(model=str(folder / "wan"), device="cpu"), tmp_path)
     limits = session.limits
     assert {"flow_shift", "scheduler"}.isdisjoint(limits.hidden)
@@ -259,8 +263,8 @@ def test_the_page_has_a_field_for_the_shift(folder: Path, tmp_path: Path) -> Non
         assert ("--flow-shift" in request.command(base)) == bool(words)
 
 
-def test_wan_2_1_from_a_picture_needs_no_network_twice(tmp_path: Path) -> None:
-    """Its image processor has `preprocessor_config.json` only."""
+def test_cached_wan_2_1_i2v_loads_offline(tmp_path: Path) -> None:
+    """Its image processor has only a `preprocessor_config.json`."""
     folder = tmp_path / "hub/org/i2v"
     WanImageToVideoMotionPipeline(**wan_image_components("2.1")).save_pretrained(folder)
     names = [file.name for file in (folder / "image_processor").iterdir()]
@@ -271,21 +275,21 @@ def test_wan_2_1_from_a_picture_needs_no_network_twice(tmp_path: Path) -> None:
     with refuse() as address, hub_at(address, tmp_path):
         assert resolve("org/i2v").folder == found
         shutil.rmtree(found / "image_processor")
-        with pytest.raises(ConnectionError, match="org/i2v: is not on this machine"):
+        with pytest.raises(ConnectionError, match="org/i2v is not cached locally"):
             resolve("org/i2v")
 
 
-def test_a_model_for_two_pictures_works_in_python_only(tmp_path: Path) -> None:
+def test_flf2v_works_only_in_python(tmp_path: Path) -> None:
     parts, sizes = wan_image_components("2.1"), {"image_dim": 16, "added_kv_proj_dim": 24}
     parts["transformer"] = wan_transformer(in_channels=12, pos_embed_seq_len=10, **sizes)
-    first, last = (Image.new("RGB", (32, 32), colour) for colour in ("red", "green"))
+    first, last = (Image.new("RGB", (32, 32), color) for color in ("red", "green"))
     options = {"image": first, "last_image": last, "height": 32, "width": 32, "num_frames": 9}
     options |= {"num_inference_steps": 1, "output_type": "latent"}
     pipeline = WanImageToVideoMotionPipeline(**parts)
 
-    def latents(prompt: Any, *seeds: int, **pictures: Any) -> Any:
+    def latents(prompt: Any, *seeds: int, **images: Any) -> Any:
         motion = {"motion_prompt": [(0, "rises"), (5, "falls")], "generator": seeded(*seeds)}
-        return pipeline(prompt=prompt, **motion, **options | pictures).frames
+        return pipeline(prompt=prompt, **motion, **options | images).frames
 
     one, other = latents("a car", 0), latents("a car", 1, last_image=first)
     both = latents(["a car", "a car"], 0, 1, last_image=[last, first])
@@ -294,18 +298,18 @@ def test_a_model_for_two_pictures_works_in_python_only(tmp_path: Path) -> None:
     pipeline.save_pretrained(tmp_path / "flf2v")
     first.save(tmp_path / "red.png")
     words = ("generate", "a car", "--model", "flf2v", "--image", "red.png")
-    in_process.assert_refused(tmp_path, "flf2v: makes videos between two pictures; in", *words)
+    in_process.assert_refused(tmp_path, "flf2v interpolates between two images", *words)
 
 
-def test_a_model_without_its_scheduler(folder: Path, tmp_path: Path) -> None:
+def test_missing_scheduler_config_is_reported(folder: Path, tmp_path: Path) -> None:
     shutil.copytree(folder / "wan", tmp_path / "wan")
     (tmp_path / "wan/scheduler/scheduler_config.json").unlink()
     with pytest.raises(ModelError, match=r"scheduler_config\.json"):
         resolve(str(tmp_path / "wan"))
 
 
-def test_ltx_video_0_9_7_on_the_command_line(tmp_path: Path) -> None:
-    """With and without a picture, also by a scheduler whose shift depends on the size."""
+def test_cli_generates_with_ltx_video_0_9_7(tmp_path: Path) -> None:
+    """Covers prompts with and without an image, using a scheduler with dynamic shifting."""
     scheduler = FlowMatchEulerDiscreteScheduler(use_dynamic_shifting=True, shift_terminal=0.1)
     parts = ltx_components() | {"scheduler": scheduler}
     LTXConditionMotionPipeline(**parts).save_pretrained(tmp_path / "ltx")
@@ -330,4 +334,4 @@ def test_ltx_video_0_9_7_on_the_command_line(tmp_path: Path) -> None:
         read_frames(tmp_path / video["file"]) for video in json.loads(done.stdout)["videos"]
     )
     assert first.shape == second.shape == (17, 32, 64, 3)
-    assert "sigmas" not in done.stderr  # the advice of diffusers
+    assert "sigmas" not in done.stderr  # the diffusers warning is suppressed

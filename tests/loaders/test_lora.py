@@ -147,9 +147,9 @@ def test_last_loaded_lora_is_active(
     assert differ(both, alone)
     loaded = {"unet": ["first", "second"], "motion_encoder": ["first"]}
     assert pipeline.get_list_adapters() == loaded
-    with pytest.raises(UserError, match="adapter_name=None. Choose one of: first, second"):
+    with pytest.raises(UserError, match=r"adapter_name=None. Choose one of: first, second"):
         pipeline.save_lora_weights(tmp_path)
-    with pytest.raises(UserError, match="'first' is already in use. .*: first, second"):
+    with pytest.raises(UserError, match=r"'first' is already in use. .*: first, second"):
         pipeline.load_lora_weights(saved, "first")
 
 
@@ -274,7 +274,7 @@ def test_invalid_lora_source_is_rejected(
             pipeline.load_lora_weights(source)
     with pytest.raises(UserError, match=r"pickle\.bin is not a valid LoRA safetensors file"):
         pipeline.load_lora_weights(tmp_path, weight_name="pickle.bin")
-    with pytest.raises(UserError, match="adapter_name=None. No LoRA is loaded"):
+    with pytest.raises(UserError, match=r"adapter_name=None. No LoRA is loaded"):
         pipeline.save_lora_weights(tmp_path)
 
 

@@ -1,4 +1,4 @@
-"""Published layouts to this project's folders and back: the published files, diffusers' folders."""
+"""Converting official checkpoints and diffusers folders to model folders, and back."""
 
 import json
 import os
@@ -39,7 +39,7 @@ CLIP = "models/modelscopet2v/open_clip_pytorch_model.bin"
 
 @pytest.fixture(scope="module", autouse=True)
 def files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Files]:
-    """The published files, in `models` of the current folder; conversions go to its `cache`."""
+    """Write the official files to `models` in the working directory, with a local cache."""
     folder = tmp_path_factory.mktemp("checkout")
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(folder)
@@ -49,7 +49,7 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Files]:
 
 @pytest.fixture(scope="module")
 def converted() -> Path:
-    """DEMO's folder, with the image tower of a training."""
+    """The converted DEMO folder, including the image tower for training."""
     return resolve("models/demo", to_train=True).folder
 
 
@@ -62,12 +62,14 @@ def loaded(converted: Path) -> DemoPipeline:
 
 @pytest.fixture(scope="module")
 def started() -> Path:
-    """The base model as a DEMO to be trained."""
+    """The base model converted to an untrained DEMO model."""
     return resolve("models/modelscopet2v", to_train=True).folder
 
 
-def same(ours: dict[str, Tensor], theirs: dict[str, Tensor]) -> bool:
-    return ours.keys() == theirs.keys() and all(torch.equal(ours[n], theirs[n]) for n in theirs)
+def equal_state_dicts(actual: dict[str, Tensor], reference: dict[str, Tensor]) -> bool:
+    return actual.keys() == reference.keys() and all(
+        torch.equal(actual[n], reference[n]) for n in reference
+    )
 
 
 def tensors(network: Path) -> dict[str, Tensor]:
@@ -79,15 +81,19 @@ def halves(network: torch.nn.Module) -> dict[str, Tensor]:
     return {name: tensor.half() for name, tensor in network.state_dict().items()}
 
 
-def test_every_tensor_of_the_published_files_arrives(files: Files, loaded: DemoPipeline) -> None:
-    """Those of the two trained networks come back, below."""
+def test_vae_and_content_encoder_match_the_official_files(
+    files: Files, loaded: DemoPipeline
+) -> None:
+    """The UNet and motion encoder are covered by the round-trip tests below."""
     vae = autoencoder_from_original(files["VQGAN_autoencoder.pth"], loaded.vae)
-    assert same(halves(loaded.vae), vae)
+    assert equal_state_dicts(halves(loaded.vae), vae)
     content = to_openclip(halves(loaded.content_encoder))
-    assert same(content, {key: files["open_clip_pytorch_model.bin"][key] for key in content})
+    assert equal_state_dicts(
+        content, {key: files["open_clip_pytorch_model.bin"][key] for key in content}
+    )
 
 
-def test_it_makes_videos_and_has_the_published_defaults(
+def test_converted_model_generates_with_the_official_defaults(
     converted: Path, loaded: DemoPipeline
 ) -> None:
     defaults = read_defaults(converted)
@@ -116,20 +122,24 @@ def test_diffusers_finds_the_classes_of_a_converted_model(
         assert (found.__name__, found.__module__) == (kind, OWN_CLASSES[kind])
 
 
-def test_a_base_model_becomes_a_demo_to_be_trained(files: Files, started: Path) -> None:
+def test_start_motion_copies_the_content_branch(files: Files, started: Path) -> None:
     assert read_defaults(started).negative_prompt == ""
     unet = tensors(started / "unet")
     copies = [name for name in unet if "motion_attentions." in name]
     assert len(copies) == 16 * len([n for n in copies if "down_blocks.0.motion_attentions.0" in n])
     for name in copies:
         assert torch.equal(unet[name], unet[name.replace("motion_attentions", "attentions")])
-    assert same(tensors(started / "motion_encoder"), tensors(started / "content_encoder"))
-    assert same(to_openclip(tensors(started / "clip")), files["open_clip_pytorch_model.bin"])
+    assert equal_state_dicts(
+        tensors(started / "motion_encoder"), tensors(started / "content_encoder")
+    )
+    assert equal_state_dicts(
+        to_openclip(tensors(started / "clip")), files["open_clip_pytorch_model.bin"]
+    )
     prepared = json.loads((started / "clip/preprocessor_config.json").read_text())
     assert prepared["crop_size"] == {"height": 28, "width": 28}
 
 
-def test_the_base_model_alone_and_back(files: Files, tmp_path: Path) -> None:
+def test_base_model_round_trips(files: Files, tmp_path: Path) -> None:
     base = Path("models/modelscopet2v/text2video_pytorch_model.pth").absolute()
     done = in_process.run(tmp_path, "convert", base, "model")
     assert (done.returncode, done.stdout) == (0, "model\n"), done.stderr
@@ -137,16 +147,16 @@ def test_the_base_model_alone_and_back(files: Files, tmp_path: Path) -> None:
     done = in_process.run(tmp_path, "convert", "model", "back", "--published")
     assert done.returncode == 0, done.stderr
     (back,) = (tmp_path / "back").iterdir()
-    assert same(read_torch_file(back), files[back.name])
+    assert equal_state_dicts(read_torch_file(back), files[back.name])
 
 
 def motion_encoder(files: Files) -> dict[str, Tensor]:
-    """The tower with the head of the base, which training does not touch."""
+    """Return the motion encoder with the base model's head, which training does not change."""
     head = files["open_clip_pytorch_model.bin"]
     return files["motion_encoder.pth"] | {n: head[n] for n in ("text_projection", "logit_scale")}
 
 
-def test_a_training_goes_back_to_the_published_files(
+def test_training_run_exports_to_official_files(
     files: Files, converted: Path, tmp_path: Path
 ) -> None:
     (tmp_path / "run").mkdir()
@@ -156,18 +166,20 @@ def test_a_training_goes_back_to_the_published_files(
     assert done.returncode == 0, done.stderr
     assert set(os.listdir(tmp_path / "back")) == {"demo.pth", "motion_encoder.pth"}
     assert torch.load(tmp_path / "back/demo.pth", weights_only=True).keys() == {"unet_state_dict"}
-    assert same(read_torch_file(tmp_path / "back/demo.pth"), files["demo.pth"])
-    assert same(read_torch_file(tmp_path / "back/motion_encoder.pth"), motion_encoder(files))
+    assert equal_state_dicts(read_torch_file(tmp_path / "back/demo.pth"), files["demo.pth"])
+    assert equal_state_dicts(
+        read_torch_file(tmp_path / "back/motion_encoder.pth"), motion_encoder(files)
+    )
 
 
-def test_a_checkpoint_goes_back_with_its_averaged_weights(
+def test_checkpoint_exports_its_ema_weights(
     files: Files,
     converted: Path,
     loaded: DemoPipeline,
     tmp_path: Path,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """It holds what was trained; the rest is where the run began."""
+    """A checkpoint holds only the trained weights; the rest comes from the base model."""
     layers = {"unet.conv_out": "out.2", "motion_encoder.final_layer_norm": "ln_final"}
     weights = {
         f"{part}.{name}": tensor
@@ -181,25 +193,27 @@ def test_a_checkpoint_goes_back_with_its_averaged_weights(
     save_file(weights, tmp_path / "run/weights.safetensors")
     save_file(average, tmp_path / "run/average.safetensors")
     export(tmp_path / "run", tmp_path / "back", Path(CLIP), converted)
-    assert "a checkpoint does not state its noise schedule" in caplog.text
+    assert "Checkpoints do not record their noise schedule" in caplog.text
     originals = {"demo.pth": files["demo.pth"], "motion_encoder.pth": motion_encoder(files)}
-    for (name, before), (ours, theirs) in zip(originals.items(), layers.items(), strict=True):
-        trained = {f"{theirs}.{kind}": average[f"{ours}.{kind}"] for kind in ("weight", "bias")}
+    for (name, before), (actual, reference) in zip(originals.items(), layers.items(), strict=True):
+        trained = {
+            f"{reference}.{kind}": average[f"{actual}.{kind}"] for kind in ("weight", "bias")
+        }
         expected = {key: tensor.float() for key, tensor in before.items()} | trained
         back = read_torch_file(tmp_path / "back" / name)
-        assert same({key: tensor.float() for key, tensor in back.items()}, expected)
-    with pytest.raises(ModelError, match=r"not have the published layout .* see --base$"):
+        assert equal_state_dicts({key: tensor.float() for key, tensor in back.items()}, expected)
+    with pytest.raises(ModelError, match=r"not match the official architecture .* pass --base\.$"):
         export(tmp_path / "run", tmp_path / "other", Path(CLIP))
-    with pytest.raises(ModelError, match="--base is the model that the training started from"):
+    with pytest.raises(ModelError, match="Set --base to the model that the training run"):
         export(tmp_path / "run", tmp_path / "other", Path(CLIP), tmp_path)
 
 
-def test_other_noise_than_the_published_is_refused(converted: Path, tmp_path: Path) -> None:
+def test_export_rejects_other_noise_schedules(converted: Path, tmp_path: Path) -> None:
     (tmp_path / "unet").mkdir()
     shutil.copytree(converted / "scheduler", tmp_path / "scheduler")
     settings = tmp_path / "scheduler/scheduler_config.json"
     settings.write_text(settings.read_text().replace("0.012", "0.04"))
-    with pytest.raises(ModelError, match=r"beta_end is 0\.04, and the published code .* 0\.012"):
+    with pytest.raises(ModelError, match=r"beta_end is 0\.04, but the official code .* 0\.012"):
         export(tmp_path, tmp_path / "other", Path(CLIP))
 
 
@@ -211,34 +225,36 @@ def diffusers_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def theirs(diffusers_folder: Path, tmp_path: Path) -> Path:
-    """A copy, to be changed."""
+def reference(diffusers_folder: Path, tmp_path: Path) -> Path:
+    """A copy of the diffusers folder that tests may modify."""
     return Path(shutil.copytree(diffusers_folder, tmp_path / "theirs"))
 
 
 @torch.no_grad()
-def test_a_folder_of_diffusers(theirs: Path, tmp_path: Path) -> None:
-    convert(theirs, tmp_path / "ours")
+def test_converted_diffusers_folder_matches_diffusers(reference: Path, tmp_path: Path) -> None:
+    convert(reference, tmp_path / "ours")
     loaded = DemoPipeline.from_pretrained(tmp_path / "ours")
     assert loaded.motion_encoder is None
-    unet = UNet3DConditionModel.from_pretrained(theirs / "unet")
-    text = CLIPTextModel.from_pretrained(theirs / "text_encoder")
+    unet = UNet3DConditionModel.from_pretrained(reference / "unet")
+    text = CLIPTextModel.from_pretrained(reference / "text_encoder")
     noisy, states = torch.randn(2, 4, 3, 8, 8), torch.randn(2, 77, 24)
     expected = unet(noisy, torch.tensor([3, 700]), states).sample
     answer = loaded.unet(noisy, torch.tensor([3, 700]), states).sample
     assert relative_error(answer, expected) < 1e-4
-    # Their encoder ends at the states that we read: after the last but one of our layers.
+    # The diffusers encoder's last layer is our penultimate layer.
     ids = loaded.tokenizer(["a dog runs"], padding="max_length", return_tensors="pt").input_ids
     states = penultimate_states(loaded.content_encoder, ids)
     assert relative_error(states, text(input_ids=ids).last_hidden_state) < 1e-5
-    assert same(loaded.vae.state_dict(), tensors(theirs / "vae"))
+    assert equal_state_dicts(loaded.vae.state_dict(), tensors(reference / "vae"))
 
 
 @pytest.mark.parametrize("end", ["bin", "fp16.bin", "safetensors", "fp16.safetensors"])
-def test_a_folder_of_diffusers_in_each_format(theirs: Path, tmp_path: Path, end: str) -> None:
-    """As text-to-video-ms-1.7b has them, with the old names of the autoencoder's attention."""
-    weights = {part: tensors(theirs / part) for part in ("unet", "vae")}
-    for file in [*theirs.glob("*/*.safetensors")]:
+def test_diffusers_folder_converts_from_every_weight_format(
+    reference: Path, tmp_path: Path, end: str
+) -> None:
+    """Mirror text-to-video-ms-1.7b, including its legacy VAE attention keys."""
+    weights = {part: tensors(reference / part) for part in ("unet", "vae")}
+    for file in [*reference.glob("*/*.safetensors")]:
         state = load_file(file)
         file.unlink()
         stem = file.stem
@@ -257,7 +273,7 @@ def test_a_folder_of_diffusers_in_each_format(theirs: Path, tmp_path: Path, end:
     assert done.returncode == 0, done.stderr
     for part, expected in weights.items():
         halves = {name: tensor.half() for name, tensor in expected.items()}
-        assert same(tensors(tmp_path / "ours" / part), halves)
+        assert equal_state_dicts(tensors(tmp_path / "ours" / part), halves)
 
 
 def missing(part: str) -> Callable[[Path], None]:
@@ -283,50 +299,50 @@ def other_noise(folder: Path) -> None:
         (other_noise, "scheduler_config.json: prediction_type is v_prediction"),
         (
             too_large("text_encoder", "final_layer_norm.bias", float("inf")),  # written last
-            "text_encoder: final_layer_norm.bias has numbers that are not finite",
+            "text_encoder: final_layer_norm.bias contains values that are not finite",
         ),
         (
             too_large("unet", "conv_in.bias", 1e5),
-            "unet: conv_in.bias does not fit into float16; give --dtype float32",
+            "unet: conv_in.bias overflows float16. Use `--dtype float32`",
         ),
     ],
 )
-def test_a_conversion_that_fails_leaves_nothing(
-    theirs: Path, tmp_path: Path, change: Callable[[Path], None], line: str
+def test_failed_conversion_leaves_no_files(
+    reference: Path, tmp_path: Path, change: Callable[[Path], None], line: str
 ) -> None:
-    change(theirs)
+    change(reference)
     with pytest.raises(ModelError, match=re.escape(line)) as caught:
-        convert(theirs, tmp_path / "model", "float16")
+        convert(reference, tmp_path / "model", "float16")
     assert "\n" not in str(caught.value)
-    assert list(tmp_path.iterdir()) == [theirs]
+    assert list(tmp_path.iterdir()) == [reference]
 
 
 @pytest.mark.parametrize(
     ("file", "content", "line"),
     [
-        ("modelscopet2v/text2video_pytorch_model.pth", AUTOENCODER, "is no video denoiser"),
-        ("modelscopet2v/VQGAN_autoencoder.pth", CLIP, "is no published autoencoder"),
-        ("modelscopet2v/open_clip_pytorch_model.bin", AUTOENCODER, "is no file of OpenCLIP's"),
-        ("demo/demo.pth", "models/demo/motion_encoder.pth", "is no video denoiser"),
+        ("modelscopet2v/text2video_pytorch_model.pth", AUTOENCODER, "Not a video UNet checkpoint"),
+        ("modelscopet2v/VQGAN_autoencoder.pth", CLIP, "Not an official VAE checkpoint"),
+        ("modelscopet2v/open_clip_pytorch_model.bin", AUTOENCODER, "Not an OpenCLIP checkpoint"),
+        ("demo/demo.pth", "models/demo/motion_encoder.pth", "Not a video UNet checkpoint"),
         ("demo/motion_encoder.pth", AUTOENCODER, "these are not the network's tensors"),
     ],
 )
-def test_a_wrong_file_is_named(tmp_path: Path, file: str, content: str, line: str) -> None:
+def test_error_names_the_wrong_file(tmp_path: Path, file: str, content: str, line: str) -> None:
     shutil.copytree("models", tmp_path / "models")
     shutil.copy(content, tmp_path / "models" / file)
     folder = file.partition("/")[0]
     done = in_process.run(tmp_path, "generate", "a dog", "--model", f"models/{folder}")
     assert_one_line(done, 2, f"models/{file}: {line}")
-    assert done.stderr.endswith("; delete it and run `bash models/download.sh`\n")
+    assert done.stderr.endswith(". Delete it and run `bash models/download.sh`.\n")
     (tmp_path / "models").rename(tmp_path / "weights")
     done = in_process.run(tmp_path, "convert", f"weights/{folder}", "model")
     assert_one_line(done, 2, f"weights/{file}: {line}")
-    assert "; delete it and run `demo-t2v download" in done.stderr
+    assert ". Delete it and run `demo-t2v download" in done.stderr
     assert os.listdir(tmp_path) == ["weights"]
 
 
-def test_a_gap_in_the_weights_is_noticed(files: Files, tmp_path: Path) -> None:
-    """As in a download that was stopped and still has its full length."""
+def test_zeroed_bytes_in_the_weights_are_detected(files: Files, tmp_path: Path) -> None:
+    """Simulate an interrupted download that already has its full length."""
     shutil.copytree("models/modelscopet2v", tmp_path / "weights")
     damaged = tmp_path / "weights/VQGAN_autoencoder.pth"
     content = bytearray(damaged.read_bytes())
@@ -335,35 +351,37 @@ def test_a_gap_in_the_weights_is_noticed(files: Files, tmp_path: Path) -> None:
     content[start : start + 8] = bytes(8)
     damaged.write_bytes(content)
     done = in_process.run(tmp_path, "convert", "weights", "model")
-    assert_one_line(done, 2, "weights/VQGAN_autoencoder.pth: is damaged (", " has changed); ")
+    assert_one_line(done, 2, "weights/VQGAN_autoencoder.pth is corrupt (checksum mismatch", "). ")
     assert os.listdir(tmp_path) == ["weights"]
 
 
-def test_files_in_a_wrong_order_are_to_stay() -> None:
+def test_misordered_files_are_not_reported_as_corrupt() -> None:
     files = ("models/modelscopet2v/text2video_pytorch_model.pth", CLIP, AUTOENCODER)
-    with pytest.raises(ModelError, match=r"; VQGAN_autoencoder\.pth belongs here$"):
+    with pytest.raises(ModelError, match=r"Expected VQGAN_autoencoder\.pth in this position\.$"):
         resolve(",".join(files))
 
 
-def test_what_cannot_be_converted(converted: Path, diffusers_folder: Path, tmp_path: Path) -> None:
+def test_invalid_convert_arguments_are_rejected(
+    converted: Path, diffusers_folder: Path, tmp_path: Path
+) -> None:
     (tmp_path / "old").mkdir()
-    with pytest.raises(UserError, match="old: already exists"):
+    with pytest.raises(UserError, match="old already exists"):
         convert(diffusers_folder, tmp_path / "old")
     demo = Path("models/demo").absolute()
     published = (converted, "new", "--published")
     (tmp_path / "old" / "final").symlink_to(converted)
     for words, line in (
-        ((demo, "new", "--start-motion"), "is a DEMO already"),
-        ((tmp_path, "new"), "holds neither published .pth files nor"),
-        (("old", "new"), "old/final: is a model already; --published writes its .pth files"),
-        (("none", "new"), "none: there is no such file or folder"),
-        ((tmp_path, "old"), "old: already exists; give the name of a new folder"),
-        ((tmp_path, "new", "--published"), "no pipeline's folder, no training run with a `final`"),
-        ((*published, "--dtype", "float16"), "--dtype: cannot be combined with --published"),
-        ((*published, "--start-motion"), "--start-motion: cannot be combined with --published"),
-        ((*published, "--clip", tmp_path / "none"), "none: there is no such file"),
-        (published, "motion_encoder.pth: holds logit_scale and text_projection too; give --clip"),
-        ((demo, "new", "--clip", CLIP), "--clip: needs --published"),
+        ((demo, "new", "--start-motion"), "already has a motion branch"),
+        ((tmp_path, "new"), "contains neither official .pth files nor"),
+        (("old", "new"), "old/final is already a model folder. Use --published"),
+        (("none", "new"), "none does not exist"),
+        ((tmp_path, "old"), "old already exists. Choose a new folder name."),
+        ((tmp_path, "new", "--published"), "not a model folder, a finished training run or"),
+        ((*published, "--dtype", "float16"), "--dtype cannot be combined with --published"),
+        ((*published, "--start-motion"), "--start-motion cannot be combined with --published"),
+        ((*published, "--clip", tmp_path / "none"), "none does not exist"),
+        (published, "motion_encoder.pth must include logit_scale and text_projection. Provide"),
+        ((demo, "new", "--clip", CLIP), "--clip requires --published"),
     ):
         assert_one_line(in_process.run(tmp_path, "convert", *words), 2, line)
     assert [path.name for path in tmp_path.iterdir()] == ["old"]

@@ -1,4 +1,4 @@
-"""`demo-t2v download --to FOLDER`, and `models/download.sh`, which runs it."""
+"""`demo-t2v download --to FOLDER`, which `models/download.sh` runs."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,11 +21,11 @@ FILES = {
     ),
     "demo": ("Ryan-PR/DEMO", ("demo.pth", "motion_encoder.pth")),
 }
-"""The published files by the folder that they come into."""
+"""The official files by destination folder."""
 
 
 class Hub(FolderHub):
-    """The two published repositories, with small files; `cut` is sent in part."""
+    """Serves small stand-ins for both official repositories, truncating the file named `cut`."""
 
     cut = ""
 
@@ -50,9 +50,9 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[type[Hub]]:
 DOWNLOAD = ("download", "base", "demo", "--to", "models")
 
 
-def test_the_files_lie_where_the_published_code_has_them(tmp_path: Path, hub: type[Hub]) -> None:
-    """What a broken connection has left is used, and what is there is not sent again."""
-    (tmp_path / "models/DEMO").mkdir(parents=True)  # of `git clone`, without Git LFS
+def test_download_uses_the_official_layout_and_resumes(tmp_path: Path, hub: type[Hub]) -> None:
+    """Partial files are resumed, and complete files are not downloaded again."""
+    (tmp_path / "models/DEMO").mkdir(parents=True)  # as left by `git clone` without Git LFS
     (tmp_path / "models/DEMO/demo.pth").write_text("version https://git-lfs.github.com/spec/v1")
     hub.cut = "open_clip_pytorch_model.bin"
     done = in_process.run(tmp_path, *DOWNLOAD)
@@ -76,10 +76,10 @@ def test_the_files_lie_where_the_published_code_has_them(tmp_path: Path, hub: ty
         Path(tmp_path, stored[0]).unlink()
         done = in_process.run(tmp_path, *DOWNLOAD)
     assert done.returncode == 2
-    assert "run this again, or put text2video_pytorch_model.pth, " in done.stderr.splitlines()[-1]
+    assert "Try again, or put text2video_pytorch_model.pth, " in done.stderr.splitlines()[-1]
 
 
-def test_a_full_disk_is_named_before_the_download(
+def test_full_disk_is_reported_before_downloading(
     tmp_path: Path, hub: type[Hub], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -87,16 +87,16 @@ def test_a_full_disk_is_named_before_the_download(
     )
     done = in_process.run(tmp_path, *DOWNLOAD)
     assert done.returncode == 2
-    line = "demo-t2v: models: the weights need 0.0 GB more on this disk, and 0.0 GB are free; "
+    line = "demo-t2v: The weights need another 0.0 GB in models, but only 0.0 GB are free. "
     assert done.stderr.splitlines()[-1].startswith(line)
     assert hub.sent == []
-    assert in_process.run(tmp_path, "download").returncode == 0  # into the hub's cache
+    assert in_process.run(tmp_path, "download").returncode == 0  # downloads to the Hub cache
     hub.sent.clear()
     done = in_process.run(tmp_path, "download", "--to", "models")
     assert (done.returncode, len(done.stdout.splitlines()), hub.sent) == (0, 4, [])
 
 
-def test_a_configuration_finds_the_weights_of_a_clone(
+def test_config_paths_fall_back_to_a_clone_or_the_cache(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hub: type[Hub]
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -1,4 +1,4 @@
-"""Fingerprints of models, and the cache of the hashes that they are made of."""
+"""Model fingerprints and the file hash cache."""
 
 import os
 import shutil
@@ -12,12 +12,12 @@ from demo_t2v.model_zoo.resolve import resolve
 
 LARGE = 40 << 20
 LONG_AGO = 10**18
-"""2001, in nanoseconds."""
+"""A timestamp in 2001, in nanoseconds."""
 
 
 @pytest.fixture
 def model(tmp_path: Path, tiny_folder: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A model with one large file, written long ago."""
+    """A model with one large file that has an old modification time."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     folder = tmp_path / "model"
     shutil.copytree(tiny_folder, folder)
@@ -33,7 +33,7 @@ def write(folder: Path, content: bytes, mtime_ns: int = LONG_AGO) -> None:
     os.utime(file, ns=(mtime_ns, mtime_ns))
 
 
-def test_every_file_counts(model: Path) -> None:
+def test_fingerprint_covers_config_files(model: Path) -> None:
     first = fingerprint(model)
     assert first == resolve(str(model)).fingerprint
     assert len(first) == 16
@@ -44,7 +44,7 @@ def test_every_file_counts(model: Path) -> None:
 
 def test_large_files_are_hashed_once(model: Path) -> None:
     first = fingerprint(model)
-    write(model, b"two")  # of the same size and time: only the cache can take it for the first
+    write(model, b"two")  # same size and mtime, so the cached hash is reused
     assert fingerprint(model) == first
     write(model, b"two", LONG_AGO + 1)
     assert fingerprint(model) != first
@@ -60,14 +60,14 @@ def test_files_that_were_just_written_are_hashed_every_time(model: Path) -> None
 
 
 @pytest.mark.parametrize("content", [b"", b"[]", b"\xff", b'{"unet/large.safetensors": 1}'])
-def test_a_damaged_cache_is_ignored(model: Path, content: bytes) -> None:
+def test_corrupt_cache_is_ignored(model: Path, content: bytes) -> None:
     first = fingerprint(model)
     (file,) = (cache() / "fingerprints").iterdir()
     file.write_bytes(content)
     assert fingerprint(model) == first
 
 
-def test_a_cache_that_cannot_be_written_is_no_error(
+def test_unwritable_cache_is_ignored(
     model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = fingerprint(model)
@@ -76,7 +76,7 @@ def test_a_cache_that_cannot_be_written_is_no_error(
     assert fingerprint(model) == first
 
 
-def test_a_file_that_cannot_be_read_is_named(model: Path) -> None:
+def test_unreadable_file_is_reported(model: Path) -> None:
     (model / "vae" / "lost.json").symlink_to("nowhere")
-    with pytest.raises(ModelError, match=r"lost\.json: cannot be read \(is a link to nowhere"):
+    with pytest.raises(ModelError, match=r"lost\.json cannot be read \(broken symlink .*nowhere"):
         fingerprint(model)

@@ -1,4 +1,4 @@
-"""Files of the published size, through the command line."""
+"""Converting full-size checkpoints through the CLI."""
 
 import subprocess
 import sys
@@ -25,15 +25,15 @@ sys.exit(code)
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="memory is counted as Linux does")
-def test_it_is_converted_whole_and_in_little_memory(tmp_path: Path) -> None:
+@pytest.mark.skipif(sys.platform != "linux", reason="relies on Linux's ru_maxrss")
+def test_full_size_conversion_is_complete_and_uses_little_memory(tmp_path: Path) -> None:
     files = write_published(tmp_path, *BASE[1:], *DEMO, full=True)
     out = tmp_path / "model"
     command = [sys.executable, "-c", MEASURED, "convert", str(tmp_path), str(out)]
-    ended = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert ended.returncode == 0, ended.stderr
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
     written = sum(file.stat().st_size for file in out.rglob("*.safetensors"))
-    peak = int(ended.stdout)
+    peak = int(result.stdout)
     print(f"peak {peak / 2**30:.2f} GiB, written {written / 2**30:.2f} GiB: {peak / written:.2f}")
     assert peak < 1.3 * written
 
@@ -41,11 +41,11 @@ def test_it_is_converted_whole_and_in_little_memory(tmp_path: Path) -> None:
     assert len(state) == 1896
     with torch.device("meta"):
         vae = modelscope_autoencoder()
-    for ours, theirs in (
+    for actual, expected in (
         (state, files["demo.pth"]),
         (to_openclip(read_weights(out / "content_encoder")), files["open_clip_pytorch_model.bin"]),
         (to_openclip(read_weights(out / "motion_encoder")), files["motion_encoder.pth"]),
         (read_weights(out / "vae"), autoencoder_from_original(files["VQGAN_autoencoder.pth"], vae)),
     ):
-        assert ours
-        assert [key for key in ours if not torch.equal(ours[key], theirs[key])] == []
+        assert actual
+        assert [key for key in actual if not torch.equal(actual[key], expected[key])] == []

@@ -1,4 +1,4 @@
-"""Where names lead: to folders, and to repositories on a hub that is a server of this machine."""
+"""Resolving model names to folders and to repositories on a local mock Hub."""
 
 import re
 import shutil
@@ -32,8 +32,8 @@ from helpers.program import assert_one_line
 
 
 @pytest.mark.parametrize("name", ["", "nowhere", "../nowhere", "a/b/c", "a b/c", "/no/where"])
-def test_names_that_lead_nowhere(name: str) -> None:
-    with pytest.raises(ModelError, match=r"is no model; use sprites, a folder .* or a hub"):
+def test_unknown_model_name_is_rejected(name: str) -> None:
+    with pytest.raises(ModelError, match=r"was not found\. Use a built-in .* folder .* or a Hub"):
         resolve(name)
 
 
@@ -53,11 +53,11 @@ def config_file(source: str) -> Path:
         DemoPipeline.from_pretrained,
     ],
 )
-def test_a_path_that_exists_is_never_asked_of_the_hub(
+def test_existing_path_is_never_looked_up_on_the_hub(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, find: Callable[[str], object], name: str
 ) -> None:
     def ask(*_: object, **__: object) -> None:
-        raise AssertionError("the hub is asked")
+        raise AssertionError("the Hub was queried")
 
     for function in ("huggingface_hub.snapshot_download", "diffusers.DiffusionPipeline.download"):
         monkeypatch.setattr(function, ask)
@@ -74,7 +74,7 @@ def test_a_path_that_exists_is_never_asked_of_the_hub(
 
 
 class Hub(FolderHub):
-    """Refuses `org/403` with this code, and `cuts` times sends only half of demo.pth."""
+    """Answers `org/403` with status 403, and truncates demo.pth for the first `cuts` requests."""
 
     cuts: ClassVar[int]
 
@@ -96,7 +96,7 @@ class Hub(FolderHub):
 
 @pytest.fixture
 def hub(tmp_path: Path) -> Iterator[str]:
-    """The hub's address; it has a repository without a model."""
+    """Serve a mock Hub that has one repository without a model, and yield its address."""
     Hub.folder, Hub.sent, Hub.cuts = tmp_path / "hub", [], 0
     (Hub.folder / "org/empty").mkdir(parents=True)
     (Hub.folder / "org/empty/README.md").touch()
@@ -105,29 +105,29 @@ def hub(tmp_path: Path) -> Iterator[str]:
 
 
 @pytest.mark.usefixtures("hub")
-def test_the_hub_has_no_such_model(tmp_path: Path) -> None:
+def test_hub_errors_are_reported_in_one_line(tmp_path: Path) -> None:
     for name, code, line in (
-        ("org/unknown", 2, "is neither a folder here nor a repository on the hub"),
-        ("org/na..me", 2, "is neither a folder here nor a repository"),
-        ("org/empty", 2, "is no diffusers model (no model_index.json)"),
-        ("org/401", 2, "is neither a folder here nor a repository on the hub that you may read"),
+        ("org/unknown", 2, "is neither a local folder nor a Hugging Face Hub repository"),
+        ("org/na..me", 2, "is neither a local folder nor a Hugging Face Hub repository"),
+        ("org/empty", 2, "is not a diffusers model: it has no model_index.json"),
+        ("org/401", 2, "nor a Hugging Face Hub repository that you can access"),
         ("org/403", 2, "403 Forbidden"),
         ("org/410", 2, "410 Gone"),
-        ("org/200", 1, "its answer is not a hub's; check HF_ENDPOINT and proxies"),
-        ("org/500", 1, "is not on this machine, and the hub does not give it"),
+        ("org/200", 1, "HF_ENDPOINT and "),
+        ("org/500", 1, "is not cached locally and could not be downloaded from the Hub"),
     ):
         done = in_process.run(tmp_path, "generate", "a car", "--model", name)
-        assert_one_line(done, code, f"{name}: ", line)
+        assert_one_line(done, code, f"{name} ", line)
 
 
-def test_a_repository_is_as_good_as_a_folder(
+def test_repository_loads_like_a_local_folder(
     tiny_folder: Path, tiny_pipeline: DemoPipeline, tmp_path: Path, hub: str
 ) -> None:
     folder = Path(shutil.copytree(tiny_folder, Hub.folder / "org/name"))
     shutil.copy(BUILT_IN["sprites"] / "speed.json", folder)
     (folder / "README.md").write_text("The card.")
     files = {p.relative_to(folder).as_posix() for p in folder.rglob("*") if p.is_file()}
-    files -= {"README.md", "pipeline.py", "unet/demo_unet.py"}  # which this package does not read
+    files -= {"README.md", "pipeline.py", "unet/demo_unet.py"}  # not needed by this package
     pipeline = load_saved("org/name")
     assert pipeline.speed_calibration is not None
     assert pipeline.config._name_or_path == "org/name"
@@ -142,10 +142,8 @@ def test_a_repository_is_as_good_as_a_folder(
 
 
 @pytest.mark.usefixtures("hub")
-def test_a_download_of_the_published_files_resumes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The importer refuses these, which have only the tensor by which it recognizes DEMO."""
+def test_official_download_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The stub files hold only the tensor that identifies DEMO, so the importer rejects them."""
     for repository, names in (
         (BASE_REPOSITORY, ("VQGAN_autoencoder.pth", "open_clip_pytorch_model.bin")),
         (DEMO_REPOSITORY, ("demo.pth", "motion_encoder.pth")),
@@ -159,53 +157,53 @@ def test_a_download_of_the_published_files_resumes(
         patch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1000))
         done = in_process.run(tmp_path, "download", "demo")
     assert (done.returncode, Hub.sent) == (2, [])
-    assert "the weights need 0.0 GB more on this disk" in done.stderr.splitlines()[-1]
-    monkeypatch.setattr(constants, "DOWNLOAD_CHUNK_SIZE", 100)  # the part of a chunk is dropped
+    assert "The weights need another 0.0 GB" in done.stderr.splitlines()[-1]
+    monkeypatch.setattr(constants, "DOWNLOAD_CHUNK_SIZE", 100)  # a partial chunk is discarded
     done = in_process.run(tmp_path, "download", "demo")
     assert done.returncode == 2, done.stderr
-    assert done.stderr.splitlines()[-1].startswith("demo-t2v: demo.pth: is not downloaded (")
-    assert f"{BASE_REPOSITORY}: licence CC BY-NC 4.0" in done.stderr
-    missing = "demo.pth is not downloaded; run `demo-t2v download demo`"
+    assert done.stderr.splitlines()[-1].startswith("demo-t2v: Could not download demo.pth (")
+    assert f"{BASE_REPOSITORY} license: CC BY-NC 4.0" in done.stderr
+    missing = "demo.pth of Ryan-PR/DEMO has not been downloaded. Run `demo-t2v download demo`"
     assert_one_line(in_process.run(tmp_path, *generate), 2, missing)
     Hub.cuts, Hub.sent = 1, []
     done = in_process.run(tmp_path, "download", "demo")
     assert done.returncode == 0, done.stderr
-    names, starts = zip(*Hub.sent, strict=True)  # what was there is not asked for again
+    names, starts = zip(*Hub.sent, strict=True)  # complete files are not requested again
     assert names == ("demo.pth", "demo.pth", "motion_encoder.pth")
-    assert starts[1] > 0  # nor is what had come
+    assert starts[1] > 0  # the partial file is resumed
     for command in (generate, ("convert", DEMO_REPOSITORY, "new")):
         done = in_process.run(tmp_path, *command)
-        assert_one_line(done, 2, "demo.pth: is no video denoiser; it has no input_blocks.0.0.weig")
+        assert_one_line(done, 2, "demo.pth: Not a video UNet checkpoint: it has no input_blocks")
     stored = Path(constants.HF_HUB_CACHE)
-    files = PublishedFiles.find(Hub.folder / DEMO_REPOSITORY)  # DEMO's own files are in it
+    files = PublishedFiles.find(Hub.folder / DEMO_REPOSITORY)  # contains only DEMO's files
     assert files
     assert [stored in file.parents for file in files] == [False, True, True, False]
     (cached,) = stored.rglob("demo.pth")
     damaged = cached.resolve()
     damaged.write_bytes(b"")
-    line = f"; delete {damaged} and run `demo-t2v download`"
-    assert_one_line(in_process.run(tmp_path, *generate), 2, "demo.pth: is damaged", line)
+    line = f". Delete {damaged} and run `demo-t2v download`"
+    assert_one_line(in_process.run(tmp_path, *generate), 2, "demo.pth is corrupt", line)
     damaged.unlink()
     assert in_process.run(tmp_path, "download", "demo").returncode == 0
     assert cached.stat().st_size > 0
 
 
-def test_without_a_network(tmp_path: Path) -> None:
-    """One line: no attempt is repeated, which would print more and take half a minute."""
+def test_offline_errors_are_reported_in_one_line(tmp_path: Path) -> None:
+    """Requests are not retried, which would print more lines and take half a minute."""
     adapter = ("generate", "a car", "--lora", "mine/adaptr")
     with refuse() as address:
         for variables in ({}, {"ALL_PROXY": address}, {"HF_HUB_OFFLINE": "1"}):
             with hub_at(address, tmp_path, **variables):
                 done = in_process.run(tmp_path, *adapter)
-                line = "mine/adaptr: is not on this machine, and the hub does not give it"
+                line = "mine/adaptr is not cached locally and could not be downloaded from the Hub"
                 assert_one_line(done, 1, line)
         with hub_at(address, tmp_path):
             done = in_process.run(tmp_path, "generate", "a car", "--model", "org/any")
-            assert_one_line(done, 1, "org/any: ", "the hub does not give it")
+            assert_one_line(done, 1, "org/any ", "could not be downloaded from the Hub")
             done = in_process.run(tmp_path, "download")
     assert done.returncode == 2
     last = done.stderr.splitlines()[-1]
     for name in ("demo.pth", "motion_encoder.pth", "VQGAN_autoencoder.pth", "open_clip_pytorch"):
         assert name in last
     assert "https://huggingface.co/Ryan-PR/DEMO" in last
-    assert "into one folder, and give that folder to --model" in last
+    assert "into one folder and pass that folder to --model" in last

@@ -1,4 +1,4 @@
-"""Repositories on mirrors and without a network, and those with a single component."""
+"""Hub mirrors, offline use and single-component repositories."""
 
 import json
 import shutil
@@ -24,7 +24,7 @@ COMMIT = "1" * 40
 
 
 class Broken(FolderHub):
-    """Answers every request in the way that `fault` names."""
+    """Answers every request with the failure named by `fault`."""
 
     fault = ""
     waited = False
@@ -46,7 +46,7 @@ class Broken(FolderHub):
 
 @pytest.fixture
 def cached(tiny_folder: Path, tmp_path: Path) -> Path:
-    """The snapshot of `org/name` in the hub's cache."""
+    """Create a snapshot of `org/name` in the Hub cache."""
     repository = tmp_path / "hf/hub/models--org--name"
     (repository / "refs").mkdir(parents=True)
     (repository / "refs/main").write_text(COMMIT)
@@ -57,10 +57,10 @@ FAULTS = ("silence", "a page", "500", "503", "429", "401", "404", "refused", "pr
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_a_cached_model_needs_no_network(
+def test_cached_model_loads_without_network(
     cached: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
-    """Nor patience, however long the client may wait."""
+    """Loading must not hang, even if the Hub client's timeout is very long."""
     monkeypatch.setattr(hub_module, "SECONDS", 0.2)
     monkeypatch.setattr(Broken, "fault", fault)
     variables = {"HF_HUB_ETAG_TIMEOUT": "1500000000"}
@@ -71,7 +71,7 @@ def test_a_cached_model_needs_no_network(
         else:
             address = stack.enter_context(serve(Broken))
         if fault == "no name":
-            monkeypatch.setattr(socket, "getaddrinfo", _no_name)
+            monkeypatch.setattr(socket, "getaddrinfo", _fail_dns)
         stack.enter_context(hub_at(address, tmp_path, **variables))
         assert constants.HF_HUB_ETAG_TIMEOUT == 1_500_000_000
         assert resolve("org/name").folder == cached
@@ -79,19 +79,19 @@ def test_a_cached_model_needs_no_network(
     assert not Broken.waited
 
 
-def _no_name(*_: object, **__: object) -> None:
+def _fail_dns(*_: object, **__: object) -> None:
     raise socket.gaierror(-3, "Temporary failure in name resolution")
 
 
 class Unlisted(FolderHub):
-    """Knows its repositories, but not their files."""
+    """Returns repository info without a file list."""
 
     def _send_listing(self, _: Path) -> None:
         self._send(200, {}, json.dumps({"id": "org/name", "sha": COMMIT}).encode())
 
 
 class Mirror(FolderHub):
-    """Has files, and no answer to any other request."""
+    """Serves files but no API endpoints."""
 
     def do_GET(self) -> None:  # noqa: N802
         if self.path.startswith("/api/"):
@@ -104,7 +104,7 @@ class Mirror(FolderHub):
 
 @pytest.fixture
 def hub(request: pytest.FixtureRequest, tiny_folder: Path, tmp_path: Path) -> Iterator[Path]:
-    """The folder of a hub with a model, two single components, and a repository without a model."""
+    """Serve a model, two single components and an empty repository, and yield their folder."""
     folder = tmp_path / "hub"
     shutil.copytree(tiny_folder, folder / "org/name")
     shutil.copy(BUILT_IN["sprites"] / "speed.json", folder / "org/name")
@@ -119,8 +119,8 @@ def hub(request: pytest.FixtureRequest, tiny_folder: Path, tmp_path: Path) -> It
 
 
 @pytest.mark.parametrize("hub", [FolderHub, Unlisted, Mirror], indirect=True)
-def test_a_mirror_without_lists_is_enough(hub: Path, tiny_pipeline: DemoPipeline) -> None:
-    """Also for weights in several files."""
+def test_mirror_without_file_listing_works(hub: Path, tiny_pipeline: DemoPipeline) -> None:
+    """Includes sharded weights."""
     shutil.rmtree(hub / "org/name/unet")
     tiny_pipeline.unet.save_pretrained(hub / "org/name/unet", max_shard_size="100KB")
     assert len(list((hub / "org/name/unet").glob("*.safetensors"))) > 1
@@ -152,8 +152,8 @@ model:
 """
 
 
-def test_a_training_with_single_components(hub: Path, tmp_path: Path) -> None:
-    """The denoiser's sizes that follow from them are theirs."""
+def test_training_accepts_single_component_repositories(hub: Path, tmp_path: Path) -> None:
+    """The UNet's input and cross-attention sizes are derived from the components."""
     (tmp_path / "train.yaml").write_text(TRAIN)
     done = in_process.run(tmp_path, "train", "--config", "train.yaml")
     assert done.returncode == 0, done.stderr
@@ -166,26 +166,26 @@ def test_a_training_with_single_components(hub: Path, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("named", "line"),
     [
-        ("autoencoder=org/clip", "org/clip: holds clip; AutoencoderKL is needed here"),
-        ("autoencoder=hub/org/clip", "hub/org/clip: holds clip; AutoencoderKL is needed here"),
-        ("clip=org/vae", "org/vae: holds AutoencoderKL; clip or clip_text_model is needed here"),
-        ("clip=hub/org/vae", "hub/org/vae: holds AutoencoderKL; clip or clip_text_model is"),
-        ("clip=org/empty", "org/empty: the hub's repository is no diffusers model"),
-        ("clip=org/removed", "org/removed: is neither a folder here nor a repository on the hub"),
+        ("autoencoder=org/clip", "org/clip contains clip, but AutoencoderKL is required"),
+        ("autoencoder=hub/org/clip", "hub/org/clip contains clip, but AutoencoderKL is required"),
+        ("clip=org/vae", "org/vae contains AutoencoderKL, but clip or clip_text_model is required"),
+        ("clip=hub/org/vae", "hub/org/vae contains AutoencoderKL, but clip or clip_text_model is"),
+        ("clip=org/empty", "org/empty is not a diffusers model"),
+        ("clip=org/removed", "org/removed is neither a local folder nor a Hugging Face Hub"),
     ],
 )
 @pytest.mark.usefixtures("hub")
-def test_components_that_do_not_fit(tmp_path: Path, named: str, line: str) -> None:
+def test_wrong_component_type_is_rejected(tmp_path: Path, named: str, line: str) -> None:
     (tmp_path / "train.yaml").write_text(TRAIN)
     done = in_process.run(tmp_path, "train", "--config", "train.yaml", named)
     assert_one_line(done, 2, line)
     assert not (tmp_path / "run/checkpoints").exists()
 
 
-def test_an_interrupted_update_leaves_the_last_model(
+def test_interrupted_update_keeps_the_cached_model(
     cached: Path, tmp_path: Path, tiny_folder: Path
 ) -> None:
-    """The hub has another commit, and breaks off in the middle of its weights."""
+    """The Hub has a newer commit, but the download stops halfway through the weights."""
 
     class Half(FolderHub):
         folder = tiny_folder

@@ -1,4 +1,4 @@
-"""Adapters in files for other programs: diffusers' own pipeline, and ComfyUI."""
+"""Exporting LoRAs for the diffusers pipeline and for ComfyUI."""
 
 import json
 from copy import deepcopy
@@ -22,26 +22,26 @@ from helpers.program import assert_one_line
 from helpers.tiny_networks import shake, tiny_unet
 
 KEYS = Path(__file__).parents[1] / "data/modelscope_unet_keys.json"
-THEIRS = {"attention": (True, False), "norm_num_groups": 8, "block_out_channels": (32, 64)}
-THEIRS |= {"num_input_heads": 8}
-"""The sizes of the network that `write_text_to_video_folder` saves."""
+UNET_CONFIG = {"attention": (True, False), "norm_num_groups": 8, "block_out_channels": (32, 64)}
+UNET_CONFIG |= {"num_input_heads": 8}
+"""The config of the UNet that `write_text_to_video_folder` saves."""
 
 
 def adapter(pipeline: DemoPipeline, target: Any, folder: Path) -> DemoPipeline:
-    """A pipeline with an adapter of rank 4 and alpha 8, which is also in `folder`."""
+    """Return a pipeline with a LoRA of rank 4 and alpha 8, and save the LoRA to `folder`."""
     encoder = deepcopy(pipeline.motion_encoder)
-    made = changed(pipeline, unet=tiny_unet(**THEIRS), motion_encoder=encoder)
-    add_lora(made.unet, made.motion_encoder, target, rank=4, alpha=8)
-    shake(made.unet, seed=2)
-    made.save_lora_weights(folder)
-    return made
+    adapted = changed(pipeline, unet=tiny_unet(**UNET_CONFIG), motion_encoder=encoder)
+    add_lora(adapted.unet, adapted.motion_encoder, target, rank=4, alpha=8)
+    shake(adapted.unet, seed=2)
+    adapted.save_lora_weights(folder)
+    return adapted
 
 
-def test_diffusers_pipeline_has_the_layers_that_it_shares(
+def test_diffusers_pipeline_loads_the_shared_layers(
     tiny_pipeline: DemoPipeline, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    made = adapter(tiny_pipeline, "network", tmp_path / "own")
-    export_adapter(tmp_path / "own", tmp_path / "out", unet=tiny_unet(**THEIRS, motion=False))
+    adapted = adapter(tiny_pipeline, "network", tmp_path / "own")
+    export_adapter(tmp_path / "own", tmp_path / "out", unet=tiny_unet(**UNET_CONFIG, motion=False))
     write_text_to_video_folder(tmp_path / "base")
     network = UNet3DConditionModel.from_pretrained(tmp_path / "base/unet")
     pipe = TextToVideoSDPipeline(
@@ -49,19 +49,19 @@ def test_diffusers_pipeline_has_the_layers_that_it_shares(
         tokenizer=tiny_pipeline.tokenizer, scheduler=tiny_pipeline.scheduler,
     )  # fmt: skip
     pipe.unet = PeftModel.from_pretrained(pipe.unet, tmp_path / "out")
-    made_video = pipe("a car", height=32, width=32, num_frames=2, num_inference_steps=1)
-    assert made_video.frames.shape == (1, 2, 32, 32, 3)
-    merged, trained = pipe.unet.merge_and_unload(), dict(made.unet.named_parameters())
+    video = pipe("a car", height=32, width=32, num_frames=2, num_inference_steps=1)
+    assert video.frames.shape == (1, 2, 32, 32, 3)
+    merged, trained = pipe.unet.merge_and_unload(), dict(adapted.unet.named_parameters())
     for layer in layers_of(network):
         before, after = (each.get_parameter(f"{layer}.weight") for each in (network, merged))
         up, down = (trained[f"{layer}.lora_{which}.default.weight"] for which in "BA")
         update = 2 * (up.flatten(1) @ down.flatten(1)).view(before.shape)
         torch.testing.assert_close(after, before + update, rtol=1e-3, atol=1e-5)
-    assert "layers are left out, which only DEMO has" in caplog.text
+    assert "layers that exist only in DEMO" in caplog.text
 
 
-def test_comfyui_finds_each_layer_of_modelscopet2v(tmp_path: Path) -> None:
-    """It looks for `lora_unet_` and the weight's name, with `_` for each `.`."""
+def test_comfyui_keys_cover_every_modelscope_layer(tmp_path: Path) -> None:
+    """ComfyUI expects `lora_unet_` followed by the weight name, with `.` replaced by `_`."""
     with torch.device("meta"):
         network = DemoUNet(motion=False)
     state = {}
@@ -77,7 +77,7 @@ def test_comfyui_finds_each_layer_of_modelscopet2v(tmp_path: Path) -> None:
     shapes = json.loads(KEYS.read_text())
     matrices = {name: shape for name, shape in shapes.items() if len(shape) > 1}
     for name, (out, into, *kernel) in matrices.items():
-        module = name.removesuffix(".weight").replace(".op", ".0.op")  # its blocks are lists
+        module = name.removesuffix(".weight").replace(".op", ".0.op")  # ComfyUI's blocks are lists
         key = "lora_unet_" + module.replace(".", "_")
         assert found.pop(f"{key}.alpha") == 1
         assert found.pop(f"{key}.lora_up.weight").numel() == out
@@ -85,13 +85,16 @@ def test_comfyui_finds_each_layer_of_modelscopet2v(tmp_path: Path) -> None:
     assert not found
 
 
-def test_what_others_do_not_have_is_refused(tiny_pipeline: DemoPipeline, tmp_path: Path) -> None:
+def test_incompatible_lora_cannot_be_exported(tiny_pipeline: DemoPipeline, tmp_path: Path) -> None:
     adapter(tiny_pipeline, "motion", tmp_path / "motion")
     adapter(tiny_pipeline, "all", tmp_path / "all")
     for words, message in (
-        (["motion"], "adapts only what DEMO adds, which other programs do not have; train one"),
-        (["all"], "is no adapter of ModelScopeT2V's network; these are not the network's tensors"),
-        (["all", "--start-motion"], "--start-motion: is for a base model, and all is an adapter"),
+        (
+            ["motion"],
+            "adapts only DEMO's motion branch, which other tools do not have. Train a LoRA",
+        ),
+        (["all"], "is not a LoRA for the ModelScopeT2V UNet. "),
+        (["all", "--start-motion"], "--start-motion requires a base model, but all is a LoRA"),
     ):
         done = in_process.run(tmp_path, "convert", words[0], "out", *words[1:])
         assert_one_line(done, 2, message)

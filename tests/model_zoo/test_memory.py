@@ -1,4 +1,4 @@
-"""Memory: estimates against counted bytes, and the choice of a plan."""
+"""Memory estimates compared with measured tensor sizes, and plan selection."""
 
 import json
 import re
@@ -47,7 +47,7 @@ from helpers.live_bytes import live_bytes
 from helpers.pipelines import changed, latents_of
 from helpers.tiny_networks import TINY
 
-FULL: dict[str, Any] = {}  # the defaults are the published sizes
+FULL: dict[str, Any] = {}  # the defaults are the official sizes
 SPRITES, SPRITES_VAE = (
     json.loads((BUILT_IN["sprites"] / part / "config.json").read_text()) for part in ("unet", "vae")
 )
@@ -69,7 +69,7 @@ TEXT_SIZES = {
 def networks_of(
     unet: Any = TINY, vae: Any = SPRITES_VAE, text: Mapping[str, int] = TEXT_SIZES
 ) -> dict[str, Network]:
-    """Networks of these configurations, which are not loaded."""
+    """Describe components with these configs without allocating weights."""
     with torch.device("meta"):
         encoder = CLIPTextModel(CLIPTextConfig(**text))
         denoiser, decoder = DemoUNet.from_config(unet), AutoencoderKL.from_config(vae)
@@ -83,12 +83,12 @@ def networks_of(
 
 
 def factor(vae: dict[str, Any]) -> int:
-    """Pixels a side for each latent."""
+    """Return the spatial downsampling factor of a VAE."""
     return int(2 ** (len(vae["block_out_channels"]) - 1))
 
 
 def within(estimate: int, counted: int) -> bool:
-    """Whether an estimate is neither too low nor far too high."""
+    """Return True if `estimate` is between 1 and 1.6 times `counted`."""
     return counted <= estimate <= 1.6 * counted
 
 
@@ -103,7 +103,7 @@ def within(estimate: int, counted: int) -> bool:
     ],
 )
 @torch.no_grad()
-def test_the_denoiser_takes_what_is_estimated(
+def test_unet_estimate_bounds_actual_memory(
     config: dict[str, Any], batch: int, frames: int, height: int, width: int
 ) -> None:
     parts, pixels = networks_of(unet=config), factor(SPRITES_VAE)
@@ -121,7 +121,7 @@ def test_the_denoiser_takes_what_is_estimated(
 @pytest.mark.parametrize("config", [SPRITES_VAE, STABLE_DIFFUSION])
 @pytest.mark.parametrize(("batch", "chunk"), [(1, 1), (3, 4)])
 @torch.no_grad()
-def test_decoding_takes_what_is_estimated(
+def test_vae_estimate_bounds_actual_memory(
     tiny_pipeline: DemoPipeline, config: dict[str, Any], batch: int, chunk: int
 ) -> None:
     parts = networks_of(vae=config)
@@ -140,7 +140,7 @@ def test_decoding_takes_what_is_estimated(
 
 
 @torch.no_grad()
-def test_the_text_encoder_takes_what_is_estimated() -> None:
+def test_text_encoder_estimate_bounds_actual_memory() -> None:
     with torch.device("meta"):
         encoder = CLIPTextModel(CLIPTextConfig(**TEXT_SIZES)).eval()
         ids = torch.zeros(8, 77, dtype=torch.long)
@@ -151,17 +151,17 @@ def test_the_text_encoder_takes_what_is_estimated() -> None:
     assert within(estimate, counted.peak)
 
 
-def test_shards_count_together(tiny_folder: Path, tmp_path: Path) -> None:
+def test_parameters_are_summed_across_shards(tiny_folder: Path, tmp_path: Path) -> None:
     folder = shutil.copytree(tiny_folder, tmp_path / "model")
     (folder / "unet" / "diffusion_pytorch_model.safetensors").unlink()
-    with pytest.raises(ModelError, match=r"unet: has no \*\.safetensors"):
+    with pytest.raises(ModelError, match=r"unet has no \*\.safetensors"):
         read_networks(folder)
     save_file({"a": torch.zeros(3, 5), "b": torch.zeros(2)}, folder / "unet" / "x-1.safetensors")
     save_file({"c": torch.zeros(4, 6)}, folder / "unet" / "x-2.safetensors", {"format": "pt"})
     part = read_networks(folder)["unet"]
     assert (part.parameters, part.largest) == (3 * 5 + 2 + 4 * 6, 4 * 6)
     (folder / "unet" / "x-2.safetensors").write_bytes(b"\x08\0\0\0\0\0\0\0no json!")
-    with pytest.raises(ModelError, match="is not a safetensors file"):
+    with pytest.raises(ModelError, match="is not a valid safetensors file"):
         read_networks(folder)
 
 
@@ -170,12 +170,12 @@ REQUEST = Request(batch=1, frames=16, height=256, width=256, predictions=2, item
 
 @pytest.fixture(scope="module")
 def published() -> dict[str, Network]:
-    """The published sizes; the towers are OpenCLIP's."""
+    """Components with the official sizes and OpenCLIP text towers."""
     tower = {"hidden_size": 1024, "intermediate_size": 4096, "num_hidden_layers": 24}
     return networks_of(FULL, STABLE_DIFFUSION, {**TEXT_SIZES, **tower})
 
 
-def test_a_long_video_takes_little_more_than_a_window(published: dict[str, Network]) -> None:
+def test_long_video_needs_little_more_memory_than_one_window(published: dict[str, Network]) -> None:
     window, sprites = replace(REQUEST, window=16), read_networks(BUILT_IN["sprites"])
     for networks, device in product((published, sprites), ("cpu", "cuda")):
         for plan in plans(16, device):
@@ -184,10 +184,10 @@ def test_a_long_video_takes_little_more_than_a_window(published: dict[str, Netwo
 
 
 @pytest.mark.parametrize("name", ["deep", "forecast"])
-def test_a_cache_takes_what_is_estimated(
+def test_feature_cache_estimate_is_exact(
     tiny_pipeline: DemoPipeline, tiny_folder: Path, monkeypatch: pytest.MonkeyPatch, name: CacheName
 ) -> None:
-    """Of all windows of a long video, with guidance."""
+    """Covers all windows of a long video, with CFG."""
     options = {"num_frames": 7, "num_inference_steps": 3, "guidance_scale": 3.0}
     pipeline, made = changed(tiny_pipeline), list[StepCache]()
     start = pipeline.start_cache
@@ -207,7 +207,7 @@ def test_a_cache_takes_what_is_estimated(
 
 
 def test_the_fastest_plan_that_fits_is_chosen(published: dict[str, Network]) -> None:
-    """A slower one never takes more."""
+    """A slower plan never needs more memory."""
     for device in ("cpu", "cuda"):
         order = list(plans(16, device))
         peaks = [peak(published, REQUEST, plan, device) for plan in order]
@@ -217,11 +217,11 @@ def test_the_fastest_plan_that_fits_is_chosen(published: dict[str, Network]) -> 
             fastest = order[peaks.index(need)]
             assert fastest_plan(published, REQUEST, 16, device, need) == (fastest, need)
     assert [plan.offload for plan in order[-2:]] == ["model", "sequential"]
-    with pytest.raises(ModelError, match=r"^max_memory 96MiB: the least for this model is.*\Z"):
+    with pytest.raises(ModelError, match=r"^`max_memory` is 96MiB, but .* at least.*\Z"):
         fastest_plan(published, REQUEST, 16, "cuda", 100_000_000)
 
 
-def test_nothing_is_decoded_in_larger_chunks_than_asked() -> None:
+def test_plans_never_exceed_the_requested_chunk_size() -> None:
     for asked in (1, 2, 4, 5, 16):
         chunks = [plan.decode_chunk_size for plan in plans(asked, "cpu")]
         assert chunks[0] == asked
@@ -240,12 +240,12 @@ def test_nothing_is_decoded_in_larger_chunks_than_asked() -> None:
         (123, 123),
     ],
 )
-def test_sizes(text: object, size: int) -> None:
+def test_max_memory_parses_units(text: object, size: int) -> None:
     assert load(InferenceConfig, None, (), {"max_memory": text}).max_memory == size
 
 
 @pytest.mark.parametrize("text", ["8", "GB", "-1GB", "8 gigs", "1e9GB", "", True, 1.5, "0GB"])
-def test_sizes_that_are_none(text: object) -> None:
+def test_invalid_max_memory_is_rejected(text: object) -> None:
     with pytest.raises(ConfigError, match=r"^.*max_memory: .*\Z"):
         load(InferenceConfig, None, (), {"max_memory": text})
 
@@ -254,7 +254,7 @@ SIZES = ("1", "7.5", ".", "9" * 400, "GB", "MiB", "k", "i", "B", " ", "-", "e3",
 
 
 def max_memory(file: Path | None, *words: str, **options: str) -> int | None:
-    """What a configuration has; None if it is refused."""
+    """Return the parsed `max_memory`, or None if the config is rejected."""
     try:
         size: int = load(InferenceConfig, file, words, options).max_memory
     except ConfigError as error:
@@ -264,19 +264,19 @@ def max_memory(file: Path | None, *words: str, **options: str) -> int | None:
 
 
 @given(text=st.lists(st.sampled_from(SIZES), max_size=6).map("".join) | st.text())
-def test_any_text_is_a_size_or_refused_in_each_way_in(
+def test_max_memory_parses_the_same_from_flag_file_and_override(
     tmp_path_factory: pytest.TempPathFactory, text: str
 ) -> None:
     file = tmp_path_factory.getbasetemp() / "size.yaml"
     file.write_text(yaml.safe_dump({"max_memory": text}), encoding="utf-8")
     size = max_memory(None, max_memory=text)
     assert max_memory(file) == size
-    if not re.fullmatch(r"\d+|null|~|", text.strip()):  # numbers, or none, without quotes
+    if not re.fullmatch(r"\d+|null|~|", text.strip()):  # unquoted, these parse as a number or null
         assert max_memory(None, f"max_memory={text}") == size
 
 
 @given(st.integers(1, 2**60))
-def test_a_printed_size_reads_back(size: int) -> None:
+def test_formatted_size_round_trips(size: int) -> None:
     text = readable_size(size)
     read = max_memory(None, max_memory=text)
     assert read
@@ -284,24 +284,26 @@ def test_a_printed_size_reads_back(size: int) -> None:
     assert readable_size(read) == text
 
 
-def test_a_plan_is_picked_for_a_limit_and_the_videos_that_there_are(tiny_folder: Path) -> None:
-    """A stride may be longer than a short video, and a batch larger than the list of prompts."""
+def test_plan_depends_on_the_limit_and_the_video_count(tiny_folder: Path) -> None:
+    """The stride may exceed a short video, and the batch size may exceed the prompt count."""
     model = resolve(str(tiny_folder))
     config = model.complete(InferenceConfig(device="cpu", decoder_bs=7))
     assert plan_for(model, config, 3) == (Plan(7), "")
     config = config.model_copy(update={"max_memory": 10**9, "offload": "model"})
-    with pytest.raises(ConfigError, match="leave offload out"):
+    with pytest.raises(ConfigError, match="Remove `offload`"):
         plan_for(model, config, 3)
     given = {"num_frames": 2, "window_stride": 4, "resolution": (512, 512), "batch_size": 64}
     config = model.complete(InferenceConfig(**given, device="cpu", decoder_bs=1, max_memory=10**9))
     plan, line = plan_for(model, config, 1)
     assert plan == Plan(1)
     assert line.startswith("max_memory on cpu, float32: all parts in memory, 1 frame decoded")
-    with pytest.raises(ModelError, match="64 videos of 2 frames, 512x512"):
+    with pytest.raises(ModelError, match="64 videos of 2 frames at 512x512"):
         plan_for(model, config, 64)
 
 
-def test_info(tmp_path: Path, tiny_folder: Path, tiny_pipeline: DemoPipeline) -> None:
+def test_info_json_reports_components_and_plans(
+    tmp_path: Path, tiny_folder: Path, tiny_pipeline: DemoPipeline
+) -> None:
     words = ("info", "--device", "cpu", "--json", "--model", tiny_folder, "--dtype", "bfloat16")
     report = json.loads(in_process.run(tmp_path, *words).stdout)
     for part in report["parts"]:
@@ -320,18 +322,15 @@ def test_info(tmp_path: Path, tiny_folder: Path, tiny_pipeline: DemoPipeline) ->
     assert larger["plans"][0]["peak"] > report["plans"][0]["peak"]
 
 
-def test_info_in_tables(tmp_path: Path) -> None:
-    """The built-in model by default."""
-    done = in_process.run(tmp_path, "info", "--device", "cpu")
+def test_info_prints_tables(tmp_path: Path) -> None:
+    done = in_process.run(tmp_path, "info", "--model", "sprites", "--device", "cpu")
     assert done.returncode == 0, done.stderr
     for text in ("DemoUNet", "5.19", "1 x 16 frames, 128x128", "all parts in memory", "yes"):
         assert text in done.stdout
 
 
-def test_a_device_with_little_memory_limits_the_plan(
-    place: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Unless the command itself chooses what is in memory, or nothing fits."""
+def test_low_device_memory_sets_max_memory(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The limit is not set if the user controls memory use or if no plan fits."""
     model = resolve(str(place / "model"))
     config = model.complete(InferenceConfig(device="cpu"))
     networks, request = read_networks(model.folder), requested(model, config, 3)

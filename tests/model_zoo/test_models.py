@@ -1,4 +1,4 @@
-"""One model for each name, and one treatment of the options that a model has no use for."""
+"""Model name resolution and the handling of unsupported options."""
 
 import shutil
 from pathlib import Path
@@ -17,10 +17,10 @@ from helpers.pipelines import changed
 from helpers.tiny_networks import without_motion
 
 
-def test_folders_with_the_name_of_a_built_in_model(
+def test_local_folder_named_sprites_takes_precedence_only_in_python(
     tmp_path: Path, tiny_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In Python a model there goes first, as in diffusers; `--model` means the built-in one."""
+    """`from_pretrained` prefers the folder, as in diffusers. `--model` prefers the built-in."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "sprites").mkdir()
     (tmp_path / "sprites/clip.mp4").touch()
@@ -33,7 +33,7 @@ def test_folders_with_the_name_of_a_built_in_model(
 
 @pytest.fixture
 def base(tiny_pipeline: DemoPipeline, tmp_path: Path) -> DemoPipeline:
-    """A model without a motion branch, also in the folder `base`."""
+    """A model without a motion branch, also saved to the folder `base`."""
     pipeline = changed(tiny_pipeline, unet=without_motion(tiny_pipeline.unet), motion_encoder=None)
     pipeline.save_pretrained(tmp_path / "base")
     log_once.cache_clear()
@@ -41,7 +41,7 @@ def base(tiny_pipeline: DemoPipeline, tmp_path: Path) -> DemoPipeline:
 
 
 @pytest.mark.parametrize("way", ["flag", "file", "evaluation", "runner", "pipeline"])
-def test_an_option_without_an_effect_is_named_once(
+def test_option_without_effect_is_logged_once(
     base: DemoPipeline, tmp_path: Path, caplog: pytest.LogCaptureFixture, way: str
 ) -> None:
     (tmp_path / "a.yaml").write_text("motion_strength: 2\nmodel: base\n")
@@ -62,23 +62,22 @@ def test_an_option_without_an_effect_is_named_once(
             base("a car falls", motion_strength=2, output_type="latent")
     if way in ("flag", "file", "evaluation"):
         assert done.returncode == 0, done.stderr
-    assert caplog.messages.count("motion_strength: has no effect with this model") == 1
-    others = caplog.messages.count("motion_prompt: has no effect with this model")
+    assert caplog.messages.count("`motion_strength` has no effect with this model.") == 1
+    others = caplog.messages.count("`motion_prompt` has no effect with this model.")
     assert others == (way == "evaluation")
 
 
-def test_a_size_is_refused_before_weights_are_read(tmp_path: Path, tiny_folder: Path) -> None:
+def test_invalid_size_is_rejected_before_loading_weights(tmp_path: Path, tiny_folder: Path) -> None:
     folder = shutil.copytree(tiny_folder, tmp_path / "model")
     for file in folder.rglob("*.safetensors"):
         file.write_text("damaged")
-    line = "height 40: must be a multiple of 16, such as 32 or 48"
+    line = "`height` must be a multiple of 16, such as 32 or 48, but got 40"
     in_process.assert_refused(
         tmp_path, line, "generate", "a car", "--model", "model", "--height", "40"
     )
 
 
-def test_settings_are_completed_once(tiny_folder: Path) -> None:
-    """What is complete stays as it is, also where its values are not the model's."""
+def test_resolved_config_is_not_resolved_again(tiny_folder: Path) -> None:
     model = resolve(str(tiny_folder))
     complete = model.complete(InferenceConfig(num_frames=3))
     assert (complete.num_frames, complete.height, complete.negative_prompt) == (3, 32, "")

@@ -1,4 +1,4 @@
-"""The published files: where the published code has them; whole, cut short, and dangerous."""
+"""Locating and reading the official files, including truncated and unsafe ones."""
 
 import os
 import shutil
@@ -33,7 +33,7 @@ TRAINED = (f"{LAST}.pth", *BASE, f"{LAST}_motion_encoder.pth")
 
 @pytest.fixture(autouse=True)
 def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A folder with the files, where a denoiser has only the tensor by which DEMO is recognized."""
+    """Create stub files in the official layout. Each UNet holds one identifying tensor."""
     monkeypatch.chdir(tmp_path)
     steps = (f"{RUN}/checkpoints/non_ema_00002000", LAST)
     encoders = [f"{step}_motion_encoder.pth" for step in steps]
@@ -61,15 +61,18 @@ def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         (f"{LAST}.pth,,,{DEMO[3]}", (f"{LAST}.pth", *BASE, DEMO[3])),
     ],
 )
-def test_the_files_of_a_name(checkout: Path, name: str, files: tuple[str, ...]) -> None:
+def test_model_name_resolves_to_official_files(
+    checkout: Path, name: str, files: tuple[str, ...]
+) -> None:
     found = PublishedFiles.find(Path(name))
     assert found is not None
     assert [file.absolute() for file in found] == [checkout / file for file in files]
-    config = with_absolute_paths(InferenceConfig(pretrained=name))  # for an actor in another folder
+    # Ray actors run in another folder.
+    config = with_absolute_paths(InferenceConfig(pretrained=name))
     assert config.model == ",".join(str(checkout / file) for file in files)
 
 
-def test_a_clone_from_the_hub_beside_it() -> None:
+def test_base_files_are_found_in_a_sibling_clone() -> None:
     clone = Path("clones/modelscope-damo-text-to-video-synthesis")
     shutil.copytree("models/demo", "clones/demo")
     shutil.copytree("models/modelscopet2v", clone)
@@ -81,20 +84,20 @@ def test_a_clone_from_the_hub_beside_it() -> None:
 @pytest.mark.parametrize(
     ("name", "line"),
     [
-        ("none.pth", "none.pth: there is no such file"),
-        ("none.pth,a.pth,b.bin", "none.pth: there is no such file"),
-        ("models/demo/demo.pth,a.pth", "models/demo/demo.pth: needs a.pth beside it"),
-        (",".join([*DEMO, "a.pth"]), "lists 5 files; a model has four at most"),
-        ("alone", "alone/demo.pth: needs VQGAN_autoencoder.pth, open_clip_pytorch_model.bin, mot"),
-        ("step", "non_ema_7.pth: needs non_ema_7_motion_encoder.pth beside it"),
-        ("a,b", "a,b: is no model; use sprites"),
-        ("models/other", "models/other: is no model; run `bash models/download.sh`, or use"),
-        ("other", "other: has .pth files, but no denoiser among them"),
-        ("named/demo.pth", "demo.pth: holds the base denoiser, which has no motion transformers"),
-        ("named", "text2video_pytorch_model.pth: holds DEMO's denoiser, not the base one"),
+        ("none.pth", "none.pth does not exist"),
+        ("none.pth,a.pth,b.bin", "none.pth does not exist"),
+        ("models/demo/demo.pth,a.pth", "models/demo/demo.pth requires a.pth in the same folder"),
+        (",".join([*DEMO, "a.pth"]), "lists 5 files, but a model has at most four"),
+        ("alone", "alone/demo.pth requires VQGAN_autoencoder.pth, open_clip_pytorch_model.bin, m"),
+        ("step", "non_ema_7.pth requires non_ema_7_motion_encoder.pth in the same folder"),
+        ("a,b", "'a,b' was not found. Use a built-in model"),
+        ("models/other", "'models/other' was not found. Run `bash models/download.sh`, or use"),
+        ("other", "other contains .pth files, but none of them is a UNet"),
+        ("named/demo.pth", "demo.pth contains the base UNet, which has no motion transformers"),
+        ("named", "text2video_pytorch_model.pth contains DEMO's UNet, not the base UNet"),
     ],
 )
-def test_files_that_are_not_there(name: str, line: str) -> None:
+def test_missing_or_misnamed_files_are_reported(name: str, line: str) -> None:
     for folder in ("alone", "step", "other", "named"):
         Path(folder).mkdir()
     shutil.copy(DEMO[0], "step/non_ema_7.pth")
@@ -111,35 +114,36 @@ def test_files_that_are_not_there(name: str, line: str) -> None:
 
 
 @pytest.mark.parametrize("missing", DEMO)
-def test_a_folder_with_half_of_the_weights(missing: str) -> None:
+def test_missing_file_error_suggests_the_download_script(missing: str) -> None:
     Path(missing).unlink()
-    with pytest.raises(ModelError, match=r"; run `bash models/download\.sh`$") as caught:
+    with pytest.raises(ModelError, match=r"Run `bash models/download\.sh`\.$") as caught:
         resolve("models/demo")
     assert Path(missing).name in str(caught.value)
 
 
 @pytest.mark.parametrize("present", BASE)
-def test_a_folder_without_a_denoiser(present: str) -> None:
+def test_missing_unet_is_reported(present: str) -> None:
     for file in {BASE_DENOISER, *BASE} - {present}:
         Path(file).unlink()
-    line = rf"text2video_pytorch_model\.pth: is missing beside {Path(present).name}; run `bash mod"
+    line = rf"text2video_pytorch_model\.pth is missing, although {Path(present).name} .* Run `bash"
     with pytest.raises(ModelError, match=line):
         resolve("models/modelscopet2v")
 
 
 def test_files_are_converted_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also where several processes of one launcher ask for them; and anew for a training, which
-    needs the motion branch and the image tower, and after a change.
+    """Concurrent callers share one conversion, and a changed file triggers a new one.
+
+    Training needs a separate conversion with the motion branch and the image tower.
     """
     monkeypatch.setenv("XDG_CACHE_HOME", "cache")
-    made = []
+    conversions = []
 
     def convert(_: PublishedFiles, out: Path, start_motion: bool, image_tower: bool) -> None:
         time.sleep(0.05)
         for file in ("model_index.json", "unet/config.json", "vae/config.json"):
             (out / file).parent.mkdir(parents=True, exist_ok=True)
             (out / file).write_text('{"_class_name": "DemoPipeline"}')
-        made.append((start_motion, image_tower))
+        conversions.append((start_motion, image_tower))
 
     monkeypatch.setattr(importer, "convert", convert)
     with ThreadPoolExecutor() as pool:
@@ -156,7 +160,7 @@ def test_files_are_converted_once(monkeypatch: pytest.MonkeyPatch) -> None:
     found = find_models(config)
     assert found.autoencoder == Path("mine")
     assert len({one.folder, found.clip, found.base}) == 3
-    assert made == [(False, False), (True, True), (False, True)]
+    assert conversions == [(False, False), (True, True), (False, True)]
     Path(DEMO[3]).write_text("trained once more")
     assert resolve("models/demo").folder != one.folder
 
@@ -165,7 +169,7 @@ STATE = {"out.2.weight": torch.arange(6.0).reshape(2, 3), "out.2.bias": torch.on
 
 
 class Harmful:
-    """Leaves a file behind when it is unpickled."""
+    """Creates a folder when unpickled."""
 
     def __init__(self, trace: Path) -> None:
         self.trace = trace
@@ -176,7 +180,7 @@ class Harmful:
 
 @pytest.mark.parametrize("below", [None, "unet_state_dict", "state_dict"])
 @pytest.mark.parametrize("zipped", [True, False])
-def test_a_whole_file(tmp_path: Path, below: str | None, zipped: bool) -> None:
+def test_intact_file_is_read(tmp_path: Path, below: str | None, zipped: bool) -> None:
     content = STATE if below is None else {below: STATE, "epoch": 3}
     torch.save(content, tmp_path / "a.pth", _use_new_zipfile_serialization=zipped)
     found = read_torch_file(tmp_path / "a.pth")
@@ -186,8 +190,8 @@ def test_a_whole_file(tmp_path: Path, below: str | None, zipped: bool) -> None:
         assert torch.equal(found[name], tensor)
 
 
-def test_the_weights_of_a_lightning_checkpoint(tmp_path: Path) -> None:
-    """Its figures are of numpy 1, and one is of the present version."""
+def test_lightning_checkpoint_is_read(tmp_path: Path) -> None:
+    """The checkpoint holds scalars pickled by NumPy 1 and by the installed version."""
     known = torch.serialization.get_safe_globals()
     checkpoint = lightning_checkpoint(STATE) | {"loss": np.float64(0.5)}
     write_torch_file(checkpoint, tmp_path / "a.pth")
@@ -197,44 +201,46 @@ def test_the_weights_of_a_lightning_checkpoint(tmp_path: Path) -> None:
     assert {*torch.serialization.get_safe_globals()} == {*known}
 
 
-def test_code_is_not_run(checkout: Path) -> None:
+def test_pickled_code_is_not_run(checkout: Path) -> None:
     torch.save({"a": Harmful(checkout / "trace")}, DEMO[0])
     done = in_process.run(checkout, "generate", "a dog", "--model", "models/demo")
-    line = f"{DEMO[0]}: names posix.mkdir, which could run code, and is not read; delete it and run"
+    line = (
+        f"{DEMO[0]} was not loaded because it references posix.mkdir, which could run code. Delete"
+    )
     assert_one_line(done, 2, line)
     assert not (checkout / "trace").exists()
 
 
 @pytest.mark.parametrize("zipped", [True, False])
-def test_a_file_that_was_cut_short(tmp_path: Path, zipped: bool) -> None:
+def test_truncated_file_is_reported(tmp_path: Path, zipped: bool) -> None:
     file = tmp_path / "a.pth"
     state = {f"layer.{n}": torch.randn(50, 50) for n in range(20)}
     torch.save(state, file, _use_new_zipfile_serialization=zipped)
     whole = file.read_bytes()
-    for share in (0.0, 0.1, 0.5, 0.9, 0.999):
-        file.write_bytes(whole[: int(len(whole) * share)])
-        with pytest.raises(ModelError, match=rf"^{file}: is damaged.*; get it again\Z"):
+    for fraction in (0.0, 0.1, 0.5, 0.9, 0.999):
+        file.write_bytes(whole[: int(len(whole) * fraction)])
+        with pytest.raises(ModelError, match=rf"^{file} is corrupt.* Download it again\.\Z"):
             read_torch_file(file)
 
 
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        ([torch.ones(2)], "holds no tensors by name"),
-        ({}, "holds no tensors by name"),
-        ({"a": 3}, "a is no tensor"),
-        ({"unet_state_dict": {"a": "b"}}, "a is no tensor"),
+        ([torch.ones(2)], "does not contain a state dict"),
+        ({}, "does not contain a state dict"),
+        ({"a": 3}, "entry a is not a tensor"),
+        ({"unet_state_dict": {"a": "b"}}, "entry a is not a tensor"),
     ],
 )
-def test_a_file_of_something_else(tmp_path: Path, content: Any, message: str) -> None:
+def test_file_without_a_state_dict_is_rejected(tmp_path: Path, content: Any, message: str) -> None:
     torch.save(content, tmp_path / "a.pth")
     with pytest.raises(ModelError, match=message):
         read_torch_file(tmp_path / "a.pth")
 
 
-def test_no_file_and_a_file_that_is_no_pickle(tmp_path: Path) -> None:
-    with pytest.raises(ModelError, match=r"a\.pth: there is no such file"):
+def test_missing_file_and_lfs_pointer_are_reported(tmp_path: Path) -> None:
+    with pytest.raises(ModelError, match=r"a\.pth does not exist"):
         read_torch_file(tmp_path / "a.pth")
     (tmp_path / "a.pth").write_text("version https://git-lfs.github.com/spec/v1\noid sha256:12\n")
-    with pytest.raises(ModelError, match=r"a\.pth: is damaged, or no file of weights"):
+    with pytest.raises(ModelError, match=r"a\.pth is corrupt or is not a checkpoint"):
         read_torch_file(tmp_path / "a.pth")

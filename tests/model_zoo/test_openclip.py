@@ -1,4 +1,4 @@
-"""OpenCLIP's towers and tokenizer, and the published autoencoder, against recorded figures."""
+"""Compare the converted OpenCLIP towers, tokenizer and official VAE with golden values."""
 
 import json
 import re
@@ -33,8 +33,8 @@ from helpers.published_layout import autoencoder_shapes
 
 
 @pytest.fixture(scope="module")
-def theirs() -> dict[str, Tensor]:
-    """OpenCLIP's tensors of both towers: narrow ones, with heads as wide as those of ViT-H-14."""
+def openclip_state() -> dict[str, Tensor]:
+    """An OpenCLIP state dict with narrow towers and the head sizes of ViT-H-14."""
     text = {"hidden_size": 128, "intermediate_size": 512, "num_hidden_layers": 3}
     text |= {"vocab_size": 50, "max_position_embeddings": 12, "num_attention_heads": 2}
     vision = {"hidden_size": 160, "intermediate_size": 640, "num_hidden_layers": 2}
@@ -45,36 +45,36 @@ def theirs() -> dict[str, Tensor]:
 
 
 @torch.no_grad()
-def test_converted_towers_compute_the_recorded_figures(theirs: dict[str, Tensor]) -> None:
-    figures = recorded("openclip_small.safetensors")
-    encoder, both = infer_text_encoder(theirs).eval(), infer_clip(theirs).eval()
-    encoder.load_state_dict(text_from_openclip(theirs, encoder))
-    both.load_state_dict(clip_from_openclip(theirs, both))
-    ids = figures["ids"]
+def test_converted_towers_match_golden_values(openclip_state: dict[str, Tensor]) -> None:
+    golden = recorded("openclip_small.safetensors")
+    encoder, both = infer_text_encoder(openclip_state).eval(), infer_clip(openclip_state).eval()
+    encoder.load_state_dict(text_from_openclip(openclip_state, encoder))
+    both.load_state_dict(clip_from_openclip(openclip_state, both))
+    ids = golden["ids"]
     towers = both(input_ids=ids, pixel_values=make_input("images", (2, 3, 28, 28)))
-    ours = {
+    outputs = {
         "penultimate": penultimate_states(encoder, ids),
         "last": encoder(input_ids=ids).last_hidden_state,
         "text": towers.text_embeds,
         "image": towers.image_embeds,
     }
-    for name, tensor in ours.items():
-        assert relative_error(tensor, figures[name]) < 1e-5, name
+    for name, tensor in outputs.items():
+        assert relative_error(tensor, golden[name]) < 1e-5, name
 
 
-def test_tensors_come_back_as_they_were(theirs: dict[str, Tensor]) -> None:
-    old = theirs | {"attn_mask": torch.zeros(12, 12)}  # a constant in older files
+def test_key_mapping_round_trips(openclip_state: dict[str, Tensor]) -> None:
+    old = openclip_state | {"attn_mask": torch.zeros(12, 12)}  # a constant in older files
     back = to_openclip(clip_from_openclip(old, infer_clip(old)))
     text = to_openclip(text_from_openclip(old, infer_text_encoder(old)))
-    assert back.keys() == theirs.keys()
-    left = {name for name in theirs if not name.startswith("visual.")} - text.keys()
+    assert back.keys() == openclip_state.keys()
+    left = {name for name in openclip_state if not name.startswith("visual.")} - text.keys()
     assert left == {"text_projection", "logit_scale"}
     for name, tensor in [*back.items(), *text.items()]:
-        assert torch.equal(tensor, theirs[name]), name
+        assert torch.equal(tensor, openclip_state[name]), name
 
 
-def test_wrong_tensors_are_named(theirs: dict[str, Tensor]) -> None:
-    state = theirs | {"extra": torch.zeros(1)}
+def test_mismatched_tensors_are_listed(openclip_state: dict[str, Tensor]) -> None:
+    state = openclip_state | {"extra": torch.zeros(1)}
     state["transformer.resblocks.0.attn.in_proj_bias"] = torch.zeros(3)
     del state["ln_final.bias"]
     line = r"1 missing: ln_final\.bias; 1 surplus: extra; 1 misshapen: .* \(3,\) should be \(384,"
@@ -82,15 +82,15 @@ def test_wrong_tensors_are_named(theirs: dict[str, Tensor]) -> None:
         text_from_openclip(state, infer_text_encoder(state))
 
 
-def test_tokens_are_the_recorded_ones() -> None:
-    """Recorded from open_clip's SimpleTokenizer, version 3.3.0."""
+def test_token_ids_match_openclip() -> None:
+    """The expected IDs come from SimpleTokenizer in open_clip 3.3.0."""
     tokens = json.loads((DATA / "openclip_tokens.json").read_text(encoding="utf-8"))
     settings = CLIPTextConfig(pad_token_id=0)
     assert token_ids(clip_tokenizer(), list(tokens), settings).tolist() == list(tokens.values())
 
 
 def test_text_is_cleaned_as_in_openclip(tmp_path: Path) -> None:
-    """200 prompts, recorded as above: quotes, HTML, mojibake, full width, special tokens, ..."""
+    """Covers 200 prompts with quotes, HTML, mojibake, full-width characters and special tokens."""
     tokens = json.loads((DATA / "openclip_cleaning.json").read_text(encoding="utf-8"))
     assert len(tokens) == 200
     tokenizer = clip_tokenizer()
@@ -103,9 +103,9 @@ def test_text_is_cleaned_as_in_openclip(tmp_path: Path) -> None:
 
 
 def test_the_built_in_model_keeps_its_tokenizer() -> None:
-    ours = load_tokenizer(BUILT_IN["sprites"] / "tokenizer")
-    assert type(ours) is CLIPTokenizer
-    assert ours("a&amp;b").input_ids != ours("a&b").input_ids
+    outputs = load_tokenizer(BUILT_IN["sprites"] / "tokenizer")
+    assert type(outputs) is CLIPTokenizer
+    assert outputs("a&amp;b").input_ids != outputs("a&b").input_ids
 
 
 CONV_IN = AUTOENCODER_PREFIX + "encoder.conv_in.weight"
@@ -115,7 +115,7 @@ QUERY = AUTOENCODER_PREFIX + "encoder.mid.attn_1.q.weight"
 
 @pytest.fixture(scope="module")
 def original() -> dict[str, Tensor]:
-    """Tensors of the published names, a quarter as wide."""
+    """A VAE state dict with the official keys at a quarter of the width."""
     return {name: torch.empty(shape) for name, shape in autoencoder_shapes(32).items()}
 
 
@@ -126,7 +126,7 @@ def network(original: dict[str, Tensor]) -> AutoencoderKL:
 
 
 @torch.no_grad()
-def test_a_converted_autoencoder_computes_the_recorded_figures() -> None:
+def test_converted_vae_matches_golden_values() -> None:
     state = {
         name: weight(name.removeprefix(AUTOENCODER_PREFIX), shape)
         for name, shape in autoencoder_shapes(128).items()
@@ -151,7 +151,7 @@ def test_a_converted_autoencoder_computes_the_recorded_figures() -> None:
         ({SAMPLER_BIAS: None}, "missing: encoder.down_blocks.0.downsamplers.0.conv.bias"),
     ],
 )
-def test_a_wrong_tensor_is_named_in_one_line(
+def test_mismatched_vae_tensor_gives_a_one_line_error(
     original: dict[str, Tensor],
     network: AutoencoderKL,
     change: dict[str, Tensor | None],

@@ -1,4 +1,4 @@
-"""Stable Diffusion's autoencoder, built as that of the published model, with photographs."""
+"""Stable Diffusion's VAE, which has the official model's VAE architecture, tested on photos."""
 
 import re
 import subprocess
@@ -20,69 +20,71 @@ from helpers.stages import metrics
 
 NAME = "stabilityai/sd-vae-ft-mse"
 PSNR = {"astronaut.png": 23.9, "chelsea.png": 27.6, "coffee.png": 28.0, "rocket.jpg": 29.4}
-"""Photographs of scikit-image, and their PSNR by diffusers alone (`benchmarks/autoencoder.py`)."""
-# In one process: `place` takes two minutes.
+"""scikit-image photos and their PSNR with plain diffusers (`benchmarks/autoencoder.py`)."""
+# Run in one worker, because the `workspace` fixture takes two minutes.
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("real autoencoder"), needs_references]
 
 
 def photograph(name: str, width: int, height: int) -> NDArray[np.uint8]:
-    """The middle of a photograph (H, W, 3)."""
+    """Return a center crop (H, W, 3) of a photo."""
     with Image.open(FOLDER / "skimage" / "data" / name) as image:
         size = (width, height)
         return np.array(ImageOps.fit(image.convert("RGB"), size, Image.Resampling.LANCZOS))
 
 
 @pytest.fixture(scope="module")
-def place(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder in which the example of the page has run, on clips that move over photographs."""
+def workspace(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Run the example from docs/training.md on clips that pan across photos."""
     try:
-        AutoencoderKL.from_pretrained(NAME)  # into the cache, from which the programs take it
+        AutoencoderKL.from_pretrained(NAME)  # cache it for the subprocesses
     except OSError as error:
         pytest.skip(f"{NAME} cannot be downloaded: {error}")
-    place = tmp_path_factory.mktemp("real")
-    (place / "data").mkdir()
+    workspace = tmp_path_factory.mktemp("real")
+    (workspace / "data").mkdir()
     for name in ("chelsea.png", "rocket.jpg"):
         wide = photograph(name, 160, 128)
         clip = np.stack([wide[:, 2 * number :][:, :128] for number in range(16)])
-        file = place / "data" / f"{name}.mp4"
+        file = workspace / "data" / f"{name}.mp4"
         write_video(clip, file, 8, "mp4")
         file.with_suffix(".txt").write_text("it moves to the left")
     page = (ROOT / "docs/training.md").read_text(encoding="utf-8")
     blocks = re.findall(r"^```console\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     (example,) = (block for block in blocks if NAME in block)
     shell = ["bash", "-euo", "pipefail"]
-    options = {"cwd": place, "env": ENVIRONMENT, "timeout": TIMEOUT, "capture_output": True}
+    options = {"cwd": workspace, "env": ENVIRONMENT, "timeout": TIMEOUT, "capture_output": True}
     done = subprocess.run(shell, input=example, text=True, **options)
     assert done.returncode == 0, done.stderr
-    return place
+    return workspace
 
 
-def test_photographs_are_those_of_diffusers(place: Path) -> None:
-    pipeline = DemoPipeline.from_pretrained(place / "runs/latents/final")
-    for name, wanted in PSNR.items():
+def test_reconstruction_psnr_matches_diffusers(workspace: Path) -> None:
+    pipeline = DemoPipeline.from_pretrained(workspace / "runs/latents/final")
+    for name, expected in PSNR.items():
         frame = photograph(name, 256, 256)
         with torch.no_grad():
             latents = encode_frames(pipeline.vae, torch.from_numpy(frame)[None])
             decoded = pipeline.decode_latents(latents[:, :, None])[0, 0]
         error = decoded.numpy() - frame / 255
-        assert -10 * np.log10((error**2).mean()) == pytest.approx(wanted, abs=0.1), name
+        assert -10 * np.log10((error**2).mean()) == pytest.approx(expected, abs=0.1), name
 
 
 def frames(folder: Path) -> NDArray[np.float64]:
-    """All frames of a video, which is a folder of PNG files."""
+    """Read all frames from a folder of PNG files."""
     return np.stack([np.asarray(Image.open(file), float) for file in sorted(folder.rglob("*.png"))])
 
 
-def test_a_gpu_trains_and_generates_the_same(place: Path) -> None:
+def test_gpu_and_cpu_give_the_same_losses_and_frames(workspace: Path) -> None:
     losses = []
     for device, command in (("cpu", COMMAND), ("gpu", ON_GPU)):
         sizes = ("resolution=64", "num_frames=2", f"log_dir={device}", f"latents=latents-{device}")
-        trained = run(place, "train", "--config", "data/latents.yaml", *sizes, command=command)
+        trained = run(workspace, "train", "--config", "data/latents.yaml", *sizes, command=command)
         assert trained.returncode == 0, trained.stderr
-        losses += [line["loss"] for line in metrics(place / device)]
+        losses += [line["loss"] for line in metrics(workspace / device)]
         words = ("generate", "a cat", "--model", "cpu/final", "--dtype", "float32", "--steps", 1)
-        made = run(place, *words, "--format", "png", "--out", f"{device}/video", command=command)
-        assert made.returncode == 0, made.stderr
+        generated = run(
+            workspace, *words, "--format", "png", "--out", f"{device}/video", command=command
+        )
+        assert generated.returncode == 0, generated.stderr
     assert losses == pytest.approx([losses[0]] * 2, rel=1e-4)
-    assert frames(place / "cpu/video").shape == (2, 64, 64, 3)
-    assert np.abs(frames(place / "gpu/video") - frames(place / "cpu/video")).max() <= 1
+    assert frames(workspace / "cpu/video").shape == (2, 64, 64, 3)
+    assert np.abs(frames(workspace / "gpu/video") - frames(workspace / "cpu/video")).max() <= 1

@@ -1,7 +1,7 @@
-"""What servers of diffusers' pipelines do with a model, step by step.
+"""Reproduce how inference servers load and call a diffusers pipeline.
 
-SGLang 0.5.23 and vLLM-Omni 0.30 load a folder by diffusers' own class, pass the arguments that the
-signature of the call names, or all if it takes any, and ask for frames.
+SGLang 0.5.23 and vLLM-Omni 0.30 load a folder with `DiffusionPipeline` and pass the arguments named
+in the call signature, or all arguments if it accepts `**kwargs`.
 """
 
 import errno
@@ -39,7 +39,7 @@ def load_by_sglang(folder: Path) -> Any:
 
 
 def load_by_vllm_omni(folder: Path) -> Any:
-    """With the --diffusers-load-kwargs of docs/serving.md."""
+    """Load with the --diffusers-load-kwargs from docs/serving.md."""
     options = {"trust_remote_code": True, "custom_pipeline": "pipeline"}
     return DiffusionPipeline.from_pretrained(str(folder), torch_dtype=torch.float32, **options)
 
@@ -51,20 +51,20 @@ def index(folder: Path) -> dict[str, Any]:
 
 @pytest.fixture(scope="module")
 def served(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The built-in model's folder for servers."""
+    """`sprites` exported with --for-servers."""
     place = tmp_path_factory.mktemp("served")
     done = in_process.run(place, "convert", "sprites", "served", "--for-servers")
     assert (done.returncode, done.stdout, done.stderr) == (0, "served\n", "")
     return place / "served"
 
 
-def test_servers_make_the_frames_of_the_command_line(served: Path, tmp_path: Path) -> None:
+def test_servers_generate_the_same_frames_as_the_cli(served: Path, tmp_path: Path) -> None:
     words = ["--steps", "1", "--frames", "4", "--format", "png", "--out", "made"]
     timeline = [word for frame, text in MOTION for word in ("--motion", f"{frame}: {text}")]
-    done = in_process.run(tmp_path, "generate", PROMPT, *timeline, *words)
+    done = in_process.run(tmp_path, "generate", PROMPT, "--model", "sprites", *timeline, *words)
     assert done.returncode == 0, done.stderr
-    made = json.loads((tmp_path / "made/manifest.jsonl").read_text())
-    files = sorted((tmp_path / "made" / made["file"]).glob("*.png"))
+    record = json.loads((tmp_path / "made/manifest.jsonl").read_text())
+    files = sorted((tmp_path / "made" / record["file"]).glob("*.png"))
     written = np.stack([np.asarray(Image.open(file)) for file in files]).astype(int)
 
     def request(output_type: str) -> dict[str, Any]:
@@ -73,7 +73,7 @@ def test_servers_make_the_frames_of_the_command_line(served: Path, tmp_path: Pat
             "motion_prompt": MOTION,
             "num_inference_steps": 1,
             "num_frames": 4,
-            "generator": torch.Generator().manual_seed(made["seed"]),
+            "generator": torch.Generator().manual_seed(record["seed"]),
             "output_type": output_type,
         }
 
@@ -88,16 +88,16 @@ def test_servers_make_the_frames_of_the_command_line(served: Path, tmp_path: Pat
 
     pipeline = load_by_vllm_omni(served)
     pipeline.enable_vae_tiling()
-    # It gives all its values that the signature names, these without a request.
-    own = {"eta": 0.0, "num_videos_per_prompt": 1}
-    assert own.keys() <= inspect.signature(pipeline.__call__).parameters.keys()
+    # vLLM-Omni passes these defaults whenever the signature names them.
+    defaults = {"eta": 0.0, "num_videos_per_prompt": 1}
+    assert defaults.keys() <= inspect.signature(pipeline.__call__).parameters.keys()
     with torch.inference_mode():
-        (pictures,) = pipeline(**request("pil"), **own).frames
-    assert np.abs(np.stack([np.asarray(each) for each in pictures]) - written).max() <= 1
+        (images,) = pipeline(**request("pil"), **defaults).frames
+    assert np.abs(np.stack([np.asarray(each) for each in images]) - written).max() <= 1
 
 
-def test_a_request_with_an_unknown_argument(tiny_folder: Path) -> None:
-    """Servers drop what a signature does not name, unless it takes any argument."""
+def test_unknown_request_argument_is_reported(tiny_folder: Path) -> None:
+    """Servers silently drop unknown arguments unless the signature accepts `**kwargs`."""
     demo = DiffusionPipeline.from_pretrained(tiny_folder, trust_remote_code=True)
     for pipeline in (demo, WanMotionPipeline(**wan_components())):
         parameters = inspect.signature(pipeline.__call__).parameters
@@ -108,14 +108,14 @@ def test_a_request_with_an_unknown_argument(tiny_folder: Path) -> None:
             pipeline(prompt=PROMPT, motion_promt=MOTION)
 
 
-def test_frames_for_servers_may_come_in_a_tuple(tiny_pipeline: DemoPipeline) -> None:
+def test_video_pipeline_supports_return_dict_false(tiny_pipeline: DemoPipeline) -> None:
     pipeline = DemoVideoPipeline(**tiny_pipeline.components)
     options = {"num_frames": 2, "num_inference_steps": 1, "output_type": "pt"}
     (frames, *_) = pipeline(prompt="a car", return_dict=False, **options)
     assert frames.shape == (1, 2, 3, 32, 32)
 
 
-def test_the_weights_are_links(served: Path) -> None:
+def test_exported_weights_are_hard_links(served: Path) -> None:
     model = BUILT_IN["sprites"]
     weights = sorted(file.relative_to(model) for file in model.rglob("*.safetensors"))
     assert weights == sorted(file.relative_to(served) for file in served.rglob("*.safetensors"))
@@ -125,14 +125,14 @@ def test_the_weights_are_links(served: Path) -> None:
     assert resolve(str(served)).defaults == resolve("sprites").defaults
 
 
-def test_an_adapted_model_is_complete(tmp_path: Path) -> None:
+def test_adapted_model_is_exported_with_merged_weights(tmp_path: Path) -> None:
     assert in_process.run(tmp_path, "convert", "sprites-fast", "fast", "--for-servers").stderr == ""
     assert index(tmp_path / "fast")["num_inference_steps"] == 4
     assert (tmp_path / "fast/unet/diffusion_pytorch_model.safetensors").is_file()
 
 
-def test_a_model_in_the_cache_of_the_hub(tiny_folder: Path, tmp_path: Path) -> None:
-    """Its files are symbolic links, which end with the cache."""
+def test_export_survives_deleting_the_hub_cache(tiny_folder: Path, tmp_path: Path) -> None:
+    """Files in the Hub cache are symlinks, which break when the cache is deleted."""
     shutil.copytree(tiny_folder, tmp_path / "blobs")
     model = Path(shutil.copytree(tmp_path / "blobs", tmp_path / "model", copy_function=os.symlink))
     write_server_folder(model, tmp_path / "served")
@@ -140,8 +140,8 @@ def test_a_model_in_the_cache_of_the_hub(tiny_folder: Path, tmp_path: Path) -> N
     assert load_by_sglang(tmp_path / "served").unet.config.motion
 
 
-def test_weights_of_a_variant(tiny_folder: Path, tmp_path: Path) -> None:
-    """SGLang asks for no variant. The denoiser is in several files."""
+def test_variant_suffix_is_removed_from_sharded_weights(tiny_folder: Path, tmp_path: Path) -> None:
+    """SGLang does not request a variant."""
     pipeline = DemoPipeline.from_pretrained(tiny_folder)
     pipeline.save_pretrained(tmp_path / "half", variant="fp16", max_shard_size="100KB")
     write_server_folder(tmp_path / "half", tmp_path / "served")
@@ -151,39 +151,41 @@ def test_weights_of_a_variant(tiny_folder: Path, tmp_path: Path) -> None:
         assert torch.equal(weight, loaded.unet.state_dict()[name])
 
 
-def test_wan_gets_motion_prompts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exported_wan_supports_motion_prompts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     WanMotionPipeline(**wan_components()).save_pretrained(tmp_path / "wan")
     write_server_folder(tmp_path / "wan", tmp_path / "served")
     assert resolve(str(tmp_path / "served")).defaults == resolve(str(tmp_path / "wan")).defaults
     for load in (load_by_sglang, load_by_vllm_omni):
-        # diffusers gives the `pipeline.py` of all folders one module; a server has one folder.
+        # diffusers imports every folder's `pipeline.py` as the same module.
         monkeypatch.delitem(sys.modules, "diffusers_modules.local.pipeline", raising=False)
         pipeline = load(tmp_path / "served")
         assert type(pipeline) is WanMotionPipeline
         assert not hasattr(diffusers, type(pipeline).__name__)
 
 
-def test_folders_that_cannot_be_written(tiny_folder: Path, tmp_path: Path) -> None:
+def test_invalid_output_folder_is_rejected(tiny_folder: Path, tmp_path: Path) -> None:
     model = Path(shutil.copytree(tiny_folder, tmp_path / "model"))
     before = sorted(model.rglob("*"))
     (tmp_path / "link").symlink_to("model")
     (tmp_path / "taken").touch()
     for out, line in {
-        "model": "model: already exists; give the name of a new folder",
-        "model/served": "model/served: lies in the folder of the model; name one outside of it",
-        "link/served": "link/served: lies in the folder of the model; name one outside of it",
-        "taken/served": "taken: a file is in the way of this folder",
+        "model": "model already exists. Choose a new folder name.",
+        "model/served": "model/served is inside the model folder. Choose a location outside it.",
+        "link/served": "link/served is inside the model folder. Choose a location outside it.",
+        "taken/served": "taken: Cannot create this folder because a file exists",
     }.items():
         in_process.assert_refused(tmp_path, line, "convert", "model", out, "--for-servers")
     for option in ("--start-motion", "--published"):
-        line = f"{option}: cannot be combined with --for-servers"
+        line = f"{option} cannot be combined with --for-servers"
         in_process.assert_refused(
             tmp_path, line, "convert", "model", "out", "--for-servers", option
         )
     assert sorted(model.rglob("*")) == before
 
 
-def test_another_file_system_gets_copies(
+def test_weights_are_copied_across_file_systems(
     tiny_folder: Path,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -195,6 +197,6 @@ def test_another_file_system_gets_copies(
     monkeypatch.setattr(os, "link", link)
     write_server_folder(tiny_folder, tmp_path / "served")
     (line,) = caplog.messages
-    assert line.startswith(f"{tmp_path / 'served'}: has copies of the weights, ")
+    assert line.startswith(f"{tmp_path / 'served'}: Copied ")
     weights = "unet/diffusion_pytorch_model.safetensors"
     assert (tmp_path / "served" / weights).read_bytes() == (tiny_folder / weights).read_bytes()
