@@ -266,8 +266,8 @@ def test_long_prompt_is_truncated_to_fit_the_motion_prompt(
     assert texts[Condition(content=True, motion=False)][0][0] == [kept]
     assert texts[NEGATIVES][0][0] == [f"{kept} the left the car"]
     assert caplog.messages == [
-        "the prompt is longer than 10 tokens; dropped: 'the left and rises'",
-        "the prompt is longer than 14 tokens; dropped: 'falls'",
+        "Truncated a prompt longer than 10 tokens. Dropped text: 'the left and rises'",
+        "Truncated a prompt longer than 14 tokens. Dropped text: 'falls'",
     ]
     # A multi-token word is dropped entirely, while Chinese is cut at a token boundary.
     assert wan.cut_prompt("moves zebrafish", [""], 5) == "moves"
@@ -290,11 +290,11 @@ def test_each_prompt_in_a_batch_uses_its_motion_prompt(wan: WanMotionPipeline) -
     [
         ({"motion_guidance_scale": 7.0}, "requires a `motion_prompt`"),
         ({"motion_prompt": LEFT, "prompt": None}, "`prompt` is required"),
-        ({"motion_prompt": [LEFT, UP]}, "motion_prompt: 2 given for 1 prompts"),
+        ({"motion_prompt": [LEFT, UP]}, "has length 2, but the number of prompts is 1"),
         ({"motion_prompt": [(0, LEFT), (17, UP)]}, "frame 17 is beyond the clip"),
         (
             {"motion_prompt": [(0, LEFT), (5, UP), (7, LEFT)]},
-            "the segment at frame 5 is too short; this model makes frames 5 to 8 as one",
+            "the segment at frame 5 is too short, because this model generates frames 5 to 8 as one",
         ),
         (
             {"motion_prompt": LEFT, "guider": make_guidance(2.0, bypass_guidance_scale=1.0)},
@@ -530,7 +530,7 @@ def test_a_model_that_is_too_large_is_not_downloaded(
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (["--motion-guidance", "7"], "need a motion prompt with wan; use guidance_scale"),
+        (["--motion-guidance", "7"], "and --motion-guidance require a motion prompt"),
         (["--frames", "10"], "`num_frames` must be a multiple of 4 plus 1, such as 9 or 13"),
         (["--height", "40"], "`height` must be a multiple of 16, such as 32 or 48"),
         (["--speed", "2x"], "wan does not support `speed`. Remove the option or use a DEMO model."),

@@ -191,7 +191,9 @@ def test_invalid_flow_shift_is_rejected(shift: float) -> None:
 def test_ltx_video_rejects_flow_shift() -> None:
     scheduler = FlowMatchEulerDiscreteScheduler(use_dynamic_shifting=True)
     pipeline = LTXMotionPipeline(**ltx_components() | {"scheduler": scheduler})
-    with pytest.raises(ValueError, match="flow_shift: FlowMatchEulerDiscreteScheduler has none"):
+    with pytest.raises(
+        ValueError, match="EulerDiscreteScheduler is not configured with a constant"
+    ):
         latents(pipeline, flow_shift=3.0)
     with pytest.raises(ConfigError, match=r"ltx does not support `flow_shift`.* a Wan model"):
         model_of(pipeline).complete(InferenceConfig(model="ltx", flow_shift=3.0))
@@ -232,7 +234,7 @@ def test_existing_output_folder_keeps_its_earlier_defaults(
     earlier = ("--guidance", "5", "--negative", "", "--flow-shift", "3")
     words = (*VIDEO, "--out", "earlier")
     assert in_process.run(folder, *words, *earlier).returncode == 0
-    refused = ("already exists, made with", "give --overwrite, or another --out")
+    refused = ("already exists and was generated with", "Pass --overwrite or a different --out")
     assert_one_line(in_process.run(folder, *words), 2, *refused)
     manifest = folder / "earlier/manifest.jsonl"
     entry = json.loads(manifest.read_text())
@@ -242,7 +244,8 @@ def test_existing_output_folder_keeps_its_earlier_defaults(
         done = in_process.run(folder, *words, *options, "--json")
         assert json.loads(done.stdout)["skipped"] == 1
     assert (
-        "earlier: goes on with the flow shift and the negative prompt of its videos" in caplog.text
+        "earlier was started with older defaults, so its flow shift and negative prompt"
+        in caplog.text
     )
     assert_one_line(in_process.run(folder, *words, "--flow-shift", "8"), 2, *refused)
 

@@ -147,7 +147,7 @@ def test_invalid_token_usage_is_rejected(
         pipeline.encode_prompt(content, motion, num_frames=4)
 
 
-NO_WORD = "no complete safetensors file of a motion word"
+NO_WORD = "not a valid motion token file"
 
 
 @pytest.mark.parametrize(
@@ -162,7 +162,7 @@ NO_WORD = "no complete safetensors file of a motion word"
         ({"vectors": None}, NO_WORD),
         ({"surplus": torch.zeros(1)}, NO_WORD),
         ({"motion_word_version": None}, NO_WORD),
-        ({"motion_word_version": "2"}, "has format 2; this program reads 1"),
+        ({"motion_word_version": "2"}, "format version 2, but only version 1"),
         ({"name": "a b"}, "name 'a b'. Use 1 to 64 ASCII letters"),
         ({"name": None}, "name ''. Use 1 to 64 ASCII letters"),
     ],
@@ -179,7 +179,7 @@ def test_invalid_token_files_are_rejected(
         if value is None:
             del part[key]
     save_file(tensors, file, metadata)
-    with pytest.raises(MotionWordError, match=rf"^{file}: .*{line}.*\Z"):
+    with pytest.raises(MotionWordError, match=rf"^{file}:? .*{line}.*\Z"):
         pipeline.load_motion_word(file)
     assert not pipeline.motion_words
 
@@ -190,10 +190,10 @@ def test_invalid_token_sources_are_rejected(file: Path, pipeline: DemoPipeline) 
     large.write_bytes(bytes(MAX_BYTES + 1))
     pipeline.load_motion_word(file)
     for source, name, message in (
-        ("nowhere", None, "No such motion word. Use a file, a folder that contains"),
+        ("nowhere", None, "No such motion token. Use a file, a folder that contains"),
         (text, None, NO_WORD),
         (large, None, "larger than 200 kB"),
-        (file, None, "<hop> is loaded already; give another name"),
+        (file, None, "<hop> is already loaded. Use a different name"),
         (file, "<b>", "Invalid motion token name"),
     ):
         with pytest.raises(MotionWordError, match=message):
@@ -203,7 +203,7 @@ def test_invalid_token_sources_are_rejected(file: Path, pipeline: DemoPipeline) 
 def test_base_model_rejects_motion_tokens(file: Path, pipeline: DemoPipeline) -> None:
     unet = DemoUNet.from_config({**pipeline.unet.config, "motion": False})
     base = DemoPipeline(**pipeline.components | {"motion_encoder": None, "unet": unet})
-    with pytest.raises(MotionWordError, match="has no motion branch to read motion words"):
+    with pytest.raises(MotionWordError, match="because this model has no motion branch"):
         base.load_motion_word(file)
     config = MotionWordTrainConfig(log_dir=Path("runs"), name="hop")
     with pytest.raises(MotionWordError, match="has no motion branch to learn"):

@@ -225,11 +225,14 @@ OTHER = FIRST.replace("to_k", "to_q")
     [
         (
             {FIRST: None, OTHER: (2, 5), "text_encoder.x.lora_A.weight": (2, 2)},
-            f"1 missing: {FIRST}; 1 surplus: text_encoder.x.lora_A.weight; "
-            f"1 misshapen: {OTHER} (2, 5) should be (2, 16)",
+            f"1 missing: {FIRST}; 1 unexpected: text_encoder.x.lora_A.weight; "
+            f"1 mismatched: {OTHER} (2, 5) should be (2, 16)",
         ),
-        ({"unet.conv_in.lora_C.weight": (2, 2)}, "1 surplus: unet.conv_in.lora_C.weight"),
-        ({f"unet.mid.{n}.lora_A.weight": (2, 2) for n in range(12)}, "12 surplus: unet.mid.0.lora"),
+        ({"unet.conv_in.lora_C.weight": (2, 2)}, "1 unexpected: unet.conv_in.lora_C.weight"),
+        (
+            {f"unet.mid.{n}.lora_A.weight": (2, 2) for n in range(12)},
+            "12 unexpected: unet.mid.0.lora",
+        ),
     ],
 )
 def test_mismatched_tensors_give_a_one_line_error(
@@ -317,7 +320,7 @@ def test_cli_applies_lora(folder: Path, saved: Path, tmp_path: Path) -> None:
     made = json.loads((tmp_path / "full/manifest.jsonl").read_text())["settings"]
     assert (made["lora"], made["lora_strength"]) == ("mine", 1)
     (tmp_path / "mine" / WEIGHT_NAME).write_bytes(b"trained once more")
-    assert_one_line(generate("full"), 2, "made with lora_hash")
+    assert_one_line(generate("full"), 2, "generated with lora_hash")
 
 
 def test_only_lora_features_require_peft(

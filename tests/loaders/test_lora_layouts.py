@@ -160,7 +160,7 @@ def test_invalid_third_party_lora_is_rejected(
     layer = "base_model.model.mid_block.temp_convs.7.conv1.2"
     tensors |= {f"{layer}.lora_{which}.weight": torch.zeros(4, 4) for which in "AB"}
     save_file(tensors, folder / "adapter_model.safetensors")
-    with pytest.raises(UserError, match=r"2 surplus: unet\.mid_block\.temp_convs\.7\.conv1\.2"):
+    with pytest.raises(UserError, match=r"2 unexpected: unet\.mid_block\.temp_convs\.7\.conv1\.2"):
         pipeline.load_lora_weights(folder)
     (folder / "adapter_config.json").write_text("[]")
     with pytest.raises(UserError, match=r"adapter_config\.json must contain a JSON object"):

@@ -41,7 +41,7 @@ def test_stored_hashes_and_sizes_are_unchanged(released: Path) -> None:
 def generate(pipeline: DemoPipeline) -> torch.Tensor:
     options = {"num_frames": 2, "height": 32, "width": 32, "num_inference_steps": 1}
     generator = torch.Generator().manual_seed(0)
-    return pipeline("a frog falls", generator=generator, output_type="pt", **options).frames
+    return torch.from_numpy(pipeline("a frog falls", generator=generator, **options).frames)
 
 
 def test_every_loading_route_gives_the_same_frames(released: Path, tmp_path: Path) -> None:

@@ -295,7 +295,7 @@ def other_noise(folder: Path) -> None:
     [
         (missing("vae"), "theirs/vae: 1 tensors are missing"),
         (missing("text_encoder"), "theirs/text_encoder: 1 tensors are missing"),
-        (missing("unet"), "theirs/unet: these are not the network's tensors; 1 missing"),
+        (missing("unet"), "theirs/unet: The weights do not match the model (1 missing"),
         (other_noise, "scheduler_config.json: prediction_type is v_prediction"),
         (
             too_large("text_encoder", "final_layer_norm.bias", float("inf")),  # written last
@@ -324,7 +324,7 @@ def test_failed_conversion_leaves_no_files(
         ("modelscopet2v/VQGAN_autoencoder.pth", CLIP, "Not an official VAE checkpoint"),
         ("modelscopet2v/open_clip_pytorch_model.bin", AUTOENCODER, "Not an OpenCLIP checkpoint"),
         ("demo/demo.pth", "models/demo/motion_encoder.pth", "Not a video UNet checkpoint"),
-        ("demo/motion_encoder.pth", AUTOENCODER, "these are not the network's tensors"),
+        ("demo/motion_encoder.pth", AUTOENCODER, "The weights do not match the model"),
     ],
 )
 def test_error_names_the_wrong_file(tmp_path: Path, file: str, content: str, line: str) -> None:

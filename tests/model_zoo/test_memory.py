@@ -195,7 +195,7 @@ def test_feature_cache_estimate_is_exact(
     monkeypatch.setattr(pipeline, "start_cache", lambda *a: made.append(start(*a)) or made[0])
     pipeline.enable_cache(CacheConfig(name))
     latents_of(pipeline, **options)
-    features = [each for one in made[0]._passes.values() for _, each in one._known]
+    features = [each for one in made[0]._passes.values() for _, each in one._history]
     config = InferenceConfig(cache=name, device="cpu", **options)
     model = resolve(str(tiny_folder))
     request = requested(model, model.complete(config), 1)

@@ -63,8 +63,11 @@ def test_option_without_effect_is_logged_once(
     if way in ("flag", "file", "evaluation"):
         assert done.returncode == 0, done.stderr
     assert caplog.messages.count("`motion_strength` has no effect with this model.") == 1
-    others = caplog.messages.count("`motion_prompt` has no effect with this model.")
+    others = caplog.messages.count(
+        "Ignoring the motion prompts because this model has no motion branch."
+    )
     assert others == (way == "evaluation")
+    assert "`motion_prompt` has no effect with this model." not in caplog.messages
 
 
 def test_invalid_size_is_rejected_before_loading_weights(tmp_path: Path, tiny_folder: Path) -> None:

@@ -77,7 +77,8 @@ def test_mismatched_tensors_are_listed(openclip_state: dict[str, Tensor]) -> Non
     state = openclip_state | {"extra": torch.zeros(1)}
     state["transformer.resblocks.0.attn.in_proj_bias"] = torch.zeros(3)
     del state["ln_final.bias"]
-    line = r"1 missing: ln_final\.bias; 1 surplus: extra; 1 misshapen: .* \(3,\) should be \(384,"
+    line = r"1 missing: ln_final\.bias; 1 unexpected: extra; "
+    line += r"1 mismatched: .* \(3,\) should be \(384,"
     with pytest.raises(StateDictError, match=line):
         text_from_openclip(state, infer_text_encoder(state))
 
@@ -145,7 +146,7 @@ def test_converted_vae_matches_golden_values() -> None:
     ("change", "expected"),
     [
         ({QUERY: None}, "1 missing: encoder.mid_block.attentions.0.to_q.weight"),
-        ({AUTOENCODER_PREFIX + "encoder.extra": torch.zeros(1)}, "1 surplus: encoder.extra"),
+        ({AUTOENCODER_PREFIX + "encoder.extra": torch.zeros(1)}, "1 unexpected: encoder.extra"),
         ({QUERY: torch.zeros(128, 128, 3, 3)}, "to_q.weight (128, 1152) should be (128, 128)"),
         ({CONV_IN: None}, "missing: encoder.conv_in.weight"),
         ({SAMPLER_BIAS: None}, "missing: encoder.down_blocks.0.downsamplers.0.conv.bias"),
