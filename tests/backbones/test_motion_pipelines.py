@@ -294,7 +294,10 @@ def test_each_prompt_in_a_batch_uses_its_motion_prompt(wan: WanMotionPipeline) -
         ({"motion_prompt": [(0, LEFT), (17, UP)]}, "frame 17 is beyond the clip"),
         (
             {"motion_prompt": [(0, LEFT), (5, UP), (7, LEFT)]},
-            "the segment at frame 5 is too short, because this model generates frames 5 to 8 as one",
+            (
+                "the segment at frame 5 is too short, because this model generates frames 5 to 8 as "
+                "one"
+            ),
         ),
         (
             {"motion_prompt": LEFT, "guider": make_guidance(2.0, bypass_guidance_scale=1.0)},

@@ -206,7 +206,7 @@ def test_base_model_rejects_motion_tokens(file: Path, pipeline: DemoPipeline) ->
     with pytest.raises(MotionWordError, match="because this model has no motion branch"):
         base.load_motion_word(file)
     config = MotionWordTrainConfig(log_dir=Path("runs"), name="hop")
-    with pytest.raises(MotionWordError, match="has no motion branch to learn"):
+    with pytest.raises(MotionWordError, match="has no motion branch, so it cannot learn"):
         MotionWordTask(config, base, torch.zeros(1, 4, 4, 4, 4))
 
 

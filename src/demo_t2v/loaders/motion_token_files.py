@@ -145,7 +145,8 @@ def check_model(
     """
     expected = null_state(encode)
     same_width = expected.shape == word.null_state.shape
-    fits = same_width and torch.cosine_similarity(expected, word.null_state, dim=0) >= MIN_COSINE
+    cosine = float(torch.cosine_similarity(expected, word.null_state, dim=0)) if same_width else 0
+    fits = cosine >= MIN_COSINE
     if base is not None and model is not None and is_other_model(base, model):
         fits = fits or (same_width and have_same_shapes(base.name, model))
     if not fits and base is not None and base.name != (model or CUSTOM):
