@@ -295,8 +295,8 @@ def test_each_prompt_in_a_batch_uses_its_motion_prompt(wan: WanMotionPipeline) -
         (
             {"motion_prompt": [(0, LEFT), (5, UP), (7, LEFT)]},
             (
-                "the segment at frame 5 is too short, because this model generates frames 5 to 8 as "
-                "one"
+                "the segment at frame 5 is too short, because this model generates frames 5 to 8 "
+                "as one"
             ),
         ),
         (
@@ -439,8 +439,8 @@ def test_offloading_does_not_change_the_videos(folder: Path) -> None:
     """On a simulated GPU, the second video starts with the transformer offloaded."""
     words = ("generate", CONTENT, "--motion", "0: rises", "--motion", "5: falls", *SMALL)
     words += ("--repeat", "2", "--batch-size", "1", "--format", "png", "--dtype", "float32")
-    made = run(folder, *words, "--offload", "model", "--out", "gpu", command=ON_GPU)
-    assert made.returncode == 0, made.stderr
+    result = run(folder, *words, "--offload", "model", "--out", "gpu", command=ON_GPU)
+    assert result.returncode == 0, result.stderr
     assert in_process.run(folder, *words, "--device", "cpu", "--out", "cpu").returncode == 0
     for video in (folder / "cpu").glob("*/"):
         expected, found = (read_frames(folder / device / video.name) for device in ("cpu", "gpu"))
