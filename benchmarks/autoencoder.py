@@ -38,7 +38,7 @@ from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.models.autoencoder import to_pixels
 from demo_t2v.synthetic import World
 from demo_t2v.synthetic.sprites.sampling import draw_pose
-from demo_t2v.synthetic.toys.sampling import draw_clip as draw_toy_clip
+from demo_t2v.synthetic.toys.sampling import draw_clip
 
 FRAMES = 256
 CONTRAST = 0.08 * 255
@@ -70,7 +70,7 @@ def sample_frames(
     for seed in count():
         rng = np.random.default_rng([2024, seed])
         if dataset == "toys":
-            toy = draw_toy_clip(rng, size, still=True)
+            toy = draw_clip(rng, size, still=True)
             yield toy.frames, toy.render_background(size)
         elif (clip := draw_pose(rng, size)).truth.angle[
             0

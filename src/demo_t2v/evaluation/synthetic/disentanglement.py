@@ -280,7 +280,8 @@ def draw_grids(variants: Sequence[Variant]) -> Image.Image:
                 (_write_motion(grid.dataset, row[0].motion), list(map(_render_strip, row)))
                 for row in grid.rows
             ]
-            headers = [f"{cell.thing} {cell.background}" for cell in grid.rows[0]]
+            separator = " " if grid.dataset == "sprites" else ", "  # "car at night", "dog, park"
+            headers = [cell.thing + separator + cell.background for cell in grid.rows[0]]
             title = f"{grid.handle}: {variant.name}"
             images.append([labelled_grid(rows, headers, title, label_width=140)])
     return image_grid(images, gap=20)

@@ -143,7 +143,8 @@ def _sample_cases(row: str, rng: np.random.Generator) -> Iterator[Case]:
         scene = "" if rng.random() < _P_OPEN_SCENE else draw_scene(character, acts, rng)
         night = bool(rng.random() < _P_NIGHT)
 
-        named_acts, motion_prompt, distractor = acts, "", ""
+        named_acts: tuple[Act, ...] = acts
+        motion_prompt = distractor = ""
         if row == "contradiction":
             others = [
                 action

@@ -60,8 +60,8 @@ class Toys(SyntheticDataset):
             vocabulary,
             prompts=[*captions.plain_captions(names)],
             similar=captions.synonyms(),
-            note=f"It draws {len(names)} animated figures. For any prompt: --model Ryan-PR/DEMO "
-            "(several GB, for a GPU).",
+            note=f"This model knows {len(names)} animated characters. For arbitrary prompts, use "
+            "--model Ryan-PR/DEMO, which needs a GPU and a download of several GB.",
             parts=captions.caption_parts(names),
         )
 

@@ -104,7 +104,7 @@ def _render(poses: list[_Pose]) -> Floats:
         draw_figure(picture(int(cell)), x, y, size, angle, 2 * SIDE, width)
         for cell, x, y, size, angle, width in poses
     ]
-    return shrink(np.stack(sprites).astype(np.float32) / 255, SIDE)
+    return shrink(np.asarray(np.stack(sprites) / 255, dtype=np.float32), SIDE)
 
 
 def _find_stray_pixels(scene: Scene, alpha: Floats) -> NDArray[np.bool_]:
@@ -114,7 +114,7 @@ def _find_stray_pixels(scene: Scene, alpha: Floats) -> NDArray[np.bool_]:
     foreground = contrast > np.maximum(MIN_CONTRAST, 3 * noise)
     stray = foreground & ~_neighborhoods(alpha > 0.1, 3).any((-1, -2))
     # A morphological opening removes the thin errors along the edges of the scenery.
-    cores = sliding_window_view(stray, (2, 2), (1, 2)).all((-1, -2))
+    cores = np.asarray(sliding_window_view(stray, (2, 2), (1, 2)).all((-1, -2)))
     return np.asarray(_neighborhoods(cores, 2).any((-1, -2)))
 
 
