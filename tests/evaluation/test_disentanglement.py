@@ -197,11 +197,11 @@ def test_variants_are_validated_before_generation(place, variant, problem):
 @pytest.mark.parametrize(
     ("words", "problem"),
     [
-        (["--model", "none"], "none: is no model"),
+        (["--model", "none"], "The model 'none' was not found."),
         (["--grid", "d.jpg"], "--grid must be a .png file"),
         (["--plot", "d.svg"], "--plot must be a .png file"),
         (["--variant", "motion_strength=-1"], "motion_strength"),
-        (["--variant", "model=none"], "none: is no model"),
+        (["--variant", "model=none"], "The model 'none' was not found."),
         (["--variant", "negative_prompt='a"], "--variant negative_prompt='a: No closing quotation"),
         (["--variant", "motion_prompt=falls"], "sets the motion prompts. Remove motion_prompt"),
         (["--out", "."], ". is a folder."),
