@@ -127,10 +127,10 @@ def test_offloading_with_and_without_an_image(folder: Path) -> None:
         (("--model", "wan", "--image", "photos"), "image photos: cannot be read"),
         (("--model", "wan", "--image", "none.png"), "image none.png: cannot be read"),
         (("--model", "wan", "--image", "list.csv"), "image list.csv: "),
-        (("--image", "photos/wide.png"), "image: tiny starts from no picture; use a model that"),
+        (("--image", "photos/wide.png"), "tiny does not support an input image. Remove `--image`"),
         (
             ("--image", "photos/wide.png", "--model", "Ryan-PR/DEMO"),
-            "image: Ryan-PR/DEMO starts from no picture",  # fails before downloading
+            "Ryan-PR/DEMO does not support an input image",  # fails before downloading
         ),
     ],
 )

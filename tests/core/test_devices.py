@@ -144,7 +144,7 @@ def test_shared_memory_devices_do_not_offload(fake_accelerators: Any, tiny_folde
     for device in ("cuda:1", "xpu:0", "cuda"):
         assert [plan.offload for plan in plans(16, device)][-2:] == ["model", "sequential"]
     fake_accelerators("mps", 1)
-    with pytest.raises(ModelError, match="needs a GPU with memory of its own; on mps use none"):
+    with pytest.raises(ModelError, match=r"dedicated memory\. Use `--offload none` on mps"):
         resolve(str(tiny_folder)).load("mps", offload="model")
 
 

@@ -389,6 +389,6 @@ def test_launched_training_without_a_gpu(
     monkeypatch.setenv("RANK", "1")
     fit_device(fp16)
     assert [record.getMessage() for record in caplog.records] == [
-        "no GPU here: the training runs on the CPU, in float32 instead of float16",
-        "no GPU here: the training runs on the CPU",
+        "No GPU found. Training on the CPU in float32 instead of float16.",
+        "No GPU found. Training on the CPU.",
     ]
