@@ -152,7 +152,7 @@ def test_json_mode_reports_messages_as_events(
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "2")
     done = in_process.run(workdir, *words)
-    assert_one_line(done, 2, "several processes need a file of prompts, not standard input")
+    assert_one_line(done, 2, "cannot be read from standard input with multiple processes")
 
 
 @pytest.mark.parametrize(

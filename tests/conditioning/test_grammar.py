@@ -2,7 +2,7 @@
 
 import pytest
 
-from demo_t2v.conditioning.grammar import grammar_of
+from demo_t2v.conditioning.grammar import get_grammar
 from demo_t2v.conditioning.lexicon import ASSETS, look_up, read_yaml
 from demo_t2v.conditioning.prompt_parser import Motion, parse_prompt
 from demo_t2v.conditioning.vocabulary import Vocabulary
@@ -14,7 +14,7 @@ WORDS = read_yaml(ASSETS / "prompt_words.yaml")
 
 
 def test_tiny_grammar_matches_its_dataset() -> None:
-    grammar = grammar_of("tiny")
+    grammar = get_grammar("tiny")
     assert grammar.characters.keys() == FIGURES.keys()
     assert tuple(grammar.scenes) == SCENES
     for name, character in FIGURES.items():
@@ -25,13 +25,13 @@ def test_tiny_grammar_matches_its_dataset() -> None:
 
 
 def test_every_character_belongs_to_a_model() -> None:
-    assert grammar_of("sprites").characters.keys() == set(THINGS)
+    assert get_grammar("sprites").characters.keys() == set(THINGS)
     assert WORDS["characters"].keys() == {*THINGS, *FIGURES}
 
 
 @pytest.mark.parametrize("model", ["tiny", "toys", "sprites"])
 def test_every_written_prompt_is_in_the_vocabulary(model: str) -> None:
-    grammar, vocabulary = grammar_of(model), Vocabulary.read(BUILT_IN[model])
+    grammar, vocabulary = get_grammar(model), Vocabulary.read(BUILT_IN[model])
     assert vocabulary is not None
     for character in grammar.characters:
         for action in WORDS["actions"]:

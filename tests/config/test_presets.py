@@ -17,6 +17,7 @@ from helpers import in_process
 def model(**changes: Any) -> ModelInfo:
     """Describe a model that generates 16 frames of 256x256 pixels."""
     index = {"num_inference_steps": 50, "guidance_scale": 9.0, "guidance_interval": [0.2, 0.9]}
+    index["_class_name"] = "DemoPipeline"
     denoiser = {"sample_frames": 16, "sample_size": 32, "block_out_channels": [1, 1]}
     return ModelInfo(index | changes, denoiser, {"block_out_channels": [1, 1, 1, 1]})
 
@@ -57,7 +58,7 @@ def test_presets_are_relative_to_the_model_defaults(
 )
 def test_presets_conflict_with_the_options_they_set(preset: str, key: str, value: object) -> None:
     config = InferenceConfig.model_validate({"preset": preset, key: value})
-    with pytest.raises(ConfigError, match=f"^preset {preset} and {key} are both given: give one"):
+    with pytest.raises(ConfigError, match=f"^The preset `{preset}` already sets `{key}`"):
         MODEL.complete(config)
 
 

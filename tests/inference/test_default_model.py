@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from demo_t2v.conditioning.grammar import grammar_of
+from demo_t2v.conditioning.grammar import get_grammar
 from demo_t2v.conditioning.motion_text import read_motion
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
@@ -166,7 +166,7 @@ def test_a_named_model_is_kept() -> None:
 WORDS = st.sampled_from(
     [
         *THINGS,
-        *grammar_of("tiny").verbs.values(),
+        *get_grammar("tiny").verbs.values(),
         "a",
         "dog",
         "deer",

@@ -399,7 +399,7 @@ def test_workbooks(name: str, caplog: pytest.LogCaptureFixture) -> None:
     assert read(name, workbook(rows + comment)) == [("7", "a, b"), ("3", "c")]
     assert "Skipped 1 line " in caplog.text
     assert read(name, workbook(rows, sheets=2)) == [("7", "a, b")]
-    assert "only its first sheet is read, 'S1'" in caplog.text
+    assert "has several sheets. Only 'S1' is read." in caplog.text
     assert read(name, workbook(rows, sheets=2, hidden=1)) == [("7", "a, b")]
     assert "'S2'" not in caplog.text  # it is the only visible sheet
     locked = b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1" + "EncryptedPackage".encode("utf-16-le")

@@ -114,7 +114,7 @@ def test_command_writes_a_png(workdir, words):
         ("clip.mp4", "clip.mp4 is a video, so its prompt is required. Run `demo-t2v explain"),
         ("model", "model is a video, so its prompt is required"),
         ("model --prompt car", "The folder contains no images"),
-        ("none.mp4 --prompt car", "none.mp4: cannot be read"),
+        ("none.mp4 --prompt car", "Cannot read none.mp4"),
         ("broken.mp4 --prompt car", "broken.mp4: "),
         ("car --prompt car", "both as an argument and with --prompt"),
         ("' '", "The prompt is empty"),

@@ -24,7 +24,7 @@ from demo_t2v.inference.default_model import (
     substitute_prompt,
 )
 from demo_t2v.inference.jobs import check_prompt, make_jobs, motion_text
-from demo_t2v.inference.routing import model_of_video
+from demo_t2v.inference.routing import find_video_model
 from demo_t2v.inference.workload import check_speed
 from demo_t2v.model_zoo.resolve import resolve
 
@@ -100,7 +100,7 @@ def _route(
     motion = motion_text(config.motion, config.motion_prompt)
     model = (
         choose_base_model(config)
-        or (model_of_video(video) if video else None)
+        or (find_video_model(video) if video else None)
         or choose_model(prompt, [motion or prompt, *filter(None, [against])], config)
     )
     first = substitute_prompt(model.name, prompt, motion, config)

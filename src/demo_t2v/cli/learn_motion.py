@@ -20,7 +20,7 @@ from demo_t2v.inference.default_model import (
     choose_model,
     substitute_prompt,
 )
-from demo_t2v.inference.routing import model_of_video
+from demo_t2v.inference.routing import find_video_model
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 from demo_t2v.model_zoo.fingerprint import cache
 from demo_t2v.model_zoo.resolve import resolve
@@ -104,7 +104,7 @@ def _route(
         if content.message:
             log_once(f"Using {quoted(content.prompt)} as --content, the nearest known prompt.")
     else:
-        model = model_of_video(clips[0]) or ModelChoice(DEFAULT_MODEL)
+        model = find_video_model(clips[0]) or ModelChoice(DEFAULT_MODEL)
     if model.reason:
         log_once(model.reason)
     return base.model_copy(update={"model": built_in_argument(model.name)}), config

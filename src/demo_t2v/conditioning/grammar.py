@@ -107,6 +107,6 @@ def load_grammar(family: str) -> Grammar:
     return Grammar(characters, **fields)
 
 
-def grammar_of(model: str) -> Grammar:
+def get_grammar(model: str) -> Grammar:
     """Return the grammar of a built-in model. `tiny` and `toys` share one."""
     return load_grammar("sprites" if model.startswith("sprites") else "tiny")

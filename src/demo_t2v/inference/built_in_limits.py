@@ -9,7 +9,7 @@ from dataclasses import replace
 from functools import cache
 from typing import Final
 
-from demo_t2v.conditioning.grammar import grammar_of
+from demo_t2v.conditioning.grammar import get_grammar
 from demo_t2v.conditioning.motion_segments import rewrite_segments
 from demo_t2v.conditioning.motion_text import read_motion
 from demo_t2v.conditioning.prompt_parser import Motion, parse_prompt
@@ -65,7 +65,7 @@ def express_speed_in_words(
     name = identify_folder(model.folder)
     if name not in BUILT_IN or not model.has_motion:
         return jobs
-    grammar = grammar_of(name)
+    grammar = get_grammar(name)
 
     @cache
     def rewrite(prompt: str, motion: str | None, speed: str) -> tuple[str, str | None]:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from demo_t2v.conditioning.blend import MotionPromptError
-from demo_t2v.conditioning.grammar import grammar_of
+from demo_t2v.conditioning.grammar import get_grammar
 from demo_t2v.conditioning.motion_segments import segment_texts
 from demo_t2v.conditioning.motion_text import read_motion
 from demo_t2v.conditioning.prompt_parser import Motion, parse_prompt
@@ -79,7 +79,7 @@ def choose_model(
     content = parse_prompt(prompt)
     segments = [parse_prompt(text) for parsed in motions for text in segment_texts(parsed)]
     subject = next((part.subject.concept for part in (content, *segments) if part.subject), None)
-    default, second = grammar_of(DEFAULT_MODEL), grammar_of(SECOND_MODEL)
+    default, second = get_grammar(DEFAULT_MODEL), get_grammar(SECOND_MODEL)
     if subject is None or subject not in second.characters:
         return ModelChoice(DEFAULT_MODEL)
     if subject not in default.characters:
@@ -184,7 +184,7 @@ def _motions_of(timeline: Timeline) -> list[Motion]:
 def _rewriter(model: str) -> PromptRewriter:
     vocabulary = Vocabulary.read(BUILT_IN[model.removesuffix("-fast")])
     assert vocabulary is not None
-    return PromptRewriter(model, grammar_of(model), vocabulary)
+    return PromptRewriter(model, get_grammar(model), vocabulary)
 
 
 def _shorten(text: str) -> str:

@@ -150,7 +150,7 @@ def report_routes(routes: Sequence[Route]) -> None:
         _log.warning("%s", line, extra={"each": True})
 
 
-def model_of_video(file: Path) -> ModelChoice | None:
+def find_video_model(file: Path) -> ModelChoice | None:
     """Return the built-in model that generated a video, according to the manifest next to it."""
     with open_manifest(file.parent) as manifest:
         record = manifest.entry(file.name) or {}
