@@ -351,7 +351,7 @@ def test_unencodable_characters_are_escaped(monkeypatch: pytest.MonkeyPatch) -> 
     with pytest.raises(SystemExit) as end:
         app(["info", "--model", "\u5317\udcff"])
     assert end.value.code == 2
-    assert raw.getvalue().startswith(b"demo-t2v: \\u5317\\udcff: is no model")
+    assert raw.getvalue().startswith(b"demo-t2v: The model '\\u5317\\udcff' was not found")
 
 
 def test_world_size_is_ignored_without_a_launcher(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,6 +11,7 @@ import torch
 from einops import rearrange
 from numpy.typing import NDArray
 
+from demo_t2v.backbones.specs import spec_for_pipeline
 from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig
@@ -21,13 +22,12 @@ from demo_t2v.diffusion.schedulers import make_flow_scheduler, make_scheduler, s
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.prompt_embeds import prompt_arguments
 from demo_t2v.model_zoo.model import model_of
-from demo_t2v.pipeline import DemoPipeline
 
 
 def prepare(pipeline: Any, config: ResolvedConfig) -> None:
     """Apply the options that hold for all videos of a run. Raises UserError."""
     set_sampler(pipeline, config)
-    if isinstance(pipeline, DemoPipeline):
+    if spec_for_pipeline(pipeline).has_motion_encoder:
         networks = [pipeline.unet]
         if pipeline.content_encoder is not None:
             for source in config.motion_word or ():
@@ -43,7 +43,7 @@ def prepare(pipeline: Any, config: ResolvedConfig) -> None:
 
 def set_sampler(pipeline: Any, config: InferenceConfig) -> None:
     """Set the configured scheduler and cache. By default, the model's scheduler is kept."""
-    if not isinstance(pipeline, DemoPipeline):  # `ModelInfo.complete` has rejected any cache
+    if spec_for_pipeline(pipeline).flow_matching:  # `ModelInfo.complete` has rejected any cache
         if config.scheduler is not None:
             pipeline.scheduler = make_flow_scheduler(config.scheduler, pipeline.scheduler)
         return
@@ -57,7 +57,7 @@ def set_sampler(pipeline: Any, config: InferenceConfig) -> None:
 
 def check_steps(pipeline: Any, config: ResolvedConfig) -> None:
     """Raise ConfigError if the scheduler or cache does not support the number of steps."""
-    if not isinstance(pipeline, DemoPipeline):
+    if spec_for_pipeline(pipeline).flow_matching:
         return
     try:
         pipeline.check_cache(config.num_inference_steps)
@@ -68,7 +68,7 @@ def check_steps(pipeline: Any, config: ResolvedConfig) -> None:
 
 def check_prompts(pipeline: Any, jobs: Iterable[Job], config: ResolvedConfig) -> None:
     """Raise MotionPromptError if a motion prompt is too long for a diffusers model."""
-    if isinstance(pipeline, DemoPipeline):
+    if spec_for_pipeline(pipeline).has_motion_encoder:
         return
     parameters = inspect.signature(pipeline.__call__).parameters
     defaults = {"max_sequence_length": parameters["max_sequence_length"].default}
@@ -89,7 +89,7 @@ def step_tensors(pipeline: Any) -> list[str]:
 
 def own_arguments(pipeline: Any, config: ResolvedConfig) -> dict[str, Any]:
     """Return the call arguments that are specific to this type of pipeline."""
-    if isinstance(pipeline, DemoPipeline):
+    if spec_for_pipeline(pipeline).decodes_in_chunks:
         return {
             "window_frames": config.window_frames,
             "window_stride": config.window_stride,
@@ -112,7 +112,7 @@ def decode(pipeline: Any, output: Any, chunk: int) -> Iterator[NDArray[np.float3
 
     DEMO latents are decoded `chunk` frames at a time. Other pipelines return decoded frames.
     """
-    if not isinstance(pipeline, DemoPipeline):
+    if not spec_for_pipeline(pipeline).decodes_in_chunks:
         for video in output:
             yield from video
         return

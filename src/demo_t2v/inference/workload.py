@@ -139,7 +139,7 @@ class Workload:
                 "or use a DEMO model."
             )
         separates = make_guidance(**complete.guidance).separates
-        if separates and not has_motion_prompts and not model.is_demo:
+        if separates and not has_motion_prompts and not model.spec.has_motion_encoder:
             raise ConfigError(
                 f"With {config.model}, --content-guidance and --motion-guidance require a motion "
                 "prompt. Add one or use --guidance."
@@ -147,7 +147,8 @@ class Workload:
         folder = open_folder(
             config.out, config.model, _settings(complete, model), model.fingerprint
         )
-        if not overwrite and not model.is_demo and earlier_defaults.is_earlier(folder, config):
+        had_other_defaults = model.spec.call_defaults is not None
+        if not overwrite and had_other_defaults and earlier_defaults.is_earlier(folder, config):
             complete = earlier_defaults.with_earlier_defaults(complete, model, config)
             settings = _settings(complete, model)
             del settings[earlier_defaults.FLOW_SHIFT]  # so that the next run also resumes
