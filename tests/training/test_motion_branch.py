@@ -143,9 +143,9 @@ def test_decomposed_captions_do_not_determine_the_motion_prompt() -> None:
         assert len(named) > 10
         return sum(named) / len(named)
 
-    count = "train_dataset.clips=150"
-    assert agreement(clips(count, "train_dataset.decomposed=false")) > 0.85
-    assert agreement(clips(count)) < 0.6
+    people = "train_dataset.clips=200", "train_dataset.figures=[man]"
+    assert agreement(clips(*people, "train_dataset.decomposed=false")) > 0.85
+    assert agreement(clips(*people)) < 0.6
 
 
 def test_text_motion_loss_works_with_rendered_latents() -> None:

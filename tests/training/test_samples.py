@@ -3,6 +3,7 @@
 import gc
 import json
 import os
+import warnings
 import weakref
 from itertools import islice
 from pathlib import Path
@@ -146,10 +147,10 @@ def test_cached_samples_equal_computed_ones(
     assert [sample.caption for sample in again] != [sample.caption for sample in cached]
 
 
-def test_deprecated_sample_classes_match_the_current_ones(world: Path, tmp_path: Path) -> None:
+def test_legacy_sample_classes_match_the_current_ones(world: Path, tmp_path: Path) -> None:
     config = configure(world, tmp_path, "sprites", *LATENTS)
     expected = epoch(open_prepared(config), 1)
-    with pytest.deprecated_call():
+    with warnings.catch_warnings(action="error", category=DeprecationWarning):  # aliases are silent
         cached = data_samples.CachedSamples(encode_clips(config), config.seed)
         source = open_source(config, config.train_dataset)
         extractor = FeatureExtractor(required_features(config))
