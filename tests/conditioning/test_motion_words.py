@@ -336,20 +336,20 @@ def test_learn_motion_command_writes_a_token_file(
     assert done.returncode == 0, done.stderr
     assert capfd.readouterr().out == "hop.safetensors\n"
     assert MotionWord.read(tmp_path / "hop.safetensors").vectors.shape == (3, 24)
-    in_process.assert_refused(tmp_path, "already exists; give --overwrite", *words)
+    in_process.assert_refused(tmp_path, "already exists. Pass --overwrite", *words)
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "2")
-    in_process.assert_refused(tmp_path, "a motion word is learned in one process, not in 2", *words)
+    in_process.assert_refused(tmp_path, "requires a single process, but 2 were launched", *words)
 
 
 @pytest.mark.parametrize(
     ("words", "line"),
     [
         ("clip.mp4 --name a.b", "name 'a.b'. Use 1 to 64 ASCII letters"),
-        ("clip.mp4 " * 9 + "--name hop", "9 clips: give 1 to 8"),
+        ("clip.mp4 " * 9 + "--name hop", "Expected 1 to 8 clips, but got 9"),
         ("none.mp4 --name hop", "Cannot read none.mp4"),
         ("clip.mp4 --name hop --content <hop>", "<hop> cannot be used in the content prompt"),
-        ("clip.mp4 --name hop --out x/y/z", "give the name of a file"),
+        ("clip.mp4 --name hop --out x/y/z", "Pass a file name in an existing folder"),
     ],
 )
 def test_learn_motion_command_rejects_invalid_arguments(

@@ -211,7 +211,7 @@ def test_distilled_lora_is_saved_as_a_small_loadable_model(
     index = json.loads((folder / "model_index.json").read_text())
     index["base_model"] = "nowhere"
     (folder / "model_index.json").write_text(json.dumps(index))
-    with pytest.raises(ModelError, match="base_model nowhere is no folder of a complete model"):
+    with pytest.raises(ModelError, match="base_model nowhere is not a complete model folder"):
         resolve(str(folder))
 
 
@@ -274,7 +274,7 @@ def test_incomplete_distilled_folder_is_rejected(tmp_path: Path) -> None:
     index = json.loads((BUILT_IN["sprites-fast"] / "model_index.json").read_text())
     index["base_model"] = str(BUILT_IN["sprites"])
     (tmp_path / "model_index.json").write_text(json.dumps(index))
-    with pytest.raises(ModelError, match="scheduler: cannot be read"):
+    with pytest.raises(ModelError, match="scheduler cannot be read"):
         DemoPipeline.from_pretrained(tmp_path)
 
 

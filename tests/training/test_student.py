@@ -161,7 +161,7 @@ def test_incompatible_sizes_are_rejected(
 def test_teacher_with_a_missing_weight_is_rejected(stages: Path, tmp_path: Path) -> None:
     shutil.copytree(stages / "autoencoder/final", tmp_path / "teacher")
     spoil(tmp_path / "teacher", "vae", lambda tensors: tensors.pop("encoder.conv_in.weight"))
-    with pytest.raises(ModelError, match=r"1 tensors are missing, encoder\.conv_in\.weight"):
+    with pytest.raises(ModelError, match=r"1 tensors are missing \(encoder\.conv_in\.weight"):
         make_task(student(stages, f"teacher={tmp_path}/teacher"))
 
 

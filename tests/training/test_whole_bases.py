@@ -54,16 +54,16 @@ SCHEDULER = "scheduler/scheduler_config.json"
 @pytest.mark.parametrize(
     ("change", "line"),
     [
-        (drop("tokenizer/tokenizer.json"), "{base}/tokenizer: has no tokenizer.json"),
+        (drop("tokenizer/tokenizer.json"), "{base}/tokenizer contains neither tokenizer.json"),
         (drop("tokenizer"), "clip: {base}: tokenizer/tokenizer_config.json is missing"),
         (drop("motion_encoder"), "{base}/motion_encoder is missing, although the base model"),
-        (drop("content_encoder/model.safetensors"), "{base}/content_encoder: cannot be loaded"),
+        (drop("content_encoder/model.safetensors"), "{base}/content_encoder cannot be loaded"),
         (
             drop("content_encoder/config.json"),
             "clip: {base}: content_encoder/config.json is missing",
         ),
         (drop("unet/config.json"), "base: {base}: unet/config.json is missing"),
-        (drop("unet/diffusion_pytorch_model.safetensors"), "{base}/unet: cannot be loaded"),
+        (drop("unet/diffusion_pytorch_model.safetensors"), "{base}/unet cannot be loaded"),
         (drop(SCHEDULER), "{base}/" + SCHEDULER + " does not define prediction_type or beta_end"),
         (without_noise, "does not define beta_end"),
         (lacking("unet"), "{base}/unet: 1 tensors are missing"),
@@ -90,13 +90,13 @@ def test_incomplete_vae_is_detected_when_clips_are_encoded(base: Path) -> None:
     with pytest.raises(ModelError, match=f"{base}/vae: 1 tensors are missing"):
         trained.batch(range(2))
     drop("vae/diffusion_pytorch_model.safetensors")(base)
-    with pytest.raises(ModelError, match=f"{base}/vae: cannot be loaded"):
+    with pytest.raises(ModelError, match=f"{base}/vae cannot be loaded"):
         trained.batch(range(2))
 
 
 def test_clip_stage_rejects_an_incomplete_tokenizer(base: Path) -> None:
     (base / "tokenizer/tokenizer.json").unlink()
-    with pytest.raises(ModelError, match=r"tokenizer: has no tokenizer\.json"):
+    with pytest.raises(ModelError, match=r"tokenizer contains neither tokenizer\.json"):
         prepared_task(load(base.parent, CLIP, "image", f"text={base}"))
 
 
