@@ -34,7 +34,7 @@ def gpu_seconds(model: ModelInfo, request: GenerationRequest) -> int:
     if request.model:
         model = ModelInfo.read(request.model, BUILT_IN[request.model])
     config = model.complete(request.config(InferenceConfig(), 1.0))
-    denoiser = read_networks(model.folder)["unet" if model.is_demo else "transformer"]
+    denoiser = read_networks(model.folder)[model.spec.denoiser]
     pixels = config.num_frames * config.height * config.width
     predictions = make_guidance(**config.guidance).max_predictions
     step = _STEP_SECONDS + denoiser.parameters * pixels * predictions / _THROUGHPUT
