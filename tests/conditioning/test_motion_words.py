@@ -373,7 +373,7 @@ def test_ctrl_c_leaves_no_file(clip: Path, tiny_folder: Path, tmp_path: Path) ->
         running.send_signal(signal.SIGINT)
         _, errors = running.communicate(timeout=program.TIMEOUT)
     assert running.returncode == 130, errors
-    assert "the same command continues from there" in errors
+    assert "run the same command to resume from" in errors
     assert not (tmp_path / "hop.safetensors").exists()
     (state,) = runs.glob("*/checkpoints/*/state.json")
     assert json.loads(state.read_text())["progress"]["step"] > 0

@@ -113,7 +113,7 @@ def test_bucketed_run_resumes_identically_with_and_without_cache(
     overrides = ("num_steps=6", "save_ckp_interval=2")
     whole = configure(world, tmp_path, data, *overrides, "latents=null", "num_workers=1")
     run(whole)
-    assert "width x height x frames: 4 of 32x32x4, 2 of 20x48x4, 1 of " in caplog.text
+    assert "(width x height x frames): 4 of 32x32x4, 2 of 20x48x4, 1 of " in caplog.text
     task = prepared_task(whole)
     shapes = {task.batch(range(n, n + 2)).latents.shape[2:] for n in range(0, 12, 2)}
     assert {frames for frames, *_ in shapes} == {1, 2, 4}
@@ -124,13 +124,13 @@ def test_bucketed_run_resumes_identically_with_and_without_cache(
     assert_resumes(parts, whole)
     for line in metrics(parts.log_dir):
         assert np.isfinite(line["loss"])
-    with pytest.raises(ConfigError, match="batch_size: this training began with 2, and keeps it"):
+    with pytest.raises(ConfigError, match="batch_size must stay at 2"):
         run(parts.model_copy(update={"num_steps": 8, "batch_size": 4}))
 
 
 def test_mixing_shards_with_other_datasets_requires_a_cache(world: Path, tmp_path: Path) -> None:
     data: Any = [{"type": "shards", "folder": str(world / "shards")}, {"type": "sprites"}]
-    with pytest.raises(ConfigError, match="shards are a stream, which cannot be mixed"):
+    with pytest.raises(ConfigError, match="Streamed shards cannot be mixed"):
         prepared_task(configure(world, tmp_path, data, "latents=null"))
 
 

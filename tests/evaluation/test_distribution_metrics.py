@@ -398,7 +398,9 @@ def test_videomae_loads_the_official_checkpoint_format(tmp_path, monkeypatch):
     now, published = (VideoMAE(name).extract(frames) for name in ("now", "published"))
     np.testing.assert_array_equal(published, now)
     torch.save(state | {"a": MaliciousPickle()}, "published/pytorch_model.bin")
-    with pytest.raises(UserError, match=r"^published: its weights are damaged, or name code"):
+    with pytest.raises(
+        UserError, match=r"^published: The weights are corrupt or reference executable"
+    ):
         VideoMAE("published")
     assert not Path("made").exists()
 
@@ -407,7 +409,7 @@ def test_videomae_without_a_classifier_needs_all_its_weights(tmp_path):
     with pytest.raises(EvaluationError, match="Expected a transformers VideoMAE model"):
         VideoMAE(tmp_path / "none")
     (tmp_path / "config.json").write_text("no JSON")
-    with pytest.raises(UserError, match=r"config\.json: is not the JSON of a model"):
+    with pytest.raises(UserError, match=r"config\.json is not a valid model config"):
         VideoMAE(tmp_path)
     VideoMAEModel(VIDEOMAE).save_pretrained(tmp_path)
     assert VideoMAE(tmp_path).extract(np.zeros((4, 16, 16, 3), np.uint8)).shape == (1, 16)
@@ -418,7 +420,7 @@ def test_videomae_without_a_classifier_needs_all_its_weights(tmp_path):
     with pytest.raises(UserError, match=lost):
         VideoMAE(tmp_path)
     (tmp_path / "config.json").write_text('{"model_type": "clip"}')
-    with pytest.raises(EvaluationError, match="holds clip; videomae is needed here"):
+    with pytest.raises(EvaluationError, match="contains clip, but videomae is required"):
         VideoMAE(tmp_path)
 
 

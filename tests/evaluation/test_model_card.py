@@ -130,6 +130,7 @@ def test_score_report_round_trips(workspace: Path, tmp_path: Path) -> None:
 
 def test_cards_for_built_in_models(tmp_path: Path) -> None:
     folder = Path(shutil.copytree(BUILT_IN["sprites-base"], tmp_path / "base"))
+    shutil.copytree(BUILT_IN["sprites"] / "vae", folder / "vae", dirs_exist_ok=True)
     index = folder / "model_index.json"
     defaults = {"negative_prompt": "ugly, <b>static"}
     index.write_text(json.dumps(json.loads(index.read_text()) | defaults))
@@ -156,7 +157,7 @@ def test_scores_are_attributed_to_the_dataset_of_the_model(workspace: Path, tmp_
 @pytest.mark.parametrize(
     ("args", "parts"),
     [
-        (("nowhere",), ["nowhere/model_index.json: is missing"]),
+        (("nowhere",), ["nowhere/model_index.json is missing"]),
         (("model", "--scores", "two.jsonl"), ["two.jsonl, line 2: Invalid JSON"]),
         (("model", "--scores", "none.json"), ["none.json: cannot be read"]),
         (("model", "--samples", "model"), ["model has no manifest.jsonl"]),

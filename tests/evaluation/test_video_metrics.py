@@ -396,9 +396,9 @@ def test_raft_variant_is_inferred_from_the_weights(tmp_path, monkeypatch, size, 
 @pytest.mark.parametrize(
     ("words", "problem"),
     [
-        (["--clip", "nowhere"], "--clip nowhere: is neither a folder nor a repository as org/name"),
+        (["--clip", "nowhere"], "nowhere is neither a folder nor a Hub repository (org/name)"),
         (["--clip", "empty"], "--clip empty: "),
-        (["--clip", "no-tokenizer"], "has no tokenizer.json"),
+        (["--clip", "no-tokenizer"], "contains neither tokenizer.json"),
         (["--clip", "no-preprocessing"], "--clip no-preprocessing: "),
         (["--raft", "none.pth"], "--raft: Cannot read none.pth"),
         (["--raft", "text.pth"], "--raft: text.pth does not contain weights for this RAFT model"),

@@ -22,6 +22,7 @@ from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.score import PAIRS, Report, accuracies, read_report
 from demo_t2v.evaluation.templates import render
 from demo_t2v.inference.manifest import read_manifest, settings_of
+from demo_t2v.loaders.model_folder import network_files
 from demo_t2v.model_zoo.fingerprint import fingerprint
 from demo_t2v.model_zoo.memory import read_networks
 from demo_t2v.model_zoo.model import ModelInfo
@@ -95,7 +96,7 @@ def write_card(folder: Path, info: CardInfo, overwrite: bool = False) -> list[Pa
         defaults=model.defaults,
         networks=networks,
         sizes={
-            name: sum(file.stat().st_size for file in (folder / name).glob("*.safetensors"))
+            name: sum(file.stat().st_size for file in network_files(folder / name))
             for name in networks
         },
         samples=samples,
