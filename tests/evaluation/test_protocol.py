@@ -163,6 +163,15 @@ def test_all_ranks_generate_and_rank_0_evaluates(workspace: Path, results_file: 
     assert [row["sha256"] for row in results.videos] == alone[::2]  # the first video of each prompt
 
 
+@pytest.mark.parametrize(("protocol", "model"), [("tiny.yaml", "tiny"), ("sprites", "sprites")])
+def test_default_model_is_tiny_except_for_the_sprite_score(
+    workspace: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, protocol: str, model: str
+) -> None:
+    monkeypatch.chdir(workspace)
+    settings = load_protocol(find_protocol(protocol), ["max_prompts=1"])
+    assert ProtocolRun.prepare(settings, {}, tmp_path).work.config.model == model
+
+
 def prepare(folder: Path, *overrides: str, protocol: str = "tiny") -> ProtocolRun:
     """Prepare a benchmark run for the model in the working directory."""
     settings = load_protocol(find_protocol(f"{protocol}.yaml"))

@@ -16,6 +16,7 @@ from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.config.inference import inference_options, video_settings
 from demo_t2v.core.atomic_io import atomic_write, check_writable
 from demo_t2v.evaluation.errors import prefix_errors
+from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.model_zoo.resolve import resolve
 
 if TYPE_CHECKING:
@@ -65,7 +66,7 @@ def disentanglement(
     """Measure whether content is preserved when the motion changes, and vice versa.
 
     Generates a grid of contents and motions from the synthetic dataset that the model was trained
-    on. The default model is sprites.
+    on. The default model is tiny.
     """
     for flag, image in (("--grid", grid), ("--plot", plot)):
         if image is not None:
@@ -73,7 +74,7 @@ def disentanglement(
     if out is not None:
         check_writable(out)
     flags = given_options(options)
-    config: InferenceConfig = load(InferenceConfig, None, (), flags)
+    config = select_default_model(load(InferenceConfig, None, (), flags))
     configs = {config.model: config} | {text: _load_variant(text, flags) for text in variant or ()}
     models = {name: resolve(cfg.model, demo_only=True) for name, cfg in configs.items()}
 
@@ -126,7 +127,7 @@ def _load_variant(variant: str, options: Mapping[str, Any]) -> InferenceConfig:
             raise ConfigError(
                 f"--variant {variant}: The grid sets the motion prompts. Remove {key}."
             )
-    return config
+    return select_default_model(config)
 
 
 def _make_table(variant: Variant) -> Table:

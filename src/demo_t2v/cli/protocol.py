@@ -76,7 +76,8 @@ def protocol(
 ) -> None:
     """Run a benchmark: generate any missing videos, then compute the metrics.
 
-    `demo-t2v evaluate PROTOCOL` is a shorthand for this command. Interrupted runs resume.
+    `demo-t2v evaluate PROTOCOL` is a shorthand for this command. Interrupted runs resume. The
+    default model is tiny, or sprites for benchmarks that compute the sprite score.
     """
     file = find_protocol(source)
     benchmark_overrides, generation = split_overrides(overrides or [])

@@ -25,6 +25,7 @@ from demo_t2v.evaluation.results import MetricResult, Results, read_results, sav
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
 from demo_t2v.evaluation.synthetic.scoring import sprite_score
 from demo_t2v.evaluation.videos import VideoSource, list_videos
+from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.inference.jobs import PromptRow, make_jobs
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.inference.outputs import slug
@@ -72,6 +73,8 @@ class ProtocolRun:
         fixed = {key: getattr(protocol, key) for key in ("seed", "num_frames", "fps")}
         merged = {**(options or {}), **fixed}
         config: InferenceConfig = load(InferenceConfig, None, overrides, merged)
+        if not protocol.sprite_score:  # that score needs `sprites`, which is the schema default
+            config = select_default_model(config)
         model = resolve(config.model, device=config.device, dtype=config.dtype)
         defaults: InferenceConfig = load(InferenceConfig, None, (), fixed)
         subject = _subject(*map(model.complete, (config, defaults)))
