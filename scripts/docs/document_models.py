@@ -154,9 +154,9 @@ def page() -> None:
         browser = playwright.chromium.launch(
             executable_path=shutil.which("chromium"), args=["--no-sandbox", "--disable-gpu"]
         )
-        tab = browser.new_page(viewport={"width": 1280, "height": 880})
+        tab = browser.new_page(viewport={"width": 1280, "height": 1040})
         tab.goto(address)
-        tab.get_by_role("button", name="a dog runs", exact=True).click()
+        tab.get_by_role("button", name="a dog jumps", exact=True).click()
         tab.get_by_text("Loaded this example").wait_for()
         tab.get_by_role("button", name="Generate", exact=True).click()
         tab.get_by_text("1 video in").wait_for()
@@ -220,7 +220,7 @@ def score_tables(reports: Iterable[Report]) -> str:
     headers, pairs, motions = ["motion"], [], {}
     for model in (report.subjects[0] for report in reports):
         name = f"`{model.name}`"
-        headers += [name, "seen instead"]
+        headers += [name, "classified as"]
         for kind, held_out in PAIRS.items():
             videos = model.subset(held_out)
             right = accuracies(videos)
@@ -275,13 +275,15 @@ def disentanglement_table(variants: Iterable[Mapping[str, Any]]) -> str:
         ratios = [grids[HANDLES[0]][f"{name} distance"]["ratio"] for name in ("colour", "track")]
         name = variant["variant"].removeprefix("model=")
         rows.append((f"`{name}`", *map(str, counts), *(f"{ratio:.2g}" for ratio in ratios)))
-    return f"\n{table(('', *HANDLES, 'colours', 'tracks'), rows)}\n\n"
+    modes = "single prompt", "bare motion prompt", "caption of another object"  # as in HANDLES
+    headers = "variant", *modes, "color score", "track score"
+    return f"\n{table(headers, rows)}\n\n"
 
 
 def percent(share: Proportion) -> str:
     """Format a proportion as a percentage with its confidence interval."""
     low, high = (100 * end for end in share.interval)
-    return f"{100 * share.right / share.count:.0f} % ({low:.0f} to {high:.0f})"
+    return f"{100 * share.right / share.count:.0f}% ({low:.0f} to {high:.0f})"
 
 
 def table(headers: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

@@ -36,8 +36,8 @@ def lines(work: Path) -> Iterator[str]:
     yield "\npart                  seconds  status"
     parts = work / "parts.tsv"
     for line in parts.read_text(encoding="utf-8").splitlines() if parts.exists() else ():
-        name, seconds, ended = line.split("\t")
-        yield f"{name:20} {seconds:>8}  {ended}"
+        name, seconds, status = line.split("\t")
+        yield f"{name:20} {seconds:>8}  {status}"
     yield from stages(work)
     yield from full_size(work)
     yield from denoiser(work)
@@ -72,7 +72,7 @@ def full_size(work: Path) -> Iterator[str]:
         )
     for file in files:
         data = read(file) or {}
-        if "jobs" in data:  # of training
+        if "jobs" in data:  # a training benchmark
             for job in data["jobs"]:
                 name = file.stem.removeprefix("full_size-")
                 yield f"{name:20} {job['seconds_per_step']:>9.4f} {'':23} {job['memory']:>15.1f}"

@@ -32,26 +32,26 @@ export HF_HUB_OFFLINE=1 TORCHINDUCTOR_CACHE_DIR=$WORK/compiled
 
 # Run one part within its timeout and the remaining total budget, then save the results.
 part() {
-    local name=$1 limit=$2 left=$((LIMIT - SECONDS - 10)) began=$SECONDS ended
+    local name=$1 limit=$2 left=$((LIMIT - SECONDS - 10)) began=$SECONDS status
     shift 2
     [ "$PARTS" = all ] || [[ " $PARTS " = *" $name "* ]] || return 0
     if [ $left -lt 5 ]; then
-        ended='not begun: no time left'
+        status='skipped: no time left'
     else
         [ $limit -lt $left ] || limit=$left
         echo "== $name, for at most $limit s" >&2
         timeout --kill-after=5 $limit "$@" >"$WORK/$name.log" 2>&1
         local code=$?
         case $code in
-            0) ended=well ;;
-            124 | 137) ended="cut after $limit s" ;;
-            *) ended="failed with code $code: $(grep -v '^\s*$' "$WORK/$name.log" | tail -1 | cut -c1-200)" ;;
+            0) status=ok ;;
+            124 | 137) status="timed out after $limit s" ;;
+            *) status="failed with code $code: $(grep -v '^\s*$' "$WORK/$name.log" | tail -1 | cut -c1-200)" ;;
         esac
     fi
-    printf '%s\t%s\t%s\n' "$name" $((SECONDS - began)) "$ended" >>"$WORK/parts.tsv"
-    echo "   $ended" >&2
+    printf '%s\t%s\t%s\n' "$name" $((SECONDS - began)) "$status" >>"$WORK/parts.tsv"
+    echo "   $status" >&2
     keep
-    [ "$ended" = well ]
+    [ "$status" = ok ]
 }
 
 # Save the report and an archive of all small results, so that an interrupted run keeps them.

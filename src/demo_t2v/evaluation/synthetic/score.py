@@ -186,7 +186,7 @@ def tables(report: Report) -> list[Table]:
             videos = subject.subset(held_out)
             cells = map(str, accuracies(videos).values())
             summary.add_row(subject.role, kind, str(len(videos)), *cells)
-        motions = Table("requested", "correct", "seen instead", title=f"Motions: {subject.role}")
+        motions = Table("requested", "correct", "classified as", title=f"Motions: {subject.role}")
         for motion, (accuracy, confusions) in subject.per_motion().items():
             instead = ", ".join(f"{name} {count}" for name, count in confusions.most_common())
             motions.add_row(motion, f"{accuracy.right}/{accuracy.count}", instead)
