@@ -394,5 +394,7 @@ def test_sprite_export_rejects_invalid_input(tmp_path: Path) -> None:
     assert not (tmp_path / "captions.csv").exists()
     assert list((tmp_path / "videos").iterdir()) == []
     (tmp_path / "captions.csv").write_text("videoid,name\nmy-dog,a dog runs\n")
-    with pytest.raises(ClipError, match=r"captions\.csv already has captions of other videos"):
+    with pytest.raises(
+        ClipError, match=r"captions\.csv already contains captions for other videos"
+    ):
         write_sprite_dataset(tmp_path, 1)

@@ -1,7 +1,7 @@
 """Tests that segments cover long videos completely, with and without a feature cache."""
 
-import shutil
 import math
+import shutil
 from fractions import Fraction
 from itertools import chain
 from pathlib import Path

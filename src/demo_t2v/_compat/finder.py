@@ -74,7 +74,7 @@ def _is_submodule(package: str, name: str) -> bool:
 
 
 def _resolve_module(module: str) -> str | tuple[str, ...] | None:
-    """Return the target of a module's own row, or else of its nearest aliased package."""
+    """Resolve a module's alias, falling back to that of its nearest aliased package."""
     if module in MODULES:
         return MODULES[module]
     package, _, child = module.rpartition(".")
@@ -105,7 +105,7 @@ class _SplitLoader(Loader):
 
 
 class _PatchingLoader(Loader):
-    """Runs a module with its regular loader, then adds what the module's aliases need."""
+    """Runs a module with its regular loader, then installs the module's alias hooks."""
 
     def __init__(self, loader: Loader) -> None:
         self._loader = loader

@@ -32,7 +32,7 @@ def card(
     ] = None,
     samples: Annotated[
         Path | None,
-        typer.Option(metavar="DIR", help="Output folder of `generate` with sample videos."),
+        typer.Option(metavar="DIR", help="Folder of sample videos written by `generate`."),
     ] = None,
     overwrite: Annotated[
         bool, typer.Option("--overwrite", help="Overwrite an existing card.")

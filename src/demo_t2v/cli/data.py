@@ -74,9 +74,7 @@ def shards(
 
 @data.command()
 def encode(
-    config: Annotated[
-        Path, typer.Option(metavar="FILE", help="Training config (YAML) of a denoiser.")
-    ],
+    config: Annotated[Path, typer.Option(metavar="FILE", help="Denoiser training config (YAML).")],
     overrides: Annotated[
         list[str] | None, typer.Argument(metavar="[KEY=VALUE]...", show_default=False)
     ] = None,

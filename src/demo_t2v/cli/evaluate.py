@@ -78,7 +78,10 @@ def _make_score_command(default_model: str, fallback: World | None) -> Callable[
             ),
         ] = None,
         trained: Annotated[
-            int, typer.Option(min=0, help="Number of prompts with pairs seen in training.")
+            int,
+            typer.Option(
+                min=0, help="Number of prompts with character-action pairs seen in training."
+            ),
         ] = 216,
         held_out: Annotated[
             int, typer.Option(min=0, help="Number of prompts with pairs held out from training.")
@@ -149,7 +152,7 @@ def _infer_dataset(model: str, fallback: World | None, needs_weights: bool) -> W
     if fallback is None:
         raise EvaluationError(
             f"Cannot tell which synthetic dataset {model} was trained on. Pass --dataset sprites "
-            "or --dataset toys, or use `demo-t2v evaluate videos` for models of real videos."
+            "or --dataset toys, or use `demo-t2v evaluate videos` for any other model."
         )
     return fallback
 

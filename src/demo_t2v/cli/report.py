@@ -27,7 +27,7 @@ def report(
         str | None,
         typer.Option(
             metavar="BENCHMARK",
-            show_default="the benchmark of the results",
+            show_default="inferred from the results",
             help="Include the paper's results for msr-vtt, webvid-10m or vbench.",
         ),
     ] = None,

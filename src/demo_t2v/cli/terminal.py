@@ -27,7 +27,7 @@ from demo_t2v.core.messages import printable
 
 ERROR_PREFIX: Final = "demo-t2v: "
 _MAX_SIMILAR_WARNINGS: Final = 3
-"""Maximum number of similar warnings to print. Further ones are only counted."""
+"""Maximum number of similar warnings to print. Additional warnings are only counted."""
 _SUGGESTED_FLAGS: Final = {
     "--duration": ("--frames", "--fps"),
     "--resolution": ("--height", "--width"),
@@ -233,7 +233,10 @@ def _describe(error: Exception) -> tuple[str, int]:
     if isinstance(error, OSError):
         if error.filename and error.strerror:
             message = f"{error.filename}: {reason(error, Path(str(error.filename)))}"
-        return message, 2 if error.errno == errno.ENAMETOOLONG else 1  # a long name is bad input
+        return (
+            message,
+            2 if error.errno == errno.ENAMETOOLONG else 1,
+        )  # an overlong file name is a user error
     return f"{type(error).__name__}: {message}", 1
 
 

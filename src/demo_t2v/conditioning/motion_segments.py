@@ -19,7 +19,7 @@ def segment_texts(motion: MotionPrompt) -> list[str]:
 
 
 def rewrite_segments(motion: MotionPrompt, rewrite: Callable[[str], str]) -> str:
-    """Apply `rewrite` to each plain prompt, and return a text that `read_motion` accepts."""
+    """Apply `rewrite` to each plain prompt, and return a string that `read_motion` accepts."""
     if isinstance(motion, str):
         return rewrite(motion)
     if isinstance(motion, Blend):

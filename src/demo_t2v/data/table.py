@@ -161,7 +161,7 @@ class Table:
         return io.StringIO(inner if is_table else text, newline="")
 
     def _find(self, header: Iterable[Any]) -> list[int | None]:
-        """Return the header index of each requested column. Earlier columns win on shared names."""
+        """Return the header index of each requested column. Earlier columns take precedence."""
         names = [normal(_text(cell)) for cell in header]
         found = _column_indices(names, self.columns)
         return (

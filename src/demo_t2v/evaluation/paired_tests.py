@@ -19,7 +19,7 @@ from demo_t2v.evaluation.statistics import ALPHA, Values, sum_by_prompt
 MCNEMAR: Final = "McNemar, exact"
 SIGN_FLIPS: Final = "sign flips"
 FLIPS: Final = 10_000
-"""Number of random sign flips. All 2^n flips are enumerated if there are fewer."""
+"""Number of random sign flips. If 2^n is smaller, all 2^n flips are enumerated instead."""
 _CHUNK: Final = 500  # flips per batch
 PairedValues = tuple[Sequence[float], Sequence[float], Sequence[str]]
 """Per-video values (N,) of two models, and the prompt of each video."""

@@ -1,4 +1,4 @@
-"""Adapt or check the options that the built-in models support only in part: speed and size."""
+"""Handle the speed and size options, which the built-in models only partially support."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def express_speed_in_words(
 
         def add_adverb(text: str) -> str:
             plain = _SPEED_PHRASE.sub("", text).strip()
-            # From the end, so that an insertion does not shift the offsets of the other motions.
+            # Iterate in reverse so that insertions do not shift the remaining offsets.
             for each in reversed(parse_prompt(plain).motions or [Motion()]):
                 action = grammar.nearest_motion(character, each).action
                 if usual := grammar.characters[character][action]:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class MixedWorkload(Workload):
-    """Runs one `Workload` per model in turn, and reports them as one.
+    """Runs one `Workload` per model sequentially and combines their results.
 
     `jobs` and `missing` cover all parts, and `config.model` lists their models. The other inherited
     fields are those of the first part.
@@ -88,12 +88,12 @@ class MixedWorkload(Workload):
 
 @dataclass(frozen=True)
 class _CumulativeObserver:
-    """Adds the progress of one part to that of the finished parts."""
+    """Reports cumulative progress across the current part and all finished parts."""
 
     observer: Observer
     finished: Counts
     step_scale: float
-    """Converts this part's denoising steps to those of the first part, which size the bar."""
+    """Rescales this part's steps to the first part's step count, which the progress bar uses."""
 
     def total(self, counts: Counts) -> Counts:
         return Counts(

@@ -1,4 +1,4 @@
-"""Conversion of jobs to pipeline prompt arguments, either as text or as precomputed embeddings."""
+"""Convert jobs to pipeline prompt arguments, either as text or as precomputed embeddings."""
 
 from __future__ import annotations
 

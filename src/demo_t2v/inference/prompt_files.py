@@ -1,4 +1,4 @@
-"""Reading of prompt files."""
+"""Read prompts from CSV, text, spreadsheet, JSON and Parquet files."""
 
 from __future__ import annotations
 

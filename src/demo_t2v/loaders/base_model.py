@@ -116,7 +116,7 @@ def is_other_model(base: TrainedOn | None, model: str | None) -> bool:
     """Return True if `base` is known to differ from the loaded `model`.
 
     A few-step variant such as `sprites-fast` counts as the model it is derived from. An inferred
-    base says nothing about a custom model, which may have the same shapes.
+    base never conflicts with a custom model, which may have the same shapes.
     """
     if base is None or model is None or (model == CUSTOM and not base.recorded):
         return False

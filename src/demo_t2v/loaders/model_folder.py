@@ -123,7 +123,7 @@ def adapted_defaults(folder: Path, index: Mapping[str, Any]) -> dict[str, Any]:
 def class_name(index: Mapping[str, Any]) -> str:
     """Return the pipeline class in an index, where it is stored as a string or as [file, class].
 
-    Motion pipelines, which server folders name, map to their parent class: `WanMotionPipeline`
+    Motion pipelines, as listed in server exports, map to their parent class: `WanMotionPipeline`
     becomes `WanPipeline`.
     """
     name = index.get("_class_name", "(none)")

@@ -39,7 +39,7 @@ _VERSION: Final = "1"
 class MotionWord:
     """A learned motion token.
 
-    Raises MotionWordError if the name is invalid or the tensors are misshapen or not finite.
+    Raises MotionWordError if the name is invalid or a tensor is not finite or has the wrong shape.
     """
 
     name: str

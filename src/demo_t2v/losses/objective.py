@@ -43,9 +43,7 @@ class DenoiserBatch:
     frames: Tensor | None = None
     """uint8 clips (B, F, H, W, 3) to encode during the step. `latents` is empty until then."""
     places: Tensor | None = None
-    """The frame indices (`frame_indices`), of shape (B, F), giving each frame's position in its
-    clip. None for complete clips.
-    """
+    """Index of each frame within its clip, of shape (B, F). None for complete clips."""
     motion_strength: Tensor | None = None
     """Per-sample strength (B,): 0 to skip the motion transformers, otherwise 1. None if skipping is
     disabled.

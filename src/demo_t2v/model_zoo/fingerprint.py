@@ -19,9 +19,7 @@ from demo_t2v.loaders.model_folder import MODEL_FILES, ModelError, weights_folde
 
 FINGERPRINT: Final = "fingerprint.txt"
 """The file in which a cached model folder stores its fingerprint."""
-_ADAPTED_VERSION: Final = (
-    2  # increment when the same files start to produce a different adapted model
-)
+_ADAPTED_VERSION: Final = 2  # increment when the way adapted models are merged changes
 _MIN_CACHED_BYTES: Final = 32 << 20
 """Hashes are cached for files of at least this many bytes."""
 _MIN_AGE_SECONDS: Final = 2.0

@@ -73,7 +73,7 @@ def download(
     except RepositoryError as error:
         raise ModelError(str(error)) from None
     config = next(file for file in checks if (folder / file).is_file())
-    checks[config](read_object(folder / config))  # without a network nothing has read it yet
+    checks[config](read_object(folder / config))  # not validated yet when offline
     return folder
 
 

@@ -27,9 +27,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-_CONVERSION_VERSION: Final = (
-    2  # increment when the same official files start to convert differently
-)
+_CONVERSION_VERSION: Final = 2  # increment when the conversion output changes
 
 
 def resolve(

@@ -249,8 +249,8 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
             eot_index: Index of the end-of-text token in the motion prompt, of shape (B,) or (B, F).
                 If given, the output includes that token's attention maps (DEMO, eq. 3).
             cache: A feature cache. On a cache hit, only the first and last layers run.
-            places: The frame indices (`frame_indices`), of shape (B, F), giving each frame's
-                position in its clip. Defaults to 0, ..., F - 1. Used only with `frame_embedding`.
+            places: Index of each frame within its clip, of shape (B, F). Defaults to 0, ..., F - 1.
+                Used only with `frame_embedding`.
 
         Returns:
             A `DemoUNetOutput` with the prediction and, if requested, the attention maps.

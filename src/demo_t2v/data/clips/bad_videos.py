@@ -11,13 +11,13 @@ from demo_t2v.data.errors import ClipError
 from demo_t2v.data.folder import first_few
 
 MIN_TRIED: Final = 100
-"""Draws required before the bad-video fraction is tested. Also limits the retries for one clip."""
+"""Samples required before the bad-video fraction is tested. Also limits the retries per clip."""
 _MAX_TRACKED_KEYS: Final = 10_000
 """Maximum number of keys kept for deduplication. In larger datasets, repeats are rare before the
 bad-video fraction is known, and millions of keys would use too much memory.
 """
 _FULL_COVERAGE_DRAWS: Final = 10
-"""Mean number of draws per video after which we assume that every video has been seen."""
+"""Mean number of samples per video after which we assume that every video has been seen."""
 _EVIDENCE_THRESHOLD: Final = 20.0
 """Log-likelihood ratio, in nats, required to abort (a false alarm rate of 1 in 500 million)."""
 
@@ -27,7 +27,7 @@ class BadVideos:
     """Per-process tally of attempted videos and the reasons why some of them failed.
 
     Each video is counted once, even if it is sampled repeatedly. The limit is enforced from the
-    100th draw onward.
+    100th sample onward.
 
     Attributes:
         where: Name of the dataset in messages.

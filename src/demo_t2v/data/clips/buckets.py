@@ -74,7 +74,7 @@ class Buckets:
 
     @cached_property
     def sizes(self) -> list[tuple[int, int]]:
-        """All (height, width) buckets: the square, and the longest fit for each shorter side."""
+        """All (height, width) buckets: the square, plus the largest for each shorter side."""
         side, step = self.sampling.resolution, self.multiple
         shorter = range(step, side, step) if step else ()
         wide = [(short, side**2 // short // step * step) for short in shorter]

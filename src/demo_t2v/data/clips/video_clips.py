@@ -186,7 +186,7 @@ class VideoClips:
         return usable
 
     def of_same_video(self, index: int) -> range:
-        """Return the rows that belong to the same video, which here is only `index`."""
+        """Return the rows that share a video with `index`. Each row has a separate video."""
         return range(index, index + 1)
 
     def pieces(self, row: int) -> int:

@@ -276,7 +276,7 @@ class VideoReader:
         raise VideoError("The video is corrupt: no frame before the clip start can be decoded.")
 
     def _decode(self, ticks: list[int], start: int | None) -> Iterator[tuple[int, av.VideoFrame]]:
-        """Decode from a keyframe onward, skipping non-reference frames that no tick needs."""
+        """Decode from a keyframe onward, skipping non-reference frames that are not needed."""
         packets = dropwhile(lambda packet: not packet.is_keyframe, self._packets(start))
         context, interval = self._decoder, self._interval()
         times: deque[int] = deque(maxlen=_MAX_REORDER)

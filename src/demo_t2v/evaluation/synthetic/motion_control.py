@@ -110,7 +110,7 @@ class Verdict:
 def make_cases(row: str, count: int, seed: int) -> list[Case]:
     """Return `count` test cases for one of `ROWS`, or `NUM_SEEDS` cases for the row `seeds`.
 
-    Characters take turns and actions are balanced, including the pairs held out from training.
+    Characters rotate and actions are balanced, including the pairs held out from training.
     `branch-off` uses the prompts of `plain`. A longer list starts with the cases of a shorter one.
     """
     if row == "seeds":

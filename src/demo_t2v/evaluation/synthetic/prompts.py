@@ -69,7 +69,7 @@ def list_prompts(
     """Return `num_trained` prompts with trained pairs, then `num_held_out` with held-out pairs.
 
     Each prompt has a different (object, motion) pair. Motions are balanced exactly, and objects as
-    evenly as the pairs allow. Raising either count only appends prompts to that group. Raises
+    evenly as the pairs allow. Increasing either count only appends prompts to that group. Raises
     EvaluationError if there are not enough pairs.
     """
     prompts: list[SpritePrompt] = []
@@ -103,7 +103,7 @@ def _choose_pairs(
 ) -> tuple[list[tuple[str, str]], np.random.Generator]:
     """Choose distinct (object, motion) pairs and return them with the random generator.
 
-    Motions take turns, and each is paired with the least-used object.
+    Motions are chosen round-robin, and each is paired with the least-used object.
     """
     rng = np.random.default_rng((seed, is_held_out))
     remaining = {m: [t for t in THINGS if held_out(t, m) == is_held_out] for m in MOTIONS}

@@ -22,7 +22,7 @@ ACROSS: Final = tuple(MOTIONS)[:8]
 OTHERS: Final = ("grows", "shrinks", "circles", "bounces")
 """Non-linear motions, which are used to calibrate relative speed factors."""
 KNOBS: Final = (-1.5, -1.0, -0.5, 0.0, 0.5, 1.0, 1.5)
-"""Default values of the speed control at which the calibration measures."""
+"""Default speed control values to measure during calibration."""
 MIN_RIGHT: Final = 0.75
 """Minimum number of correct videos at a knob value, relative to the number at 0."""
 

@@ -1,4 +1,4 @@
-"""Work distribution and progress reporting across the processes of one command.
+"""Work distribution and progress reporting for multi-process generation.
 
 torchrun, accelerate and DeepSpeed start each process with RANK, WORLD_SIZE, MASTER_ADDR and
 MASTER_PORT. The processes communicate through a `torch.distributed` store, without a process group.

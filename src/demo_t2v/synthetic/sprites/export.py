@@ -20,7 +20,9 @@ def _check_captions(file: Path) -> None:
         with file.open(encoding="utf-8", errors="replace", newline="") as stream:
             names = [row[0] for row in csv.reader(stream) if row]
         if not all(name.startswith("sprites-") for name in names[1:]):
-            raise ClipError(f"{file} already has captions of other videos. Choose another folder.")
+            raise ClipError(
+                f"{file} already contains captions for other videos. Choose another folder."
+            )
 
 
 def write_sprite_dataset(

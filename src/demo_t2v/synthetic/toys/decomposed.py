@@ -37,7 +37,7 @@ OPEN_SCENES: Final = {
 P_OPEN_SCENE: Final = 0.25
 P_NIGHT: Final = 0.2
 P_NO_ACTION: Final = 0.03
-"""Probability that the motion prompt names no action. The character then does its default one."""
+"""Probability that the motion prompt names no action. The default action is used instead."""
 P_CAPTION: Final = 0.65
 """Probability that the motion prompt is a whole caption, as in a call without `motion_prompt`."""
 _TIMING: Final = (0.7, 0.28, 0.02), (0.12, 0.76, 0.12)

@@ -68,7 +68,7 @@ def find_defects(scene: Scene, match: FigureMatch) -> Defects:
     energy = (expected**2).sum((1, 2, 3))
     opacity = (expected * scene.difference).sum((1, 2, 3)) / (energy + 1e-6)
     present = (opacity >= MIN_OPACITY) & (inside >= MIN_INSIDE)
-    # A faded character can pass for a smaller opaque one, but that explains the frame poorly.
+    # A faded character can match a smaller opaque sprite, but only with a low score.
     present &= (explained >= MIN_EXPLAINED) | (inside <= MAX_INSIDE_AT_EXIT)
 
     stray = _find_stray_pixels(scene, alpha)

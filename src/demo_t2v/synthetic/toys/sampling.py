@@ -120,7 +120,7 @@ def draw_clip(
 
 
 def weight_characters(characters: Sequence[str], people_weight: int) -> list[str]:
-    """List `characters` (default: all) for sampling, repeating people, who have the most poses."""
+    """List `characters` (default: all), oversampling people because they have more poses."""
     names = list(characters or FIGURES)
     return names + (people_weight - 1) * [name for name in names if len(FIGURES[name].loops) > 4]
 
