@@ -279,13 +279,13 @@ def test_gpu_run_stops_a_part_that_times_out(tmp_path: Path) -> None:
     path = f"{tmp_path}:{ENVIRONMENT['PATH']}"
     done = gpu_run(tmp_path / "out", PARTS="environment", PYTHON=f"{tmp_path}/python", PATH=path)
     assert done.stdout == (tmp_path / "out" / "report.txt").read_text()
-    assert parse_outcomes(done.stdout) == {"environment": "cut after 60 s"}
+    assert parse_outcomes(done.stdout) == {"environment": "timed out after 60 s"}
 
 
 def test_gpu_run_starts_no_part_without_time_left(tmp_path: Path) -> None:
     done = gpu_run(tmp_path, LIMIT="10", PARTS="environment fp16")
     parts = ("environment", "fp16")
-    assert parse_outcomes(done.stdout) == dict.fromkeys(parts, "not begun: no time left")
+    assert parse_outcomes(done.stdout) == dict.fromkeys(parts, "skipped: no time left")
 
 
 def test_the_gpu_run_checks_the_environment(tmp_path: Path) -> None:
@@ -326,7 +326,7 @@ def test_gpu_run_continues_after_a_failed_part(tmp_path: Path) -> None:
     found = parse_outcomes(done.stdout)
     assert found.pop("train-step").startswith("failed with code 2: ")
     assert set(found) == {"environment", "bf16", "8GB", "training", "pack", "denoiser"}
-    assert set(found.values()) == {"well"}, done.stdout
+    assert set(found.values()) == {"ok"}, done.stdout
     files = {file.name: file.stat().st_size for file in out.iterdir()}
     names = {"report.txt", "results.tar.gz", "model-unet.tar", "model-rest.tar"}
     assert set(files) == names
