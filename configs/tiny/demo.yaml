@@ -9,7 +9,7 @@ train_dataset:
   small_pictures: true
   decomposed: true
 seed: 3
-num_steps: 2300
+num_steps: 1900
 batch_size: 8
 gradient_accumulation: 2
 mixed_precision: bf16
@@ -18,14 +18,15 @@ lr: 2.0e-3
 motion_lr: 3.0e-4
 lr_schedule: constant
 warmup_steps: 20
-decay_steps: 900
+decay_steps: 750
 weight_decay: 0.0
 timestep_shift: 4
 p_zero: 0.02
 p_zero_motion: 0.02
 p_zero_both: 0.02
 p_motion_phrase: 1
-p_motion_off: 0.3
+p_motion_off: 0.25
+p_distractor: 0.5
 video_motion_weight: 0.1
 text_motion_weight: 0.01
 regularization_weight: 0  # `toys` has no image encoder

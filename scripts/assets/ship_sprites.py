@@ -65,6 +65,8 @@ def ship(source: Path, vae: Path, name: str) -> None:
     shipped.register_modules(vae=better)
     shipped.save_pretrained(BUILT_IN[name])
     remove_origin(BUILT_IN[name])
+    if name == "sprites-base":  # it loads the VAE weights of `sprites`
+        (BUILT_IN[name] / "vae" / "diffusion_pytorch_model.safetensors").unlink()
 
 
 def ship_adapter(source: Path, folder: Path) -> None:

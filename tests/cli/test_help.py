@@ -9,7 +9,6 @@ import pytest
 import typer
 
 from demo_t2v.cli import app
-from demo_t2v.cli.options import takes_options
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import flag, inference_options
 from helpers import in_process
@@ -86,17 +85,6 @@ def test_model_help_names_the_command_line_default() -> None:
     entry = option_groups("generate")["Common options"]["--model"]
     assert "(default: tiny, or sprites for prompts that only sprites can show)" in entry
     assert InferenceConfig().model == "sprites"
-
-
-def test_command_without_model_selection_shows_the_schema_default() -> None:
-    @takes_options("model", selects_model=False)
-    def command(**options: Any) -> None:
-        pass
-
-    standalone = typer.Typer(add_completion=False)
-    standalone.command()(command)
-    (model,) = typer.main.get_command(standalone).params
-    assert model.help.endswith("(default: sprites).")
 
 
 def test_commands_with_few_options_have_one_group() -> None:

@@ -69,14 +69,14 @@ def test_open_scene_varies_and_named_scene_is_shown(clips):
     assert all(open_scenes[scene] > 25 for scene in OPEN_SCENES["park"])
 
 
-def test_open_direction_varies_and_named_direction_is_shown(clips):
+def test_direction_is_right_unless_the_motion_prompt_names_one(clips):
     shown = defaultdict(list)
     for clip in clips:
         if len(clip.acts) == 1 and clip.acts[0].action in ("walk", "run"):
             # The last direction word is the destination, as in "from left to right".
             named = ["", *re.findall("left|right", clip.motions[0][1])][-1]
             shown[named].append(clip.truth.x[-1] > clip.truth.x[0])
-    assert 0.35 < np.mean(shown[""]) < 0.65
+    assert np.mean(shown[""]) > 0.95
     assert np.mean(shown["left"]) < 0.05
     assert np.mean(shown["right"]) > 0.95
 

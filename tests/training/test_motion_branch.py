@@ -160,3 +160,14 @@ def test_text_motion_loss_works_with_rendered_latents() -> None:
     assert loss.item() == pytest.approx(expected, rel=1e-5)
     with pytest.raises(ConfigError, match="Set regularization_weight: 0"):
         make_task(tiny_recipe("regularization_weight=0.1"))
+
+
+def test_distractor_changes_only_the_noise() -> None:
+    plain, distracted = (
+        make_task(tiny_recipe(f"p_distractor={p}")).batch(range(3)) for p in (0, 1)
+    )
+    assert torch.equal(plain.latents, distracted.latents)
+    assert torch.equal(plain.timesteps, distracted.timesteps)
+    assert not torch.equal(plain.noise, distracted.noise)
+    with pytest.raises(ConfigError, match="p_distractor requires a toys dataset with decomposed"):
+        make_task(tiny_recipe("train_dataset.decomposed=false"))

@@ -331,7 +331,6 @@ FALLBACKS: Final[Mapping[str, tuple[str, ...]]] = {
     "inference.storage": ("inference.folders",),
     "model_zoo.resolve": ("model_zoo.hub_download",),
     "training.data.features": ("models.autoencoder",),
-    "training.data.samples": ("training.data.stream",),
     "training.data.sources": ("training.data.chunks", "training.data.videos"),
     "training.logging": ("training.sample_videos",),
 }

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
@@ -37,7 +36,7 @@ _MAX_UNGROUPED: Final = 12
 
 
 def takes_options(
-    *keys: str, more: Schema | None = None, selects_model: bool = True, **defaults: Any
+    *keys: str, more: Schema | None = None, **defaults: Any
 ) -> Callable[[Command], Command]:
     """Return a decorator that replaces a command's `**options` with flags from the schema.
 
@@ -48,17 +47,12 @@ def takes_options(
         *keys: Dotted keys of the options to add. If no options are named, all of them are added and
             the help lists the common ones first.
         more: Options from another schema, listed before those of `InferenceConfig`.
-        selects_model: Whether the command picks a model when `--model` is omitted. If False, the
-            help shows the schema's default model.
         **defaults: Additional options whose default differs from the schema's.
     """
 
     def decorate(command: Command) -> Command:
         extra = dict(more or {})
         known = extra | inference_options() | extra  # `more` sets both the order and the values
-        if not selects_model:
-            field, option = known["model"]
-            known["model"] = field, replace(option, default="")
         selected = {*extra, *keys, *defaults} or known.keys()
         sections: dict[str, str | None] = {}
         if len(selected) > _MAX_UNGROUPED:

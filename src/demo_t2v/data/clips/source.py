@@ -24,6 +24,7 @@ class CaptionedClip:
         motions: (start frame, motion prompt) pairs that describe the action, if known.
         latents: Precomputed float32 latents of shape (C, F, h, w). If None, the VAE encodes
             `frames`.
+        distractor: Latents of another clip that matches the caption, for `p_distractor`.
     """
 
     frames: NDArray[np.uint8]
@@ -32,6 +33,7 @@ class CaptionedClip:
     skipped: tuple[str, ...] = ()
     motions: tuple[tuple[int, str], ...] = ()
     latents: NDArray[np.float32] | None = None
+    distractor: NDArray[np.float32] | None = None
 
 
 class ClipSource(Protocol):

@@ -49,5 +49,8 @@ class ToyClips:
         clip = CaptionedClip(sample.frames, sample.caption, f"toys {index}", motions=sample.motions)
         if side is None:
             return clip
+        if sample.distractor:
+            other = small_pictures(*sample.distractor, sample.night, self.resolution, side)
+            clip = replace(clip, distractor=other)
         scene = sample.scene, sample.night, self.resolution
         return replace(clip, latents=small_pictures(sample.truth, *scene, side))

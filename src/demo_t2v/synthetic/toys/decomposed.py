@@ -2,14 +2,16 @@
 
 If a caption names the action, a model can read it from the content encoder and ignore its motion
 branch. Here the content prompt is reliable only about the character and the scene, and the motion
-prompt only about the action. A scene or direction that the prompts leave open is sampled, so a
-model trained on these clips generates different videos for different seeds.
+prompt only about the action. A scene that the prompts leave open is sampled, so a model trained on
+these clips generates different videos for different seeds.
+
+An open direction is not sampled: the frames of a model as small as `tiny` then disagree about the
+direction, and the character is doubled or reverses in the middle of the video.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Final
 
 import numpy as np
@@ -21,20 +23,19 @@ from demo_t2v.synthetic.toys.sampling import (
     draw_scene,
     sample_acts,
     swap_subject,
-    travels,
     weight_characters,
 )
 
 OPEN_SCENES: Final = {
-    "park": ("park", "meadow", "beach", "forest", "snow"),
-    "meadow": ("park", "meadow", "beach", "forest", "snow"),
+    "park": ("park", "meadow", "beach", "mountains", "snow", "city"),
+    "meadow": ("park", "meadow", "beach", "mountains", "snow", "city"),
     "city": ("city", "meadow", "mountains", "desert"),
     "sky": ("sky", "mountains", "meadow", "beach"),
     "space": ("space", "sky", "desert"),
     "sea": ("sea",),
 }
 """Scenes to sample from if the content prompt names none, by the character's default scene."""
-P_OPEN_SCENE: Final = 0.25
+P_OPEN_SCENE: Final = 0.4
 P_NIGHT: Final = 0.2
 P_NO_ACTION: Final = 0.03
 """Probability that the motion prompt names no action. The default action is used instead."""
@@ -61,9 +62,6 @@ def sample_decomposed_clip(
     if rng.random() < P_OPEN_SCENE:
         scene, named_scene = str(rng.choice(OPEN_SCENES[home(figure, acts)])), ""
     night = bool(rng.random() < P_NIGHT)
-    shown = acts
-    if not acts[0].direction and travels(figure, acts[0].action):
-        shown = (replace(acts[0], direction="left" if rng.integers(2) else "right"), *acts[1:])
 
     writer = Writer(rng)
     unrelated_acts = sample_acts(figure, frames, rng, *_TIMING) if rng.random() < 0.75 else ()
@@ -77,14 +75,17 @@ def sample_decomposed_clip(
     else:
         motions = [writer.motion(*swap_subject(figure, act, names, rng)) for act in acts]
 
-    track = perform(figure, shown, frames)
+    track = perform(figure, acts, frames)
+    other_scene = scene if named_scene else str(rng.choice(OPEN_SCENES[home(figure, acts)]))
+    other_track = perform(figure, sample_acts(figure, frames, rng, *_TIMING), frames)
     return ToyClip(
         frames=render(track, scene, night, resolution),
         caption=caption,
         motions=tuple(zip(starts, motions, strict=False)),
         figure=figure,
-        acts=shown,
+        acts=acts,
         scene=scene,
         night=night,
         truth=track,
+        distractor=(other_track, other_scene),
     )

@@ -66,7 +66,7 @@ class ToysDataset(Dataset):
     images that the VAE of the `toys` recipe is trained on."""
     decomposed: bool = False
     """Captions name a random action or none, so that only the motion prompt describes the motion
-    (use with `p_motion_phrase: 1`). A scene or direction that the prompts leave open is sampled."""
+    (use with `p_motion_phrase: 1`). A scene that the prompts leave open is sampled."""
 
 
 class VideoDataset(Dataset):

@@ -99,6 +99,7 @@ def _check_distillation(
             "min_snr_gamma",
             "pretrained_motion_encoder",
             "p_motion_off",
+            "p_distractor",
         ):
             if info.data.get(key):
                 raise ValueError(f"Distillation does not support {key}. Remove {key}.")
@@ -179,6 +180,10 @@ class DenoiserTrainConfig(TrainConfig):
     """Probability that a sample skips the motion transformers. This keeps the model usable with
     `motion_strength=0` when the whole UNet is fine-tuned. Requires a motion branch and is not
     supported with `distillation`."""
+    p_distractor: Annotated[float, Field(ge=0, le=1)] = 0.0
+    """Probability that another clip with the same caption is blended into a sample's noisy input,
+    which teaches the model to remove ghosting. Requires a `toys` dataset with `decomposed` and
+    `small_pictures`."""
     noise_strength: Annotated[float, Field(ge=0)] = 0.0
     """Strength of the offset noise, which is shared by all pixels of a frame."""
     min_snr_gamma: Annotated[float, Field(gt=0)] | None = None

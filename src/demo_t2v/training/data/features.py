@@ -95,6 +95,8 @@ def required_features(config: DenoiserTrainConfig) -> list[Feature]:
     else:
         video = FRAMES if config.encode_in_step else latents_feature(config)
     features = [video, tokens_feature(config)]
+    if config.p_distractor:
+        features.append(distractor_feature(config))
     if config.encode_text:
         features.append(content_feature(config))
     if has_motion_branch(config) and not config.stills:
@@ -174,6 +176,22 @@ def _get_rendered_latents(clip: CaptionedClip) -> Tensor:
 DRAWN_LATENTS: Final = Feature(
     "latents", "small pictures", lambda: _get_rendered_latents, uses_device=False
 )
+
+
+def distractor_feature(config: DenoiserTrainConfig) -> Feature:
+    """Define the distractor feature: the latents (C, F, h, w) of another clip with this caption."""
+    for dataset in config.datasets:
+        if not (dataset.type == "toys" and dataset.decomposed and dataset.small_pictures):
+            raise ConfigError(
+                "p_distractor requires a toys dataset with decomposed: true and "
+                "small_pictures: true. Set these options or remove p_distractor."
+            )
+
+    def get_distractor(clip: CaptionedClip) -> Tensor:
+        assert clip.distractor is not None
+        return torch.from_numpy(clip.distractor)
+
+    return Feature("distractor", "", lambda: get_distractor, uses_device=False)
 
 
 def tokens_feature(config: DenoiserTrainConfig) -> Feature:

@@ -66,11 +66,13 @@ class Sample:
     """Token ids (F, L) of each frame's motion prompt, int64, or None if unavailable."""
     places: Tensor | None = None
     """Index (F,) of each frame in the original clip, or None if the clip is complete."""
+    distractor: Tensor | None = None
+    """Latents (C, F, h, w) of another clip with this caption, or None without `p_distractor`."""
 
     @classmethod
     def of(cls, caption: str, features: Mapping[str, Tensor]) -> Sample:
         """Build a sample from the output of a `FeatureExtractor`."""
-        names = ("latents", "content", "flow", "image")
+        names = ("latents", "content", "flow", "image", "distractor")
         floats = {name: features[name].float() if name in features else None for name in names}
         tokens, frames = features["tokens"].long(), features.get("frames")
         motions = features["motions"].long() if "motions" in features else None
@@ -83,6 +85,7 @@ class Sample:
             latents=None if self.latents is None else self.latents[:, places],
             frames=None if self.frames is None else self.frames[places],
             motions=None if self.motions is None else self.motions[places],
+            distractor=None if self.distractor is None else self.distractor[:, places],
             flow=None,
             places=places,
         )

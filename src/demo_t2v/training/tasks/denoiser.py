@@ -27,6 +27,7 @@ from demo_t2v.training.data.features import (
     motion_phrase_or_caption,
 )
 from demo_t2v.training.data.samples import Sample, open_samples, sample_seed
+from demo_t2v.training.distractor import distractor_noise
 from demo_t2v.training.distributed.base import PRECISIONS
 from demo_t2v.training.distributed.model_weights import store_frozen_weights
 from demo_t2v.training.networks import check_fit
@@ -145,7 +146,7 @@ class DenoiserTask:
         """Build a deterministic batch of one validation clip at each of `HELD_OUT_LEVELS`."""
         sample, draws = self.samples.held_out[number], []
         for index, level in enumerate(HELD_OUT_LEVELS, start=number * len(HELD_OUT_LEVELS)):
-            frames, noise, _ = self._draw(sample, index)
+            frames, noise, _ = self._draw(sample, index, distract=False)
             draws.append((frames, noise, torch.tensor([1, 1, 1, level, 1, 1])))  # no dropout
         return self._make_batch(draws)
 
@@ -206,7 +207,9 @@ class DenoiserTask:
         states = penultimate_states(self.condition.motion_encoder, texts)
         return states[rows.view(ids.shape[:2])]
 
-    def _draw(self, sample: Sample, number: int) -> tuple[Sample, Tensor, Tensor]:
+    def _draw(
+        self, sample: Sample, number: int, distract: bool = True
+    ) -> tuple[Sample, Tensor, Tensor]:
         """Return the sample with its noise (C, F, h, w) and six uniform random numbers in [0, 1).
 
         With `stills` or `frame_interval`, the returned sample contains only the selected frames.
@@ -220,7 +223,13 @@ class DenoiserTask:
         noise = torch.randn(channels, length, *sides, generator=rng)
         offset = torch.randn(channels, length, generator=rng)
         noise = offset_noise(noise, offset, self.config.noise_strength)
-        return sample, noise, torch.rand(6, generator=rng)
+        uniform = torch.rand(6, generator=rng)
+        if distract and torch.rand((), generator=rng) < self.config.p_distractor:
+            assert sample.latents is not None
+            assert sample.distractor is not None
+            alpha_bar = self.noise_scheduler.alphas_cumprod[self.timesteps(uniform[3])]
+            noise = noise + distractor_noise(sample.latents, sample.distractor, alpha_bar, rng)
+        return sample, noise, uniform
 
     def _latent_shape(self, sample: Sample) -> Sequence[int]:
         """Return the latent shape (C, F, h, w) of a sample, even if it is not encoded yet."""
