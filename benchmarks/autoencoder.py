@@ -29,16 +29,16 @@ from PIL import Image, ImageOps
 from torch import Tensor
 
 from demo_t2v.evaluation.measurement import measure
-from demo_t2v.evaluation.synthetic.benchmark import real_clip
+from demo_t2v.evaluation.synthetic.benchmark import render_reference
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
-from demo_t2v.evaluation.synthetic.score import Subject, accuracies
+from demo_t2v.evaluation.synthetic.score import Subject, compute_accuracies
 from demo_t2v.evaluation.synthetic.scoring import sprite_score
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.models.autoencoder import to_pixels
-from demo_t2v.synthetic import World
-from demo_t2v.synthetic.sprites.sampling import draw_pose
-from demo_t2v.synthetic.toys.sampling import draw_clip
+from demo_t2v.synthetic import DatasetName
+from demo_t2v.synthetic.sprites.sampling import sample_static_clip
+from demo_t2v.synthetic.toys.sampling import sample_toy_clip
 
 FRAMES = 256
 CONTRAST = 0.08 * 255
@@ -64,21 +64,21 @@ def reconstruct(vae: AutoencoderKL, frames: NDArray[np.uint8]) -> NDArray[np.uin
 
 
 def sample_frames(
-    dataset: World, size: int
+    dataset: DatasetName, size: int
 ) -> Iterator[tuple[NDArray[np.uint8], NDArray[np.float32]]]:
     """Yield random frames (1, H, W, 3), each with its background (H, W, 3)."""
     for seed in count():
         rng = np.random.default_rng([2024, seed])
         if dataset == "toys":
-            toy = draw_clip(rng, size, still=True)
+            toy = sample_toy_clip(rng, size, still=True)
             yield toy.frames, toy.render_background(size)
-        elif (clip := draw_pose(rng, size)).truth.angle[
+        elif (clip := sample_static_clip(rng, size)).truth.angle[
             0
         ] != 0:  # rotated poses have uniform angles
             yield clip.frames, clip.render_background(size)
 
 
-def measure_foreground_psnr(vae: AutoencoderKL, dataset: World, size: int) -> float:
+def measure_foreground_psnr(vae: AutoencoderKL, dataset: DatasetName, size: int) -> float:
     """Compute the PSNR in dB inside the characters of `FRAMES` frames."""
     errors: list[NDArray[np.float64]] = []
     for frames, background in islice(sample_frames(dataset, size), FRAMES):
@@ -108,7 +108,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
     parser.add_argument("--vae", default=BUILT_IN["sprites"] / "vae", help="Folder or Hub id.")
-    parser.add_argument("--dataset", "--world", choices=get_args(World), default="sprites")
+    parser.add_argument("--dataset", "--world", choices=get_args(DatasetName), default="sprites")
     parser.add_argument("--clips", type=int, default=324)
     parser.add_argument("--images", type=Path, nargs="+", default=())
     args = parser.parse_args()
@@ -124,11 +124,11 @@ def main() -> None:
         return
     prompts = list_prompts()[: args.clips]
     clips = (
-        VideoSource(prompt.id, reconstruct(vae, real_clip(prompt, 16, size)), prompt.prompt)
+        VideoSource(prompt.id, reconstruct(vae, render_reference(prompt, 16, size)), prompt.prompt)
         for prompt in prompts
     )
     results = measure([sprite_score(prompts)], clips, subject="real clips")
-    accuracy = accuracies(Subject.of("model", prompts, results).videos)
+    accuracy = compute_accuracies(Subject.of("model", prompts, results).videos)
     things, motions = accuracy["content"].right, accuracy["motion"].right
     print(f"{args.clips} real clips: object correct in {things}, motion correct in {motions}")
 

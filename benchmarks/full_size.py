@@ -32,7 +32,7 @@ from demo_t2v.inference.runner import Runner
 from demo_t2v.model_zoo.convert.importer import modelscope_scheduler
 from demo_t2v.model_zoo.convert.key_maps import modelscope_autoencoder
 from demo_t2v.model_zoo.convert.openclip import clip_tokenizer
-from demo_t2v.model_zoo.memory import plan_for
+from demo_t2v.model_zoo.memory import select_plan
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
@@ -90,7 +90,7 @@ def measure(model: str, args: argparse.Namespace) -> dict[str, Any]:
         num_inference_steps=args.steps,
     )
     config = resolved.complete(requested)
-    plan, note = plan_for(resolved, config, args.batch)
+    plan, note = select_plan(resolved, config, args.batch)
     jobs = make_jobs([("1", "a dog runs over a beach")], args.batch, 0)
     runner = Runner.load(resolved, config, plan, jobs)
     cuda = torch.cuda.is_available()

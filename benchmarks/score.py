@@ -23,7 +23,7 @@ from timing import environment, in_turn, ratio
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.errors import UserError
 from demo_t2v.evaluation.synthetic.benchmark import evaluate
-from demo_t2v.evaluation.synthetic.score import accuracies
+from demo_t2v.evaluation.synthetic.score import compute_accuracies
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.model_zoo.resolve import resolve
@@ -62,7 +62,7 @@ def score(config: InferenceConfig, prompts: int) -> list[str]:
     """Return the formatted motion accuracy and object accuracy."""
     scored = config.model_copy(update={"batch_size": 8})
     report = evaluate(config.model, num_trained=prompts, num_held_out=0, config=scored)
-    accuracy = accuracies(report.subjects[0].videos)
+    accuracy = compute_accuracies(report.subjects[0].videos)
     return [str(accuracy["motion"]), str(accuracy["content"])]
 
 

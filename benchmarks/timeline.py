@@ -27,20 +27,26 @@ from numpy.typing import NDArray
 from demo_t2v.config import InferenceConfig
 from demo_t2v.diffusion.windows import split_windows
 from demo_t2v.evaluation.statistics import Proportion
-from demo_t2v.evaluation.synthetic.speed import ACROSS
+from demo_t2v.evaluation.synthetic.speed import LINEAR_MOTIONS
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.synthetic.sprites.background import read_scene
-from demo_t2v.synthetic.sprites.captions import caption
+from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.classifier import (
     MAX_DEVIATION,
-    MIN_SHARE,
+    MIN_EXPLAINED,
     TOLERANCE,
     classify_video,
 )
-from demo_t2v.synthetic.sprites.renderer import BACKGROUNDS, MOTIONS, SPEEDS, THINGS, trajectory
-from demo_t2v.synthetic.sprites.tracker import find_things
+from demo_t2v.synthetic.sprites.renderer import (
+    BACKGROUNDS,
+    MOTIONS,
+    OBJECTS,
+    SPEEDS,
+    sample_trajectory,
+)
+from demo_t2v.synthetic.sprites.tracker import find_objects
 
 Frames = NDArray[np.uint8]
 """RGB frames of shape (F, H, W, 3)."""
@@ -70,15 +76,17 @@ class Case:
 
     def on_timeline(self, starts: Sequence[int]) -> tuple[str, str]:
         """Return the content prompt and a timeline whose segments are full captions."""
-        captions = [caption(self.thing, motion, "", self.background) for motion in self.motions]
+        captions = [
+            write_caption(self.thing, motion, "", self.background) for motion in self.motions
+        ]
         entries = [f"{start}: {text}" for start, text in zip(starts, captions, strict=True)]
-        return caption(self.thing, "", "", self.background), "; ".join(entries)
+        return write_caption(self.thing, "", "", self.background), "; ".join(entries)
 
     def in_one_prompt(self) -> tuple[str]:
         """Return a single prompt that requests the same motions."""
         first, *others = self.motions
         then = "".join(f", then {MOTIONS[motion][0]}" for motion in others)
-        return (f"{caption(self.thing, first, '', '').strip()}{then} {self.background}",)
+        return (f"{write_caption(self.thing, first, '', '').strip()}{then} {self.background}",)
 
 
 def draw_cases(motions: Sequence[str], count: int, segments: int) -> list[Case]:
@@ -91,7 +99,7 @@ def draw_cases(motions: Sequence[str], count: int, segments: int) -> list[Case]:
             motion = str(rng.choice(motions))
             if not chosen or motion != chosen[-1]:
                 chosen.append(motion)
-        thing = THINGS[index % len(THINGS)]
+        thing = OBJECTS[index % len(OBJECTS)]
         cases.append(Case(thing, str(rng.choice(list(BACKGROUNDS))), tuple(chosen)))
     return cases
 
@@ -108,16 +116,16 @@ def segment_paths(frames: int, clip: int) -> Mapping[str, NDArray[np.float64]]:
         for speed, cycle in zip(SPEEDS, CYCLES.get(motion, (PHASE_STEP,) * 3), strict=True):
             for phase in np.arange(0, cycle, PHASE_STEP):
                 during, rng = (phase, phase + duration), np.random.default_rng(0)
-                path = trajectory(motion, speed, rng, frames, during)
+                path = sample_trajectory(motion, speed, rng, frames, during)
                 paths.setdefault(motion, []).append(np.stack([path.x, path.y, path.size], 1))
     return {motion: np.stack(group) for motion, group in paths.items()}
 
 
 def recognize_motions(frames: Frames, clip: int) -> set[str]:
     """Return the motions that fit these frames. There are several if their paths are similar."""
-    match, _ = find_things(read_scene(frames))
+    match, _ = find_objects(read_scene(frames))
     track, share = match.fitted_path
-    visible = share >= MIN_SHARE
+    visible = share >= MIN_EXPLAINED
     if visible.sum() < MIN_VISIBLE:
         return set()
     positions = np.stack([track.x, track.y, track.size], 1)[visible]  # (V, 3)
@@ -188,7 +196,7 @@ def main() -> None:
     runner = Runner.load(resolve(args.model), config)
     starts = [round(n * args.frames / args.segments) for n in range(args.segments)]
     without_spins = [motion for motion in MOTIONS if "spins" not in motion]
-    for name, motions in (("directions", ACROSS), ("all but spins", without_spins)):
+    for name, motions in (("directions", LINEAR_MOTIONS), ("all but spins", without_spins)):
         cases = draw_cases(motions, args.videos, args.segments)
         for mode, rows in (
             ("timeline", [case.on_timeline(starts) for case in cases]),

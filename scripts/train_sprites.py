@@ -40,7 +40,7 @@ from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.evaluation.synthetic.prompts import HELD_OUT, TRAINED
 from demo_t2v.model_zoo.resolve import load_pipeline
-from demo_t2v.synthetic import World
+from demo_t2v.synthetic import DatasetName
 from demo_t2v.training.config import AnyTrainConfig, TrainConfig, find_models
 from demo_t2v.training.data.feature_cache import prepare
 from demo_t2v.training.distributed.base import TrainingStopped
@@ -101,7 +101,7 @@ TOYS: Final = tuple(
 )
 TINY: Final = (Stage("demo", "DEMO on decomposed prompts", 110, 100, world="tiny"),)
 RECIPES: Final[Mapping[str, Sequence[Stage]]] = {"sprites": SPRITES, "toys": TOYS, "tiny": TINY}
-DATASETS: Final[Mapping[str, World]] = {"sprites": "sprites", "toys": "toys", "tiny": "toys"}
+DATASETS: Final[Mapping[str, DatasetName]] = {"sprites": "sprites", "toys": "toys", "tiny": "toys"}
 """The synthetic dataset that each recipe is trained and evaluated on."""
 
 GPU: Final = (

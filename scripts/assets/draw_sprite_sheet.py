@@ -11,7 +11,7 @@ from pathlib import Path
 
 from PIL import Image, ImageDraw, ImageFont
 
-from demo_t2v.synthetic.sprites.renderer import CELL, COLUMNS, SHEET, THINGS
+from demo_t2v.synthetic.sprites.renderer import CELL, COLUMNS, OBJECTS, SHEET
 
 FONT = Path("/usr/share/fonts/truetype/noto/NotoColorEmoji.ttf")
 FONT_SIZE = 109  # the only size for which the font has bitmaps
@@ -42,13 +42,13 @@ def render_emoji(emoji: str, font: ImageFont.FreeTypeFont) -> Image.Image:
 
 def main() -> None:
     font = ImageFont.truetype(FONT, FONT_SIZE)
-    rows = -(-len(THINGS) // COLUMNS)
+    rows = -(-len(OBJECTS) // COLUMNS)
     sheet = Image.new("RGBA", (COLUMNS * CELL, rows * CELL))
-    for index, thing in enumerate(THINGS):
+    for index, thing in enumerate(OBJECTS):
         row, column = divmod(index, COLUMNS)
         sheet.paste(render_emoji(EMOJI[thing], font), (column * CELL, row * CELL))
     sheet.save(SHEET, optimize=True)
-    print(f"Wrote {len(THINGS)} objects to {SHEET}")
+    print(f"Wrote {len(OBJECTS)} objects to {SHEET}")
 
 
 if __name__ == "__main__":

@@ -22,9 +22,9 @@ from PIL import Image, ImageDraw, ImageFilter
 
 from demo_t2v.synthetic.toys.renderer import (
     CELL,
+    CHARACTERS,
+    CHARACTERS_FILE,
     COLUMNS,
-    FIGURES,
-    FIGURES_FILE,
     PHASES,
     SCENES_FILE,
 )
@@ -330,10 +330,10 @@ def draw_figures(animations: Animations) -> dict[str, dict[str, Loop]]:
 
 
 def figure_sheet(animations: Animations) -> Image.Image:
-    """Arrange the sprites of all loops in a sheet, in the order of `FIGURES`."""
+    """Arrange the sprites of all loops in a sheet, in the order of `CHARACTERS`."""
     rendered = draw_figures(animations)
     cells = []
-    for name, figure in FIGURES.items():
+    for name, figure in CHARACTERS.items():
         for loop, phases in figure.loops.items():
             pictures = rendered[name][loop]
             assert len(pictures) == phases, (name, loop)
@@ -529,10 +529,10 @@ def main() -> None:
     )
     parser.add_argument("folder", type=Path)
     animations = Animations(parser.parse_args().folder)
-    FIGURES_FILE.parent.mkdir(exist_ok=True)
-    figure_sheet(animations).save(FIGURES_FILE, quality=90, method=6, exact=False)
+    CHARACTERS_FILE.parent.mkdir(exist_ok=True)
+    figure_sheet(animations).save(CHARACTERS_FILE, quality=90, method=6, exact=False)
     scene_sheet(animations).save(SCENES_FILE, quality=92, method=6)
-    for file in (FIGURES_FILE, SCENES_FILE):
+    for file in (CHARACTERS_FILE, SCENES_FILE):
         print(f"Wrote {file}: {file.stat().st_size / 1000:.0f} kB")
 
 

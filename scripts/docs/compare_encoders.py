@@ -44,10 +44,10 @@ from demo_t2v.evaluation.statistics import estimate_mean
 from demo_t2v.losses.objective import DenoiserBatch
 from demo_t2v.models.text import penultimate_states
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.synthetic.sprites.captions import caption
+from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.classifier import classify_video
-from demo_t2v.synthetic.sprites.renderer import render, trajectory
-from demo_t2v.synthetic.sprites.sampling import held_out
+from demo_t2v.synthetic.sprites.renderer import render, sample_trajectory
+from demo_t2v.synthetic.sprites.sampling import is_held_out_pair
 from demo_t2v.training.config import (
     AnyTrainConfig,
     DenoiserTrainConfig,
@@ -99,7 +99,7 @@ class FewClips:
 
     def __init__(self, sampling: Sampling) -> None:
         self.sampling = sampling
-        pairs = [pair for pair in product(THINGS, MOTIONS) if not held_out(*pair)]
+        pairs = [pair for pair in product(THINGS, MOTIONS) if not is_held_out_pair(*pair)]
         self.cases = [(*pair, wording) for pair in pairs for wording in range(WORDINGS)]
 
     def __len__(self) -> int:
@@ -108,9 +108,9 @@ class FewClips:
     def clip(self, index: int, seed: int) -> CaptionedClip:  # noqa: ARG002
         """Render clip `index`. The seed is ignored."""
         thing, motion, wording = self.cases[index]
-        path = trajectory(motion, "", np.random.default_rng(0), self.sampling.frames)
+        path = sample_trajectory(motion, "", np.random.default_rng(0), self.sampling.frames)
         frames = render(thing, PLACE, path, self.sampling.resolution)
-        words = caption(thing, motion, "", PLACE, np.random.default_rng(index))
+        words = write_caption(thing, motion, "", PLACE, np.random.default_rng(index))
         return CaptionedClip(frames, words, f"{thing} {motion} {wording}")
 
 
@@ -211,7 +211,7 @@ def measure(pipeline: DemoPipeline) -> dict[str, float]:
     """Return the percentage of correct videos for each criterion in FIGURES."""
     pipeline.set_progress_bar_config(disable=True)
     cases = list(product(THINGS, MOTIONS))
-    texts = [caption(*case, "", PLACE) for case in cases]
+    texts = [write_caption(*case, "", PLACE) for case in cases]
     correct = dict.fromkeys(FIGURES, 0)
     shift = len(MOTIONS) + 1  # the next object and the next motion
     for number, (thing, motion) in enumerate(cases):

@@ -29,7 +29,7 @@ from demo_t2v.cli import app
 from demo_t2v.cli.help import parameter_groups, usage_pieces
 from demo_t2v.config import Option
 from demo_t2v.config.inference import flag, inference_options
-from demo_t2v.config.schema import aliases_of
+from demo_t2v.config.schema import get_aliases
 
 PAGES = Path(__file__).parents[2] / "docs" / "reference"
 TAG = re.compile(r"(```.*?```|`[^`]*`)|<(?=\w)", re.DOTALL)
@@ -117,7 +117,7 @@ def options_table(path: str) -> str:
                 description += f" On the command line, the default is {option.default}."
             if option.metavar:
                 value = f"`{option.metavar.replace('|', '`, `')}`"
-        for alias in aliases_of(field):
+        for alias in get_aliases(field):
             description += f" Alias: `{alias}`."
         rows.append(f"| {names} | {value} | {default} | {description} |")
     return "\n".join(rows)

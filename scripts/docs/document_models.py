@@ -37,10 +37,16 @@ from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.results import Results, read_results
 from demo_t2v.evaluation.statistics import Proportion
-from demo_t2v.evaluation.synthetic.benchmark import evaluate, real_clip
-from demo_t2v.evaluation.synthetic.disentanglement import HANDLES
+from demo_t2v.evaluation.synthetic.benchmark import evaluate, render_reference
+from demo_t2v.evaluation.synthetic.disentanglement import PROMPT_MODES
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
-from demo_t2v.evaluation.synthetic.score import PAIRS, Report, accuracies, read_report, save_report
+from demo_t2v.evaluation.synthetic.score import (
+    PAIRS,
+    Report,
+    compute_accuracies,
+    read_report,
+    save_report,
+)
 from demo_t2v.loaders.model_folder import BUILT_IN
 
 SCORES = {
@@ -87,7 +93,7 @@ def metrics() -> None:
         clips = Path(folder) / "clips"
         clips.mkdir()
         for prompt in list_prompts():
-            write_video(real_clip(prompt, 16, 128), clips / f"{prompt.id}.mp4", 8, "mp4")
+            write_video(render_reference(prompt, 16, 128), clips / f"{prompt.id}.mp4", 8, "mp4")
         run(*evaluate_command, "videos", clips, "--out", files["real clips"])
         for model in models:
             out = Path(folder) / model
@@ -223,7 +229,7 @@ def score_tables(reports: Iterable[Report]) -> str:
         headers += [name, "classified as"]
         for kind, held_out in PAIRS.items():
             videos = model.subset(held_out)
-            right = accuracies(videos)
+            right = compute_accuracies(videos)
             shares = (percent(right[criterion]) for criterion in CRITERIA)
             pairs.append((name, kind, str(len(videos)), *shares))
         for motion, (share, others) in model.per_motion().items():
@@ -270,12 +276,15 @@ def disentanglement_table(variants: Iterable[Mapping[str, Any]]) -> str:
     for variant in variants:
         grids = {grid["handle"]: grid for grid in variant["grids"]}
         counts = [
-            grids[method]["right"]["both"]["right"] if method in grids else "" for method in HANDLES
+            grids[method]["right"]["both"]["right"] if method in grids else ""
+            for method in PROMPT_MODES
         ]
-        ratios = [grids[HANDLES[0]][f"{name} distance"]["ratio"] for name in ("colour", "track")]
+        ratios = [
+            grids[PROMPT_MODES[0]][f"{name} distance"]["ratio"] for name in ("colour", "track")
+        ]
         name = variant["variant"].removeprefix("model=")
         rows.append((f"`{name}`", *map(str, counts), *(f"{ratio:.2g}" for ratio in ratios)))
-    modes = "single prompt", "bare motion prompt", "caption of another object"  # as in HANDLES
+    modes = "single prompt", "bare motion prompt", "caption of another object"  # as in PROMPT_MODES
     headers = "variant", *modes, "color score", "track score"
     return f"\n{table(headers, rows)}\n\n"
 

@@ -32,7 +32,7 @@ from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.config import InferenceConfig
 from demo_t2v.data.clips.whole_clips import read_frames
 from demo_t2v.diffusion.guidance import NEGATIVES, PROMPTS, Condition, make_guidance
-from demo_t2v.inference.pipeline_calls import own_arguments, prepare
+from demo_t2v.inference.pipeline_calls import get_pipeline_arguments, prepare
 from demo_t2v.model_zoo.memory import Plan, Request, activation_bytes, read_networks
 from demo_t2v.model_zoo.model import DIFFUSERS_MODELS, model_of
 from demo_t2v.model_zoo.resolve import resolve
@@ -361,13 +361,13 @@ def test_both_wan_2_2_transformers_are_prepared(monkeypatch: pytest.MonkeyPatch)
     config = model_of(pipeline).complete(InferenceConfig(compile=True))
     prepare(pipeline, config)
     assert compiled == [parts["transformer"], parts["transformer_2"]]
-    assert own_arguments(pipeline, config)["guidance_scale_2"] == 3.0
+    assert get_pipeline_arguments(pipeline, config)["guidance_scale_2"] == 3.0
     config = config.model_copy(update={"guidance_scale": 6.0})
-    assert "guidance_scale_2" not in own_arguments(pipeline, config)
+    assert "guidance_scale_2" not in get_pipeline_arguments(pipeline, config)
 
 
 def test_ltx_receives_fps_and_decoder_noise(ltx: LTXMotionPipeline) -> None:
-    arguments = own_arguments(ltx, model_of(ltx).complete(InferenceConfig(fps=8)))
+    arguments = get_pipeline_arguments(ltx, model_of(ltx).complete(InferenceConfig(fps=8)))
     decoding = {"decode_timestep": 0.05, "decode_noise_scale": 0.025}
     assert arguments == {"fps": 8, "output_type": "np"} | decoding
 
@@ -521,7 +521,7 @@ def test_a_model_that_is_too_large_is_not_downloaded(
     os.truncate(weights, 8 + len(header) + 20 * 10**9)  # a sparse file
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=disk * 10**9))
     monkeypatch.setattr(
-        "demo_t2v.model_zoo.hub_download.name_and_memory",
+        "demo_t2v.model_zoo.hub_download.get_name_and_memory",
         lambda device: (device, memory * 10**9 if device == "cpu" else 0),
     )
     words = ("generate", CONTENT, "--model", "org/wan", "--device", "cpu", "--dtype", dtype)

@@ -21,7 +21,7 @@ from torch import Tensor
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.data.clips.whole_clips import read_frames
 from demo_t2v.diffusion.schedulers import make_flow_scheduler
-from demo_t2v.inference.pipeline_calls import own_arguments
+from demo_t2v.inference.pipeline_calls import get_pipeline_arguments
 from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo.model import ModelInfo, model_of
 from demo_t2v.model_zoo.resolve import resolve
@@ -261,7 +261,9 @@ def test_web_ui_has_a_flow_shift_field(folder: Path, tmp_path: Path) -> None:
         request = limits.read_form("generate", "a car", "", *values)
         pipeline = session._pipeline
         config = model_of(pipeline).complete(request.config(base, 1.0))
-        assert config.flow_shift == own_arguments(pipeline, config).get("flow_shift") == shift
+        assert (
+            config.flow_shift == get_pipeline_arguments(pipeline, config).get("flow_shift") == shift
+        )
         assert words in request.command(base)
         assert ("--flow-shift" in request.command(base)) == bool(words)
 

@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from demo_t2v.cli import app, main, print_any_letter
+from demo_t2v.cli import app, escape_unencodable_output, main
 from demo_t2v.core.launch import world_size
 from demo_t2v.data.video import read_video
 from demo_t2v.inference.manifest import MANIFEST, read_manifest
@@ -347,7 +347,7 @@ def test_deleted_working_directory_is_reported(
 def test_unencodable_characters_are_escaped(monkeypatch: pytest.MonkeyPatch) -> None:
     raw = io.BytesIO()
     monkeypatch.setattr(sys, "stderr", io.TextIOWrapper(raw, "cp1252", write_through=True))
-    print_any_letter()
+    escape_unencodable_output()
     with pytest.raises(SystemExit) as end:
         app(["info", "--model", "\u5317\udcff"])
     assert end.value.code == 2

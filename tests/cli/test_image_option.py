@@ -9,8 +9,8 @@ from PIL import Image
 
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.data.clips.whole_clips import read_frames
+from demo_t2v.inference.input_images import attach_image_metadata
 from demo_t2v.inference.jobs import make_jobs
-from demo_t2v.inference.pictures import with_pictures
 from demo_t2v.inference.runner import Runner
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.motion_pipelines import LTXMotionPipeline, WanImageToVideoMotionPipeline
@@ -63,7 +63,7 @@ def test_video_size_follows_the_image(
     model, image = resolve(str(folder / "wan")), str(folder / "photos/wide.png")
     config = InferenceConfig(image=image, **given)
     jobs = make_jobs([("1", "a cat")], 1, 0, config)
-    (job,) = with_pictures(jobs, model, config, model.complete(config))
+    (job,) = attach_image_metadata(jobs, model, config, model.complete(config))
     assert job.size == size
     assert (cut in caplog.text) if cut else not caplog.text
 

@@ -10,7 +10,7 @@ import pytest
 import typer
 
 from demo_t2v.cli import app
-from demo_t2v.cli.flag_names import flag_name
+from demo_t2v.cli.flag_names import normalize_flag
 from demo_t2v.inference.manifest import read_manifest
 from helpers import in_process
 
@@ -273,7 +273,7 @@ def test_no_flag_is_shadowed_by_an_alias() -> None:
     def check(command: Any) -> None:
         for parameter in command.params:
             for name in (flag.lstrip("-") for flag in parameter.opts if flag[0] == "-"):
-                assert flag_name(name) == name
+                assert normalize_flag(name) == name
         for subcommand in getattr(command, "commands", {}).values():
             check(subcommand)
 

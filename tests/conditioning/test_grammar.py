@@ -7,17 +7,17 @@ from demo_t2v.conditioning.lexicon import ASSETS, look_up, read_yaml
 from demo_t2v.conditioning.prompt_parser import Motion, parse_prompt
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.loaders.model_folder import BUILT_IN
-from demo_t2v.synthetic.sprites.renderer import THINGS
-from demo_t2v.synthetic.toys.renderer import FIGURES, GRID, SCENES
+from demo_t2v.synthetic.sprites.renderer import OBJECTS
+from demo_t2v.synthetic.toys.renderer import CHARACTERS, GRID, SCENES
 
 WORDS = read_yaml(ASSETS / "prompt_words.yaml")
 
 
 def test_tiny_grammar_matches_its_dataset() -> None:
     grammar = get_grammar("tiny")
-    assert grammar.characters.keys() == FIGURES.keys()
+    assert grammar.characters.keys() == CHARACTERS.keys()
     assert tuple(grammar.scenes) == SCENES
-    for name, character in FIGURES.items():
+    for name, character in CHARACTERS.items():
         steps = {action: move.step for action, move in character.moves.items()}
         pixels = {action: steps.get(action, 0) * GRID * 128 for action in character.actions}
         assert grammar.characters[name] == pixels
@@ -25,8 +25,8 @@ def test_tiny_grammar_matches_its_dataset() -> None:
 
 
 def test_every_character_belongs_to_a_model() -> None:
-    assert get_grammar("sprites").characters.keys() == set(THINGS)
-    assert WORDS["characters"].keys() == {*THINGS, *FIGURES}
+    assert get_grammar("sprites").characters.keys() == set(OBJECTS)
+    assert WORDS["characters"].keys() == {*OBJECTS, *CHARACTERS}
 
 
 @pytest.mark.parametrize("model", ["tiny", "toys", "sprites"])

@@ -23,8 +23,8 @@ from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.inference.workload import Workload
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.web.fields import RequestError
-from demo_t2v.web.request import Limits
-from demo_t2v.web.timeline_editor import rows_text, timeline_rows
+from demo_t2v.web.request import FormSpec
+from demo_t2v.web.timeline_editor import format_rows, parse_timeline_rows
 from helpers import in_process
 from helpers.program import ROOT
 
@@ -109,7 +109,7 @@ class EntryPoints:
         return values[0]
 
     def page(self, text: str) -> Any:
-        limits = Limits.of(self.pipeline, InferenceConfig())
+        limits = FormSpec.of(self.pipeline, InferenceConfig())
         values = limits.values(num_frames=8, fps=4)
         request = limits.read_form("decompose", PROMPT, text, *values)
         config = request.config(InferenceConfig(), 1.0)
@@ -353,15 +353,15 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def limits(tiny_pipeline: DemoPipeline) -> Limits:
-    return Limits.of(tiny_pipeline, InferenceConfig())
+def limits(tiny_pipeline: DemoPipeline) -> FormSpec:
+    return FormSpec.of(tiny_pipeline, InferenceConfig())
 
 
 SHORT_CLIP = "beyond the clip|less than a frame|contains a tag"
 """Errors that occur only in the web UI, whose test model generates 8 frames."""
 
 
-def read_on_page(limits: Limits, text: str) -> str:
+def read_on_page(limits: FormSpec, text: str) -> str:
     """Return the motion prompt of a web request, or the error message."""
     values = limits.values(num_frames=8)
     try:
@@ -371,7 +371,9 @@ def read_on_page(limits: Limits, text: str) -> str:
 
 
 @given(text=texts)
-def test_all_entry_points_agree_on_arbitrary_text(limits: Limits, folder: Path, text: str) -> None:
+def test_all_entry_points_agree_on_arbitrary_text(
+    limits: FormSpec, folder: Path, text: str
+) -> None:
     expected = read(text)
     flags = load(InferenceConfig, None, (), {"motion": [text], "motion_prompt": text})
     assert read(flags.motion_prompt) == expected
@@ -387,8 +389,8 @@ def test_all_entry_points_agree_on_arbitrary_text(limits: Limits, folder: Path, 
 
 @given(texts)
 def test_timeline_editor_rows_round_trip(text: str) -> None:
-    if rows := timeline_rows(text, 16, 8):
-        assert read(rows_text(rows)) == read(text)
+    if rows := parse_timeline_rows(text, 16, 8):
+        assert read(format_rows(rows)) == read(text)
 
 
 @given(

@@ -22,7 +22,7 @@ from demo_t2v.data.video import VideoError, write_video
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.inference.runner import Runner
-from demo_t2v.loaders.motion_token_files import MAX_BYTES, MotionWord, null_state
+from demo_t2v.loaders.motion_token_files import MAX_BYTES, MotionToken, null_state
 from demo_t2v.model_zoo.memory import Plan
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.models.unet import DemoUNet
@@ -45,11 +45,11 @@ def _without_words(pipeline: DemoPipeline) -> None:
     pipeline.unload_motion_words()
 
 
-def word_for(pipeline: DemoPipeline, text: str = "falls", name: str = "hop") -> MotionWord:
+def word_for(pipeline: DemoPipeline, text: str = "falls", name: str = "hop") -> MotionToken:
     """Create a motion token from the input embeddings of `text`."""
     ids = pipeline.tokenizer(text, add_special_tokens=False).input_ids
     vectors = pipeline.motion_encoder.embeddings.token_embedding.weight.detach()[ids].clone()
-    return MotionWord(name, vectors, null_state(pipeline.text_conditioner()))
+    return MotionToken(name, vectors, null_state(pipeline.text_conditioner()))
 
 
 @pytest.fixture
@@ -72,13 +72,13 @@ def motion_of(pipeline: DemoPipeline, motion: Any, content: str = "a car") -> to
 
 
 def test_token_file_is_small_and_has_metadata(file: Path, pipeline: DemoPipeline) -> None:
-    vectors = MotionWord.read(file).vectors
+    vectors = MotionToken.read(file).vectors
     assert torch.equal(vectors, word_for(pipeline).vectors)
     with safe_open(file, "pt") as stored:
         metadata = stored.metadata()
     expected = {"name": "hop", "width": "24", "num_vectors": str(len(vectors))}
     assert metadata == expected | {"motion_word_version": "1", "format": "pt"}
-    MotionWord("x" * 64, torch.zeros(16, 2048), torch.ones(2048)).save(file)  # maximum size
+    MotionToken("x" * 64, torch.zeros(16, 2048), torch.ones(2048)).save(file)  # maximum size
     assert file.stat().st_size < MAX_BYTES
 
 
@@ -282,7 +282,7 @@ def test_training_lowers_the_loss_and_updates_only_the_token(
     assert all(torch.equal(weight, before[name]) for name, weight in after.items())
     assert all(weight.grad is None for weight in pipeline.motion_encoder.parameters())
     task.export(tmp_path)
-    assert torch.equal(MotionWord.read(tmp_path).vectors, task.model.vectors)
+    assert torch.equal(MotionToken.read(tmp_path).vectors, task.model.vectors)
 
 
 def test_samples_depend_only_on_their_indices(pipeline: DemoPipeline, tmp_path: Path) -> None:
@@ -318,7 +318,7 @@ def test_an_interrupted_run_resumes(clip: Path, tiny_folder: Path, tmp_path: Pat
     assert not (tmp_path / "halves").exists()
     assert len(list((tmp_path / "runs").glob("*/checkpoints/*"))) == 1
     assert len(list(learn("halves"))) == 1
-    whole, halves = (MotionWord.read(tmp_path / out) for out in ("whole", "halves"))
+    whole, halves = (MotionToken.read(tmp_path / out) for out in ("whole", "halves"))
     assert torch.equal(whole.vectors, halves.vectors)
 
 
@@ -335,7 +335,7 @@ def test_learn_motion_command_writes_a_token_file(
     done = in_process.run(tmp_path, *words, "--content", "a car", "--steps", 1, "--vectors", 3)
     assert done.returncode == 0, done.stderr
     assert capfd.readouterr().out == "hop.safetensors\n"
-    assert MotionWord.read(tmp_path / "hop.safetensors").vectors.shape == (3, 24)
+    assert MotionToken.read(tmp_path / "hop.safetensors").vectors.shape == (3, 24)
     in_process.assert_refused(tmp_path, "already exists. Pass --overwrite", *words)
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "2")

@@ -18,14 +18,20 @@ from demo_t2v.conditioning.speed import FILE, SpeedCalibration, SpeedError, Spee
 from demo_t2v.conditioning.timeline import Timeline
 from demo_t2v.config import InferenceConfig
 from demo_t2v.data.video import write_video
-from demo_t2v.evaluation.synthetic.speed import OTHERS, WORDS, calibrate, draw_cases, path_speed
+from demo_t2v.evaluation.synthetic.speed import (
+    NONLINEAR_MOTIONS,
+    WORDS,
+    calibrate,
+    measure_speed,
+    sample_cases,
+)
 from demo_t2v.inference.jobs import Job, Video
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.fingerprint import fingerprint
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.synthetic.sprites.captions import caption
+from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.renderer import SPEEDS, Trajectory, render
 from helpers import in_process
 
@@ -117,9 +123,9 @@ def test_invalid_calibrations_are_rejected(
 @pytest.mark.parametrize("speed", ["slowly", "quickly"])
 @pytest.mark.parametrize("knob", [-1.0, 1.0])
 def test_adverb_position_matches_the_captions(speed: str, knob: float) -> None:
-    plain = caption("car", "left", "", "in the sky")
-    expected = caption("car", "left", SPEEDS[int(knob) + 1], "in the sky")
-    for prompt in (plain, caption("car", "left", speed, "in the sky")):
+    plain = write_caption("car", "left", "", "in the sky")
+    expected = write_caption("car", "left", SPEEDS[int(knob) + 1], "in the sky")
+    for prompt in (plain, write_caption("car", "left", speed, "in the sky")):
         assert WORDS.steer(prompt, knob) == Blend((plain, expected), ((0, 0), (1, 1)))
     blend = WORDS.steer("at night, a car slowly falls.", 1)
     assert blend.prompts == ("at night, a car falls.", "at night, a car falls quickly.")
@@ -237,10 +243,10 @@ def test_path_speed() -> None:
     steps = np.arange(16.0)
     still = np.full(16, 0.5)
     line = Trajectory(0.2 + 0.03 * steps, 0.2 + 0.04 * steps, still, still)
-    assert path_speed(line, "down-right") == pytest.approx(0.05)
-    assert path_speed(line, "circles") == pytest.approx(0.05)
+    assert measure_speed(line, "down-right") == pytest.approx(0.05)
+    assert measure_speed(line, "circles") == pytest.approx(0.05)
     shrinking = Trajectory(still, still, 0.5 - 0.01 * steps, still)
-    assert path_speed(shrinking, "shrinks") == pytest.approx(0.01)
+    assert measure_speed(shrinking, "shrinks") == pytest.approx(0.01)
 
 
 class RenderingRunner:
@@ -248,8 +254,9 @@ class RenderingRunner:
 
     config = InferenceConfig()
     cases: ClassVar = {
-        caption(thing, motion, "", background): (thing, motion, background)
-        for thing, motion, background in draw_cases(("left",), 1, 0) + draw_cases(OTHERS, 1, 1)
+        write_caption(thing, motion, "", background): (thing, motion, background)
+        for thing, motion, background in sample_cases(("left",), 1, 0)
+        + sample_cases(NONLINEAR_MOTIONS, 1, 1)
     }
 
     def videos(self, jobs: Sequence[Job]) -> Iterator[Video]:

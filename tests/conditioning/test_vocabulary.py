@@ -10,7 +10,7 @@ from demo_t2v.conditioning.vocabulary import MAX_WORDS, Vocabulary, VocabularyEr
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig
-from demo_t2v.training.tasks.pretrained import seen_words
+from demo_t2v.training.tasks.pretrained import build_vocabulary
 
 SMALL = Vocabulary.of(["a car falls", "a frog falls", "a frog rises"], {"toad": "frog"})
 assert SMALL is not None
@@ -114,15 +114,15 @@ def test_training_adds_its_captions(tmp_path: Path) -> None:
     needed = {"task": "denoiser", "log_dir": tmp_path, "num_steps": 1, "batch_size": 1, "lr": 1}
     folders = dict.fromkeys(("autoencoder", "clip"), tmp_path)
     config = DenoiserTrainConfig(**needed, **folders, train_dataset=data)
-    alone = seen_words(config)
+    alone = build_vocabulary(config)
     assert alone is not None
     assert alone.words == ["a", "dragon", "falls"]
-    both = seen_words(config.model_copy(update={"base": BUILT_IN["sprites"]}))
+    both = build_vocabulary(config.model_copy(update={"base": BUILT_IN["sprites"]}))
     assert both is not None
     assert both.unknown("a dragon and a duck") == []
     assert both.prompts[0] == "a dragon falls"
     unlimited = config.model_copy(update={"base": tmp_path})  # a base without a vocabulary
-    assert seen_words(unlimited) is None
+    assert build_vocabulary(unlimited) is None
 
 
 @pytest.mark.parametrize(

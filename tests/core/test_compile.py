@@ -14,7 +14,7 @@ import torch
 from PIL import Image
 
 from demo_t2v.config import ConfigError, InferenceConfig
-from demo_t2v.core.build_tools import check_compiler, warn_of_locks
+from demo_t2v.core.build_tools import check_compiler, warn_about_build_locks
 from demo_t2v.core.errors import UserError
 from demo_t2v.inference.runner import Runner
 from demo_t2v.loaders.lora import add_lora
@@ -96,10 +96,10 @@ def test_stale_build_lock_is_reported(
     monkeypatch.setenv("TORCH_EXTENSIONS_DIR", str(tmp_path))
     lock = tmp_path / "py311_cpu/cpu_adam/lock"
     lock.parent.mkdir(parents=True)
-    warn_of_locks()
+    warn_about_build_locks()
     assert not caplog.messages
     lock.touch()
-    warn_of_locks()
+    warn_about_build_locks()
     (line,) = caplog.messages
     assert line.startswith(f"{lock}: ")
 

@@ -17,7 +17,7 @@ from demo_t2v.core import devices
 from demo_t2v.core.devices import (
     as_device_error,
     check_dtype,
-    name_and_memory,
+    get_name_and_memory,
     resolve_device,
     trains_on_cpu,
 )
@@ -149,9 +149,9 @@ def test_shared_memory_devices_do_not_offload(fake_accelerators: Any, tiny_folde
 
 
 def test_device_name_and_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert name_and_memory("cpu") == ("CPU", psutil.virtual_memory().total)
+    assert get_name_and_memory("cpu") == ("CPU", psutil.virtual_memory().total)
     monkeypatch.setattr(torch.mps, "recommended_max_memory", lambda: 12 << 30)
-    assert name_and_memory("mps:0") == ("Apple GPU", 12 << 30)
+    assert get_name_and_memory("mps:0") == ("Apple GPU", 12 << 30)
 
 
 @pytest.fixture(scope="module")

@@ -17,10 +17,10 @@ from demo_t2v.core.atomic_io import (
     check_folder,
     describe_broken_link,
     digest,
-    locked,
+    file_lock,
     make_folder,
     path_exists,
-    remove_abandoned,
+    remove_stale_temp_files,
     temporary_path,
 )
 from demo_t2v.core.errors import UserError
@@ -65,7 +65,7 @@ def test_writes_work_on_a_limited_file_system(
 def test_stale_lock_is_broken(tmp_path: Path) -> None:
     lock = tmp_path / ".lines.lock.partial"
     lock.write_bytes(b"killed")
-    with locked(lambda _: lock.open("xb").close(), lock.read_bytes, lock.unlink, patience=0.1):
+    with file_lock(lambda _: lock.open("xb").close(), lock.read_bytes, lock.unlink, patience=0.1):
         assert lock.read_bytes() == b""
     append_line(tmp_path / "lines", b"a")
     assert os.listdir(tmp_path) == ["lines"]
@@ -143,7 +143,7 @@ def test_cleanup_uses_the_file_system_clock(
     theirs = tmp_path / ".a.partial"
     theirs.touch()
     monkeypatch.setattr(time, "time", lambda: 2e9)
-    remove_abandoned(tmp_path)
+    remove_stale_temp_files(tmp_path)
     assert os.listdir(tmp_path) == [theirs.name]
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from rich.table import Table
 
-from demo_t2v.cli.terminal import counted_warnings, print_tables, progress
+from demo_t2v.cli.terminal import limit_repeated_warnings, print_tables, progress
 from demo_t2v.core.messages import printable, quoted
 from demo_t2v.inference.prompt_files import read_prompts
 from helpers import in_process
@@ -61,7 +61,7 @@ def test_errors_escape_control_characters(tmp_path: Path, words: list[str]) -> N
 def test_repeated_warnings_are_summarized(capsys: pytest.CaptureFixture[str]) -> None:
     log = logging.getLogger("some.package")
     log.propagate = False  # bypass pytest's root handlers
-    with counted_warnings():
+    with limit_repeated_warnings():
         for number in range(1, 12):
             log.warning("row %d is corrupt", number)
         for _ in range(2):
@@ -83,7 +83,7 @@ def test_warning_is_printed_above_the_progress_bar(monkeypatch: pytest.MonkeyPat
     monkeypatch.setenv("TERM", "xterm")
     log = logging.getLogger("another.package")
     log.propagate = False
-    with counted_warnings(), progress("steps", 3):
+    with limit_repeated_warnings(), progress("steps", 3):
         log.warning("a row is corrupt")
     written = terminal.buffer.getvalue().decode()  # type: ignore[attr-defined]
     assert "\r\x1b[2Ka row is corrupt\n" in written  # after an erased line
@@ -95,7 +95,7 @@ def test_warnings_escape_control_characters(
     file = tmp_path / "a.csv"
     file.write_text("id,prompt,\x1b[2J\x1b]0;title\x07red\n1,a frog,2\n")
     logging.getLogger("demo_t2v").propagate = False
-    with counted_warnings():
+    with limit_repeated_warnings():
         read_prompts(file)
     logging.getLogger("demo_t2v").propagate = True
     line = f"{file}: Ignoring unused columns: `\\x1b[2J\\x1b]0;title\\x07red`\n"

@@ -15,7 +15,7 @@ from demo_t2v.data.clips import BadVideos, ClipError, VideoClips
 from demo_t2v.data.clips.captions import find_video, read_captions
 from demo_t2v.data.video import Sampling, VideoError, read_video, sample_video
 from demo_t2v.synthetic.sprites.export import write_sprite_dataset
-from demo_t2v.synthetic.sprites.sampling import draw_clip
+from demo_t2v.synthetic.sprites.sampling import sample_sprite_clip
 from helpers.numbered_videos import damage, numbers, write_numbered
 from helpers.program import ROOT
 
@@ -364,7 +364,7 @@ def test_sprite_dataset_is_exported_as_videos(tmp_path: Path) -> None:
     clips = VideoClips(captions, tmp_path / "videos", resolution=64)
     assert len(clips) == 3
     for index in range(3):
-        truth = draw_clip(np.random.default_rng([4, index]), 64, 16)
+        truth = sample_sprite_clip(np.random.default_rng([4, index]), 64, 16)
         clip = clips.clip(index, seed=0)
         assert clip.caption == truth.caption
         # 16 frames at 3 fps cover the whole video, so the seed does not matter.

@@ -15,8 +15,8 @@ from torch import Tensor
 from demo_t2v.config import SchedulerName
 from demo_t2v.diffusion.schedulers import (
     check_scheduler,
+    disable_clipping_in_config,
     make_scheduler,
-    save_unclipped,
     set_timesteps,
     step_options,
 )
@@ -143,7 +143,7 @@ def test_saved_scheduler_config_disables_clipping(
     source = EulerDiscreteScheduler.from_pretrained(tmp_path)
     assert not DDIMScheduler.from_config(source.config).config.clip_sample
     clips = DDIMScheduler()  # an explicit setting is left unchanged
-    save_unclipped(clips)
+    disable_clipping_in_config(clips)
     assert clips.config.clip_sample
 
 

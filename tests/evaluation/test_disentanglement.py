@@ -11,22 +11,22 @@ from PIL import Image
 from demo_t2v.evaluation.synthetic import disentanglement
 from demo_t2v.evaluation.synthetic.disentanglement import (
     CONTENTS,
-    HANDLES,
     MOTIONS,
+    PROMPT_MODES,
     TOY_CONTENTS,
     TOY_MOTIONS,
     Variant,
-    both_right_chart,
-    colour_histogram,
+    color_histogram,
     draw_grids,
     measure_disentanglement,
+    plot_accuracy,
     total_variation,
     track_distance,
 )
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.classifier import VideoClassification
 from demo_t2v.synthetic.sprites.renderer import MOTIONS as WORDINGS
-from demo_t2v.synthetic.sprites.renderer import Trajectory, render, trajectory
+from demo_t2v.synthetic.sprites.renderer import Trajectory, render, sample_trajectory
 from demo_t2v.synthetic.toys import renderer as toys
 from helpers.in_process import run
 from helpers.program import assert_one_line
@@ -51,7 +51,7 @@ class FakeRunner:
             (content,) = [c for c in CONTENTS if c[0] in job.prompt and c[1] in job.prompt]
             named = [name for name in MOTIONS[:2] if WORDINGS[name][0] in (job.motion or "")]
             rng = np.random.default_rng(job.seed)
-            path = trajectory(named[0] if named else "left", "", rng, frames=8)
+            path = sample_trajectory(named[0] if named else "left", "", rng, frames=8)
             yield SimpleNamespace(frames=render(*content, path, 32))
 
 
@@ -77,11 +77,11 @@ def test_track_distance_ignores_absolute_position():
 def test_color_distance_ignores_position():
     frames = np.zeros((2, 4, 4, 3), np.uint8)
     frames[:, :2] = 255
-    half = colour_histogram(frames)
+    half = color_histogram(frames)
     assert (half[0], half[-1], half.sum()) == (0.5, 0.5, 1)
-    assert total_variation(half, colour_histogram(frames[:, ::-1])) == 0
-    assert total_variation(half, colour_histogram(frames[:, 2:])) == 0.5
-    assert total_variation(*(colour_histogram(frames[:, rows]) for rows in (slice(2), [3]))) == 1
+    assert total_variation(half, color_histogram(frames[:, ::-1])) == 0
+    assert total_variation(half, color_histogram(frames[:, 2:])) == 0.5
+    assert total_variation(*(color_histogram(frames[:, rows]) for rows in (slice(2), [3]))) == 1
 
 
 def test_grids_separate_working_motion_prompts_from_an_ignored_prompt(base):
@@ -94,7 +94,7 @@ def test_grids_separate_working_motion_prompts_from_an_ignored_prompt(base):
         ("a frog on the grass", "falls"),
         ("a frog on the grass", "a car falls in the sky"),
     ]
-    assert tuple(grid.handle for grid in grids) == HANDLES
+    assert tuple(grid.handle for grid in grids) == PROMPT_MODES
     counts = [[each.right for each in grid.right.values()] for grid in grids]
     assert counts == [[4, 2, 2], [4, 4, 4], [4, 4, 4]]
     one, two, _ = grids
@@ -107,7 +107,7 @@ def test_grids_separate_working_motion_prompts_from_an_ignored_prompt(base):
     drawn = list_colors(draw_grids([Variant("world", "world", "", {}, [one, two])]))
     assert {GREEN, YELLOW} <= drawn
     assert RED not in drawn
-    chart = both_right_chart([Variant("demo", "demo", "", {}, grids), base])
+    chart = plot_accuracy([Variant("demo", "demo", "", {}, grids), base])
     first, second = (list_colors(chart.crop((left, 100, left + 100, 400))) for left in (95, 225))
     assert {BLUE, RED, GREEN} <= first
     assert BLUE in second
@@ -115,7 +115,7 @@ def test_grids_separate_working_motion_prompts_from_an_ignored_prompt(base):
 
 
 def test_toys_grid_uses_toys_prompts_and_classifier():
-    assert all(set(TOY_MOTIONS) <= set(toys.FIGURES[name].actions) for name, _ in TOY_CONTENTS)
+    assert all(set(TOY_MOTIONS) <= set(toys.CHARACTERS[name].actions) for name, _ in TOY_CONTENTS)
     runner = FakeRunner(motion=True)
 
     def videos(jobs):
@@ -123,7 +123,7 @@ def test_toys_grid_uses_toys_prompts_and_classifier():
             runner.jobs.append(job)
             character, scene = next(content for content in TOY_CONTENTS if content[0] in job.prompt)
             action = "jump" if "jumps" in (job.motion or "") else "walk"
-            path = toys.perform(character, [toys.Act(action)], 8)
+            path = toys.compute_track(character, [toys.Act(action)], 8)
             yield SimpleNamespace(frames=toys.render(path, scene, False, 64))
 
     runner.videos = videos
@@ -167,8 +167,8 @@ def test_cli_writes_the_report_grid_and_chart(place):
     assert (done.returncode, done.stderr) == (0, "")
     assert "motion words" in done.stdout
     base, demo = json.loads((place / "new" / "d.json").read_text())["variants"]
-    assert [grid["handle"] for grid in base["grids"]] == list(HANDLES[:1])
-    assert [grid["handle"] for grid in demo["grids"]] == list(HANDLES)
+    assert [grid["handle"] for grid in base["grids"]] == list(PROMPT_MODES[:1])
+    assert [grid["handle"] for grid in demo["grids"]] == list(PROMPT_MODES)
     assert demo["grids"][0]["right"]["both"]["count"] == len(demo["grids"][0]["cells"]) == 4
     keys = ("seed", "guidance_scale", "motion_guidance_scale", "motion_strength")
     assert [base["settings"][key] for key in keys] == [3, 2, None, 1]

@@ -24,7 +24,7 @@ from demo_t2v.evaluation.distances import (
     kernel_distance,
 )
 from demo_t2v.evaluation.errors import EvaluationError, TooFewVideosError
-from demo_t2v.evaluation.measured_video import Finding, MeasuredVideo
+from demo_t2v.evaluation.measured_video import MeasuredVideo, MetricOutput
 from demo_t2v.evaluation.measurement import measure
 from demo_t2v.evaluation.metrics import fid as fid_file
 from demo_t2v.evaluation.metrics import fvd as fvd_file
@@ -71,7 +71,8 @@ def rows(videos, prompts=()):
     file = FeatureFile()
     return [
         MeasuredVideo(
-            prompt=prompt, findings={"FID": Finding(file.store(np.asarray(features, np.float32)))}
+            prompt=prompt,
+            findings={"FID": MetricOutput(file.store(np.asarray(features, np.float32)))},
         )
         for features, prompt in zip(videos, prompts or [""] * len(videos), strict=True)
     ]
@@ -233,7 +234,7 @@ def test_memory_does_not_grow_with_the_number_of_videos():
         features = np.random.default_rng(0).normal(size=(16, 64)).astype(np.float32)
         tracemalloc.start()
         file = FeatureFile()
-        found = [Finding(file.store(features + number)) for number in range(videos)]
+        found = [MetricOutput(file.store(features + number)) for number in range(videos)]
         stored = [MeasuredVideo(findings={"FID": finding}) for finding in found]
         frechet("FID", stored, stored)
         _, peak_bytes = tracemalloc.get_traced_memory()

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from demo_t2v.data.folder import without_ending
+from demo_t2v.data.folder import strip_media_extension
 from demo_t2v.data.video import Sampling, write_video
 from demo_t2v.evaluation import measurement
 from demo_t2v.evaluation.errors import EvaluationError
@@ -74,7 +74,7 @@ def test_dots_in_names(tmp_path):
     write_video(BLACK, folder / "take.1.mp4", 8, "mp4")
     videos = list_videos(folder, {"shot": "a cat", "shot.2": "a dog", "take.1": "a frog"})
     assert [video.prompt for video in videos] == ["a cat", "a dog", "a frog"]
-    names = [without_ending(name) for name in ("a/shot.2", "take.1.mp4", "take.WebP")]
+    names = [strip_media_extension(name) for name in ("a/shot.2", "take.1.mp4", "take.WebP")]
     assert names == ["a/shot.2", "take.1", "take"]
 
 

@@ -19,7 +19,7 @@ from demo_t2v.evaluation.synthetic.score import (
     save_report,
 )
 from demo_t2v.loaders.model_folder import BUILT_IN
-from demo_t2v.visualization.grids import CAPTION, GAP, SIDE
+from demo_t2v.visualization.grids import CAPTION_WIDTH, FRAME_HEIGHT, GAP
 from helpers import in_process
 from helpers.program import assert_one_line
 
@@ -111,8 +111,10 @@ def test_a_card_with_all_options(workspace: Path) -> None:
 def test_samples_and_escaped_prompts(workspace: Path) -> None:
     _, text = written(workspace, "--samples", "png")
     with Image.open(workspace / "model" / "samples.png") as sheet:
-        assert sheet.size == (CAPTION + 6 * (GAP + SIDE), 2 * SIDE + GAP)
-        frames = sheet.convert("RGB").crop((CAPTION + GAP, 0, CAPTION + GAP + SIDE, SIDE))
+        assert sheet.size == (CAPTION_WIDTH + 6 * (GAP + FRAME_HEIGHT), 2 * FRAME_HEIGHT + GAP)
+        frames = sheet.convert("RGB").crop(
+            (CAPTION_WIDTH + GAP, 0, CAPTION_WIDTH + GAP + FRAME_HEIGHT, FRAME_HEIGHT)
+        )
         assert len(set(frames.get_flattened_data())) > 100
     assert "](samples.png)" in text
     assert "| 1 | a fish falls, in the snow | " in text

@@ -17,8 +17,8 @@ from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.measurement import measure
 from demo_t2v.evaluation.protocol import (
     find_protocol,
+    list_builtin_protocols,
     load_protocol,
-    shipped_protocols,
     split_overrides,
 )
 from demo_t2v.evaluation.protocol_run import (
@@ -34,7 +34,7 @@ from demo_t2v.evaluation.videos import VideoClip, VideoSource
 from demo_t2v.inference.jobs import video_seed
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.synthetic.sprites.renderer import render, trajectory
+from demo_t2v.synthetic.sprites.renderer import render, sample_trajectory
 from helpers import in_process, program
 from helpers.tiny_i3d import write_tiny_i3d
 from helpers.tiny_networks import tiny_unet
@@ -283,7 +283,7 @@ def test_hub_is_queried_only_once() -> None:
 
 
 def test_built_in_benchmarks() -> None:
-    found = {name: load_protocol(file) for name, file in shipped_protocols().items()}
+    found = {name: load_protocol(file) for name, file in list_builtin_protocols().items()}
     for name, protocol in found.items():
         assert protocol.name == name
         assert find_protocol(name) == find_protocol(f"{name}.yaml")
@@ -319,7 +319,7 @@ def test_sprite_score_is_the_percentage_of_correct_videos() -> None:
         (trained, wrong, 0),
         (held_out, held_out.motion, 100),
     ):
-        path = trajectory(motion, prompt.speed, np.random.default_rng(prompt.seed), 8)
+        path = sample_trajectory(motion, prompt.speed, np.random.default_rng(prompt.seed), 8)
         frames = render(prompt.thing, prompt.background, path, 32)
         videos.append(VideoSource(prompt.id, frames, prompt.prompt))
         assert measure([metric], videos, subject="").videos[-1]["sprite score"] == value

@@ -10,12 +10,12 @@ import torch
 from PIL import Image
 from transformers import CLIPTextModel
 
-from demo_t2v.evaluation.charts import COLOURS, GROUP, bar_chart
+from demo_t2v.evaluation.charts import CHART_COLORS, GROUP, bar_chart
 from demo_t2v.evaluation.sensitivity import mean_distances, measure_sensitivity
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.word_lists import WORD_LISTS, WordLists, read_word_lists
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
-from demo_t2v.synthetic.sprites.renderer import BACKGROUNDS, MOTIONS, SPEEDS, THINGS
+from demo_t2v.synthetic.sprites.renderer import BACKGROUNDS, MOTIONS, OBJECTS, SPEEDS
 from helpers.in_process import run
 
 LISTS = WordLists(
@@ -86,7 +86,7 @@ def test_built_in_word_lists():
             assert len(set(group)) == len(set(words)) == len(words)
     lists = read_word_lists("sprites")  # the sprites models know only their caption words
     wordings = [wording for phrases in MOTIONS.values() for wording in phrases]
-    known = set(" ".join([*THINGS, *BACKGROUNDS, *SPEEDS, *wordings, "a and"]).split())
+    known = set(" ".join([*OBJECTS, *BACKGROUNDS, *SPEEDS, *wordings, "a and"]).split())
     for part in lists.parts:
         for group in lists.draw_groups(part, 4):
             assert set(" ".join(group).split()) <= known
@@ -133,7 +133,7 @@ def test_a_model_and_a_clip_from_the_command_line(tiny_folder: Path, tmp_path: P
 def test_bar_height_is_proportional_to_its_value():
     estimates = [Estimate(0.1, (0.05, 0.2), 9), Estimate(0.05, None, 9), Estimate(0.0, None, 9)]
     image = np.asarray(bar_chart(["a", "b\n(motion)", "c"], {"one": estimates}, "title"))
-    color = [int(COLOURS[0][start : start + 2], 16) for start in (1, 3, 5)]
+    color = [int(CHART_COLORS[0][start : start + 2], 16) for start in (1, 3, 5)]
     bars = (image == color).all(-1)[60:]  # below the legend
     one, two, three = (bars[:, 80 + GROUP * index : 80 + GROUP * (index + 1)] for index in range(3))
     heights = [group[:, GROUP // 5].sum() for group in (one, two)]

@@ -26,7 +26,7 @@ from demo_t2v.evaluation.synthetic.prompts import list_prompts
 from demo_t2v.evaluation.synthetic.score import (
     BENCHMARK_VERSION,
     Proportion,
-    accuracies,
+    compute_accuracies,
     read_report,
 )
 from demo_t2v.evaluation.synthetic.scoring import score_folder
@@ -35,8 +35,8 @@ from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.synthetic.sprites.classifier import VideoClassification
-from demo_t2v.synthetic.sprites.renderer import SHEET, THINGS, render, trajectory
-from demo_t2v.synthetic.sprites.sampling import held_out
+from demo_t2v.synthetic.sprites.renderer import OBJECTS, SHEET, render, sample_trajectory
+from demo_t2v.synthetic.sprites.sampling import is_held_out_pair
 from helpers.in_process import run
 from helpers.processes import descendants, needs_proc, started
 from helpers.program import ENVIRONMENT, PYTHON, TIMEOUT, assert_one_line
@@ -46,7 +46,9 @@ FIRST = PROMPTS[0]
 
 
 def clip(prompt, frames=8, side=64):
-    path = trajectory(prompt.motion, prompt.speed, np.random.default_rng(prompt.seed), frames)
+    path = sample_trajectory(
+        prompt.motion, prompt.speed, np.random.default_rng(prompt.seed), frames
+    )
     return render(prompt.thing, prompt.background, path, side)
 
 
@@ -60,7 +62,7 @@ def test_prompts_and_sprites_match_the_benchmark_version():
     digest = hashlib.sha256()
     for prompt in list_prompts():
         digest.update(repr(astuple(prompt)).encode())
-        path = trajectory(prompt.motion, prompt.speed, np.random.default_rng(prompt.seed))
+        path = sample_trajectory(prompt.motion, prompt.speed, np.random.default_rng(prompt.seed))
         for axis in vars(path).values():
             digest.update(np.rint(axis * 1e4).astype("<i8").tobytes())
     with Image.open(SHEET) as sheet:
@@ -74,10 +76,12 @@ def test_prompt_list_is_balanced():
         assert len({getattr(prompt, key) for prompt in prompts}) == len(prompts)
     for is_held_out, each in ((False, 12), (True, 6)):
         subset = [prompt for prompt in prompts if prompt.held_out == is_held_out]
-        assert all(held_out(prompt.thing, prompt.motion) == is_held_out for prompt in subset)
+        assert all(
+            is_held_out_pair(prompt.thing, prompt.motion) == is_held_out for prompt in subset
+        )
         assert set(Counter(prompt.motion for prompt in subset).values()) == {each}
         things = Counter(prompt.thing for prompt in subset)
-        assert len(things) == len(THINGS)
+        assert len(things) == len(OBJECTS)
         assert max(things.values()) - min(things.values()) <= 2
 
 
@@ -288,6 +292,6 @@ def test_shipped_weights_reproduce_their_recorded_scores(model, file):
     recorded = [video for video in full_run.videos if video.id in current]
     assert [(v.id, v.prompt) for v in recorded] == [(v.id, v.prompt) for v in current.values()]
     assert len(recorded) == 18
-    before, after = accuracies(recorded), accuracies(current.values())
+    before, after = compute_accuracies(recorded), compute_accuracies(current.values())
     for name in ("motion", "content"):
         assert before[name].right - after[name].right <= 1, f"{after[name]}, was {before[name]}"

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from demo_t2v.evaluation.errors import TooFewVideosError
-from demo_t2v.evaluation.measured_video import Finding, MeasuredVideo
+from demo_t2v.evaluation.measured_video import MeasuredVideo, MetricOutput
 from demo_t2v.evaluation.paired_tests import (
     MCNEMAR,
     SIGN_FLIPS,
@@ -127,7 +127,7 @@ def test_missing_interval_is_explained_in_a_note(values, prompts, note) -> None:
 def test_non_finite_values_are_excluded() -> None:
     values = (1.0, math.nan, 3.0, math.inf)
     videos = [
-        *(MeasuredVideo(findings={"blur": Finding(value)}) for value in values),
+        *(MeasuredVideo(findings={"blur": MetricOutput(value)}) for value in values),
         MeasuredVideo(),
     ]
     estimate = mean("blur", videos)
@@ -254,7 +254,7 @@ def test_identical_videos_of_a_prompt_count_as_one() -> None:
 def test_summaries_cluster_videos_by_prompt() -> None:
     values = [0, 100, 100, 0, 100, 100, 100, 0, 0, 100]
     once = [
-        MeasuredVideo(prompt=str(number), findings={"moves": Finding(value)})
+        MeasuredVideo(prompt=str(number), findings={"moves": MetricOutput(value)})
         for number, value in enumerate(values)
     ]
     for summary in (mean, percentage):

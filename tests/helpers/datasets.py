@@ -11,7 +11,7 @@ from transformers import CLIPConfig, CLIPModel, CLIPTextModel
 from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.shards import write_shards
 from demo_t2v.synthetic.sprites.export import write_sprite_dataset
-from demo_t2v.synthetic.sprites.sampling import draw_clip
+from demo_t2v.synthetic.sprites.sampling import sample_sprite_clip
 from demo_t2v.training.tasks.clip import train_tokenizer
 from helpers.stages import AUTOENCODER, CLIP, DENOISER, load
 
@@ -22,7 +22,7 @@ LATENTS = ("model.motion=false", "encode_text=false")
 OWN = '''
 import numpy as np
 from demo_t2v.data.clips import CaptionedClip
-from demo_t2v.synthetic.sprites.sampling import draw_clip
+from demo_t2v.synthetic.sprites.sampling import sample_sprite_clip
 
 
 class Rows:
@@ -36,7 +36,7 @@ class Rows:
 
     def clip(self, index, seed):
         side = self.sampling.resolution // (2 if index == self.wrong else 1)
-        clip = draw_clip(np.random.default_rng(index), side, self.sampling.frames)
+        clip = sample_sprite_clip(np.random.default_rng(index), side, self.sampling.frames)
         grey = clip.frames.mean(-1, keepdims=True).astype(np.uint8).repeat(3, -1)
         return CaptionedClip(grey[..., ::-1], clip.caption, str(index))
 '''
@@ -46,7 +46,7 @@ def make_world(folder: Path) -> Path:
     """Write random models, a video dataset, its shards and a custom dataset class to `folder`."""
     torch.manual_seed(0)
     AutoencoderKL(**AUTOENCODER["model"], scaling_factor=0.7).save_pretrained(folder / "vae")
-    captions = [draw_clip(np.random.default_rng(n), 8, 1).caption for n in range(200)]
+    captions = [sample_sprite_clip(np.random.default_rng(n), 8, 1).caption for n in range(200)]
     tokenizer = train_tokenizer(captions, 560, 24)
     tokenizer.save_pretrained(folder / "tokenizer")
     text = {f"{name}_token_id": getattr(tokenizer, f"{name}_token_id") for name in ("bos", "eos")}

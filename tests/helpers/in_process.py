@@ -9,7 +9,7 @@ from typing import Any
 
 from typer import testing
 
-from demo_t2v.cli import app, print_any_letter
+from demo_t2v.cli import app, escape_unencodable_output
 from helpers.program import assert_one_line
 
 # Cache the Typer command tree, which takes 0.1 s to build.
@@ -20,7 +20,7 @@ class _Runner(testing.CliRunner):
     @contextlib.contextmanager
     def isolation(self, *arguments: Any, **options: Any) -> Iterator[Any]:
         with super().isolation(*arguments, **options) as streams:
-            print_any_letter()  # the CLI entry point calls this first
+            escape_unencodable_output()  # the CLI entry point calls this first
             yield streams
 
 

@@ -16,10 +16,10 @@ from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.default_model import choose_model, select_default_model, substitute_prompt
 from demo_t2v.loaders.model_folder import BUILT_IN
-from demo_t2v.synthetic.sprites.captions import caption
-from demo_t2v.synthetic.sprites.renderer import MOTIONS, THINGS
-from demo_t2v.synthetic.toys.captions import plain_captions
-from demo_t2v.synthetic.toys.renderer import FIGURES
+from demo_t2v.synthetic.sprites.captions import write_caption
+from demo_t2v.synthetic.sprites.renderer import MOTIONS, OBJECTS
+from demo_t2v.synthetic.toys.captions import list_canonical_captions
+from demo_t2v.synthetic.toys.renderer import CHARACTERS
 
 VOCABULARIES: dict[str, Any] = {
     name: Vocabulary.read(BUILT_IN[name]) for name in ("tiny", "sprites")
@@ -66,13 +66,13 @@ def test_the_subject_decides_first(prompt: str, model: str, generated: str | Non
     assert bool(choose_model(prompt).reason) == (model == "sprites")
 
 
-@pytest.mark.parametrize("thing", THINGS)
+@pytest.mark.parametrize("thing", OBJECTS)
 def test_every_sprites_pair_goes_to_a_model_that_can_show_it(thing: str) -> None:
-    assert len(THINGS) * len(MOTIONS) == 576
+    assert len(OBJECTS) * len(MOTIONS) == 576
     for motion, wordings in MOTIONS.items():
-        actions = set(FIGURES[thing].actions) if thing in FIGURES else set()
+        actions = set(CHARACTERS[thing].actions) if thing in CHARACTERS else set()
         expected = "tiny" if actions & EQUIVALENTS.get(motion, set()) else "sprites"
-        plain = caption(thing, motion, "", "on the grass")
+        plain = write_caption(thing, motion, "", "on the grass")
         for prompt in (plain, *(f"the {thing} {wording}" for wording in wordings)):
             model, generated, _ = route(prompt)
             assert model == expected, prompt
@@ -83,7 +83,7 @@ def test_every_sprites_pair_goes_to_a_model_that_can_show_it(thing: str) -> None
 
 
 def test_training_captions_of_the_default_model_are_unchanged() -> None:
-    for prompt in plain_captions():
+    for prompt in list_canonical_captions():
         assert route(prompt) == ("tiny", prompt, None)
 
 
@@ -165,7 +165,7 @@ def test_a_named_model_is_kept() -> None:
 
 WORDS = st.sampled_from(
     [
-        *THINGS,
+        *OBJECTS,
         *get_grammar("tiny").verbs.values(),
         "a",
         "dog",

@@ -20,7 +20,7 @@ from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.diffusion.schedulers import make_scheduler
 from demo_t2v.inference.jobs import Failure, Job, PromptRow, Video, make_jobs, split_batches
 from demo_t2v.inference.prompt_embeds import encode_prompts
-from demo_t2v.inference.runner import CancelledError, Runner, Step, out_of_memory
+from demo_t2v.inference.runner import CancelledError, Runner, Step, is_out_of_memory
 from demo_t2v.model_zoo.convert.importer import modelscope_scheduler
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
@@ -214,7 +214,7 @@ def test_out_of_memory_for_one_video_is_a_failure(runner: Runner) -> None:
     with run_out_of_memory(runner.pipeline.vae.decoder, 0):
         videos, (failure,), _ = run_jobs(runner, JOBS[:1])
     assert not videos
-    assert out_of_memory(failure.error)
+    assert is_out_of_memory(failure.error)
 
 
 @pytest.mark.parametrize("limit", [None, 10**9])

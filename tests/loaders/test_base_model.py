@@ -22,7 +22,7 @@ from demo_t2v.loaders.base_model import (
 )
 from demo_t2v.loaders.lora import WEIGHT_NAME, add_lora
 from demo_t2v.loaders.model_folder import BUILT_IN, built_in_folder
-from demo_t2v.loaders.motion_token_files import MotionWord, null_state
+from demo_t2v.loaders.motion_token_files import MotionToken, null_state
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
@@ -53,7 +53,7 @@ def files(pipelines: dict[str, DemoPipeline], tmp_path_factory: pytest.TempPathF
         pipeline.unload_lora_weights()
         copy_with_base(folder / name / WEIGHT_NAME, folder / f"{name}.old", None)
         if pipeline.motion_encoder is not None:
-            token = MotionWord("hop", torch.ones(2, 128), null_state(pipeline.text_conditioner()))
+            token = MotionToken("hop", torch.ones(2, 128), null_state(pipeline.text_conditioner()))
             token.save(folder / f"{name}.old-token")
             replace(token, base_model=get_base_model(pipeline.unet)).save(folder / f"{name}.token")
     copy_with_base(folder / "toys" / WEIGHT_NAME, folder / "custom", CUSTOM)
@@ -103,7 +103,7 @@ def test_unreadable_and_unrelated_files_have_no_base(tmp_path: Path) -> None:
     save_file({"unet.conv_in.lora_A.weight": torch.zeros(1, 3)}, file)
     assert built_in_base(file) is None
     for state in (torch.ones(128), torch.zeros(128), torch.ones(24)):
-        MotionWord("hop", torch.ones(1, len(state)), state).save(file)
+        MotionToken("hop", torch.ones(1, len(state)), state).save(file)
         assert built_in_base(file) is None
 
 

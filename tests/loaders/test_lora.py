@@ -15,7 +15,7 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.loaders.lora import WEIGHT_NAME, adapter_file, add_lora
+from demo_t2v.loaders.lora import WEIGHT_NAME, add_lora, find_lora_file
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
 from helpers.pipelines import changed, differ, in_one_step, latents_of, load_saved
@@ -288,10 +288,10 @@ def test_error_suggests_another_lora_from_the_same_run(saved: Path, tmp_path: Pa
         shutil.copytree(saved, checkpoints / f"{step:08}")
     for source in (tmp_path, checkpoints / "00000100"):
         with pytest.raises(UserError, match=rf"Use {checkpoints}/00000300\.$"):
-            adapter_file(source)
+            find_lora_file(source)
     shutil.copytree(saved, tmp_path / "final")
     with pytest.raises(UserError, match=rf"Use {tmp_path}/final\.$"):
-        adapter_file(tmp_path)
+        find_lora_file(tmp_path)
 
 
 def test_model_without_motion_branch_rejects_motion_lora(pipeline: DemoPipeline) -> None:

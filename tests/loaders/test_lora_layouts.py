@@ -14,7 +14,7 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.loaders.lora import layers_of
+from demo_t2v.loaders.lora import list_adaptable_layers
 from demo_t2v.pipeline import DemoPipeline
 from helpers.http_server import serve
 from helpers.hub import FolderHub, hub_at
@@ -42,7 +42,7 @@ def turbo(diffusers_unet: nn.Module, tmp_path_factory: Any) -> tuple[Path, dict[
     A layer's rank is capped by its input and output channel counts.
     """
     generator, tensors, updates = torch.Generator().manual_seed(0), [], {}
-    for name in layers_of(diffusers_unet):
+    for name in list_adaptable_layers(diffusers_unet):
         weight = diffusers_unet.get_parameter(f"{name}.weight")
         out, into, *kernel = weight.shape
         rank = min(5, out, into)
@@ -63,7 +63,11 @@ def mcm(diffusers_unet: nn.Module, tmp_path_factory: Any) -> tuple[Path, dict[st
     """
     ends = ("to_q", "to_k", "to_v", "to_out.0", "proj_in", "proj_out", "ff.net.0.proj", "ff.net.2")
     ends += ("conv1", "conv2", "conv_shortcut", "samplers.0.conv", "time_emb_proj")
-    names = [n for n in layers_of(diffusers_unet) if n.endswith(ends) and ".temp_convs." not in n]
+    names = [
+        n
+        for n in list_adaptable_layers(diffusers_unet)
+        if n.endswith(ends) and ".temp_convs." not in n
+    ]
     settings = LoraConfig(r=4, lora_alpha=8, target_modules=names)
     student = get_peft_model(deepcopy(diffusers_unet), settings)
     generator = torch.Generator().manual_seed(0)

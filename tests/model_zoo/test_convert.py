@@ -15,7 +15,7 @@ from torch import Tensor
 from transformers import CLIPTextModel
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.loaders.model_folder import BUILT_IN, OWN_CLASSES, ModelError
+from demo_t2v.loaders.model_folder import BUILT_IN, CUSTOM_CLASSES, ModelError
 from demo_t2v.model_zoo.convert.exporter import export
 from demo_t2v.model_zoo.convert.files import read_torch_file
 from demo_t2v.model_zoo.convert.importer import convert
@@ -119,7 +119,7 @@ def test_diffusers_finds_the_classes_of_a_converted_model(
     own["tokenizer"] = "OpenCLIPTokenizer"
     for name, kind in own.items():
         found = type(getattr(loaded, name))
-        assert (found.__name__, found.__module__) == (kind, OWN_CLASSES[kind])
+        assert (found.__name__, found.__module__) == (kind, CUSTOM_CLASSES[kind])
 
 
 def test_start_motion_copies_the_content_branch(files: Files, started: Path) -> None:

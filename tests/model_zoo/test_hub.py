@@ -13,13 +13,13 @@ from huggingface_hub import constants
 
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.weight_files import find_weight_file
-from demo_t2v.loaders.lora import adapter_file
+from demo_t2v.loaders.lora import find_lora_file
 from demo_t2v.loaders.model_folder import BUILT_IN, ModelError
-from demo_t2v.loaders.motion_token_files import word_file
+from demo_t2v.loaders.motion_token_files import find_motion_token_file
 from demo_t2v.model_zoo.convert.files import (
     BASE_REPOSITORY,
     DEMO_REPOSITORY,
-    PublishedFiles,
+    OfficialFiles,
 )
 from demo_t2v.model_zoo.hub_download import download
 from demo_t2v.model_zoo.resolve import resolve
@@ -45,8 +45,8 @@ def config_file(source: str) -> Path:
 @pytest.mark.parametrize(
     "find",
     [
-        adapter_file,
-        word_file,
+        find_lora_file,
+        find_motion_token_file,
         config_file,
         resolve,
         lambda name: download(name, ["config.json"]),
@@ -65,7 +65,7 @@ def test_existing_path_is_never_looked_up_on_the_hub(
     (tmp_path / "org" / "link").symlink_to("nowhere")
     (tmp_path / "org" / "file").touch()
     monkeypatch.chdir(tmp_path)
-    if name == "org/file" and find in (adapter_file, word_file, config_file):
+    if name == "org/file" and find in (find_lora_file, find_motion_token_file, config_file):
         assert find(name) == Path(name)  # its content is read later
         return
     with pytest.raises((UserError, OSError)) as error:
@@ -175,7 +175,7 @@ def test_official_download_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         done = in_process.run(tmp_path, *command)
         assert_one_line(done, 2, "demo.pth: Not a video UNet checkpoint: it has no input_blocks")
     stored = Path(constants.HF_HUB_CACHE)
-    files = PublishedFiles.find(Hub.folder / DEMO_REPOSITORY)  # contains only DEMO's files
+    files = OfficialFiles.find(Hub.folder / DEMO_REPOSITORY)  # contains only DEMO's files
     assert files
     assert [stored in file.parents for file in files] == [False, True, True, False]
     (cached,) = stored.rglob("demo.pth")

@@ -61,7 +61,7 @@ def test_cached_model_loads_without_network(
     cached: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     """Loading must not hang, even if the Hub client's timeout is very long."""
-    monkeypatch.setattr(hub_module, "SECONDS", 0.2)
+    monkeypatch.setattr(hub_module, "FALLBACK_TIMEOUT", 0.2)
     monkeypatch.setattr(Broken, "fault", fault)
     variables = {"HF_HUB_ETAG_TIMEOUT": "1500000000"}
     with ExitStack() as stack:

@@ -11,7 +11,7 @@ from diffusers import TextToVideoSDPipeline, UNet3DConditionModel
 from peft import PeftModel
 from safetensors.torch import load_file, save_file
 
-from demo_t2v.loaders.lora import add_lora, layers_of
+from demo_t2v.loaders.lora import add_lora, list_adaptable_layers
 from demo_t2v.model_zoo.convert.lora_export import export_adapter
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
@@ -52,7 +52,7 @@ def test_diffusers_pipeline_loads_the_shared_layers(
     video = pipe("a car", height=32, width=32, num_frames=2, num_inference_steps=1)
     assert video.frames.shape == (1, 2, 32, 32, 3)
     merged, trained = pipe.unet.merge_and_unload(), dict(adapted.unet.named_parameters())
-    for layer in layers_of(network):
+    for layer in list_adaptable_layers(network):
         before, after = (each.get_parameter(f"{layer}.weight") for each in (network, merged))
         up, down = (trained[f"{layer}.lora_{which}.default.weight"] for which in "BA")
         update = 2 * (up.flatten(1) @ down.flatten(1)).view(before.shape)
@@ -65,7 +65,7 @@ def test_comfyui_keys_cover_every_modelscope_layer(tmp_path: Path) -> None:
     with torch.device("meta"):
         network = DemoUNet(motion=False)
     state = {}
-    for layer in layers_of(network):
+    for layer in list_adaptable_layers(network):
         out, into, *kernel = network.get_parameter(f"{layer}.weight").shape
         state[f"unet.{layer}.lora_A.weight"] = torch.ones(1, into, *kernel)
         state[f"unet.{layer}.lora_B.weight"] = torch.ones(out, 1, *[1] * len(kernel))

@@ -30,13 +30,13 @@ from demo_t2v.model_zoo.memory import (
     Request,
     activation_bytes,
     fastest_plan,
+    format_size,
     limit_to_device,
     peak,
-    plan_for,
     plans,
     read_networks,
-    readable_size,
     requested,
+    select_plan,
 )
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.models.text import penultimate_states
@@ -277,28 +277,28 @@ def test_max_memory_parses_the_same_from_flag_file_and_override(
 
 @given(st.integers(1, 2**60))
 def test_formatted_size_round_trips(size: int) -> None:
-    text = readable_size(size)
+    text = format_size(size)
     read = max_memory(None, max_memory=text)
     assert read
     assert size <= read
-    assert readable_size(read) == text
+    assert format_size(read) == text
 
 
 def test_plan_depends_on_the_limit_and_the_video_count(tiny_folder: Path) -> None:
     """The stride may exceed a short video, and the batch size may exceed the prompt count."""
     model = resolve(str(tiny_folder))
     config = model.complete(InferenceConfig(device="cpu", decoder_bs=7))
-    assert plan_for(model, config, 3) == (Plan(7), "")
+    assert select_plan(model, config, 3) == (Plan(7), "")
     config = config.model_copy(update={"max_memory": 10**9, "offload": "model"})
     with pytest.raises(ConfigError, match="Remove `offload`"):
-        plan_for(model, config, 3)
+        select_plan(model, config, 3)
     given = {"num_frames": 2, "window_stride": 4, "resolution": (512, 512), "batch_size": 64}
     config = model.complete(InferenceConfig(**given, device="cpu", decoder_bs=1, max_memory=10**9))
-    plan, line = plan_for(model, config, 1)
+    plan, line = select_plan(model, config, 1)
     assert plan == Plan(1)
     assert line.startswith("max_memory on cpu, float32: all parts in memory, 1 frame decoded")
     with pytest.raises(ModelError, match="64 videos of 2 frames at 512x512"):
-        plan_for(model, config, 64)
+        select_plan(model, config, 64)
 
 
 def test_info_json_reports_components_and_plans(
@@ -336,14 +336,16 @@ def test_low_device_memory_sets_max_memory(place: Path, monkeypatch: pytest.Monk
     networks, request = read_networks(model.folder), requested(model, config, 3)
     whole, *_, least = (peak(networks, request, plan, "cpu") for plan in plans(16, "cpu"))
     for memory, limit in ((whole, None), (whole - 1, whole - 1), (least, least), (least - 1, None)):
-        monkeypatch.setattr(memory_plans, "name_and_memory", lambda _, size=memory: ("CPU", size))
+        monkeypatch.setattr(
+            memory_plans, "get_name_and_memory", lambda _, size=memory: ("CPU", size)
+        )
         assert limit_to_device(model, config, 3).max_memory == limit
-    monkeypatch.setattr(memory_plans, "name_and_memory", lambda _: ("CPU", whole))
+    monkeypatch.setattr(memory_plans, "get_name_and_memory", lambda _: ("CPU", whole))
     assert limit_to_device(model, config, 9).max_memory == whole  # several batches overlap
     for own in ({"lora": "adapter"}, {"max_memory": 1}, {"offload": "model"}, {"compile": True}):
         chosen = config.model_copy(update=own)
         assert limit_to_device(model, chosen, 3) == chosen
-    monkeypatch.setattr(memory_plans, "name_and_memory", lambda _: ("CPU", least))
+    monkeypatch.setattr(memory_plans, "get_name_and_memory", lambda _: ("CPU", least))
     words = ("--prompts", "three.csv", "--model", "model", "--steps", 1, "--device", "cpu")
     done = in_process.run(place, "generate", *words)
     assert done.returncode == 0, done.stderr

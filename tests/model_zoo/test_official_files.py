@@ -15,7 +15,7 @@ from demo_t2v.config import InferenceConfig, load
 from demo_t2v.inference.backends.ray_data import with_absolute_paths
 from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo.convert import importer
-from demo_t2v.model_zoo.convert.files import PublishedFiles, read_torch_file
+from demo_t2v.model_zoo.convert.files import OfficialFiles, read_torch_file
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.training.config import AnyTrainConfig, find_models
 from helpers import in_process
@@ -64,7 +64,7 @@ def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_model_name_resolves_to_official_files(
     checkout: Path, name: str, files: tuple[str, ...]
 ) -> None:
-    found = PublishedFiles.find(Path(name))
+    found = OfficialFiles.find(Path(name))
     assert found is not None
     assert [file.absolute() for file in found] == [checkout / file for file in files]
     # Ray actors run in another folder.
@@ -76,7 +76,7 @@ def test_base_files_are_found_in_a_sibling_clone() -> None:
     clone = Path("clones/modelscope-damo-text-to-video-synthesis")
     shutil.copytree("models/demo", "clones/demo")
     shutil.copytree("models/modelscopet2v", clone)
-    found = PublishedFiles.find(Path("clones/demo"))
+    found = OfficialFiles.find(Path("clones/demo"))
     assert found is not None
     assert found.clip == clone.absolute() / "open_clip_pytorch_model.bin"
 
@@ -138,7 +138,7 @@ def test_files_are_converted_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", "cache")
     conversions = []
 
-    def convert(_: PublishedFiles, out: Path, start_motion: bool, image_tower: bool) -> None:
+    def convert(_: OfficialFiles, out: Path, start_motion: bool, image_tower: bool) -> None:
         time.sleep(0.05)
         for file in ("model_index.json", "unet/config.json", "vae/config.json"):
             (out / file).parent.mkdir(parents=True, exist_ok=True)

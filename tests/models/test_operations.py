@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from demo_t2v.model_zoo.resolve import load_pipeline
-from demo_t2v.models.attention import ROWS_AT_ONCE, Attention, FeedForward, Linear
+from demo_t2v.models.attention import FEED_FORWARD_CHUNK_SIZE, Attention, FeedForward, Linear
 from demo_t2v.models.unet import DemoUNetOutput
 from demo_t2v.pipeline import DemoPipeline
 
@@ -139,7 +139,7 @@ def test_linear_supports_quantized_weights() -> None:
 
 def test_chunked_feed_forward_matches_unchunked() -> None:
     layer = FeedForward(4)
-    x = torch.randn(2, ROWS_AT_ONCE, 4)[:, 5:]
+    x = torch.randn(2, FEED_FORWARD_CHUNK_SIZE, 4)[:, 5:]
     torch.testing.assert_close(layer(x), layer.net(x))
 
 

@@ -10,7 +10,13 @@ from typing import Any
 import numpy as np
 import pytest
 
-from demo_t2v.synthetic.sprites.renderer import MOTIONS, SPEEDS, Trajectory, render, trajectory
+from demo_t2v.synthetic.sprites.renderer import (
+    MOTIONS,
+    SPEEDS,
+    Trajectory,
+    render,
+    sample_trajectory,
+)
 from helpers.program import PYTHON, ROOT
 
 FOLDER = ROOT / "benchmarks"
@@ -71,7 +77,7 @@ def draw_timeline(case: Any, rng: np.random.Generator) -> np.ndarray:
             0, 0.2 if motion == "falls" else 2
         )  # a later phase would start on the ground
         speed, during = str(rng.choice(SPEEDS)), (begin, begin + 8 / 15)
-        path = np.stack([*vars(trajectory(motion, speed, rng, 9, during)).values()], axis=1)
+        path = np.stack([*vars(sample_trajectory(motion, speed, rng, 9, during)).values()], axis=1)
         if len(poses):
             path[:, :3] += poses[-1, :3] - path[0, :3]
         poses = np.concatenate([poses, path[1:]])

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from demo_t2v.models.attention import SEQUENCES_AT_ONCE, scaled_dot_product_attention
+from demo_t2v.models.attention import MAX_ATTENTION_BATCH_SIZE, scaled_dot_product_attention
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
@@ -26,7 +26,8 @@ def generate(place: Path, *more: object) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize(
-    ("more", "parts"), [(0, []), (1, [1]), (SEQUENCES_AT_ONCE + 1, [SEQUENCES_AT_ONCE, 1])]
+    ("more", "parts"),
+    [(0, []), (1, [1]), (MAX_ATTENTION_BATCH_SIZE + 1, [MAX_ATTENTION_BATCH_SIZE, 1])],
 )
 def test_large_attention_batch_is_split_into_chunks(
     monkeypatch: pytest.MonkeyPatch, more: int, parts: list[int]
@@ -39,9 +40,9 @@ def test_large_attention_batch_is_split_into_chunks(
         return attention(query, **others)
 
     monkeypatch.setattr(F, "scaled_dot_product_attention", counted)
-    query = torch.empty(SEQUENCES_AT_ONCE + more, 1, 2, 4, device="meta")
+    query = torch.empty(MAX_ATTENTION_BATCH_SIZE + more, 1, 2, 4, device="meta")
     assert scaled_dot_product_attention(query, query, query).shape == query.shape
-    assert sizes == [SEQUENCES_AT_ONCE, *parts]
+    assert sizes == [MAX_ATTENTION_BATCH_SIZE, *parts]
 
 
 @pytest.mark.parametrize(

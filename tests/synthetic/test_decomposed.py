@@ -8,9 +8,9 @@ from collections import Counter, defaultdict
 import numpy as np
 import pytest
 
-from demo_t2v.synthetic.toys.captions import words
+from demo_t2v.synthetic.toys.captions import load_words
 from demo_t2v.synthetic.toys.decomposed import OPEN_SCENES, sample_decomposed_clip
-from demo_t2v.synthetic.toys.sampling import held_out
+from demo_t2v.synthetic.toys.sampling import is_held_out_pair
 
 ACTIONS = ("jump", "dance", "sit", "swim", "fall")
 """Actions of a dog that share no verb with another action."""
@@ -27,7 +27,7 @@ def mentions(text: str, phrases) -> bool:
 
 
 def names_action(text: str, action: str) -> bool:
-    verbs = [entry.split() for entry in words().actions[action]]
+    verbs = [entry.split() for entry in load_words().actions[action]]
     forms = [" ".join(form) for verb in verbs for form in np.split(np.array(verb), 3)]
     return mentions(text, forms)
 
@@ -61,7 +61,7 @@ def test_open_scene_varies_and_named_scene_is_shown(clips):
     open_scenes, wrong = Counter(), 0
     for clip in clips:
         named = [
-            name for name, phrases in words().scenes.items() if mentions(clip.caption, phrases)
+            name for name, phrases in load_words().scenes.items() if mentions(clip.caption, phrases)
         ]
         wrong += bool(named) and clip.scene not in named
         open_scenes[clip.scene] += not named
@@ -83,4 +83,4 @@ def test_direction_is_right_unless_the_motion_prompt_names_one(clips):
 
 def test_held_out_pairs_are_never_shown():
     clips = [sample_decomposed_clip(np.random.default_rng(seed), 4) for seed in range(200)]
-    assert not any(held_out(clip.figure, act.action) for clip in clips for act in clip.acts)
+    assert not any(is_held_out_pair(clip.figure, act.action) for clip in clips for act in clip.acts)

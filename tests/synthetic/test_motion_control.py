@@ -15,13 +15,13 @@ from demo_t2v.evaluation.synthetic.motion_control import (
     summarize,
 )
 from demo_t2v.synthetic.dataset import get_dataset
-from demo_t2v.synthetic.toys.renderer import Act, perform, render
-from demo_t2v.synthetic.toys.sampling import held_out
+from demo_t2v.synthetic.toys.renderer import Act, compute_track, render
+from demo_t2v.synthetic.toys.sampling import is_held_out_pair
 
 
 def judge_rendered(case: Case, acts=(), character="", scene=""):
     """Judge a rendered clip of the case, optionally with other actions, character or scene."""
-    track = perform(character or case.character, acts or case.acts)
+    track = compute_track(character or case.character, acts or case.acts)
     return judge_video(case, render(track, scene or case.scene or "park", case.night, 64))
 
 
@@ -32,7 +32,7 @@ def test_prompts_cover_the_dataset(row):
     assert {case.character for case in cases} == set(toys.characters)
     assert {act.action for _, act in acts} == set(toys.actions)
     assert {act.direction for _, act in acts} == {"", "left", "right"}
-    assert any(held_out(character, act.action) for character, act in acts)
+    assert any(is_held_out_pair(character, act.action) for character, act in acts)
     assert {bool(case.scene) for case in cases} == {False, True}
     vocabulary = toys.vocabulary()
     assert not any(vocabulary.unknown(case.prompt) for case in cases)

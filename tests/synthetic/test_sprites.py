@@ -13,23 +13,27 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from PIL import Image
 
-from demo_t2v.synthetic.sprites.captions import caption, motion_phrase
+from demo_t2v.synthetic.sprites.captions import parse_motion_phrase, write_caption
 from demo_t2v.synthetic.sprites.renderer import (
     BACKGROUNDS,
     CELL,
     COLUMNS,
     MOTIONS,
+    OBJECTS,
     SHEET,
     SPEEDS,
-    THINGS,
     render,
     render_background,
-    trajectory,
+    sample_trajectory,
 )
-from demo_t2v.synthetic.sprites.sampling import draw_clip, draw_pose, held_out
+from demo_t2v.synthetic.sprites.sampling import (
+    is_held_out_pair,
+    sample_sprite_clip,
+    sample_static_clip,
+)
 
 SIDE = 64
-things, motions, speeds = (st.sampled_from(sorted(x)) for x in (THINGS, MOTIONS, SPEEDS))
+things, motions, speeds = (st.sampled_from(sorted(x)) for x in (OBJECTS, MOTIONS, SPEEDS))
 backgrounds, seeds = st.sampled_from(sorted(BACKGROUNDS)), st.integers(0, 2**32 - 1)
 few_examples = settings(max_examples=12)
 
@@ -50,7 +54,7 @@ def centroids(alpha):
 
 def cell(thing):
     """Return the object's sprite from the sheet: (CELL, CELL, 4) in [0, 1]."""
-    row, column = divmod(THINGS.index(thing), COLUMNS)
+    row, column = divmod(OBJECTS.index(thing), COLUMNS)
     sheet = np.asarray(Image.open(SHEET).convert("RGBA"))
     tile = sheet[row * CELL : (row + 1) * CELL, column * CELL : (column + 1) * CELL]
     return tile / 255.0
@@ -62,18 +66,18 @@ def count_reversals(values):
 
 
 def test_objects_and_wordings_are_distinct():
-    cells = np.stack([cell(thing) for thing in THINGS])
+    cells = np.stack([cell(thing) for thing in OBJECTS])
     assert (cells[..., 3].mean((1, 2)) > 0.15).all()
     colors = cells[..., :3] * cells[..., 3:]
-    for one, other in itertools.combinations(range(len(THINGS)), 2):
+    for one, other in itertools.combinations(range(len(OBJECTS)), 2):
         difference = np.abs(colors[one] - colors[other]).mean()
-        assert difference > 0.05, (THINGS[one], THINGS[other])
+        assert difference > 0.05, (OBJECTS[one], OBJECTS[other])
     wordings = list(itertools.chain.from_iterable(MOTIONS.values()))
     assert len(set(wordings)) == len(wordings)
 
 
 def test_a_fifth_of_the_pairs_is_held_out_across_all_objects_and_motions():
-    table = np.array([[held_out(thing, motion) for motion in MOTIONS] for thing in THINGS])
+    table = np.array([[is_held_out_pair(thing, motion) for motion in MOTIONS] for thing in OBJECTS])
     assert abs(table.mean() - 0.2) < 0.005
     for axis in (0, 1):
         assert table.any(axis).all()
@@ -83,12 +87,12 @@ def test_a_fifth_of_the_pairs_is_held_out_across_all_objects_and_motions():
 def test_emphasis_oversamples_an_object_or_a_motion():
     """Held-out pairs are still never sampled."""
     rng = np.random.default_rng(0)
-    drawn = [draw_clip(rng, 8, 1, emphasis={"shakes": 4, "pig": 9}) for _ in range(1000)]
-    assert not any(held_out(clip.thing, clip.motion) for clip in drawn)
+    drawn = [sample_sprite_clip(rng, 8, 1, emphasis={"shakes": 4, "pig": 9}) for _ in range(1000)]
+    assert not any(is_held_out_pair(clip.thing, clip.motion) for clip in drawn)
     # 4 in 21 and 9 in 40: 190 and 225 of 1000, within five standard deviations.
     for names, name, expected, others in (
         ([clip.motion for clip in drawn], "shakes", 190, MOTIONS),
-        ([clip.thing for clip in drawn], "pig", 225, THINGS),
+        ([clip.thing for clip in drawn], "pig", 225, OBJECTS),
     ):
         count = Counter(names)
         assert count.keys() == set(others)
@@ -97,13 +101,13 @@ def test_emphasis_oversamples_an_object_or_a_motion():
 
 
 def test_clips_are_deterministic_and_a_still_is_one_of_their_frames():
-    one, same, other = (draw_clip(np.random.default_rng(seed)) for seed in (3, 3, 4))
+    one, same, other = (sample_sprite_clip(np.random.default_rng(seed)) for seed in (3, 3, 4))
     assert one.frames.dtype == np.uint8
     assert one.frames.shape == (16, 64, 64, 3)
     assert np.array_equal(one.frames, same.frames)
     assert one.caption == same.caption
     assert not np.array_equal(one.frames, other.frames)
-    still = draw_clip(np.random.default_rng(3), still=True)
+    still = sample_sprite_clip(np.random.default_rng(3), still=True)
     assert still.frames.shape == (1, 64, 64, 3)
     shown = [i for i, frame in enumerate(one.frames) if np.array_equal(frame, still.frames[0])]
     assert still.truth.x[0] in one.truth.x[shown]
@@ -113,7 +117,7 @@ def test_clips_are_deterministic_and_a_still_is_one_of_their_frames():
 @few_examples
 @given(things, motions, speeds, seeds)
 def test_pixels_match_the_ground_truth_trajectory(thing, motion, speed, seed):
-    path = trajectory(motion, speed, np.random.default_rng(seed))
+    path = sample_trajectory(motion, speed, np.random.default_rng(seed))
     alpha = opacity(thing, path)
     sprite_alpha = cell(thing)[..., 3]
     offset = (
@@ -134,7 +138,7 @@ def test_pixels_match_the_ground_truth_trajectory(thing, motion, speed, seed):
 @few_examples
 @given(things, motions, speeds, backgrounds, seeds)
 def test_clips_are_independent_of_the_resolution(thing, motion, speed, background, seed):
-    path = trajectory(motion, speed, np.random.default_rng(seed)).frame(7)
+    path = sample_trajectory(motion, speed, np.random.default_rng(seed)).frame(7)
     small, large = (render(thing, background, path, side)[0].astype(float) for side in (64, 128))
     shrunk = large.reshape(64, 2, 64, 2, 3).mean((1, 3))
     assert np.abs(small - shrunk).mean() < 3  # out of 255
@@ -143,7 +147,7 @@ def test_clips_are_independent_of_the_resolution(thing, motion, speed, backgroun
 @pytest.mark.parametrize("speed", SPEEDS)
 def test_trajectories_match_their_motion_names(speed):
     """Checking trajectories is enough, because another test shows that the pixels follow them."""
-    paths = {name: trajectory(name, speed, np.random.default_rng(0)) for name in MOTIONS}
+    paths = {name: sample_trajectory(name, speed, np.random.default_rng(0)) for name in MOTIONS}
     for motion, path in paths.items():
         names = motion.split("-")
         if names[0] in ("left", "right", "up", "down"):
@@ -192,14 +196,14 @@ def test_speed_adverbs_order_the_speeds():
     for motion in MOTIONS.keys() - {"still"}:
         fastest = []
         for speed in ("slowly", "", "quickly"):
-            path = trajectory(motion, speed, np.random.default_rng(5))
+            path = sample_trajectory(motion, speed, np.random.default_rng(5))
             pose = np.stack([path.x, path.y, path.size, path.angle / 90], 1)
             fastest.append(np.abs(np.diff(pose, axis=0)).sum(1).max())
         assert fastest == sorted(set(fastest))
 
 
 def test_positive_angles_rotate_clockwise():
-    path = trajectory("spins clockwise", "", np.random.default_rng(1))
+    path = sample_trajectory("spins clockwise", "", np.random.default_rng(1))
     alpha = opacity("guitar", path)
     grid = (np.arange(SIDE) + 0.5) / SIDE
     axes = []
@@ -216,7 +220,7 @@ def test_positive_angles_rotate_clockwise():
 def test_caption_names_the_object_motion_speed_and_background(
     thing, motion, speed, background, seed
 ):
-    text = caption(thing, motion, speed, background, np.random.default_rng(seed))
+    text = write_caption(thing, motion, speed, background, np.random.default_rng(seed))
     assert background in text
     assert thing in text
     assert any(wording in text for wording in MOTIONS[motion])
@@ -229,24 +233,26 @@ def test_caption_names_the_object_motion_speed_and_background(
 
 def test_captions_vary_with_the_generator():
     """Without a generator, the caption uses the canonical wording."""
-    written = caption("octopus", "up", "quickly", "at night")
+    written = write_caption("octopus", "up", "quickly", "at night")
     assert written == "an octopus moves up quickly at night"
-    assert caption("car", "still", "slowly", "on the sand") == "a car stands still on the sand"
+    assert (
+        write_caption("car", "still", "slowly", "on the sand") == "a car stands still on the sand"
+    )
     rng = np.random.default_rng(0)
-    written = {caption("duck", "up", "slowly", "in the sky", rng) for _ in range(200)}
+    written = {write_caption("duck", "up", "slowly", "in the sky", rng) for _ in range(200)}
     assert len(written) >= 12
 
 
 def test_unknown_motion_or_speed_raises():
     rng = np.random.default_rng(0)
     with pytest.raises(KeyError):
-        trajectory("explodes", "", rng)
+        sample_trajectory("explodes", "", rng)
     with pytest.raises(ValueError):  # noqa: PT011 - raised by tuple.index
-        trajectory("falls", "briskly", rng)
+        sample_trajectory("falls", "briskly", rng)
 
 
 def test_poses_cover_all_angles_and_name_no_motion():
-    drawn = [draw_pose(np.random.default_rng(n), 16, 3) for n in range(400)]
+    drawn = [sample_static_clip(np.random.default_rng(n), 16, 3) for n in range(400)]
     angles = np.array([clip.truth.angle[0] for clip in drawn])
     assert 0.25 < (angles == 0).mean() < 0.42
     assert np.histogram(angles[angles != 0], 6, (-180, 180))[0].min() > 20
@@ -263,14 +269,14 @@ def test_motion_phrase_strips_the_object_and_background():
         "an octopus slowly turns clockwise on the sand": "slowly turns clockwise",
         "a duck at night": "",
     }.items():
-        assert motion_phrase(words) == phrase
+        assert parse_motion_phrase(words) == phrase
     with pytest.raises(ValueError, match="is not a caption from the sprites dataset"):
-        motion_phrase("a horse runs")
+        parse_motion_phrase("a horse runs")
 
 
 @given(seeds)
 def test_motion_phrase_of_any_caption_names_its_motion(seed):
-    clip = draw_clip(np.random.default_rng(seed), 8, 1)
-    phrase = motion_phrase(clip.caption)
+    clip = sample_sprite_clip(np.random.default_rng(seed), 8, 1)
+    phrase = parse_motion_phrase(clip.caption)
     assert any(wording in phrase for wording in MOTIONS[clip.motion])
     assert clip.thing not in phrase

@@ -12,13 +12,13 @@ from demo_t2v.synthetic.sprites.classifier import classify_video
 from demo_t2v.synthetic.sprites.renderer import (
     BACKGROUNDS,
     MOTIONS,
+    OBJECTS,
     SPEEDS,
-    THINGS,
     Trajectory,
     render,
     render_background,
     render_sprite,
-    trajectory,
+    sample_trajectory,
 )
 
 FRAMES = 8  # the minimum that distinguishes all motions
@@ -29,7 +29,7 @@ def path(x=0.5, y=0.5, size=0.43, angle=0.0):
 
 
 def clip(thing, motion, speed="", background="in the sky", side=64, seed=1):
-    track = trajectory(motion, speed, np.random.default_rng(seed), FRAMES)
+    track = sample_trajectory(motion, speed, np.random.default_rng(seed), FRAMES)
     return render(thing, background, track, side)
 
 
@@ -43,7 +43,7 @@ def classify(frames):
 def test_every_motion_is_recognized():
     """Uses blurred, noisy and tinted clips of several objects at two resolutions."""
     for number, motion in enumerate(MOTIONS):
-        thing, speed = THINGS[number], SPEEDS[number % len(SPEEDS)]
+        thing, speed = OBJECTS[number], SPEEDS[number % len(SPEEDS)]
         background = list(BACKGROUNDS)[number % len(BACKGROUNDS)]
         side = 64 * (1 + number % 2)
         blur = ImageFilter.GaussianBlur(side / 80)
@@ -61,7 +61,7 @@ def test_renderer_and_classifier_match_the_recorded_values():
         (9, (41.94, 43.31, 83.19), 0.9998, 0.423, 0.042),
     ):
         prompt = list_prompts(number + 1, 0)[number]
-        track = trajectory(prompt.motion, prompt.speed, np.random.default_rng(prompt.seed))
+        track = sample_trajectory(prompt.motion, prompt.speed, np.random.default_rng(prompt.seed))
         frames = render(prompt.thing, prompt.background, track, 64)
         assert frames.mean(axis=(0, 1, 2)) == pytest.approx(color, abs=0.05)
         found = classify_video(frames)

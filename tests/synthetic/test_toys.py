@@ -8,49 +8,49 @@ import numpy as np
 import pytest
 import torch
 
-from demo_t2v.synthetic.toys.captions import Writer, words
+from demo_t2v.synthetic.toys.captions import CaptionWriter, load_words
 from demo_t2v.synthetic.toys.clips import ToyClips
 from demo_t2v.synthetic.toys.renderer import (
-    FIGURES,
-    FIGURES_FILE,
+    CHARACTERS,
+    CHARACTERS_FILE,
     GRID,
     SCENES,
     Act,
-    background,
-    first_cells,
-    home,
-    perform,
-    picture,
+    compute_track,
+    get_default_scene,
+    get_loop_offsets,
+    load_sprite,
     render,
+    render_scene,
 )
-from demo_t2v.synthetic.toys.sampling import draw_clip, held_out
+from demo_t2v.synthetic.toys.sampling import is_held_out_pair, sample_toy_clip
 from demo_t2v.training.config import ToysDataset
 from demo_t2v.training.data.features import motions_feature
-from demo_t2v.training.tasks.pretrained import seen_words
+from demo_t2v.training.tasks.pretrained import build_vocabulary
 
 
 def test_every_action_stays_mostly_inside_the_frame() -> None:
-    for name, figure in FIGURES.items():
+    for name, figure in CHARACTERS.items():
         for action in figure.actions:
-            track = perform(name, [Act(action)])
+            track = compute_track(name, [Act(action)])
             seen = (track.x > 0) & (track.x < 1) & (track.y > -0.1) & (track.y < 1)
             assert seen.sum() >= 11, (name, action)
 
 
 def test_character_faces_its_direction_and_moves_its_legs() -> None:
     for direction, sign in (("left", -1), ("right", 1)):
-        track = perform("dog", [Act("walk", direction)])
+        track = compute_track("dog", [Act("walk", direction)])
         assert np.diff(track.x) == pytest.approx(sign * GRID)  # 4 pixels per frame at 128x128
         assert (track.width == -sign).all()  # the stored sprite faces left
         assert len(set(track.cell)) == 8  # every second sprite of the loop, twice
-    still = perform("dog", [Act("stand")])
+    still = compute_track("dog", [Act("stand")])
     assert len(set(still.cell)) == len(set(still.x)) == 1
 
 
 def test_faster_character_moves_its_legs_faster() -> None:
     distances, phases, seen = [], [], set()
     for speed in ("slowly", "", "quickly"):
-        track = perform("man", [Act("walk", "left", speed)])
+        track = compute_track("man", [Act("walk", "left", speed)])
         distances.append(track.x[0] - track.x[-1])
         phases.append((track.cell[2] - track.cell[0]) % 16)
         # The sprite depends only on the distance traveled, at every speed.
@@ -63,36 +63,36 @@ def test_faster_character_moves_its_legs_faster() -> None:
 
 def test_second_act_starts_where_the_first_ended() -> None:
     acts = [Act("walk", "right"), Act("jump", start=8)]
-    track = perform("cat", acts)
+    track = compute_track("cat", acts)
     assert np.diff(track.x)[:8] == pytest.approx(GRID)
     assert np.diff(track.x)[8:] == pytest.approx(0)
     assert np.ptp(track.y[:8]) == pytest.approx(0)
     assert track.y[8:].min() < track.y[0] - 5 * GRID
     with pytest.raises(KeyError, match="dance"):
-        perform("car", [Act("dance")])
+        compute_track("car", [Act("dance")])
 
 
 def test_word_lists_match_the_characters_scenes_and_actions() -> None:
-    known = words()
-    assert known.figures.keys() == FIGURES.keys()
+    known = load_words()
+    assert known.figures.keys() == CHARACTERS.keys()
     assert known.scenes.keys() == set(SCENES)
-    actions = {action for figure in FIGURES.values() for action in figure.actions}
+    actions = {action for figure in CHARACTERS.values() for action in figure.actions}
     assert known.actions.keys() == actions | {"move"}
     assert all(len(verb.split()) % 3 == 0 for verbs in known.actions.values() for verb in verbs)
 
 
 def test_canonical_caption() -> None:
     acts = [Act("walk", "left", "slowly"), Act("jump", start=8)]
-    caption = Writer().caption("elephant", acts, "snow", night=True)
+    caption = CaptionWriter().caption("elephant", acts, "snow", night=True)
     assert caption == "an elephant walks to the left slowly, then jumps in the snow at night"
-    assert Writer().motion("ufo", Act("rise")) == "a ufo rises"
+    assert CaptionWriter().motion("ufo", Act("rise")) == "a ufo rises"
 
 
 def test_trained_vocabulary_covers_the_captions() -> None:
     config = SimpleNamespace(base=None, datasets=(ToysDataset(type="toys"),))
-    vocabulary = seen_words(config)
+    vocabulary = build_vocabulary(config)
     assert "a dog walks in the park" in vocabulary.prompts
-    sampled = [draw_clip(np.random.default_rng([1, number]), 8) for number in range(60)]
+    sampled = [sample_toy_clip(np.random.default_rng([1, number]), 8) for number in range(60)]
     captions = [text for clip in sampled for text in (clip.caption, *(m for _, m in clip.motions))]
     unknown = [each for caption in captions for each in vocabulary.unknown(caption)]
     assert len(unknown) < 12, unknown  # typos and plurals
@@ -108,7 +108,7 @@ def test_clips_depend_only_on_their_index() -> None:
 
 
 def test_same_acts_give_the_same_track() -> None:
-    clips = [draw_clip(np.random.default_rng([8, number]), 8) for number in range(400)]
+    clips = [sample_toy_clip(np.random.default_rng([8, number]), 8) for number in range(400)]
     tracks: dict[object, list[float]] = {}
     for clip in clips:
         assert tracks.setdefault((clip.figure, clip.acts), list(clip.truth.x)) == list(clip.truth.x)
@@ -116,22 +116,22 @@ def test_same_acts_give_the_same_track() -> None:
 
 
 def test_default_scene_is_used_if_the_caption_names_none() -> None:
-    assert home("dog", [Act("jump")]) == "park"
-    assert home("man", [Act("walk"), Act("swim", start=8)]) == "sea"
-    named = words().scenes
-    clips = [draw_clip(np.random.default_rng([9, number]), 8) for number in range(300)]
+    assert get_default_scene("dog", [Act("jump")]) == "park"
+    assert get_default_scene("man", [Act("walk"), Act("swim", start=8)]) == "sea"
+    named = load_words().scenes
+    clips = [sample_toy_clip(np.random.default_rng([9, number]), 8) for number in range(300)]
     unexplained = [
         clip
         for clip in clips
         if not any(wording in clip.caption for wording in named[clip.scene])
-        and clip.scene != home(clip.figure, clip.acts)
+        and clip.scene != get_default_scene(clip.figure, clip.acts)
     ]
     assert len(unexplained) < 9, unexplained  # typos in the scene name
 
 
 def test_animals_sit_with_their_heads_up() -> None:
     for direction, sign in (("left", 1), ("right", -1)):
-        track = perform("cat", [Act("sit", direction)])
+        track = compute_track("cat", [Act("sit", direction)])
         assert (track.angle * sign > 10).all()
         assert np.ptp(track.x) == 0
 
@@ -149,19 +149,19 @@ def test_precomputed_latents_are_thumbnails_of_the_frames() -> None:
 
 
 def test_sprite_is_rendered_at_the_track_position() -> None:
-    track = perform("car", [Act("stand")])[:1]
+    track = compute_track("car", [Act("stand")])[:1]
     frame = render(track, "snow", False, 64)[0].astype(float)
-    changed = np.abs(frame - background("snow", False, 64)).max(axis=-1) > 30
+    changed = np.abs(frame - render_scene("snow", False, 64)).max(axis=-1) > 30
     rows, columns = np.nonzero(changed)
     assert columns.mean() / 64 == pytest.approx(track.x[0], abs=0.03)
     assert rows.max() / 64 == pytest.approx(track.y[0] + 0.42 * 0.5, abs=0.04)  # the wheels
 
 
 def test_held_out_pairs_are_never_sampled() -> None:
-    pairs = [(name, action) for name, figure in FIGURES.items() for action in figure.actions]
-    held = [pair for pair in pairs if held_out(*pair)]
+    pairs = [(name, action) for name, figure in CHARACTERS.items() for action in figure.actions]
+    held = [pair for pair in pairs if is_held_out_pair(*pair)]
     assert 0.08 < len(held) / len(pairs) < 0.25
-    sampled = [draw_clip(np.random.default_rng([0, number]), 8) for number in range(120)]
+    sampled = [sample_toy_clip(np.random.default_rng([0, number]), 8) for number in range(120)]
     seen = {(clip.figure, act.action) for clip in sampled for act in clip.acts}
     assert not seen & set(held)
     assert len(seen) > 60
@@ -171,7 +171,7 @@ def test_held_out_pairs_are_never_sampled() -> None:
 
 
 def test_people_and_their_unique_loops_are_oversampled() -> None:
-    clips = [draw_clip(np.random.default_rng([1, n]), 8, 4) for n in range(1500)]
+    clips = [sample_toy_clip(np.random.default_rng([1, n]), 8, 4) for n in range(1500)]
     people = [clip.acts[0].action for clip in clips if clip.figure in ("man", "woman", "person")]
     assert 0.37 < len(people) / len(clips) < 0.46  # 15 of 36
     for often in ("run", "ride", "play"):
@@ -179,10 +179,10 @@ def test_people_and_their_unique_loops_are_oversampled() -> None:
 
 
 def test_sheet_has_a_sprite_for_each_phase() -> None:
-    last = max(first_cells().values())
-    assert FIGURES_FILE.stat().st_size < 3_000_000
+    last = max(get_loop_offsets().values())
+    assert CHARACTERS_FILE.stat().st_size < 3_000_000
     for cell in (0, last):
-        assert np.asarray(picture(cell)[0])[..., 3].max() > 250
+        assert np.asarray(load_sprite(cell)[0])[..., 3].max() > 250
 
 
 def test_each_frame_gets_the_motion_prompt_of_its_act(monkeypatch: pytest.MonkeyPatch) -> None:

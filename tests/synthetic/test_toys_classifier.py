@@ -11,10 +11,10 @@ from PIL import Image, ImageFilter
 
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.errors import EvaluationError
-from demo_t2v.evaluation.synthetic.score import VideoScore, accuracies, read_report
+from demo_t2v.evaluation.synthetic.score import VideoScore, compute_accuracies, read_report
 from demo_t2v.evaluation.synthetic.toy_prompts import ToyPrompt, list_toy_prompts
 from demo_t2v.synthetic.toys.classifier import classify_toys
-from demo_t2v.synthetic.toys.renderer import Act, background, perform, render
+from demo_t2v.synthetic.toys.renderer import Act, compute_track, render, render_scene
 from helpers.in_process import run
 
 WALK = ToyPrompt("1", "a dog walks left", "dog", "walk", "", "park", False, 3, "left")
@@ -48,7 +48,7 @@ def test_direction_and_scene_count_only_if_requested() -> None:
 
 def test_each_segment_is_classified_separately() -> None:
     acts = [Act("run", "right"), Act("jump", start=7)]
-    track = perform("cat", acts)
+    track = compute_track("cat", acts)
     found = classify_toys(render(track, "beach", night=True, resolution=64), [0, 7])
     assert (found.figure, found.scene, found.night) == ("cat", "beach", True)
     assert [(part.act.action, part.act.direction) for part in found.acts] == [
@@ -58,7 +58,7 @@ def test_each_segment_is_classified_separately() -> None:
 
 
 def test_empty_scene_has_no_character() -> None:
-    empty = background("city", False, 64).astype(np.uint8)
+    empty = render_scene("city", False, 64).astype(np.uint8)
     found = classify_toys(np.broadcast_to(empty, (8, *empty.shape)))
     assert (found.figure, found.acts, found.scene) == (None, [], "city")
     seen = WALK.see(np.broadcast_to(empty, (8, *empty.shape)))
@@ -74,7 +74,9 @@ def test_cli_scores_a_folder_of_videos(tmp_path: Path, command: tuple[str, ...])
     pairs = ("--trained", 2, "--held-out", 0)
     done = run(tmp_path, "evaluate", *command, "--videos", ".", *pairs, "--out", "r.json")
     assert (done.returncode, done.stderr) == (0, "")
-    assert accuracies(read_report(tmp_path / "r.json").subjects[0].videos)["both"].right == 2
+    assert (
+        compute_accuracies(read_report(tmp_path / "r.json").subjects[0].videos)["both"].right == 2
+    )
 
 
 def test_too_many_prompts_raise_an_error_that_names_the_limit() -> None:

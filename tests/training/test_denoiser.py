@@ -17,11 +17,15 @@ from demo_t2v.model_zoo.convert import download
 from demo_t2v.model_zoo.convert.importer import modelscope_scheduler
 from demo_t2v.model_zoo.model import read_defaults
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.synthetic.sprites.captions import motion_phrase
+from demo_t2v.synthetic.sprites.captions import parse_motion_phrase
 from demo_t2v.training import requirements
 from demo_t2v.training.config import DenoiserTrainConfig, find_models
 from demo_t2v.training.tasks.denoiser import DenoiserTask
-from demo_t2v.training.tasks.pretrained import make_noise_scheduler, null_text, sampling_defaults
+from demo_t2v.training.tasks.pretrained import (
+    get_unconditional_prompt,
+    make_noise_scheduler,
+    sampling_defaults,
+)
 from demo_t2v.training.trainer import train
 from helpers.stages import DENOISER, load, prepared_task
 
@@ -67,7 +71,7 @@ def test_p_motion_phrase_sets_the_fraction_of_bare_phrases(stages: Path) -> None
     for phrase, caption, short in zip(args, whole, bare.tolist(), strict=True):
         caption = caption.strip().replace(" ,", ",")
         read = phrase.strip().replace(" ,", ",")
-        assert read == (motion_phrase(caption) if short else caption)
+        assert read == (parse_motion_phrase(caption) if short else caption)
 
 
 @pytest.mark.parametrize(("predicts", "space"), [("epsilon", "eps"), ("v_prediction", "x0")])
@@ -108,11 +112,15 @@ def test_unconditional_prompt_is_exported_and_inherited(stages: Path, tmp_path: 
         ((), ""),
         ((base, adapter), "ugly"),
     ):
-        assert null_text(load(stages, DENOISER, "next", *overrides)) == expected, overrides
+        assert get_unconditional_prompt(load(stages, DENOISER, "next", *overrides)) == expected, (
+            overrides
+        )
     with pytest.raises(
         ConfigError, match=r"negative_prompt: .* base model's value 'ugly', not 'static'"
     ):
-        null_text(load(stages, DENOISER, "next", base, adapter, "negative_prompt=static"))
+        get_unconditional_prompt(
+            load(stages, DENOISER, "next", base, adapter, "negative_prompt=static")
+        )
 
 
 def test_a_sample_is_the_same_in_any_batch(stages: Path) -> None:

@@ -13,7 +13,7 @@ from torch import nn
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.training.distributed.model_weights import repeated_blocks
-from demo_t2v.training.optimizers import make_average, rate_factor
+from demo_t2v.training.optimizers import compute_lr_multiplier, make_ema
 from demo_t2v.training.trainer import train
 from helpers.processes import compiles
 from helpers.program import ROOT, TIMEOUT
@@ -170,7 +170,9 @@ def test_non_finite_gradient_leaves_weights_unchanged(tmp_path: Path) -> None:
 )
 def test_schedules(settings: dict[str, Any], factors: dict[int, float]) -> None:
     run_config = config(Path(), **{"num_steps": 10, "warmup_steps": 2, **settings})
-    assert {step: rate_factor(run_config, step) for step in factors} == pytest.approx(factors)
+    assert {step: compute_lr_multiplier(run_config, step) for step in factors} == pytest.approx(
+        factors
+    )
 
 
 def test_one_cycle_matches_pytorch() -> None:
@@ -178,7 +180,9 @@ def test_one_cycle_matches_pytorch() -> None:
     optimizer = torch.optim.SGD([nn.Parameter(torch.zeros(1))], lr=1.0)
     theirs = torch.optim.lr_scheduler.OneCycleLR(optimizer, 1.0, total_steps=20, pct_start=0.3)
     for step in range(20):
-        assert rate_factor(run_config, step) == pytest.approx(theirs.get_last_lr()[0]), step
+        assert compute_lr_multiplier(run_config, step) == pytest.approx(theirs.get_last_lr()[0]), (
+            step
+        )
         optimizer.step()
         if step < 19:
             theirs.step()
@@ -245,7 +249,7 @@ def test_invalid_settings_are_rejected(
 def test_ema_decay_warms_up(tmp_path: Path) -> None:
     """The decays are 0, 1 - 2^-0.75, and then capped at `ema_decay`."""
     weight = nn.Parameter(torch.zeros(1))
-    average = make_average({"weight": weight}, config(tmp_path, ema_decay=0.5))
+    average = make_ema({"weight": weight}, config(tmp_path, ema_decay=0.5))
     assert average is not None
     found = []
     for _ in range(3):

@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 
 from demo_t2v.config import ConfigError
 from demo_t2v.core.errors import UserError
-from demo_t2v.loaders.lora import WEIGHT_NAME, adapter_file
+from demo_t2v.loaders.lora import WEIGHT_NAME, find_lora_file
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.trainer import train
 from helpers import in_process, stages
@@ -93,7 +93,7 @@ def test_lora_of_a_pruned_checkpoint_remains_readable(base: Path, tmp_path: Path
         step, saved = int(line["step"]), config.log_dir / "checkpoints"
         there = [folder.name for folder in sorted(saved.iterdir())]
         assert there == [f"{number:08}" for number in (step - 1, step) if number]
-        assert adapter_file(saved / there[0]).is_file()
+        assert find_lora_file(saved / there[0]).is_file()
     assert len([*(saved / there[0]).iterdir()]) == 1
 
 

@@ -9,7 +9,7 @@ import torch
 
 from demo_t2v import config as configs
 from demo_t2v.config import ConfigError
-from demo_t2v.synthetic.sprites.captions import motion_phrase
+from demo_t2v.synthetic.sprites.captions import parse_motion_phrase
 from demo_t2v.training.config import AnyTrainConfig, find_models
 from demo_t2v.training.data.sources import open_source
 from demo_t2v.training.tasks import make_task
@@ -112,7 +112,9 @@ def test_motion_phrases_work_with_mixed_datasets(
     for dataset in task.config.datasets:
         for index in range(3):
             clip = open_source(task.config, dataset).clip(index, 0)
-            phrase = clip.motions[0][1] if dataset.type == "toys" else motion_phrase(clip.caption)
+            phrase = (
+                clip.motions[0][1] if dataset.type == "toys" else parse_motion_phrase(clip.caption)
+            )
             expected[clip.caption] = task.condition.tokens([phrase])[0]
     batch = task.batch(range(6))
     captions = [task.samples.sample(number).caption for number in range(6)]

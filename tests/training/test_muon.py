@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.testing import assert_close
 
 from demo_t2v.training.config import TrainConfig
-from demo_t2v.training.muon import Muon, orthogonalise
+from demo_t2v.training.muon import Muon, orthogonalize
 from demo_t2v.training.optimizers import make_optimizer
 
 
@@ -22,7 +22,7 @@ def test_orthogonalization_maps_singular_values_to_about_one(
     matrix = torch.randn(rows, columns, generator=torch.Generator().manual_seed(seed))
     left, values, right = torch.linalg.svd(matrix, full_matrices=False)
     kept = values > 0.03 * values.max()  # five iterations cannot amplify tiny values enough
-    stretched = left.T @ orthogonalise(matrix[None])[0] @ right.T  # same singular vectors
+    stretched = left.T @ orthogonalize(matrix[None])[0] @ right.T  # same singular vectors
     assert_close(stretched, torch.diag(stretched.diagonal()), atol=1e-3, rtol=0)
     assert (stretched.diagonal()[kept] > 0.5).all()
     assert (stretched.diagonal() < 1.3).all()

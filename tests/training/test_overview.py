@@ -7,7 +7,7 @@ import pytest
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.data.clips import ClipError, VideoClips
-from demo_t2v.training.data.overview import look_at_videos
+from demo_t2v.training.data.overview import log_video_summary
 from demo_t2v.training.data.samples import open_samples
 from helpers.datasets import LATENTS, configure
 from helpers.numbered_videos import write_numbered
@@ -46,7 +46,7 @@ def test_summary_describes_videos_and_suspicious_captions(
     assert known is not None
     known.write(tmp_path)
     small = {"frames": 4, "fps": 10.0, "resolution": 32}
-    look_at_videos(VideoClips(folder, folder, **small, split=True), tmp_path)
+    log_video_summary(VideoClips(folder, folder, **small, split=True), tmp_path)
     assert caplog.messages == [
         f"{folder}: 3 videos of 2.0 to 4.5 s (2 square, 1 portrait), in 25 clips",
         f"{folder}: 1 caption looks like a file name: IMG_0042",
@@ -54,5 +54,5 @@ def test_summary_describes_videos_and_suspicious_captions(
         "0042, ...",
     ]
     caplog.clear()
-    look_at_videos(VideoClips(folder, folder, **small), None)
+    log_video_summary(VideoClips(folder, folder, **small), None)
     assert len(caplog.messages) == 2

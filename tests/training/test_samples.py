@@ -24,7 +24,7 @@ from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from demo_t2v.losses.optical_flow import lucas_kanade, resize_flow, video_flow
 from demo_t2v.models.text import penultimate_states
 from demo_t2v.synthetic.sprites.clips import SpriteClips
-from demo_t2v.synthetic.sprites.sampling import draw_clip
+from demo_t2v.synthetic.sprites.sampling import sample_sprite_clip
 from demo_t2v.training.data import samples as data_samples
 from demo_t2v.training.data.feature_cache import encode_clips, prepare
 from demo_t2v.training.data.features import FeatureExtractor, required_features
@@ -93,7 +93,7 @@ def test_flow_is_stored_downscaled(world: Path, tmp_path: Path) -> None:
 
 
 def test_images_are_preprocessed_for_clip(tmp_path: Path) -> None:
-    frame = draw_clip(np.random.default_rng(0), 50, 1).frames[0]
+    frame = sample_sprite_clip(np.random.default_rng(0), 50, 1).frames[0]
     square = torch.from_numpy(frame).permute(2, 0, 1)[None]
     plain = ImagePreprocessing.read(tmp_path, 50)(square)
     torch.testing.assert_close(plain, square / 127.5 - 1)

@@ -186,10 +186,10 @@ def test_training_continues_after_output_pipe_closes(tmp_path: Path) -> None:
 
 PROGRAM = """
 import sys
-from demo_t2v.cli.terminal import keep_streams, only_reports_on_stdout
+from demo_t2v.cli.terminal import protect_standard_streams, reserve_stdout
 
-keep_streams()
-with only_reports_on_stdout() as report:
+protect_standard_streams()
+with reserve_stdout() as report:
     print("begun", file=sys.stderr)
     input()
     for stream in (sys.stderr, sys.stdout, report):

@@ -17,10 +17,10 @@ from demo_t2v.loaders.lora import WEIGHT_NAME
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.training import adapter
-from demo_t2v.training.adapter import adapter_config
+from demo_t2v.training.adapter import write_lora_config
 from demo_t2v.training.config import AnyTrainConfig, MotionWordTrainConfig
 from demo_t2v.training.motion_words import has_interrupted_run, learn_motion_word
-from demo_t2v.visualization.grids import GAP, SIDE
+from demo_t2v.visualization.grids import FRAME_HEIGHT, GAP
 from helpers import in_process
 from helpers.program import assert_one_line
 
@@ -84,7 +84,7 @@ def test_defaults_adapt_to_the_number_of_clips(
     train(tmp_path, one, "--model", tiny_folder, "num_steps=1", "tensorboard=off")
     config = load(AnyTrainConfig, tmp_path / "runs/mine.yaml")
     assert (config.batch_size, config.warmup_steps) == (1, 0)
-    file = adapter_config(one, "long", "sprites", ["num_steps=1000"])
+    file = write_lora_config(one, "long", "sprites", ["num_steps=1000"])
     assert load(AnyTrainConfig, file).keep_every == 250  # one LoRA per quarter of the run
 
 
@@ -100,8 +100,8 @@ def test_run_is_named_after_the_folder_and_survives_a_move(
     assert first.returncode == 0, first.stderr
     assert "To generate a video, run: " in first.stderr
     with Image.open(run / "My-clips-2.jpg") as sheet:
-        assert sheet.height == 3 * SIDE + 2 * GAP
-        red, green, blue = np.asarray(sheet)[-SIDE // 2, -SIDE // 2].tolist()
+        assert sheet.height == 3 * FRAME_HEIGHT + 2 * GAP
+        red, green, blue = np.asarray(sheet)[-FRAME_HEIGHT // 2, -FRAME_HEIGHT // 2].tolist()
     assert max(abs(value - 80) for value in (red, green, blue)) < 5  # the last clip's gray
     files = {file: file.stat().st_mtime_ns for file in run.glob("My-clips-2/latents/*")}
     folder.rename(tmp_path / "footage")
@@ -122,7 +122,7 @@ def test_one_clip_is_enough_for_several_processes(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "3")
-    config = load(AnyTrainConfig, adapter.adapter_config(one, "mine", str(tiny_folder)))
+    config = load(AnyTrainConfig, adapter.write_lora_config(one, "mine", str(tiny_folder)))
     assert config.batch_size == 3
 
 
@@ -130,7 +130,7 @@ def test_long_videos_get_more_steps(tiny_folder: Path, tmp_path: Path) -> None:
     write_video(np.zeros((400, 32, 32, 3), np.uint8), tmp_path / "long.mp4", 8, "mp4")
     (tmp_path / "long.txt").write_text("a dog")
     with contextlib.chdir(tmp_path):
-        config = load(AnyTrainConfig, adapter.adapter_config(tmp_path, "mine", str(tiny_folder)))
+        config = load(AnyTrainConfig, adapter.write_lora_config(tmp_path, "mine", str(tiny_folder)))
     assert config.num_steps == 5 * 101 // 2  # this model's clips have four frames
 
 
@@ -144,7 +144,7 @@ def test_unusable_videos_are_excluded_from_sheet_and_previews(
     config = load(AnyTrainConfig, tmp_path / "runs/mine.yaml")
     assert config.preview_prompts == ("colour 0 glows", "colour 1 glows")
     with Image.open(tmp_path / "runs/mine.jpg") as sheet:
-        assert sheet.height == 3 * SIDE + 2 * GAP
+        assert sheet.height == 3 * FRAME_HEIGHT + 2 * GAP
 
 
 @pytest.mark.parametrize(("memory", "frames"), [(6, 3), (8, 3), (16, 3), (24, 4), (80, 4)])
@@ -160,8 +160,8 @@ def test_gpu_settings_follow_the_vram(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(adapter.GPU_SETTINGS[8], "num_frames", 3)  # the test model has 4
     monkeypatch.setattr(adapter, "trains_on_cpu", lambda: False)
-    monkeypatch.setattr(adapter, "name_and_memory", lambda _: ("GPU", memory << 30))
-    config = load(AnyTrainConfig, adapter.adapter_config(clips, "mine", str(tiny_folder)))
+    monkeypatch.setattr(adapter, "get_name_and_memory", lambda _: ("GPU", memory << 30))
+    config = load(AnyTrainConfig, adapter.write_lora_config(clips, "mine", str(tiny_folder)))
     assert (config.mixed_precision, config.num_frames) == ("bf16", frames)
     assert config.gradient_checkpointing
     # Small GPUs have no room for previews.
@@ -213,8 +213,8 @@ def test_default_base_is_tiny(one: Path, tmp_path: Path) -> None:
 
 def test_existing_run_keeps_its_model(one: Path, tmp_path: Path) -> None:
     with contextlib.chdir(tmp_path):
-        file = adapter_config(one, "mine", "sprites")
-        assert load(AnyTrainConfig, adapter_config(one, "mine")).base == Path("sprites")
+        file = write_lora_config(one, "mine", "sprites")
+        assert load(AnyTrainConfig, write_lora_config(one, "mine")).base == Path("sprites")
         assert "base: sprites" in file.read_text()
 
 
@@ -223,8 +223,8 @@ def test_local_folder_named_tiny_is_used_only_on_request(
 ) -> None:
     shutil.copytree(tiny_folder, tmp_path / "tiny")
     with contextlib.chdir(tmp_path):
-        default = load(AnyTrainConfig, adapter_config(one, "default"))
-        local = load(AnyTrainConfig, adapter_config(one, "local", "tiny"))
+        default = load(AnyTrainConfig, write_lora_config(one, "default"))
+        local = load(AnyTrainConfig, write_lora_config(one, "local", "tiny"))
     assert (default.base, default.resolution, default.lr) == (BUILT_IN["tiny"], 128, 3e-3)
     assert (local.base, local.resolution, local.lr) == (Path("tiny"), 32, 1e-4)
 

@@ -18,13 +18,13 @@ from demo_t2v.config import ConfigError
 from demo_t2v.models.autoencoder import encode_clips as to_latents
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.synthetic.sprites.sampling import draw_clip
+from demo_t2v.synthetic.sprites.sampling import sample_sprite_clip
 from demo_t2v.synthetic.toys import renderer as toys
 from demo_t2v.synthetic.toys import sampling as drawing
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.data.feature_cache import encode_clips
 from demo_t2v.training.distributed.model_weights import to_device
-from demo_t2v.training.optimizers import rate_factor
+from demo_t2v.training.optimizers import compute_lr_multiplier
 from demo_t2v.training.tasks.pretrained import make_noise_scheduler, sampling_defaults
 from helpers.program import ROOT
 from helpers.published_layout import NEGATIVE_PROMPT
@@ -118,7 +118,7 @@ def test_motion_encoder_learns_to_predict_clips(stages: Path) -> None:
     assert len(shallow.encoder.encoder.layers) == 1
     ids, pixels = task.batch(range(3))
     for number, clip_pixels in enumerate(pixels):
-        clip = draw_clip(np.random.default_rng([config.seed, number]), 8, 4)
+        clip = sample_sprite_clip(np.random.default_rng([config.seed, number]), 8, 4)
         tokens = task.condition.tokens([clip.caption])[0]
         assert torch.equal(tokens[: ids.shape[1]], ids[number])  # shared padding is trimmed
         assert int(task.condition.eot_index(tokens[None])) < ids.shape[1]
@@ -140,8 +140,8 @@ def test_toys_text_encoder_trains_without_clip(stages: Path, tmp_path: Path) -> 
     _, pixels = learn(config).batch(range(3))
     for number, row in enumerate(pixels):
         rng = np.random.default_rng([config.seed, number])
-        clip = drawing.draw_clip(rng, 8, config.num_frames, alone=True)
-        scene = toys.background(clip.scene, clip.night, 8)
+        clip = drawing.sample_toy_clip(rng, 8, config.num_frames, alone=True)
+        scene = toys.render_scene(clip.scene, clip.night, 8)
         expected = np.concatenate([clip.frames, scene[None]]).transpose(0, 3, 1, 2) / 127.5 - 1
         assert np.allclose(row.numpy(), expected.ravel(), atol=1e-6)
     paths = f"clip={config.log_dir}/final", f"latents={tmp_path}/latents", "regularization_weight=0"
@@ -277,7 +277,9 @@ def test_full_size_config_loads() -> None:
     assert config.train_dataset.repeat_frames
     peak, floor = config.lr, config.lr * config.lr_floor
     assert (peak, floor) == pytest.approx((5e-5, 1e-5))
-    assert [rate_factor(config, step) for step in (0, 2000, 4000)] == pytest.approx([0.2, 1, 0.2])
+    assert [compute_lr_multiplier(config, step) for step in (0, 2000, 4000)] == pytest.approx(
+        [0.2, 1, 0.2]
+    )
     assert config.negative_prompt == NEGATIVE_PROMPT
 
 

@@ -8,7 +8,7 @@ import pytest
 from demo_t2v.config import InferenceConfig
 from demo_t2v.data.video import read_video
 from demo_t2v.web.examples import TINY_EXAMPLES, built_in_name, example_videos
-from demo_t2v.web.fields import Bound, RequestError
+from demo_t2v.web.fields import NumberField, RequestError
 from demo_t2v.web.history import History
 from demo_t2v.web.page import Page
 from demo_t2v.web.routing import AUTO, SELECTABLE_MODELS
@@ -46,7 +46,7 @@ def test_all_models_share_one_form(session):
         assert list(model.limits.fields) == list(session.limits.fields)
         assert ("speed" in model.limits.hidden) == (name != "sprites")
         for key, field in model.limits.fields.items():
-            if isinstance(field, Bound):
+            if isinstance(field, NumberField):
                 slider = session.limits.fields[key]
                 assert slider.low <= field.low <= field.high <= slider.high, (name, key)
                 assert field.step % slider.step == 0, (name, key)

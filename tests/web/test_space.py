@@ -69,23 +69,25 @@ def test_requirements_match_the_package_dependencies():
 
 def test_built_in_models_request_little_gpu_time():
     options = OPTIONS | {"num_inference_steps": 8, "width": 128, "height": 128}
-    assert zero_gpu.gpu_seconds(resolve("sprites"), replace(REQUEST, options=options)) < 20
+    assert zero_gpu.estimate_gpu_seconds(resolve("sprites"), replace(REQUEST, options=options)) < 20
     routed = replace(REQUEST, options=options, model="sprites")
-    assert zero_gpu.gpu_seconds(resolve("tiny"), routed) < 20
+    assert zero_gpu.estimate_gpu_seconds(resolve("tiny"), routed) < 20
 
 
 def test_gpu_time_grows_with_the_request(monkeypatch):
     official = Network("unet", "DemoUNet", 1_684_862_980, 0, {})
     monkeypatch.setattr(zero_gpu, "read_networks", lambda _: {"unet": official})
     model = resolve("sprites")
-    seconds = zero_gpu.gpu_seconds(model, REQUEST)
+    seconds = zero_gpu.estimate_gpu_seconds(model, REQUEST)
     assert 15 < seconds < 60  # ZeroGPU's default
     for name in ("repeat_times", "num_inference_steps", "num_frames", "width", "height"):
         more = REQUEST.options | {name: 2 * REQUEST.options[name]}
-        assert zero_gpu.gpu_seconds(model, replace(REQUEST, options=more)) > 1.2 * seconds, name
+        assert (
+            zero_gpu.estimate_gpu_seconds(model, replace(REQUEST, options=more)) > 1.2 * seconds
+        ), name
     grid = replace(REQUEST, tab="grid", prompt="a car\na frog", motion_prompt="falls\ngrows")
     four = replace(REQUEST, options=REQUEST.options | {"repeat_times": 4})
-    assert zero_gpu.gpu_seconds(model, grid) == zero_gpu.gpu_seconds(model, four)
+    assert zero_gpu.estimate_gpu_seconds(model, grid) == zero_gpu.estimate_gpu_seconds(model, four)
 
 
 class DeviceServer(BaseHTTPRequestHandler):

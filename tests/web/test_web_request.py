@@ -22,17 +22,17 @@ from demo_t2v.web.examples import (
     TOY_EXAMPLES,
     example_prompts,
     example_videos,
-    surprise,
+    sample_prompt,
 )
-from demo_t2v.web.fields import Bound, RequestError
-from demo_t2v.web.request import SAMPLING, SETTINGS, GenerationRequest, Limits
-from demo_t2v.web.timeline_editor import row_error
+from demo_t2v.web.fields import NumberField, RequestError
+from demo_t2v.web.request import SAMPLING, SETTINGS, FormSpec, GenerationRequest
+from demo_t2v.web.timeline_editor import find_row_error
 from helpers import in_process
 
 
 @pytest.fixture(scope="module")
 def limits(tiny_pipeline):
-    return Limits.of(tiny_pipeline, InferenceConfig())
+    return FormSpec.of(tiny_pipeline, InferenceConfig())
 
 
 OPTIONS = dict(zip(SETTINGS, (7, 2, 3, 4, 32, 32, 8, 2.5), strict=True))
@@ -40,8 +40,8 @@ REQUEST = GenerationRequest("generate", "a car falls", "", OPTIONS)
 
 
 def test_limits_follow_from_the_model(limits):
-    assert limits.fields["num_frames"] == Bound(2, 8, 4)
-    assert limits.fields["width"] == Bound(32, 64, 32, 16)
+    assert limits.fields["num_frames"] == NumberField(2, 8, 4)
+    assert limits.fields["width"] == NumberField(32, 64, 32, 16)
     starts = [limits.fields[name].start for name in ("num_inference_steps", "guidance_scale")]
     assert starts == [3, 3.0]
 
@@ -68,7 +68,7 @@ def test_empty_seed_is_randomized_per_request(limits, tiny_pipeline):
         seeds = {limits.read_form("generate", "a car", "", *values).seed for _ in range(3)}
         assert len(seeds) == 3
         assert all(0 <= seed < 2**32 for seed in seeds)
-    given = Limits.of(tiny_pipeline, InferenceConfig(seed=0))
+    given = FormSpec.of(tiny_pipeline, InferenceConfig(seed=0))
     assert given.read_form("generate", "a car", "", *given.values()).seed == 0
 
 
@@ -92,12 +92,12 @@ def test_unchanged_motion_controls_keep_the_config_defaults(limits):
 
 
 def test_speed_range_matches_the_calibration(tiny_pipeline, monkeypatch):
-    assert "speed" not in Limits.of(tiny_pipeline, InferenceConfig()).handles
+    assert "speed" not in FormSpec.of(tiny_pipeline, InferenceConfig()).handles
     words = SpeedWords("slowly", "quickly", ())
     factors = (0.68, 1.0, 1.42)
     calibration = SpeedCalibration(words, (-1.0, 0.0, 1.0), (0.01, 0.02, 0.03), factors)
     monkeypatch.setattr(tiny_pipeline, "speed_calibration", calibration)
-    limits = Limits.of(tiny_pipeline, InferenceConfig())
+    limits = FormSpec.of(tiny_pipeline, InferenceConfig())
     bound = limits.fields["speed"]
     assert (bound.low, bound.start, bound.high) == pytest.approx((0.7, 1.0, 1.4))
     request = limits.read_form("decompose", "a car", "", *limits.values(speed=1.2))
@@ -184,7 +184,7 @@ def test_advanced_settings_apply_to_all_tabs(limits):
 
 def test_server_options_set_the_initial_values(tiny_pipeline):
     base = InferenceConfig(scheduler="ddim", cache="deep", cache_interval=12)
-    limits = Limits.of(tiny_pipeline, base)
+    limits = FormSpec.of(tiny_pipeline, base)
     shown = dict(zip(limits.fields, limits.values(), strict=True))
     assert (shown["scheduler"], shown["cache"], shown["cache_interval"]) == ("ddim", "deep", 12)
     unchanged = limits.read_form("generate", "a car", "", *limits.values())
@@ -221,7 +221,7 @@ def test_a_model_without_guidance_has_no_presets(tiny_pipeline, monkeypatch):
     config = tiny_pipeline.config
     without = type(config)({**config, "guidance_scale": 1.0})
     monkeypatch.setattr(tiny_pipeline, "_internal_dict", without)
-    assert Limits.of(tiny_pipeline, InferenceConfig()).presets == {}
+    assert FormSpec.of(tiny_pipeline, InferenceConfig()).presets == {}
 
 
 def test_loaded_motion_tokens_are_not_rejected_as_tags(limits):
@@ -337,7 +337,7 @@ def test_prompts_survive_shell_and_cli_parsing(limits, tmp_path, monkeypatch):
     ],
 )
 def test_first_invalid_timeline_row_is_reported(rows, crossfade, error):
-    row, line = row_error(rows, 16, crossfade) or (None, "")
+    row, line = find_row_error(rows, 16, crossfade) or (None, "")
     assert row == error[0]
     assert error[1] in line
 
@@ -354,9 +354,9 @@ def test_examples_are_small_and_have_their_videos(examples):
 
 def test_surprise_prefers_a_different_reliable_prompt():
     known = ["a car falls", "a frog spins", "a pig grows"]
-    assert surprise(Vocabulary([], known), "a car falls") == "a pig grows"
-    assert surprise(Vocabulary([], known[1:2]), "") == "a frog spins"
-    assert surprise(Vocabulary([], []), "a car") == "a car"
+    assert sample_prompt(Vocabulary([], known), "a car falls") == "a pig grows"
+    assert sample_prompt(Vocabulary([], known[1:2]), "") == "a frog spins"
+    assert sample_prompt(Vocabulary([], []), "a car") == "a car"
 
 
 def test_only_unmodified_built_in_models_have_example_videos():

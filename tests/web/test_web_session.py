@@ -27,7 +27,7 @@ from demo_t2v.web.page import Page
 from demo_t2v.web.request import SETTINGS, GenerationRequest
 from demo_t2v.web.server import open_session
 from demo_t2v.web.session import GenerationSession
-from demo_t2v.web.visitor import Visitors, Work
+from demo_t2v.web.visitor import BackgroundGeneration, Visitors
 from helpers import in_process
 from helpers.pipelines import seeded
 
@@ -284,7 +284,7 @@ def test_generation_is_canceled_after_a_disconnect(session, tmp_path, monkeypatc
     monkeypatch.setattr(visitor, "_DISCONNECT_TIMEOUT", 0)
     results = []
     request = modify(REQUEST, num_inference_steps=100)
-    work = Work(partial(session.generate, request), results.append)
+    work = BackgroundGeneration(partial(session.generate, request), results.append)
     while work.is_running:
         time.sleep(0.01)
     session.close()  # waits for the worker thread

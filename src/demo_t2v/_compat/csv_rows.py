@@ -6,7 +6,7 @@ import csv
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from demo_t2v.core.atomic_io import reason
+from demo_t2v.core.atomic_io import describe_os_error
 
 Rows = Iterator[tuple[int, list[str]]]
 """Pairs of (last line number, cells) for every row, including the header and empty rows."""
@@ -21,7 +21,7 @@ def read_rows(file: Path, error_type: type[ValueError]) -> Rows:
         with file.open(encoding="utf-8-sig", newline="") as stream:
             yield from parse_rows(stream, str(file), error_type)
     except OSError as error:
-        raise error_type(f"Cannot read {file} ({reason(error, file)}).") from None
+        raise error_type(f"Cannot read {file} ({describe_os_error(error, file)}).") from None
     except UnicodeDecodeError:
         raise error_type(f"{file} is not UTF-8 text. Save it with UTF-8 encoding.") from None
 

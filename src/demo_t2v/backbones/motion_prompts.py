@@ -26,10 +26,10 @@ from demo_t2v.backbones.specs import frame_rate
 from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.conditioning.motion_text import MotionPrompts, as_motion_prompts
 from demo_t2v.conditioning.pipeline_inputs import (
+    add_var_keyword,
     as_list,
     check_arguments,
     check_length,
-    with_any_argument,
 )
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
 from demo_t2v.core.atomic_io import make_readable
@@ -42,7 +42,7 @@ from demo_t2v.diffusion.guidance import (
 )
 from demo_t2v.diffusion.schedulers import flow_shift_option
 from demo_t2v.loaders.pipeline_folder import DownloadMixin
-from demo_t2v.models.text import warn_of_cut
+from demo_t2v.models.text import warn_truncated
 
 WeightedTexts = tuple[list[str], Tensor]
 """T texts and their weights (N, T), where N is 1 or the number of latent frames."""
@@ -259,7 +259,7 @@ class MotionPromptMixin(DownloadMixin):
             word = _WORD_AT_END.search(content, 0, cut + 1)
             content = content[: word.start() if word else cut].rstrip()
         if content != prompt:
-            warn_of_cut(budget, prompt, prompt[len(content) :].strip())
+            warn_truncated(budget, prompt, prompt[len(content) :].strip())
         return content
 
     def weigh_texts(self, motion: MotionPrompt, num_frames: int, crossfade: float) -> WeightedTexts:
@@ -383,7 +383,7 @@ def with_motion_prompts(call: Callable[..., Any]) -> Callable[..., Any]:
         parameter for parameter in motion_parameters if parameter.kind is parameter.KEYWORD_ONLY
     ]
     full_signature = inspect.Signature(parameters)
-    motion_call.__signature__ = with_any_argument(full_signature)  # type: ignore[attr-defined]
+    motion_call.__signature__ = add_var_keyword(full_signature)  # type: ignore[attr-defined]
     return motion_call
 
 

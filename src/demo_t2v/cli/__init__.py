@@ -23,16 +23,16 @@ import typer
 from typer.core import TyperGroup
 
 from demo_t2v.cli.events import events_on_stderr
-from demo_t2v.cli.flag_names import flag_name
+from demo_t2v.cli.flag_names import normalize_flag
 from demo_t2v.cli.help import format_help
-from demo_t2v.cli.terminal import counted_warnings, keep_streams, one_line_errors
+from demo_t2v.cli.terminal import limit_repeated_warnings, one_line_errors, protect_standard_streams
 from demo_t2v.config.inference import flag, inference_options
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import exit_process
 from demo_t2v.core.messages import quoted
 
 
-class Commands(Mapping[str, Any]):
+class LazyCommands(Mapping[str, Any]):
     """A lazy mapping from command names to commands, in the order shown by `--help`."""
 
     names: Final = (
@@ -71,7 +71,7 @@ def _command(name: str) -> Any:
 
 def __getattr__(name: str) -> Any:
     """Import a command's function or `Typer` app on first access."""
-    if name.replace("_", "-") not in Commands.names:
+    if name.replace("_", "-") not in LazyCommands.names:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     import_module(f"{__name__}.{name}")
     return globals()[name]
@@ -81,18 +81,18 @@ class _Package(ModuleType):
     """A module type that resolves command names to functions instead of same-named submodules."""
 
     def __setattr__(self, name: str, value: Any) -> None:
-        is_command = isinstance(value, ModuleType) and name.replace("_", "-") in Commands.names
+        is_command = isinstance(value, ModuleType) and name.replace("_", "-") in LazyCommands.names
         super().__setattr__(name, getattr(value, name) if is_command else value)
 
 
 sys.modules[__name__].__class__ = _Package
 
 
-class Program(TyperGroup):
+class RootCommandGroup(TyperGroup):
     """The root command group. Reports any error as one line on stderr and sets the exit code."""
 
     def __init__(self, **options: Any) -> None:
-        super().__init__(**options | {"commands": Commands()})
+        super().__init__(**options | {"commands": LazyCommands()})
 
     def main(self, *args: Any, **options: Any) -> NoReturn:
         """Run the program and exit."""
@@ -101,7 +101,7 @@ class Program(TyperGroup):
 
     def invoke(self, ctx: Any) -> Any:
         """Run the selected subcommand."""
-        with one_line_errors(), counted_warnings():  # before Typer's own error handling
+        with one_line_errors(), limit_repeated_warnings():  # before Typer's own error handling
             _check_working_folder()
             return super().invoke(ctx)
 
@@ -168,11 +168,14 @@ def _expand_home(arg: str) -> str:
 
 
 app = typer.Typer(
-    cls=Program,
+    cls=RootCommandGroup,
     pretty_exceptions_enable=False,
     no_args_is_help=True,
     help="Text-to-video generation with decomposed content and motion conditioning (DEMO).",
-    context_settings={"help_option_names": ["-h", "--help"], "token_normalize_func": flag_name},
+    context_settings={
+        "help_option_names": ["-h", "--help"],
+        "token_normalize_func": normalize_flag,
+    },
 )
 
 
@@ -185,8 +188,8 @@ def main() -> None:
         # Idle OpenMP threads spin for milliseconds, which makes PyTorch three times slower when
         # another process is busy. A shorter spin costs nothing on an idle machine.
         os.environ.setdefault("GOMP_SPINCOUNT", "2000")
-    keep_streams()
-    print_any_letter()  # must run before stderr is redirected
+    protect_standard_streams()
+    escape_unencodable_output()  # must run before stderr is redirected
     # Start the event stream early, because usage errors and imports also write to stderr.
     events = sys.argv[1:2] in (["generate"], ["grid"]) and "--json" in sys.argv
     context: AbstractContextManager[None] = nullcontext()
@@ -199,7 +202,7 @@ def main() -> None:
         exit_process(int(end.code or 0))
 
 
-def print_any_letter() -> None:
+def escape_unencodable_output() -> None:
     """Configure stdout and stderr to escape characters that they cannot encode."""
     codecs.register_error(_escape_character.__name__, _escape_character)
     for stream in (sys.stdout, sys.stderr):

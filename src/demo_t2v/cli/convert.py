@@ -12,7 +12,7 @@ import typer
 from demo_t2v.core.atomic_io import check_new_folder
 from demo_t2v.core.errors import UserError
 from demo_t2v.model_zoo.hub_download import download
-from demo_t2v.model_zoo.resolve import HUB_ID, is_published, resolve
+from demo_t2v.model_zoo.resolve import HUB_ID, is_official, resolve
 
 
 class Precision(StrEnum):
@@ -95,7 +95,7 @@ def convert(
         from demo_t2v.model_zoo.convert.importer import convert as convert_files
 
         name = str(source)
-        if HUB_ID.fullmatch(name) and not source.exists() and not is_published(name):
+        if HUB_ID.fullmatch(name) and not source.exists() and not is_official(name):
             check = partial(check_convertible, name)
             source = download(name, {"model_index.json": check})
         convert_files(source, out, dtype.value if dtype else None, start_motion)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from demo_t2v.cli.options import given
+from demo_t2v.cli.options import drop_none
 from demo_t2v.cli.terminal import progress
 from demo_t2v.config import ConfigError, load
 from demo_t2v.core.messages import silence_library_logs
@@ -37,7 +37,7 @@ def sprites(
     """
     from demo_t2v.synthetic.sprites.export import write_sprite_dataset
 
-    options = given(seed=seed, resolution=resolution, frames=frames, fps=fps)
+    options = drop_none(seed=seed, resolution=resolution, frames=frames, fps=fps)
     with progress("clips", clips) as bar:
         captions = write_sprite_dataset(out, clips, **options, on_clip=bar.advance)
     typer.echo(captions)
@@ -64,9 +64,9 @@ def shards(
     from demo_t2v.data.clips import VideoClips
     from demo_t2v.data.clips.shards import write_shards
 
-    columns = given(path_column=path_column, caption_column=caption_column)
-    source = VideoClips(csv, videos, **columns, **given(max_bad_share=max_bad_share))
-    written = write_shards(source, out, **given(megabytes=megabytes, seed=seed))
+    columns = drop_none(path_column=path_column, caption_column=caption_column)
+    source = VideoClips(csv, videos, **columns, **drop_none(max_bad_share=max_bad_share))
+    written = write_shards(source, out, **drop_none(megabytes=megabytes, seed=seed))
     _print_skipped([f"{key}: {reason}" for key, reason in source.bad.reasons.items()])
     typer.echo(f"{written} videos", err=True)
     typer.echo(out)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 from rich.table import Table
 
-from demo_t2v.cli.options import check_picture, given_options, takes_options
+from demo_t2v.cli.options import add_config_options, check_png_path, collect_explicit_options
 from demo_t2v.cli.terminal import print_tables, progress
 from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.config.inference import inference_options, video_settings
@@ -28,7 +28,7 @@ _HIDDEN_KEYS: Final = {"height", "width", "format", *_MOTION_KEYS}
 """Generation options that the grid sets or ignores, and that therefore have no flag."""
 
 
-@takes_options(
+@add_config_options(
     *("model", "lora_strength", "device", "seed"),
     *(
         key
@@ -70,31 +70,31 @@ def disentanglement(
     """
     for flag, image in (("--grid", grid), ("--plot", plot)):
         if image is not None:
-            check_picture(flag, image)
+            check_png_path(flag, image)
     if out is not None:
         check_writable(out)
-    flags = given_options(options)
+    flags = collect_explicit_options(options)
     config = select_default_model(load(InferenceConfig, None, (), flags))
     configs = {config.model: config} | {text: _load_variant(text, flags) for text in variant or ()}
     models = {name: resolve(cfg.model, demo_only=True) for name, cfg in configs.items()}
 
     from demo_t2v.evaluation.synthetic.disentanglement import (
-        HANDLES,
+        PROMPT_MODES,
         Variant,
-        both_right_chart,
         draw_grids,
         measure_disentanglement,
+        plot_accuracy,
         save_variants,
     )
-    from demo_t2v.evaluation.synthetic.scoring import complete_to_score
+    from demo_t2v.evaluation.synthetic.scoring import resolve_scoring_config
     from demo_t2v.inference.runner import Runner
     from demo_t2v.synthetic.dataset import find_model_dataset
 
     resolved = {}
     for name, model in models.items():  # validate all variants before generating
         with prefix_errors(name):
-            resolved[name] = complete_to_score(model, configs[name])
-    num_grids = sum(len(HANDLES) if model.has_motion else 1 for model in models.values())
+            resolved[name] = resolve_scoring_config(model, configs[name])
+    num_grids = sum(len(PROMPT_MODES) if model.has_motion else 1 for model in models.values())
     variants = []
     with progress("videos", num_grids * contents * motions) as bar:
         for name, model in models.items():
@@ -108,7 +108,7 @@ def disentanglement(
             variants.append(Variant(name, model.name, model.fingerprint, settings, grids))
             if out is not None:  # save now in case a later variant fails
                 save_variants(variants, out)
-    for file, draw in ((grid, draw_grids), (plot, both_right_chart)):
+    for file, draw in ((grid, draw_grids), (plot, plot_accuracy)):
         if file is not None:
             with atomic_write(file) as partial:
                 draw(variants).save(partial, "PNG", optimize=True)

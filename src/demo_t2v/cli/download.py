@@ -37,7 +37,7 @@ def download(
     Resumes an interrupted download and prints the file paths. Afterward, load the weights with
     `--model Ryan-PR/DEMO` or the base model's repository ID.
     """
-    from demo_t2v.model_zoo.convert.download import HUB_FILES, licences
+    from demo_t2v.model_zoo.convert.download import HUB_FILES, describe_licenses
     from demo_t2v.model_zoo.convert.download import download as download_files
     from demo_t2v.model_zoo.convert.folder_download import download_to
 
@@ -45,7 +45,7 @@ def download(
     for model in models or [PublishedModel.demo]:
         for repository, names in HUB_FILES[model.value].items():
             files[repository] = tuple(dict.fromkeys((*files.get(repository, ()), *names)))
-    for line in licences(files):
+    for line in describe_licenses(files):
         typer.echo(line, err=True)
     for file in download_files(files) if to is None else download_to(to, files):
         typer.echo(file)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from demo_t2v.cli.disentanglement import disentanglement
-from demo_t2v.cli.options import given_options, takes_options
+from demo_t2v.cli.options import add_config_options, collect_explicit_options
 from demo_t2v.cli.protocol import ProtocolGroup, protocol
 from demo_t2v.cli.report import report
 from demo_t2v.cli.sensitivity import sensitivity
@@ -24,7 +24,7 @@ from demo_t2v.evaluation.protocol import Networks
 from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL, built_in_folder
 from demo_t2v.model_zoo.resolve import resolve
-from demo_t2v.synthetic import World
+from demo_t2v.synthetic import DatasetName
 
 if TYPE_CHECKING:
     from demo_t2v.evaluation.synthetic.prompts import SpritePrompt
@@ -43,7 +43,7 @@ evaluate.command()(report)
 evaluate.add_typer(vbench, name="vbench")
 
 
-def _make_score_command(default_model: str, fallback: World | None) -> Callable[..., None]:
+def _make_score_command(default_model: str, fallback: DatasetName | None) -> Callable[..., None]:
     """Build `evaluate synthetic` or `evaluate sprites`, which differ only in their defaults.
 
     `fallback` is used if the model's dataset cannot be inferred. None makes that an error.
@@ -57,7 +57,7 @@ def _make_score_command(default_model: str, fallback: World | None) -> Callable[
             ),
         ] = None,
         dataset: Annotated[
-            World | None,
+            DatasetName | None,
             typer.Option(
                 "--dataset",
                 "--world",
@@ -99,9 +99,9 @@ def _make_score_command(default_model: str, fallback: World | None) -> Callable[
             typer.Option(min=1, show_default="one per CPU", help="Worker processes for --videos."),
         ] = None,
     ) -> None:
-        from demo_t2v.evaluation.synthetic.benchmark import prompts_of  # imports torch
+        from demo_t2v.evaluation.synthetic.benchmark import get_prompts  # imports torch
         from demo_t2v.evaluation.synthetic.prompts import write_prompts as save_prompts
-        from demo_t2v.evaluation.synthetic.score import save_report, tables
+        from demo_t2v.evaluation.synthetic.score import make_tables, save_report
 
         for file in (out, write_prompts):
             if file is not None:
@@ -114,7 +114,7 @@ def _make_score_command(default_model: str, fallback: World | None) -> Callable[
         model = model or default_model
         needs_weights = videos is None and write_prompts is None
         dataset = dataset or _infer_dataset(model, fallback, needs_weights)
-        prompts = prompts_of(dataset, trained, held_out)
+        prompts = get_prompts(dataset, trained, held_out)
         if write_prompts is not None:
             if write_prompts.exists():
                 raise EvaluationError(f"{write_prompts} already exists. Choose a new file name.")
@@ -127,7 +127,7 @@ def _make_score_command(default_model: str, fallback: World | None) -> Callable[
             report = _score_model(model, dataset, base, trained, held_out)
         if out is not None:
             save_report(report, out)
-        print_tables(*tables(report))
+        print_tables(*make_tables(report))
 
     return score
 
@@ -142,7 +142,7 @@ evaluate.command("sprites", help="Run `evaluate synthetic` with `sprites` as the
 )
 
 
-def _infer_dataset(model: str, fallback: World | None, needs_weights: bool) -> World:
+def _infer_dataset(model: str, fallback: DatasetName | None, needs_weights: bool) -> DatasetName:
     """Return the model's dataset. The model is downloaded only if `needs_weights` is set."""
     from demo_t2v.synthetic.dataset import find_model_dataset  # imports numpy
 
@@ -172,7 +172,7 @@ def _score_folder(folder: Path, prompts: Sequence[SpritePrompt], processes: int)
 
 
 def _score_model(
-    model: str, dataset: World, base: str | None, trained: int, held_out: int
+    model: str, dataset: DatasetName, base: str | None, trained: int, held_out: int
 ) -> Report:
     from demo_t2v.evaluation.synthetic import benchmark
 
@@ -190,7 +190,7 @@ def _score_model(
 
 
 @evaluate.command()
-@takes_options(more=_NETWORKS)
+@add_config_options(more=_NETWORKS)
 def videos(
     folder: Annotated[
         Path, typer.Argument(metavar="FOLDER", help="Folder of videos, or a single video.")
@@ -222,8 +222,8 @@ def videos(
     from demo_t2v.data.video import Sampling
     from demo_t2v.evaluation.all_metrics import make_metrics
     from demo_t2v.evaluation.measurement import check_videos, measure
-    from demo_t2v.evaluation.results import name_folder, results_table, save_results
-    from demo_t2v.evaluation.videos import list_videos, one_model
+    from demo_t2v.evaluation.results import folder_display_name, results_table, save_results
+    from demo_t2v.evaluation.videos import find_common_model, list_videos
 
     if out is not None:
         check_writable(out)
@@ -236,9 +236,9 @@ def videos(
     files = list_videos(folder, texts)
     real_files = list_videos(real) if real else []
     settings: dict[str, Any] = {"frames": frames, "fps": fps, "resolution": resolution}
-    if fingerprint := one_model(files):
+    if fingerprint := find_common_model(files):
         settings["fingerprint"] = fingerprint
-    networks: Networks = load(Networks, None, (), given_options(options, _NETWORKS))
+    networks: Networks = load(Networks, None, (), collect_explicit_options(options, _NETWORKS))
     metrics, not_computed = make_metrics(networks, with_real=bool(real_files))
     compared = [metric for metric in metrics if metric.needs_real]
     with progress("files", len(files) + len(real_files)) as bar:
@@ -249,9 +249,9 @@ def videos(
         results = measure(
             metrics,
             files,
-            subject=name_folder(folder),
+            subject=folder_display_name(folder),
             real=real_files,
-            real_subject=name_folder(real) if real else "",
+            real_subject=folder_display_name(real) if real else "",
             sampling=sampling,
             settings=settings,
             not_computed=not_computed,

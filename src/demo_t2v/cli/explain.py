@@ -9,7 +9,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from demo_t2v.cli.options import check_picture, given_options, takes_options
+from demo_t2v.cli.options import add_config_options, check_png_path, collect_explicit_options
 from demo_t2v.cli.terminal import progress
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import inference_options
@@ -31,7 +31,7 @@ from demo_t2v.model_zoo.resolve import resolve
 _UNSUPPORTED: Final = {"height", "width", "format", "cache"}
 
 
-@takes_options(
+@add_config_options(
     *("model", "lora_strength", "device", "preset", "guidance_interval"),
     *(
         key
@@ -63,7 +63,7 @@ def explain(
     is_file = os.path.exists(source)  # noqa: PTH110 - a prompt may be too long for Path.exists
     video = file if is_file or kind(file) == "video" else None
     text = _prompt(source, video, prompt)
-    given: InferenceConfig = load(InferenceConfig, None, (), given_options(options))
+    given: InferenceConfig = load(InferenceConfig, None, (), collect_explicit_options(options))
     if "model" not in given.model_fields_set:
         given, text, against = _route(given, text, against, video)
     model = resolve(given.model, demo_only=True)
@@ -75,7 +75,7 @@ def explain(
     from demo_t2v.inference.runner import Runner
     from demo_t2v.visualization import explanation
 
-    check_picture("--out", out)
+    check_png_path("--out", out)
     explanation.check_explainable(model, config, job, against, video is not None)
     warn_about_size(model, config)
     frames = None if video is None else explanation.read_clip(video, config)

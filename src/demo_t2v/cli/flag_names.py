@@ -19,7 +19,7 @@ _OTHER_PROGRAMS: Final = {
 """Flags that are common in other tools, mapped to the equivalent flags here."""
 
 
-def flag_name(name: str) -> str:
+def normalize_flag(name: str) -> str:
     """Return the canonical flag for a config key, an alias or another tool's flag.
 
     For example, both `num_frames` and `max-frames` become `frames`. Names have no leading dashes.

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from demo_t2v.cli.options import AsJson, ConfigFile, Overwrite, Quiet, takes_options
+from demo_t2v.cli.options import AsJson, ConfigFile, Overwrite, Quiet, add_config_options
 from demo_t2v.cli.videos import make_videos, read_settings
 from demo_t2v.core.launch import is_launched
 
@@ -21,7 +21,7 @@ demo-t2v generate --prompts list.csv --repeat 2 -o videos"""
 SETTINGS: Final = {"epilog": _EXAMPLES}
 
 
-@takes_options()
+@add_config_options()
 def generate(
     context: typer.Context,
     words: Annotated[

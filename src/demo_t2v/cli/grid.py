@@ -12,13 +12,13 @@ from demo_t2v.cli.options import (
     ConfigFile,
     Overwrite,
     Quiet,
-    given_options,
-    takes_options,
+    add_config_options,
+    collect_explicit_options,
 )
-from demo_t2v.cli.reporting import reported
+from demo_t2v.cli.reporting import report_progress
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import inference_options
-from demo_t2v.inference.grid import Grid, check_grid, keep_sheet, read_grid
+from demo_t2v.inference.grid import Grid, check_grid, read_grid, save_sheet
 from demo_t2v.inference.routing import prepare_workload
 from demo_t2v.inference.workload import Workload
 
@@ -31,7 +31,7 @@ _REPLACED: Final = {
 """Options of `generate` that the grid's rows and columns replace."""
 
 
-@takes_options(*(key for key in inference_options() if key not in _REPLACED))
+@add_config_options(*(key for key in inference_options() if key not in _REPLACED))
 def grid(
     content: Annotated[
         list[str],
@@ -59,14 +59,14 @@ def grid(
     Existing videos are skipped.
     """
     settings: InferenceConfig = load(
-        InferenceConfig, config, overrides or [], given_options(options)
+        InferenceConfig, config, overrides or [], collect_explicit_options(options)
     )
     videos = read_grid(content, motion)
     check_grid(settings)
     jobs = videos.jobs(settings.seed, settings)
     work = prepare_workload(settings, jobs, overwrite, share_model=True)
     finish = partial(_write_sheet, videos, work, overwrite)
-    with reported(work, as_json, finish, quiet) as display:
+    with report_progress(work, as_json, finish, quiet) as display:
         work.run(display)
 
 
@@ -74,5 +74,5 @@ def _write_sheet(grid: Grid, work: Workload, overwrite: bool) -> dict[str, str]:
     """Write the contact sheet next to the videos."""
     from demo_t2v.visualization.video_grid import write_sheet  # imports PyAV
 
-    file = keep_sheet(work.folder, work.jobs, partial(write_sheet, grid), overwrite)
+    file = save_sheet(work.folder, work.jobs, partial(write_sheet, grid), overwrite)
     return {"grid": str(file)}

@@ -9,18 +9,18 @@ from typing import Annotated, Any
 import typer
 from rich.table import Table
 
-from demo_t2v.cli.options import given_options, takes_options
+from demo_t2v.cli.options import add_config_options, collect_explicit_options
 from demo_t2v.cli.terminal import print_tables
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig, load
-from demo_t2v.core.devices import name_and_memory, resolve_device
+from demo_t2v.core.devices import get_name_and_memory, resolve_device
 from demo_t2v.inference.default_model import select_default_model
-from demo_t2v.model_zoo.memory import peak, plans, read_networks, readable_size, requested
+from demo_t2v.model_zoo.memory import format_size, peak, plans, read_networks, requested
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.model_zoo.resolve import resolve
 
 
-@takes_options(
+@add_config_options(
     "model", "num_frames", "window_frames", "height", "width", "device", "dtype", batch_size=1
 )
 def info(
@@ -30,7 +30,9 @@ def info(
     **options: Any,
 ) -> None:
     """List a model's components and estimate its memory use, without loading weights."""
-    config = select_default_model(load(InferenceConfig, None, (), given_options(options)))
+    config = select_default_model(
+        load(InferenceConfig, None, (), collect_explicit_options(options))
+    )
     resolve_device(config.device, config.dtype)  # reject an unavailable device before downloading
     model = resolve(config.model, device=config.device, dtype=config.dtype)
     report = _report(model, config)
@@ -46,7 +48,7 @@ def _report(model: ModelInfo, config: InferenceConfig) -> dict[str, Any]:
     networks = read_networks(model.folder)
     request = requested(model, model.complete(config), config.batch_size)
     device, dtype = resolve_device(config.device, config.dtype)
-    name, memory = name_and_memory(device)
+    name, memory = get_name_and_memory(device)
     peaks = [
         (plan, peak(networks, request, plan, device))
         for plan in plans(config.decode_chunk_size, device, networks)
@@ -88,11 +90,11 @@ def _print(report: Mapping[str, Any]) -> None:
     print_tables(networks)
     if report["words"] is not None:
         typer.echo(f"Vocabulary ({len(report['words'])} words): {' '.join(report['words'])}")
-    typer.echo(f"{device['name']} with {readable_size(device['bytes'])}")
+    typer.echo(f"{device['name']} with {format_size(device['bytes'])}")
     shape = f"{video['batch_size']} x {video['frames']} frames, {video['height']}x{video['width']}"
     table = Table("strategy", title=f"Estimated peak memory, {shape}")
     table.add_column("peak", justify="right")
     table.add_column("fits")
     for plan in report["plans"]:
-        table.add_row(plan["plan"], readable_size(plan["peak"]), "yes" if plan["fits"] else "no")
+        table.add_row(plan["plan"], format_size(plan["peak"]), "yes" if plan["fits"] else "no")
     print_tables(table)

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from demo_t2v.cli.options import given, given_options, takes_options
-from demo_t2v.cli.terminal import only_reports_on_stdout, progress
+from demo_t2v.cli.options import add_config_options, collect_explicit_options, drop_none
+from demo_t2v.cli.terminal import progress, reserve_stdout
 from demo_t2v.conditioning.motion_words import check_name
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.messages import log_once, quoted
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from demo_t2v.training.config import MotionWordTrainConfig
 
 
-@takes_options("model", "seed")
+@add_config_options("model", "seed")
 def learn_motion(
     clips: Annotated[
         list[Path],
@@ -64,12 +64,12 @@ def learn_motion(
 
     Only the token's embeddings are trained. Run the same command to resume an interrupted run.
     """
-    with only_reports_on_stdout() as report:
+    with reserve_stdout() as report:
         from demo_t2v.training.config import MotionWordTrainConfig
 
         check_name(name)
-        base: InferenceConfig = load(InferenceConfig, None, (), given_options(options))
-        settings = given(num_steps=steps, num_vectors=vectors, lr=lr)
+        base: InferenceConfig = load(InferenceConfig, None, (), collect_explicit_options(options))
+        settings = drop_none(num_steps=steps, num_vectors=vectors, lr=lr)
         settings |= {"name": name, "content": content, "seed": base.seed}
         settings["log_dir"] = cache() / "motion-words"
         config: MotionWordTrainConfig = load(MotionWordTrainConfig, None, (), settings)

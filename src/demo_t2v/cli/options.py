@@ -13,8 +13,8 @@ from pydantic.fields import FieldInfo
 
 from demo_t2v.cli.help import COMMON_OPTIONS
 from demo_t2v.config import Option
+from demo_t2v.config.field_types import UnquotedScalar
 from demo_t2v.config.inference import inference_options
-from demo_t2v.config.yaml_text import UnquotedScalar
 from demo_t2v.core.atomic_io import check_writable
 from demo_t2v.core.errors import UserError
 
@@ -35,13 +35,13 @@ _MAX_UNGROUPED: Final = 12
 """A command with at most this many schema options lists them without group titles."""
 
 
-def takes_options(
+def add_config_options(
     *keys: str, more: Schema | None = None, **defaults: Any
 ) -> Callable[[Command], Command]:
     """Return a decorator that replaces a command's `**options` with flags from the schema.
 
     Typer creates one flag per parameter in the function signature and passes the values by name.
-    Use `given_options` to select the flags that the user actually set.
+    Use `collect_explicit_options` to select the flags that the user actually set.
 
     Args:
         *keys: Dotted keys of the options to add. If no options are named, all of them are added and
@@ -74,10 +74,12 @@ def takes_options(
     return decorate
 
 
-def given_options(options: Mapping[str, Any], more: Schema | None = None) -> dict[str, Any]:
+def collect_explicit_options(
+    options: Mapping[str, Any], more: Schema | None = None
+) -> dict[str, Any]:
     """Return the flags that the user set, by dotted key, in the form that `load` accepts.
 
-    `more` must be the schema that was passed to `takes_options`.
+    `more` must be the schema that was passed to `add_config_options`.
     """
     known = {**inference_options(), **(more or {})}
     keys = {_name(key, option): key for key, (_, option) in known.items()}
@@ -88,7 +90,7 @@ def given_options(options: Mapping[str, Any], more: Schema | None = None) -> dic
     }
 
 
-def given(**options: Any) -> dict[str, Any]:
+def drop_none(**options: Any) -> dict[str, Any]:
     """Drop keyword arguments that are None, so that the callee's defaults apply."""
     return {name: value for name, value in options.items() if value is not None}
 
@@ -148,7 +150,7 @@ def _without_none(annotation: Any) -> Any:
     return get_args(annotation)[0] if get_origin(annotation) is Annotated else annotation
 
 
-def check_picture(option: str, file: Path) -> None:
+def check_png_path(option: str, file: Path) -> None:
     """Raise UserError unless `file` is a writable path with a .png extension."""
     if file.suffix.lower() != ".png":
         raise UserError(f"{option} must be a .png file, but got {file}.")

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import typer
 
-from demo_t2v.cli.terminal import counted_warnings, one_line_errors, progress
+from demo_t2v.cli.terminal import limit_repeated_warnings, one_line_errors, progress
 from demo_t2v.cli.videos import is_override, make_videos, read_settings
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import flag, inference_options
@@ -56,7 +56,7 @@ def ask_for_prompts(context: Any, settings: InferenceConfig, overwrite: bool) ->
         while line := input("> ").strip():
             with progress("starting", None):
                 libraries.join()
-            with suppress(SystemExit, typer.Exit), one_line_errors(), counted_warnings():
+            with suppress(SystemExit, typer.Exit), one_line_errors(), limit_repeated_warnings():
                 changed = _parse_line(context, line, settings)
                 if changed.prompt is not None or changed.infer_dataset.csv_path is not None:
                     _generate(changed, overwrite or "--overwrite" in line.split(), loaded, first)

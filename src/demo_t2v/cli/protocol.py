@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final
 import typer
 from typer.core import TyperGroup
 
-from demo_t2v.cli.options import Overwrite, given_options, takes_options
+from demo_t2v.cli.options import Overwrite, add_config_options, collect_explicit_options
 from demo_t2v.cli.reporting import run_workload
 from demo_t2v.cli.terminal import print_tables, progress
 from demo_t2v.config.inference import inference_options, schema_options
@@ -18,8 +18,8 @@ from demo_t2v.evaluation.protocol import (
     FIXED,
     EvaluationProtocol,
     find_protocol,
+    list_builtin_protocols,
     load_protocol,
-    shipped_protocols,
     split_overrides,
 )
 
@@ -40,13 +40,13 @@ class ProtocolGroup(TyperGroup):
                 commands = ", ".join(sorted(self.commands))
                 ctx.fail(
                     f"{name} is not a command ({commands}), a file, or a built-in benchmark "
-                    f"({', '.join(shipped_protocols())})."
+                    f"({', '.join(list_builtin_protocols())})."
                 )
             args = [_COMMAND, *args]
         return super().resolve_command(ctx, args)
 
 
-@takes_options(
+@add_config_options(
     *(key for key in inference_options() if key.partition(".")[0] not in FIXED),
     more=_OPTIONS,
 )
@@ -81,7 +81,7 @@ def protocol(
     """
     file = find_protocol(source)
     benchmark_overrides, generation = split_overrides(overrides or [])
-    keys, flags = EvaluationProtocol.model_fields, given_options(options, _OPTIONS)
+    keys, flags = EvaluationProtocol.model_fields, collect_explicit_options(options, _OPTIONS)
     settings = load_protocol(
         file, benchmark_overrides, {k: v for k, v in flags.items() if k in keys}
     )

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import typer
 
-from demo_t2v.cli.terminal import Bar, progress
+from demo_t2v.cli.terminal import ProgressBar, progress
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.devices import peak_memory, resolve_device
 from demo_t2v.core.errors import Stopped
@@ -23,14 +23,14 @@ from demo_t2v.inference.jobs import (
     describe,
 )
 from demo_t2v.inference.workload import Observer, Summary, Workload
-from demo_t2v.model_zoo.memory import readable_size
+from demo_t2v.model_zoo.memory import format_size
 
 _VIDEO_EXTENSIONS: Final = (".mp4", ".webm", ".gif", ".mov")
 _log = logging.getLogger(__name__)
 
 
 @contextmanager
-def reported(
+def report_progress(
     work: Workload,
     as_json: bool,
     finish: Callable[[], Mapping[str, str]] = dict,
@@ -48,7 +48,7 @@ def reported(
             "--out expects a folder, so the videos will be saved inside %s.", work.config.out
         )
     try:
-        with displayed(work, as_json, quiet) as display:
+        with show_progress(work, as_json, quiet) as display:
             yield display
     finally:
         if work.coordinator.is_main:
@@ -65,12 +65,12 @@ def reported(
 
 def run_workload(work: Workload) -> None:
     """Generate the missing videos with a progress bar on stderr."""
-    with displayed(work) as display:
+    with show_progress(work) as display:
         work.run(display)
 
 
 @contextmanager
-def displayed(work: Workload, as_json: bool = False, quiet: bool = False) -> Iterator[Observer]:
+def show_progress(work: Workload, as_json: bool = False, quiet: bool = False) -> Iterator[Observer]:
     """Show generation progress on stderr, as a progress bar or as JSON events."""
     videos, steps = len(work.missing), work.config.num_inference_steps
     title = f"{videos} video{'s' * (videos != 1)}"
@@ -85,7 +85,7 @@ def displayed(work: Workload, as_json: bool = False, quiet: bool = False) -> Ite
 class _Display:
     """An observer that updates the progress bar, or emits events if `--json` is set."""
 
-    bar: Bar
+    bar: ProgressBar
     as_json: bool
     videos: int
     steps: int
@@ -155,4 +155,4 @@ def _peak_memory(config: InferenceConfig) -> str:
     import torch  # already imported by the run
 
     peak = peak_memory(torch.device(resolve_device(config.device, config.dtype)[0]))
-    return f", peak memory {readable_size(peak)}" if peak else ""
+    return f", peak memory {format_size(peak)}" if peak else ""

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.table import Table
 
-from demo_t2v.cli.options import check_picture
+from demo_t2v.cli.options import check_png_path
 from demo_t2v.cli.terminal import print_tables, progress
 from demo_t2v.core.atomic_io import atomic_write, check_writable
 from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL
@@ -53,7 +53,7 @@ def sensitivity(
     from demo_t2v.evaluation.word_lists import read_word_lists
 
     if plot is not None:
-        check_picture("--plot", plot)
+        check_png_path("--plot", plot)
     if out is not None:
         check_writable(out)
     models = list(model or ([] if clip else [DEFAULT_MODEL]))

@@ -19,7 +19,7 @@ from rich.console import Console, ConsoleOptions, RenderableType, RenderResult
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.segment import Segment
 
-from demo_t2v.core.atomic_io import reason
+from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.devices import as_device_error
 from demo_t2v.core.errors import Stopped, UserError
 from demo_t2v.core.launch import rank
@@ -38,7 +38,7 @@ _UsageError: Final[Any] = typer.BadParameter.__base__  # Typer may vendor Click
 
 
 @dataclass
-class Bar:
+class ProgressBar:
     """A progress bar on stderr."""
 
     bar: Any
@@ -62,7 +62,7 @@ class Bar:
 
 
 @contextmanager
-def progress(name: str, total: int | None, quiet: bool = False) -> Iterator[Bar]:
+def progress(name: str, total: int | None, quiet: bool = False) -> Iterator[ProgressBar]:
     """Show a progress bar on stderr if stderr is a terminal and this process is rank 0.
 
     `total` is the number of steps, or None if unknown. `quiet` hides the bar.
@@ -73,7 +73,7 @@ def progress(name: str, total: int | None, quiet: bool = False) -> Iterator[Bar]
     columns = (texts[0], BarColumn(), TimeRemainingColumn(), texts[1])
     hidden = quiet or not is_shown or rank() != 0
     with Progress(*columns, console=console, transient=True, disable=hidden) as bar:
-        yield Bar(bar, bar.add_task(name, total=total, note=""))
+        yield ProgressBar(bar, bar.add_task(name, total=total, note=""))
 
 
 def print_tables(*tables: RenderableType) -> None:
@@ -130,7 +130,7 @@ class _WarningHandler(logging.Handler):
 
 
 @contextmanager
-def counted_warnings() -> Iterator[None]:
+def limit_repeated_warnings() -> Iterator[None]:
     """Limit similar warnings to three, and report the number of suppressed warnings on exit.
 
     This only affects warnings that no other logging handler processes.
@@ -167,7 +167,7 @@ def _redirect_to_null(fd: int) -> None:
         os.close(null)
 
 
-def keep_streams() -> None:
+def protect_standard_streams() -> None:
     """Keep the process running if a standard stream is closed or the reader of stderr exits.
 
     Closed streams are reopened on the null device. Otherwise the next opened file would reuse the
@@ -187,7 +187,7 @@ def keep_streams() -> None:
 
 
 @contextmanager
-def only_reports_on_stdout() -> Iterator[TextIO]:
+def reserve_stdout() -> Iterator[TextIO]:
     """Yield the real stdout while redirecting library and compiler output to stderr.
 
     The process keeps running if the reader of stdout exits.
@@ -232,7 +232,7 @@ def _describe(error: Exception) -> tuple[str, int]:
         return message, 2
     if isinstance(error, OSError):
         if error.filename and error.strerror:
-            message = f"{error.filename}: {reason(error, Path(str(error.filename)))}"
+            message = f"{error.filename}: {describe_os_error(error, Path(str(error.filename)))}"
         return (
             message,
             2 if error.errno == errno.ENAMETOOLONG else 1,

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from demo_t2v.cli.terminal import only_reports_on_stdout, progress
+from demo_t2v.cli.terminal import progress, reserve_stdout
 from demo_t2v.config import ConfigError, load
 from demo_t2v.core.launch import rank, world_size
 from demo_t2v.core.messages import silence_library_logs
@@ -70,7 +70,7 @@ def train(
 
     Run the same command again to resume from the latest checkpoint.
     """
-    with only_reports_on_stdout() as report, ExitStack() as stack:
+    with reserve_stdout() as report, ExitStack() as stack:
         # Building the training schemas is slow, so keep them out of the other commands.
         from demo_t2v.training.config import (
             AnyTrainConfig,
@@ -83,9 +83,9 @@ def train(
         from demo_t2v.training.run_lock import lock_run
 
         if clips is not None and config is None:
-            from demo_t2v.training.adapter import adapter_config
+            from demo_t2v.training.adapter import write_lora_config
 
-            config = adapter_config(clips, name, model, overrides or [])
+            config = write_lora_config(clips, name, model, overrides or [])
         elif config is None or (clips, name, model) != (None, None, None):
             raise ConfigError(
                 "Pass either --config FILE or --clips FOLDER. The options --name and --model "

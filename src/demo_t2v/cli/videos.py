@@ -10,8 +10,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from demo_t2v.cli.options import given_options
-from demo_t2v.cli.reporting import reported
+from demo_t2v.cli.options import collect_explicit_options
+from demo_t2v.cli.reporting import report_progress
 from demo_t2v.cli.terminal import progress
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.schema import is_key
@@ -45,7 +45,7 @@ def read_settings(
 ) -> InferenceConfig:
     """Apply command-line arguments on top of a config file or the previous prompt's settings."""
     text, overrides = _split(words, prompt)
-    flags = given_options(options) | ({} if text is None else {"prompt": text})
+    flags = collect_explicit_options(options) | ({} if text is None else {"prompt": text})
     settings: InferenceConfig = load(InferenceConfig, earlier, overrides, flags)
     return settings
 
@@ -68,7 +68,7 @@ def make_videos(
         if label:
             jobs = [replace(job, id=f"{job.id}-{label}") for job in jobs]
         work = prepare_workload(settings, jobs, overwrite, loaded)
-    with reported(work, as_json, quiet=quiet) as display:
+    with report_progress(work, as_json, quiet=quiet) as display:
         work.run(display)
     return work
 

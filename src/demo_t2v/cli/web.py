@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 import typer
 
-from demo_t2v.cli.options import given_options, takes_options
+from demo_t2v.cli.options import add_config_options, collect_explicit_options
 from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.extras import install_command
@@ -19,7 +19,7 @@ from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.web.proxies import without_proxies
 
 
-@takes_options(
+@add_config_options(
     "model", "lora", "motion_word", "scheduler", "cache", "cache_interval", "device", "dtype"
 )
 def web(
@@ -44,7 +44,7 @@ def web(
 
     Without `--model`, the UI opens with `tiny` and has a selector for the built-in models.
     """
-    config: InferenceConfig = load(InferenceConfig, None, (), given_options(options))
+    config: InferenceConfig = load(InferenceConfig, None, (), collect_explicit_options(options))
     check_certificates()
     login = None if auth is None else _parse_auth(auth)
     # Imports torch. An unavailable device is reported before anything is downloaded.
@@ -57,14 +57,14 @@ def web(
     # Download now, before the slow imports and while the environment's proxies still apply.
     _ = resolve(config.model, device=config.device, dtype=config.dtype).defaults
     if config.lora:
-        from demo_t2v.loaders.lora import adapter_file
+        from demo_t2v.loaders.lora import find_lora_file
 
-        adapter_file(config.lora)
+        find_lora_file(config.lora)
     if config.motion_word:
-        from demo_t2v.loaders.motion_token_files import word_file
+        from demo_t2v.loaders.motion_token_files import find_motion_token_file
 
         for source in config.motion_word:
-            word_file(source)
+            find_motion_token_file(source)
     # This folder holds all visitor files and is deleted on exit. Set it before importing Gradio,
     # which otherwise uses a shared temporary folder that another user may own.
     with tempfile.TemporaryDirectory(prefix="demo-t2v-web-") as folder:

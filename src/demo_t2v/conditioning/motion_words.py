@@ -62,7 +62,7 @@ def check_motion_prompt(text: str, names: Collection[str]) -> None:
             )
 
 
-def check_words(
+def check_motion_tokens(
     contents: Iterable[str], motions: Iterable[MotionPrompt], names: Collection[str]
 ) -> None:
     """Validate the use of motion tokens in all content and motion prompts."""

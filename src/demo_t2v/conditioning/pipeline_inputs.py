@@ -22,7 +22,7 @@ def default_to(value: Any, default: Any) -> Any:
     return default if value is None else value
 
 
-def with_any_argument(signature: inspect.Signature) -> inspect.Signature:
+def add_var_keyword(signature: inspect.Signature) -> inspect.Signature:
     """Add `**options` to a signature.
 
     Servers silently drop request fields that are missing from the pipeline's signature, unless it

@@ -1,10 +1,10 @@
 """Typed configs loaded from YAML files and `key=value` overrides."""
 
+from demo_t2v.config.field_types import ConfigError
 from demo_t2v.config.inference import InferDataset, InferenceConfig, SchedulerName
 from demo_t2v.config.loader import load, read_json
 from demo_t2v.config.schema import Aliases, Option, StrictConfig, canonical_keys
 from demo_t2v.config.values import parse_size
-from demo_t2v.config.yaml_text import ConfigError
 
 __all__ = [
     "Aliases",

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Literal
 from pydantic import AfterValidator, BaseModel, BeforeValidator, Field
 from pydantic.fields import FieldInfo
 
-from demo_t2v.config.schema import Aliases, Option, StrictConfig, fields_of
+from demo_t2v.config.field_types import OptionalPath, PathOrName, none_if_off
+from demo_t2v.config.schema import Aliases, Option, StrictConfig, iter_fields
 from demo_t2v.config.values import ALL_NOISE_LEVELS as ALL_NOISE_LEVELS
 from demo_t2v.config.values import (
     MAX_MOTION_PROMPT_LENGTH,
@@ -21,12 +22,11 @@ from demo_t2v.config.values import (
     as_list,
     check_device,
     check_motion,
-    drawn_seed,
     motion_text,
-    motion_texts,
     parse_size,
+    resolve_seed,
+    split_motion_entries,
 )
-from demo_t2v.config.yaml_text import OptionalPath, PathOrName, none_if_off
 
 MAX_PROMPT_LENGTH: Final = 10_000
 """Maximum prompt length in characters. CLIP only reads 77 tokens, or about 300 characters."""
@@ -42,7 +42,7 @@ _DTYPE_ALIASES: Final = {
 _MODEL_DEFAULT: Final = "set by the model"
 
 
-Side = Annotated[int, Field(ge=8, le=8192)]
+PixelSize = Annotated[int, Field(ge=8, le=8192)]
 """Height or width of a video in pixels."""
 SchedulerName = Literal["dpm++", "ddim", "unipc", "euler", "euler_a", "heun", "lcm", "ddpm"]
 """Scheduler names accepted by `demo_t2v.diffusion.schedulers.make_scheduler`."""
@@ -150,7 +150,7 @@ class InferenceConfig(StrictConfig):
     seed: Annotated[
         int,
         Field(ge=0, lt=2**63),
-        BeforeValidator(drawn_seed),
+        BeforeValidator(resolve_seed),
         Option("Random seed; -1 picks a new one.", shapes_video=True, common=True),
         Aliases("inference_seed"),
     ] = 0
@@ -280,7 +280,9 @@ class InferenceConfig(StrictConfig):
         ),
     ] = None
     motion: Annotated[
-        Annotated[tuple[str, ...], BeforeValidator(motion_texts), AfterValidator(check_motion)]
+        Annotated[
+            tuple[str, ...], BeforeValidator(split_motion_entries), AfterValidator(check_motion)
+        ]
         | None,
         Option(
             "Timeline entry such as `0: rises` or `0.5s: falls`. Repeatable; the first must start "
@@ -338,10 +340,10 @@ class InferenceConfig(StrictConfig):
         ),
     ] = None
     height: Annotated[
-        Side | None, Option("Height in pixels.", shapes_video=True, default=_MODEL_DEFAULT)
+        PixelSize | None, Option("Height in pixels.", shapes_video=True, default=_MODEL_DEFAULT)
     ] = None
     width: Annotated[
-        Side | None, Option("Width in pixels.", shapes_video=True, default=_MODEL_DEFAULT)
+        PixelSize | None, Option("Width in pixels.", shapes_video=True, default=_MODEL_DEFAULT)
     ] = None
     fps: Annotated[
         int,
@@ -452,7 +454,7 @@ def schema_options(schema: type[BaseModel]) -> dict[str, tuple[FieldInfo, Option
     """Return the options of a schema by dotted key, in declaration order."""
     return {
         key: (field, option)
-        for key, field in fields_of(schema)
+        for key, field in iter_fields(schema)
         for option in field.metadata
         if isinstance(option, Option)
     }

@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Final, Literal, Self, get_args, get_origin
 from pydantic import BaseModel, ConfigDict, model_validator
 from pydantic.fields import FieldInfo
 
-from demo_t2v.config.yaml_text import ConfigError, resolve_scalars
+from demo_t2v.config.field_types import ConfigError, resolve_scalars
 from demo_t2v.core.messages import quoted
 
 _SCIENTIFIC: Final = re.compile(r"\d+(\.\d+)?[eE]\+?\d+")
@@ -78,7 +78,7 @@ class StrictConfig(BaseModel):
     def __getattr__(self, name: str) -> Any:
         """Look up a field by an alias, such as `guide_scale` or `resolution`."""
         for key, field in type(self).model_fields.items():
-            if name in aliases_of(field):
+            if name in get_aliases(field):
                 return getattr(self, key)
         if name in type(self).pairs:
             values = tuple(getattr(self, key) for key in type(self).pairs[name])
@@ -95,7 +95,7 @@ class StrictConfig(BaseModel):
     def _with_canonical_keys(cls, data: Any) -> Any:
         if not isinstance(data, dict):
             return data
-        tree = nested(canonical_keys(data, cls)[0])
+        tree = expand_dotted_keys(canonical_keys(data, cls)[0])
         for key in tree.keys() & cls.model_fields.keys():
             value, annotation = str(tree[key]), cls.model_fields[key].annotation
             if value.lower() in choices(annotation):  # choices are case-insensitive
@@ -110,7 +110,7 @@ def canonical_keys(
 ) -> tuple[dict[str, Any], dict[str, str]]:
     """Replace top-level aliases and flag names in `tree` with field names.
 
-    The flag of a nested field becomes a dotted key, which `nested` can expand.
+    The flag of a nested field becomes a dotted key, which `expand_dotted_keys` can expand.
 
     Args:
         tree: Config values by key.
@@ -128,7 +128,7 @@ def canonical_keys(
     written_as: dict[str, str] = {}
     where = f"{source}: " if source else ""
     for key, value in tree.items():
-        fields = names.get(plain_name(key), (key,))
+        fields = names.get(normalize_key(key), (key,))
         values = [value]
         if len(fields) == 2:
             values = [None, None] if value is None else value
@@ -149,16 +149,16 @@ def canonical_keys(
 def key_names(kind: Any) -> dict[str, tuple[str, ...]]:
     """Map every accepted key name, with dashes replaced by underscores, to the fields it sets."""
     names: dict[str, tuple[str, ...]] = {}
-    for model in models_of(kind):
+    for model in get_models(kind):
         names |= getattr(model, "pairs", {})
-    fields = list(fields_of(kind))
+    fields = list(iter_fields(kind))
     for key, field in fields:
         flags = [part.flag for part in field.metadata if isinstance(part, Option) and part.flag]
-        names |= {name.replace("-", "_"): (key,) for name in (*aliases_of(field), *flags)}
+        names |= {name.replace("-", "_"): (key,) for name in (*get_aliases(field), *flags)}
     return names | {key: (key,) for key, _ in fields}
 
 
-def plain_name(name: object) -> str:
+def normalize_key(name: object) -> str:
     """Normalize a key to the lowercase, underscored form that `key_names` uses."""
     return str(name).lower().replace("-", "_")
 
@@ -168,7 +168,7 @@ def is_key(name: str, kind: Any) -> bool:
     return bool(get_close_matches(name, key_names(kind), n=1))
 
 
-def nested(tree: dict[str, Any], source: str = "") -> dict[str, Any]:
+def expand_dotted_keys(tree: dict[str, Any], source: str = "") -> dict[str, Any]:
     """Expand dotted keys into nested dicts, in place. Raises ConfigError on conflicts."""
     dotted = [key for key in tree if isinstance(key, str) and "." in key]
     values = [(key, tree.pop(key)) for key in dotted]
@@ -183,7 +183,7 @@ def nested(tree: dict[str, Any], source: str = "") -> dict[str, Any]:
     return tree
 
 
-def aliases_of(field: FieldInfo) -> tuple[str, ...]:
+def get_aliases(field: FieldInfo) -> tuple[str, ...]:
     """Return the aliases of a field."""
     return tuple(
         name for aliases in field.metadata if isinstance(aliases, Aliases) for name in aliases
@@ -219,17 +219,17 @@ def assign(tree: dict[str, Any], dotted: str, value: Any) -> None:
     tree[last] = value
 
 
-def fields_of(kind: Any, prefix: str = "") -> Iterator[tuple[str, FieldInfo]]:
+def iter_fields(kind: Any, prefix: str = "") -> Iterator[tuple[str, FieldInfo]]:
     """Yield `(dotted key, field)` for a model or a union of models, parents before children."""
-    for model in models_of(kind):
+    for model in get_models(kind):
         for name, field in model.model_fields.items():
             key = f"{prefix}{field.alias or name}"
             yield key, field
-            yield from fields_of(field.annotation, f"{key}.")
+            yield from iter_fields(field.annotation, f"{key}.")
 
 
-def models_of(kind: Any) -> list[type[BaseModel]]:
+def get_models(kind: Any) -> list[type[BaseModel]]:
     """Return the pydantic models in `kind`, which is a model or a union of models."""
     if isinstance(kind, type):
         return [kind] if issubclass(kind, BaseModel) else []
-    return [*dict.fromkeys(model for member in get_args(kind) for model in models_of(member))]
+    return [*dict.fromkeys(model for member in get_args(kind) for model in get_models(member))]

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final
 from pydantic import AfterValidator, BeforeValidator, Field
 from pydantic_core import PydanticCustomError
 
-from demo_t2v.config.yaml_text import UnquotedScalar
+from demo_t2v.config.field_types import UnquotedScalar
 from demo_t2v.core.launch import world_size
 
 _log = logging.getLogger(__name__)
@@ -64,7 +64,7 @@ def motion_text(value: Any) -> Any:
     return value if is_text else json.dumps(value, ensure_ascii=False, default=str)
 
 
-def motion_texts(value: Any) -> Any:
+def split_motion_entries(value: Any) -> Any:
     """Normalize the value of the `motion` option to a list of strings.
 
     Timelines are split into `FRAME: PROMPT` entries. A mapping is converted to such entries too,
@@ -79,7 +79,7 @@ def motion_texts(value: Any) -> Any:
     if isinstance(value, list):
         value = [item for item in value if item is not None]  # skip empty YAML list items
     if all(isinstance(item, str) for item in value) and not isinstance(value, dict):
-        return [text for item in value for text in motion_texts(item)]
+        return [text for item in value for text in split_motion_entries(item)]
     mappings = [value] if isinstance(value, dict) else value
     if all(isinstance(item, dict) for item in mappings):
         entries = [entry for item in mappings for entry in item.items()]
@@ -89,7 +89,7 @@ def motion_texts(value: Any) -> Any:
                 "falls`."
             )
         pairs = [f"{time}: {text}" for time, text in entries]
-        texts = [text for pair in pairs for text in motion_texts(pair)]
+        texts = [text for pair in pairs for text in split_motion_entries(pair)]
         if texts and texts[0].startswith("0") and not re.search(r"[;|\[{\n]", "".join(texts)):
             return texts
     return [motion_text(value)]
@@ -125,7 +125,7 @@ Interval = Annotated[
 ALL_NOISE_LEVELS: Final = (0.0, 1.0)
 
 
-def drawn_seed(value: Any) -> Any:
+def resolve_seed(value: Any) -> Any:
     """Replace a seed of -1 with a random seed, and log the seed that was chosen."""
     if str(value).strip() != "-1":
         return value

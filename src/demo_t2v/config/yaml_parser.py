@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import yaml
 
-from demo_t2v.config.yaml_text import ConfigError, UnquotedScalar
+from demo_t2v.config.field_types import ConfigError, UnquotedScalar
 
 _MAX_VALUES: Final = 1_000_000
 """Maximum number of values in a document after expanding aliases."""

@@ -22,7 +22,7 @@ from typing import Final
 
 from demo_t2v.core.errors import UserError
 
-FRAMES: Final = "[0-9]*.png"
+FRAME_PATTERN: Final = "[0-9]*.png"
 """Glob pattern for the frames of a video that is saved as a folder of images."""
 _DISK_ERRORS: Final = (errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 """Error codes that indicate a full or failing disk."""
@@ -41,7 +41,7 @@ def describe_broken_link(file: Path) -> str:
     return ""
 
 
-def reason(error: OSError, file: Path) -> str:
+def describe_os_error(error: OSError, file: Path) -> str:
     """Return a short explanation of why `file` could not be read or written."""
     return describe_broken_link(file) or error.strerror or str(error)
 
@@ -128,7 +128,7 @@ def _write_errno(error: Exception, partial: Path) -> int:
     return code if partial.name in filename or (not filename and code in _DISK_ERRORS) else 0
 
 
-def remove_abandoned(folder: Path) -> None:
+def remove_stale_temp_files(folder: Path) -> None:
     """Delete temporary files left behind by killed processes, once they are a day old."""
     with temporary_path(folder / "now", unique_suffix()) as new:
         new.touch()
@@ -232,7 +232,7 @@ def append_line(file: Path, line: bytes) -> None:
     lock = file.with_name(f".{file.name}.lock.partial")
     try:
         with (
-            locked(lambda token: _create_exclusive(lock, token), lock.read_bytes, lock.unlink),
+            file_lock(lambda token: _create_exclusive(lock, token), lock.read_bytes, lock.unlink),
             file.open("a+b", buffering=0) as stream,
         ):
             if stream.seek(0, os.SEEK_END):
@@ -246,7 +246,7 @@ def append_line(file: Path, line: bytes) -> None:
 
 
 @contextmanager
-def locked(
+def file_lock(
     make: Callable[[bytes], object],
     read: Callable[[], bytes],
     remove: Callable[[], object],

@@ -43,7 +43,7 @@ def extensions_folder() -> Path:
     return Path(os.environ.get("TORCH_EXTENSIONS_DIR") or get_default_build_root())
 
 
-def warn_of_locks() -> None:
+def warn_about_build_locks() -> None:
     """Warn about lock files in the extension cache.
 
     A killed build leaves its lock behind, which makes the next process wait forever.

@@ -15,11 +15,11 @@ def compile_blocks(network: Any) -> None:
     Load LoRAs before calling this function. CUDA graphs are disabled because a block's graph would
     overwrite outputs that skip connections still need.
     """
-    allow_many_shapes()
+    raise_recompile_limit()
     network.compile_repeated_blocks(dynamic=False)
 
 
-def allow_many_shapes() -> None:
+def raise_recompile_limit() -> None:
     """Raise torch's default limit of 8 recompilations so that every shape gets compiled."""
     import torch._dynamo
 

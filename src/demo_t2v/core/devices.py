@@ -87,7 +87,7 @@ def check_dtype(device: str, dtype: str) -> None:
         ) from None
 
 
-def name_and_memory(device: str) -> tuple[str, int]:
+def get_name_and_memory(device: str) -> tuple[str, int]:
     """Return a device's name and its total memory in bytes."""
     import torch
 

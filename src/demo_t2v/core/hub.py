@@ -19,7 +19,7 @@ import huggingface_hub as hub
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
 
-SECONDS: Final = 3.0
+FALLBACK_TIMEOUT: Final = 3.0
 """Timeout in seconds for Hub requests that have an offline fallback."""
 _THREADS: Final = 8
 """Number of concurrent requests."""
@@ -123,7 +123,7 @@ def download(
     cached = cached_folder(name, options)
     if cached is not None and not is_complete(cached):
         cached = None
-    timeout = hub.constants.HF_HUB_ETAG_TIMEOUT if cached is None else SECONDS
+    timeout = hub.constants.HF_HUB_ETAG_TIMEOUT if cached is None else FALLBACK_TIMEOUT
     try:
         repository = _list_repository(name, names, timeout, options)
         folder = repository.download(choose(repository))

@@ -18,7 +18,7 @@ _SINGLE_PROCESS: Final = {
 }
 
 
-ENDING_SIGNALS: Final = tuple(
+SHUTDOWN_SIGNALS: Final = tuple(
     getattr(signal, name)
     for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1")
     if hasattr(signal, name)  # Windows only has SIGINT and SIGTERM

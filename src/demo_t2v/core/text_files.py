@@ -14,7 +14,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TextIO
 
-from demo_t2v.core.atomic_io import reason
+from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import rank
 
@@ -61,7 +61,7 @@ def read_text(file: Path) -> str:
         with file.open("rb") as stream:
             return open_text(stream, str(file), newline=None).read()
     except OSError as error:
-        raise UserError(f"{file}: cannot be read ({reason(error, file)})") from None
+        raise UserError(f"{file}: cannot be read ({describe_os_error(error, file)})") from None
 
 
 def read_json(file: Path) -> Any:
@@ -71,7 +71,7 @@ def read_json(file: Path) -> Any:
         return json.loads(text)
 
 
-def unfenced(text: str) -> str:
+def strip_code_fence(text: str) -> str:
     """Extract the content of a Markdown code fence, preserving line numbers.
 
     Text copied from a chatbot often includes such a fence. Text without one is returned unchanged.
@@ -91,7 +91,7 @@ def open_text(stream: BinaryIO, name: str, newline: str | None = "") -> TextIO:
     return io.TextIOWrapper(stream, encoding, newline=newline)
 
 
-def describe_other(start: bytes) -> str:
+def describe_wrong_format(start: bytes) -> str:
     """Return an error message if the leading bytes show an RTF, PDF, HTML or LFS file, else ""."""
     start = start.removeprefix(codecs.BOM_UTF8).lstrip().lower()
     return next((message for mark, message in _WRONG_FORMATS.items() if start.startswith(mark)), "")
@@ -99,7 +99,7 @@ def describe_other(start: bytes) -> str:
 
 def _detect_encoding(stream: BinaryIO, name: str) -> str:
     start = stream.read(100)
-    if problem := describe_other(start):
+    if problem := describe_wrong_format(start):
         raise UserError(f"{name}: {problem}")
     encoding = next((encoding for mark, encoding in _BOMS if start.startswith(mark)), "utf-8")
     start = start[:4]

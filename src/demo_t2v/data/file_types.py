@@ -10,7 +10,7 @@ VIDEOS: Final = frozenset(
     (".mp4", ".webm", ".gif", ".mov", ".avi", ".mkv", ".m4v", ".mpg", ".mpeg", ".ogv", ".ts")
 )
 """Common video extensions, in lowercase."""
-PICTURES: Final = (".png", ".jpg", ".jpeg", ".webp", ".bmp")
+IMAGE_EXTENSIONS: Final = (".png", ".jpg", ".jpeg", ".webp", ".bmp")
 """Common image extensions, in lowercase."""
 _OTHER_VIDEOS: Final = frozenset(
     (".3gp", ".asf", ".flv", ".m2ts", ".mts", ".mxf", ".vob", ".wmv", ".y4m")
@@ -24,20 +24,20 @@ _ANIMATABLE: Final = (".png", ".webp")
 Kind = Literal["video", "picture"]
 
 
-def kind_by_ending(name: str) -> Kind | None:
+def media_type_from_extension(name: str) -> Kind | None:
     """Return the media type implied by a file extension, or None if it is ambiguous or unknown."""
     extension = os.path.splitext(name)[1].lower()  # noqa: PTH122 (faster than Path)
     if extension in VIDEOS or extension in _OTHER_VIDEOS:
         return "video"
-    return "picture" if extension in PICTURES and extension not in _ANIMATABLE else None
+    return "picture" if extension in IMAGE_EXTENSIONS and extension not in _ANIMATABLE else None
 
 
-def without_ending(name: str) -> str:
+def strip_media_extension(name: str) -> str:
     """Strip a video or image extension. Other names, such as the folder `shot.2`, are unchanged."""
     stem, extension = os.path.splitext(name)  # noqa: PTH122 (may be a path from another OS)
-    return stem if extension.lower() in {*VIDEOS, *_OTHER_VIDEOS, *PICTURES} else name
+    return stem if extension.lower() in {*VIDEOS, *_OTHER_VIDEOS, *IMAGE_EXTENSIONS} else name
 
 
-def has_usual_ending(file: Path) -> bool:
+def has_common_extension(file: Path) -> bool:
     """Return True if the file has a common video or image extension."""
-    return file.suffix.lower() in VIDEOS or file.suffix.lower() in PICTURES
+    return file.suffix.lower() in VIDEOS or file.suffix.lower() in IMAGE_EXTENSIONS

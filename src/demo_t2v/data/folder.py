@@ -13,13 +13,13 @@ from typing import Final
 from PIL import Image
 
 from demo_t2v.core.launch import rank
-from demo_t2v.data.file_types import PICTURES as PICTURES
+from demo_t2v.data.file_types import IMAGE_EXTENSIONS as IMAGE_EXTENSIONS
 from demo_t2v.data.file_types import TABLES, Kind
 from demo_t2v.data.file_types import VIDEOS as VIDEOS
-from demo_t2v.data.file_types import has_usual_ending as has_usual_ending
-from demo_t2v.data.file_types import kind_by_ending as kind_by_ending
-from demo_t2v.data.file_types import without_ending as without_ending
-from demo_t2v.data.video.decoding import holds_video
+from demo_t2v.data.file_types import has_common_extension as has_common_extension
+from demo_t2v.data.file_types import media_type_from_extension as media_type_from_extension
+from demo_t2v.data.file_types import strip_media_extension as strip_media_extension
+from demo_t2v.data.video.decoding import is_video_file
 from demo_t2v.data.video.images import is_read_by_pillow
 
 _TEXTS: Final = TABLES | {
@@ -70,14 +70,14 @@ def list_files(folder: Path) -> list[Path]:
         found.append(error.filename)
 
     for parent, folders, files in os.walk(folder, onerror=add_unreadable):
-        folders[:] = [name for name in folders if not is_leftover(name)]
+        folders[:] = [name for name in folders if not is_system_file(name)]
         links = [name for name in folders if os.path.islink(f"{parent}/{name}")]  # noqa: PTH114
-        names = [*links, *(name for name in files if not is_leftover(name))]
+        names = [*links, *(name for name in files if not is_system_file(name))]
         found += [f"{parent}/{name}" for name in names]
     return sorted(map(Path, found))
 
 
-def is_leftover(name: str) -> bool:
+def is_system_file(name: str) -> bool:
     """Return True for hidden files and for files created by an OS, office suite or camera."""
     lowered = name.lower()
     return (
@@ -92,7 +92,7 @@ def kind(file: Path) -> Kind | None:
 
     Animated images count as videos. Returns None for any other file.
     """
-    if media_type := kind_by_ending(file.name):
+    if media_type := media_type_from_extension(file.name):
         return media_type
     extension = file.suffix.lower()
     if extension in _TEXTS or extension in _DATA:
@@ -100,7 +100,7 @@ def kind(file: Path) -> Kind | None:
     start = _read_start(file)
     if _is_animated(start):
         return "video"
-    if extension in PICTURES:
+    if extension in IMAGE_EXTENSIONS:
         return "picture"
     return _identify(file) if b"\0" in start else None  # only binary files can be media
 
@@ -114,11 +114,11 @@ def find_clips(files: Sequence[Path]) -> list[Path]:
     videos = {file.with_suffix("") for file in files if file.suffix.lower() in VIDEOS}
 
     def is_clip(file: Path) -> bool:
-        if file.suffix.lower() in PICTURES or kind(file) == "picture":
+        if file.suffix.lower() in IMAGE_EXTENSIONS or kind(file) == "picture":
             return file.with_suffix("") not in videos
         return kind(file) == "video"
 
-    return sorted(filter(is_clip, files), key=lambda file: not has_usual_ending(file))
+    return sorted(filter(is_clip, files), key=lambda file: not has_common_extension(file))
 
 
 def _read_start(file: Path) -> bytes:
@@ -146,7 +146,7 @@ def _identify(file: Path) -> Kind | None:
                 return "picture"
     except (OSError, SyntaxError, ValueError, struct.error, Image.DecompressionBombError):
         pass
-    return "video" if not is_read_by_pillow(file) and holds_video(file) else None
+    return "video" if not is_read_by_pillow(file) and is_video_file(file) else None
 
 
 def log_unused(folder: Path, files: Sequence[Path]) -> None:
@@ -155,7 +155,7 @@ def log_unused(folder: Path, files: Sequence[Path]) -> None:
     if names and rank() == 0:
         _log_once(
             f"Ignoring {len(names):,} unused file{'s' * (len(names) > 1)} in {folder}: "
-            f"{first_few(names)}"
+            f"{format_examples(names)}"
         )
 
 
@@ -164,6 +164,6 @@ def _log_once(line: str) -> None:
     _log.warning("%s", line)
 
 
-def first_few(names: Sequence[str]) -> str:
+def format_examples(names: Sequence[str]) -> str:
     """Join the first few names for use in a message."""
     return ", ".join(names[:_MAX_EXAMPLES]) + (", ..." if len(names) > _MAX_EXAMPLES else "")

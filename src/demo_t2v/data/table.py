@@ -14,7 +14,7 @@ from typing import Any, BinaryIO, Final, NamedTuple, TextIO
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import rank
 from demo_t2v.core.messages import quoted
-from demo_t2v.core.text_files import open_text, unfenced
+from demo_t2v.core.text_files import open_text, strip_code_fence
 from demo_t2v.data.file_types import TABLES as TABLES
 from demo_t2v.data.table_formats import as_rows, read_json, read_parquet, read_workbook, read_yaml
 
@@ -155,7 +155,7 @@ class Table:
 
     def _strip_fences(self, text: str) -> TextIO:
         """Extract a table from code fences, preserving line numbers. Plain lists are unchanged."""
-        inner = unfenced(text)
+        inner = strip_code_fence(text)
         head = inner.splitlines(keepends=True)[:_MAX_HEADER_ROWS]
         is_table = not self.listed or _JSON.match(inner) or self._header(head)[0] is not None
         return io.StringIO(inner if is_table else text, newline="")

@@ -103,7 +103,7 @@ def make_scheduler(name: str, config: Mapping[str, Any]) -> SchedulerMixin:
     return scheduler
 
 
-def save_unclipped(scheduler: Any) -> None:
+def disable_clipping_in_config(scheduler: Any) -> None:
     """Add `clip_sample=False` to the config of a scheduler that lacks this option.
 
     Latents are not limited to [-1, 1], but some schedulers clip them by default. The added entry

@@ -11,7 +11,7 @@ from PIL import Image, ImageDraw
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.visualization.grids import label_font
 
-COLOURS: Final = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9")
+CHART_COLORS: Final = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9")
 """Colorblind-safe palette (Okabe and Ito, 2008)."""
 GROUP: Final = 160
 """Width of one bar group, including spacing, in pixels."""
@@ -45,7 +45,7 @@ def bar_chart(
         draw.text((_LEFT - _TICK, line), f"{tick:g}"[:7], "black", font, anchor="rm")
     width = GROUP * 0.8 / len(series)
     for number, (name, estimates) in enumerate(series.items()):
-        color, row = COLOURS[number % len(COLOURS)], (1.5 + number) * _ROW
+        color, row = CHART_COLORS[number % len(CHART_COLORS)], (1.5 + number) * _ROW
         draw.rectangle([_LEFT, row - 7, _LEFT + 14, row + 7], color)
         draw.text((_LEFT + 22, row), name, "black", font, anchor="lm")
         for index, estimate in enumerate(estimates):

@@ -145,7 +145,9 @@ def inception_score(
     order = np.random.RandomState(SEED).permutation(len(logits))
     bounds = [number * len(logits) // GROUPS for number in range(GROUPS + 1)]
     scores = [
-        score_of_logits(np.concatenate([logits[number].read() for number in order[start:stop]]))
+        inception_score_from_logits(
+            np.concatenate([logits[number].read() for number in order[start:stop]])
+        )
         for start, stop in pairwise(bounds)
     ]
     value = float(np.mean(scores))
@@ -221,7 +223,7 @@ def _mmd_with_contributions(
     return float(value - 2 * cross.mean()), contributions[0], contributions[1]
 
 
-def score_of_logits(logits: Matrix) -> float:
+def inception_score_from_logits(logits: Matrix) -> float:
     """Compute exp(E_x KL(p(y|x) || p(y))) from logits (N, C).
 
     The score ranges from 1, when all samples have the same class distribution, to C (arXiv

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from demo_t2v.core.atomic_io import reason
+from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import EvaluationError as EvaluationError
 from demo_t2v.core.errors import UserError
 
@@ -25,7 +25,7 @@ def reading(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise EvaluationError(f"Cannot read {path}: {reason(error, path)}.") from None
+        raise EvaluationError(f"Cannot read {path}: {describe_os_error(error, path)}.") from None
 
 
 @contextmanager

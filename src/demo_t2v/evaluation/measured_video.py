@@ -12,7 +12,7 @@ from demo_t2v.evaluation.stored_features import StoredFeatures
 
 
 @dataclass(frozen=True)
-class Finding:
+class MetricOutput:
     """The output of one metric for one video."""
 
     value: Any
@@ -37,7 +37,7 @@ class MeasuredVideo(Mapping[str, Any]):
     width: int = 0
     fps: float = 0.0
     seed: int | None = None
-    findings: Mapping[str, Finding] = field(default_factory=dict)
+    findings: Mapping[str, MetricOutput] = field(default_factory=dict)
     """Outputs by metric name. Metrics that need a prompt are absent if the video has none."""
 
     @cached_property

@@ -14,7 +14,7 @@ import numpy as np
 
 from demo_t2v.data.video import Sampling
 from demo_t2v.evaluation.errors import EvaluationError, TooFewVideosError
-from demo_t2v.evaluation.measured_video import Finding, MeasuredVideo
+from demo_t2v.evaluation.measured_video import MeasuredVideo, MetricOutput
 from demo_t2v.evaluation.metrics.metric import Metric
 from demo_t2v.evaluation.processes import map_in_processes
 from demo_t2v.evaluation.results import MetricResult, Results, package_versions
@@ -83,7 +83,7 @@ def measure(
                 f"{_size(row)} and {first} has {size}. Pass --frames, --fps and --resolution."
             )
         findings = {
-            metric: Finding(features.store(output.value))
+            metric: MetricOutput(features.store(output.value))
             if isinstance(output.value, np.ndarray)
             else output
             for metric, output in row.findings.items()
@@ -130,15 +130,15 @@ def _measure_video(task: _Task, sampling: Sampling | None) -> tuple[VideoSource,
         output = metric.function(clip)
         if isinstance(output, Mapping):
             (_, value), *further = output.items()
-            findings[metric.name] = Finding(value, dict(further))
+            findings[metric.name] = MetricOutput(value, dict(further))
         elif isinstance(output, np.ndarray):
             if not np.isfinite(output).all():
                 raise EvaluationError(
                     f"The features of {clip.name} contain NaN or infinite values."
                 )
-            findings[metric.name] = Finding(output)
+            findings[metric.name] = MetricOutput(output)
         elif output is not None:
-            findings[metric.name] = Finding(float(output))
+            findings[metric.name] = MetricOutput(float(output))
     return video, replace(video.describe(clip), findings=findings)
 
 

@@ -19,9 +19,9 @@ from demo_t2v.config import load
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.statistics import Proportion
-from demo_t2v.evaluation.synthetic.score import PAIRS, Report, accuracies, read_report
+from demo_t2v.evaluation.synthetic.score import PAIRS, Report, compute_accuracies, read_report
 from demo_t2v.evaluation.templates import render
-from demo_t2v.inference.manifest import read_manifest, settings_of
+from demo_t2v.inference.manifest import get_record_settings, read_manifest
 from demo_t2v.loaders.model_folder import network_files
 from demo_t2v.model_zoo.fingerprint import fingerprint
 from demo_t2v.model_zoo.memory import read_networks
@@ -146,7 +146,7 @@ def _scores(report: Report | None) -> list[tuple[str, str, Mapping[str, Proporti
     """List (model, split, accuracies) for every split that has videos."""
     names = {"model": "this model", "base": "base model"}
     return [
-        (names[subject.role], f"{kind} pairs", accuracies(videos))
+        (names[subject.role], f"{kind} pairs", compute_accuracies(videos))
         for subject in (report.subjects if report else ())
         if subject.role in names
         for kind, held_out in PAIRS.items()
@@ -177,10 +177,10 @@ def _find_samples(folder: Path, outputs: Path) -> list[dict[str, Any]]:
         )
     model = fingerprint(folder)
     entries = [
-        entry | {"path": outputs / file, "settings": settings_of(entry)}
+        entry | {"path": outputs / file, "settings": get_record_settings(entry)}
         for file, entry in manifest.items()
         if entry.get("model_hash") == model
-        and not settings_of(entry)["lora"]
+        and not get_record_settings(entry)["lora"]
         and (outputs / file).exists()
     ]
     if not entries:

@@ -10,7 +10,7 @@ from typing import Annotated, Any, Final
 from pydantic import AfterValidator, BeforeValidator, Field
 
 from demo_t2v.config import ConfigError, InferenceConfig, Option, StrictConfig, canonical_keys, load
-from demo_t2v.config.yaml_text import OptionalPath, PathOrName, none_if_off
+from demo_t2v.config.field_types import OptionalPath, PathOrName, none_if_off
 from demo_t2v.evaluation.errors import EvaluationError
 
 FIXED: Final = frozenset(("infer_dataset", "out", "seed", "num_frames", "fps", "format"))
@@ -126,7 +126,7 @@ class EvaluationProtocol(Networks, Benchmark):
         return {key: value for key, value in current.items() if value != original[key]}
 
 
-def shipped_protocols() -> dict[str, Path]:
+def list_builtin_protocols() -> dict[str, Path]:
     """Map the names of the built-in benchmarks to their files.
 
     They live in `configs/evaluation/`, and installed packages bundle a copy.
@@ -143,7 +143,7 @@ def find_protocol(source: str) -> Path:
     """
     if Path(source).is_file():
         return Path(source)
-    shipped = shipped_protocols()
+    shipped = list_builtin_protocols()
     found = shipped.get(source.removesuffix(".yaml"))
     if found is None:
         raise EvaluationError(

@@ -86,7 +86,7 @@ def package_versions() -> dict[str, str]:
     return found
 
 
-def name_folder(folder: Path) -> str:
+def folder_display_name(folder: Path) -> str:
     """Return a folder's display name, shortening absolute paths, which may reveal a username."""
     return (folder.is_absolute() and folder.name) or str(folder)
 
@@ -151,7 +151,7 @@ def read_results(file: Path) -> Results:
     return replace(results, format=FORMAT)
 
 
-def by_metric(texts: Iterable[tuple[str, str]]) -> list[str]:
+def group_notes_by_text(texts: Iterable[tuple[str, str]]) -> list[str]:
     """Group (metric, text) pairs by text and format each group as `FID, KID: text`."""
     found: dict[str, dict[str, None]] = {}
     for metric, text in texts:
@@ -171,7 +171,7 @@ def results_table(results: Results) -> Group:
         table.add_row(
             name, f"{estimate.value:.4g}", interval, str(estimate.count), "; ".join(notes)
         )
-    missing = by_metric(
+    missing = group_notes_by_text(
         (each.name, each.not_computed) for each in results.metrics if not each.figure
     )
     if not missing:

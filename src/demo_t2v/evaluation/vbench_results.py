@@ -13,7 +13,7 @@ import numpy as np
 
 from demo_t2v.core.messages import quoted
 from demo_t2v.evaluation.errors import EvaluationError
-from demo_t2v.evaluation.results import MetricResult, Results, name_folder, read_json
+from demo_t2v.evaluation.results import MetricResult, Results, folder_display_name, read_json
 from demo_t2v.evaluation.statistics import Estimate, Proportion, estimate_mean
 from demo_t2v.evaluation.vbench import (
     DIMENSIONS,
@@ -112,7 +112,9 @@ def import_scores(
         return Results(str(files[0]), "", {}, *measured)
     provenance = {"model": export.model, "fingerprint": export.model_hash}
     settings = {**provenance, "generation": export.settings}
-    return Results(name_folder(Path(export.folder)), "", settings, *measured, folder=export.folder)
+    return Results(
+        folder_display_name(Path(export.folder)), "", settings, *measured, folder=export.folder
+    )
 
 
 def _rows(scores: Mapping[str, DimensionScore], export: Export | None) -> dict[str, dict[str, Any]]:

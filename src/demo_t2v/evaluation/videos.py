@@ -19,9 +19,9 @@ from demo_t2v.data.video import Sampling, VideoError
 from demo_t2v.evaluation.errors import EvaluationError, reading
 from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.inference.grid import is_sheet
-from demo_t2v.inference.manifest import read_manifest, settings_of
+from demo_t2v.inference.manifest import get_record_settings, read_manifest
 
-PICTURE_FPS: Final = 8.0
+IMAGE_FOLDER_FPS: Final = 8.0
 """Frame rate assumed for image folders without a manifest. Matches the `generate` default."""
 
 
@@ -51,7 +51,7 @@ class VideoSource:
     """Seed recorded in the manifest."""
     model: str = ""
     """Model hash recorded in the manifest."""
-    fps: float = PICTURE_FPS
+    fps: float = IMAGE_FOLDER_FPS
     """Frame rate for image folders and arrays. Video files carry their own frame rate."""
 
     @property
@@ -90,7 +90,7 @@ class VideoSource:
         return MeasuredVideo(*metadata, frames, height, width, clip.fps, self.seed)
 
 
-def one_model(videos: Iterable[VideoSource]) -> str:
+def find_common_model(videos: Iterable[VideoSource]) -> str:
     """Return the hash of the model that generated all the videos, or "" if mixed or unknown."""
     models = {video.model for video in videos}
     return models.pop() if len(models) == 1 else ""
@@ -147,7 +147,7 @@ def _list(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
         key = str(entry.get("id", stem))
         prompt = prompts.get(stem, prompts.get(key, entry.get("prompt", "")))
         name, seed = path.relative_to(folder).as_posix(), entry.get("seed")
-        fps = settings_of(entry)["fps"] if entry else PICTURE_FPS
+        fps = get_record_settings(entry)["fps"] if entry else IMAGE_FOLDER_FPS
         model = entry.get("model_hash", "")
         videos.append(VideoSource(name, path, prompt, key, seed, model, fps))
     if not videos:

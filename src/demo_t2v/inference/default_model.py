@@ -105,15 +105,15 @@ def choose_base_model(config: InferenceConfig) -> ModelChoice | None:
     if config.lora is not None:
         kind, base = "LoRA", built_in_base(Path(config.lora))
         if base is None:  # possibly a Hub repository
-            from demo_t2v.loaders.lora_files import adapter_file  # imports torch
+            from demo_t2v.loaders.lora_files import find_lora_file  # imports torch
 
-            base = built_in_base(adapter_file(config.lora))
+            base = built_in_base(find_lora_file(config.lora))
     elif config.motion_word:
         kind, base = "motion token", built_in_base(Path(config.motion_word[0]))
         if base is None:
-            from demo_t2v.loaders.motion_token_files import word_file  # imports torch
+            from demo_t2v.loaders.motion_token_files import find_motion_token_file  # imports torch
 
-            base = built_in_base(word_file(config.motion_word[0]))
+            base = built_in_base(find_motion_token_file(config.motion_word[0]))
     else:
         return None
     if base in (None, DEFAULT_MODEL):

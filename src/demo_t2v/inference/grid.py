@@ -15,7 +15,7 @@ from typing import Final
 
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.core.atomic_io import (
-    FRAMES,
+    FRAME_PATTERN,
     digest,
     rename,
     rename_to_new,
@@ -26,7 +26,7 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import log_once
 from demo_t2v.inference.jobs import (
     FILES,
-    STANDARD_INPUT,
+    STDIN_PATH,
     Job,
     PromptRow,
     check_prompt,
@@ -91,7 +91,7 @@ def _read(values: Sequence[str], option: str) -> list[PromptRow]:
     A value with a leading space is always a prompt, even if it looks like a file name.
     """
     files = [text for text in values if text[:1] != " " and Path(text).suffix.lower() in FILES]
-    if len(values) == 1 and (files or values[0] == str(STANDARD_INPUT)):
+    if len(values) == 1 and (files or values[0] == str(STDIN_PATH)):
         return read_prompts(Path(values[0]))
     for text in files:
         if len(text.split()) == 1:
@@ -113,7 +113,7 @@ def sheet_file(folder: OutputFolder, jobs: Sequence[Job]) -> Path:
     return folder.path / (name if kind == "png" else f"{name}.{kind}")
 
 
-def keep_sheet(
+def save_sheet(
     folder: OutputFolder,
     jobs: Sequence[Job],
     write: Callable[[OutputFolder, Sequence[Job]], Path],
@@ -129,17 +129,17 @@ def keep_sheet(
         scratch.mkdir()
         videos = {job: f"../{folder.file(job).name}" for job in jobs}
         sheet = write(replace(folder, path=scratch, names=videos), jobs)
-        sha256 = digest(sheet, FRAMES)
-        if overwrite or (file.is_dir() and not any(file.glob(FRAMES))):
-            rename(sheet, file, FRAMES)
-        elif not rename_to_new(sheet, file) and digest(file, FRAMES) != sha256:
+        sha256 = digest(sheet, FRAME_PATTERN)
+        if overwrite or (file.is_dir() and not any(file.glob(FRAME_PATTERN))):
+            rename(sheet, file, FRAME_PATTERN)
+        elif not rename_to_new(sheet, file) and digest(file, FRAME_PATTERN) != sha256:
             file = file.with_stem(f"{file.stem}-{sha256[:8]}")
-            rename(sheet, file, FRAMES)
+            rename(sheet, file, FRAME_PATTERN)
     return file
 
 
 def is_sheet(name: str) -> bool:
-    """Return True if `name` is a file name that `keep_sheet` can produce."""
+    """Return True if `name` is a file name that `save_sheet` can produce."""
     return re.fullmatch(rf"{SHEET}(-seed-\d+)?(-[0-9a-f]{{8}})?(\.\w+)?", name) is not None
 
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
-STANDARD_INPUT: Final = Path("-")
+STDIN_PATH: Final = Path("-")
 FILES: Final = (*sorted(TABLES), ".md", ".txt")
 """Extensions of prompt files. A value that ends in one of them is not treated as a prompt."""
 
@@ -133,7 +133,7 @@ def split_batches(items: Sequence[Item], size: int) -> list[Sequence[Item]]:
     return [items[start : start + size] for start in range(0, len(items), size)]
 
 
-def batches_of_one_size(jobs: Sequence[Job], size: int) -> list[Sequence[Job]]:
+def batch_by_size(jobs: Sequence[Job], size: int) -> list[Sequence[Job]]:
     """Split jobs into batches of at most `size` that agree in resolution and use of an image."""
     groups = groupby(jobs, lambda job: (job.size, job.image is None))
     return [batch for _, group in groups for batch in split_batches([*group], size)]

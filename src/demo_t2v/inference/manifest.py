@@ -77,7 +77,7 @@ def _parse(line: bytes) -> dict[str, Any] | None:
     return entry if isinstance(entry, dict) and isinstance(entry.get("file"), str) else None
 
 
-def settings_of(entry: Mapping[str, Any]) -> Mapping[str, Any]:
+def get_record_settings(entry: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a record's settings under their canonical names.
 
     Options that were added after the video was generated get their default values.

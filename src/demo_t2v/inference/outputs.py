@@ -30,12 +30,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from demo_t2v.core.atomic_io import (
-    FRAMES,
+    FRAME_PATTERN,
     append_line,
     check_folder,
     digest,
     make_folder,
-    remove_abandoned,
+    remove_stale_temp_files,
     rename,
     rename_to_new,
     sync_all,
@@ -50,8 +50,8 @@ from demo_t2v.inference.jobs import Job, motion_text
 from demo_t2v.inference.manifest import (
     MANIFEST,
     Manifest,
+    get_record_settings,
     open_manifest,
-    settings_of,
 )
 
 if TYPE_CHECKING:
@@ -253,7 +253,7 @@ class OutputFolder:
         """Return the first mismatch between a record and the request as (key, old, new)."""
         fields = {"prompt": job.prompt, "seed": job.seed}
         fields |= {"model": self.model, "model_hash": self.model_hash}
-        settings = settings_of(entry)
+        settings = get_record_settings(entry)
         for requested, made in (
             (fields, entry),
             (self.settings, settings),
@@ -280,7 +280,7 @@ class OutputFolder:
         return file.exists()
 
     def _digest(self, file: Path) -> str:
-        return digest(file, FRAMES)
+        return digest(file, FRAME_PATTERN)
 
     def prepare(self) -> None:
         """Create the folder and check the video format before generating. Raises UserError."""
@@ -297,7 +297,7 @@ class OutputFolder:
         manifest = self.path / MANIFEST
         if manifest.exists() and not os.access(manifest, os.W_OK):  # owned by another user
             raise UserError(f"{manifest} is not writable. Choose a different --out folder.")
-        remove_abandoned(self.path)
+        remove_stale_temp_files(self.path)
 
     def save(
         self, job: Job, frames: NDArray[np.uint8], seconds: float, device: str = "cpu"
@@ -405,7 +405,7 @@ class OutputFolder:
     def _move(self, partial: Path, file: Path) -> None:
         """Rename a complete video, replacing any existing file."""
         sync_all(partial)
-        rename(partial, file, FRAMES)
+        rename(partial, file, FRAME_PATTERN)
 
     def _move_to_new(self, partial: Path, file: Path) -> bool:
         """Rename a complete video, or return False if the name is taken."""

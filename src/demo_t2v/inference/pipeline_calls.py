@@ -87,7 +87,7 @@ def step_tensors(pipeline: Any) -> list[str]:
     return [name for name in ("latents", "clean") if name in pipeline._callback_tensor_inputs]
 
 
-def own_arguments(pipeline: Any, config: ResolvedConfig) -> dict[str, Any]:
+def get_pipeline_arguments(pipeline: Any, config: ResolvedConfig) -> dict[str, Any]:
     """Return the call arguments that are specific to this type of pipeline."""
     if spec_for_pipeline(pipeline).decodes_in_chunks:
         return {

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from demo_t2v.conditioning.blend import Blend, MotionPromptError
 from demo_t2v.conditioning.motion_text import read_motion
-from demo_t2v.conditioning.motion_words import MotionWordError, check_words
+from demo_t2v.conditioning.motion_words import MotionWordError, check_motion_tokens
 from demo_t2v.conditioning.speed import FILE, SpeedCalibration, SpeedError
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
 from demo_t2v.config.inference import ResolvedConfig
@@ -87,7 +87,7 @@ def check_motion(
     for job in {job.texts: job for job in jobs}.values():
         try:
             motion = _motion_prompt(job, config, calibration)
-            check_words([job.prompt], [] if motion is None else [motion], words)
+            check_motion_tokens([job.prompt], [] if motion is None else [motion], words)
             if isinstance(motion, Timeline):
                 motion.latent_weights(latents, frames_per_latent, config.motion_crossfade)
         except (MotionPromptError, MotionWordError) as error:
@@ -101,10 +101,10 @@ def _word_names(sources: Sequence[str]) -> list[str]:
     if not sources:
         return []
     from demo_t2v.loaders.motion_token_files import (
-        MotionWord,
+        MotionToken,
     )  # imports torch
 
-    return [MotionWord.read(source).name for source in sources]
+    return [MotionToken.read(source).name for source in sources]
 
 
 def _motion_prompt(

@@ -14,13 +14,13 @@ from typing import Any, Final
 
 from demo_t2v.config.inference import MAX_PROMPT_LENGTH
 from demo_t2v.config.values import MAX_MOTION_PROMPT_LENGTH
-from demo_t2v.core.atomic_io import reason
+from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import rank, world_size
 from demo_t2v.core.messages import quoted
 from demo_t2v.data.table import Row, Table, TableColumn
 from demo_t2v.data.video.paths import find_video
-from demo_t2v.inference.jobs import STANDARD_INPUT, PromptRow, check_prompt, check_text
+from demo_t2v.inference.jobs import STDIN_PATH, PromptRow, check_prompt, check_text
 
 COLUMNS: Final = (
     TableColumn(
@@ -95,18 +95,20 @@ def _resolve_image(folder: Path, name: str) -> str:
 
 
 def _open(file: Path) -> io.BytesIO:
-    if file == STANDARD_INPUT and world_size() > 1:
+    if file == STDIN_PATH and world_size() > 1:
         raise UserError(
             "Prompts cannot be read from standard input with multiple processes. Use a file."
         )
     try:
-        return io.BytesIO(sys.stdin.buffer.read() if file == STANDARD_INPUT else file.read_bytes())
+        return io.BytesIO(sys.stdin.buffer.read() if file == STDIN_PATH else file.read_bytes())
     except OSError as error:
-        raise UserError(f"{_display_name(file)}: cannot be read ({reason(error, file)})") from None
+        raise UserError(
+            f"{_display_name(file)}: cannot be read ({describe_os_error(error, file)})"
+        ) from None
 
 
 def _display_name(file: Path) -> str:
-    return "standard input" if file == STANDARD_INPUT else str(file)
+    return "standard input" if file == STDIN_PATH else str(file)
 
 
 def _unique_ids(rows: Sequence[tuple[Row, str]], file: str) -> list[str]:

@@ -24,7 +24,7 @@ from torch import Tensor
 
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig
-from demo_t2v.core.devices import as_device_error, free_memory, name_and_memory, resolve_device
+from demo_t2v.core.devices import as_device_error, free_memory, get_name_and_memory, resolve_device
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.inference.jobs import (
     Failure,
@@ -32,7 +32,7 @@ from demo_t2v.inference.jobs import (
     Outcome,
     Texts,
     Video,
-    batches_of_one_size,
+    batch_by_size,
     split_batches,
 )
 from demo_t2v.inference.outputs import OutputFolder
@@ -40,7 +40,7 @@ from demo_t2v.inference.pipeline_calls import (
     check_prompts,
     check_steps,
     decode,
-    own_arguments,
+    get_pipeline_arguments,
     prepare,
     step_tensors,
 )
@@ -60,7 +60,7 @@ class CancelledError(Exception):
     """Raised by a callback to stop the run immediately, without decoding."""
 
 
-# These errors end the run, unless `too_large` indicates that a smaller batch may succeed.
+# These errors end the run, unless `can_retry_smaller` indicates that a smaller batch may succeed.
 _FATAL: Final = (OSError, CancelledError, getattr(torch, "AcceleratorError", OSError))
 _NO_MEMORY: Final = ("allocate memory", "out of memory")
 _NO_LAUNCH: Final = "invalid configuration argument"
@@ -204,7 +204,7 @@ class Runner:
         Yields:
             The video of each job, in order.
         """
-        for batch in batches_of_one_size(jobs, self.config.batch_size):
+        for batch in batch_by_size(jobs, self.config.batch_size):
             yield from self.run([batch], _raise_failure, on_step=on_step)
 
     def run(
@@ -284,12 +284,12 @@ class Runner:
             call: Any = self.pipeline  # may be any supported pipeline class
             height, width = jobs[0].size or (self.config.height, self.config.width)
             if jobs[0].image is not None:
-                from demo_t2v.inference.pictures import read_pictures
+                from demo_t2v.inference.input_images import load_input_images
 
                 local = [
                     replace(job, image=self.pictures.get(str(job.image), job.image)) for job in jobs
                 ]
-                call = partial(call.for_pictures(), image=read_pictures(local, height, width))
+                call = partial(call.for_pictures(), image=load_input_images(local, height, width))
             output = call(
                 **prompt_arguments(
                     [job.effective for job in jobs],
@@ -297,7 +297,7 @@ class Runner:
                     self.prompt_embeds,
                     self.pipeline.speed_calibration,
                 ),
-                **own_arguments(self.pipeline, self.config),
+                **get_pipeline_arguments(self.pipeline, self.config),
                 **({"output_attention": True} if output_attention else {}),
                 num_frames=self.config.num_frames,
                 height=height,
@@ -356,7 +356,7 @@ class Runner:
                 ]
                 break
             except Exception as error:
-                if size == 1 or not too_large(error):
+                if size == 1 or not can_retry_smaller(error):
                     raise
             free_memory()
             size //= 2
@@ -383,7 +383,7 @@ class Runner:
     def device(self) -> str:
         """The name of the device that the model runs on."""
         device = self.pipeline._execution_device
-        return "cpu" if device.type == "cpu" else name_and_memory(str(device))[0]
+        return "cpu" if device.type == "cpu" else get_name_and_memory(str(device))[0]
 
 
 def to_bytes(video: NDArray[np.float32]) -> NDArray[np.uint8]:
@@ -393,16 +393,16 @@ def to_bytes(video: NDArray[np.float32]) -> NDArray[np.uint8]:
     return (video * 255.0).round().clip(0, 255).astype(np.uint8)
 
 
-def out_of_memory(error: Exception) -> bool:
+def is_out_of_memory(error: Exception) -> bool:
     """Return True if `error` is a host or device out-of-memory error."""
     return isinstance(error, (MemoryError, torch.OutOfMemoryError)) or (
         isinstance(error, RuntimeError) and any(words in str(error) for words in _NO_MEMORY)
     )
 
 
-def too_large(error: Exception) -> bool:
+def can_retry_smaller(error: Exception) -> bool:
     """Return True if a smaller batch may succeed and the device is still usable."""
-    if not out_of_memory(error) and _NO_LAUNCH not in str(error):
+    if not is_out_of_memory(error) and _NO_LAUNCH not in str(error):
         return False
     try:  # some errors leave the device unusable
         if torch.accelerator.is_available():
@@ -415,7 +415,7 @@ def too_large(error: Exception) -> bool:
 def _ends_run(error: Exception) -> bool:
     """Return True if every later batch would fail as well."""
     return as_device_error(error) is not None or (
-        isinstance(error, _FATAL) and not too_large(error)
+        isinstance(error, _FATAL) and not can_retry_smaller(error)
     )
 
 

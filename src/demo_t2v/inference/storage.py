@@ -14,12 +14,12 @@ from typing import Any, Final, Self
 
 import fsspec
 
-from demo_t2v.core.atomic_io import FRAMES, digest, locked
+from demo_t2v.core.atomic_io import FRAME_PATTERN, digest, file_lock
 from demo_t2v.core.errors import UserError
 from demo_t2v.inference.manifest import MANIFEST
 from demo_t2v.inference.outputs import OutputFolder
 
-INTERVAL: Final = 60.0
+MANIFEST_UPLOAD_INTERVAL: Final = 60.0
 """Seconds between manifest uploads."""
 
 
@@ -90,7 +90,7 @@ class RemoteFolder(OutputFolder):
     def record(self, entry: Mapping[str, Any]) -> None:
         super().record(entry)
         self.sent.complete = False
-        if time.monotonic() - self.sent.time > INTERVAL:
+        if time.monotonic() - self.sent.time > MANIFEST_UPLOAD_INTERVAL:
             self.finish()
 
     def finish(self) -> None:
@@ -98,11 +98,11 @@ class RemoteFolder(OutputFolder):
             return
         manifest = self.path / MANIFEST
         lock = self._remote(manifest.with_name(f".{MANIFEST}.lock"))
-        with locked(
+        with file_lock(
             lambda token: self._create_exclusive(lock, token),
             lambda: self.files.cat_file(lock),
             lambda: self.files.rm_file(lock),
-            patience=INTERVAL,
+            patience=MANIFEST_UPLOAD_INTERVAL,
         ):
             self._fetch_manifest()
             self._move(manifest, manifest)
@@ -123,13 +123,13 @@ class RemoteFolder(OutputFolder):
             copy = Path(scratch) / file.name
             remote = self._remote(file)
             self.files.get(remote, str(copy), recursive=self.files.isdir(remote))
-            return digest(copy, FRAMES)
+            return digest(copy, FRAME_PATTERN)
 
     def _move(self, source: Path, file: Path) -> None:
         """Upload a file or folder. A file is uploaded under a temporary name and then renamed."""
         remote = self._remote(file)
         if source.is_dir():
-            for frame in self.files.glob(f"{remote}/{FRAMES}"):
+            for frame in self.files.glob(f"{remote}/{FRAME_PATTERN}"):
                 self.files.rm_file(frame)
             self.files.put(f"{source}/", remote, recursive=True)
             return

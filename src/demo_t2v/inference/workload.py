@@ -22,14 +22,14 @@ from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.launch import is_launched, world_size
 from demo_t2v.core.messages import log_once, quoted
 from demo_t2v.diffusion.guidance import make_guidance
-from demo_t2v.inference import earlier_defaults
+from demo_t2v.inference import legacy_defaults
 from demo_t2v.inference.backends.processes import Coordinator, Counts
 from demo_t2v.inference.built_in_limits import express_speed_in_words, warn_about_size
 from demo_t2v.inference.folders import open_folder
-from demo_t2v.inference.jobs import Failure, Job, Outcome, Video, batches_of_one_size, describe
+from demo_t2v.inference.jobs import Failure, Job, Outcome, Video, batch_by_size, describe
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.prompt_embeds import check_motion
-from demo_t2v.model_zoo.memory import limit_to_device, plan_for
+from demo_t2v.model_zoo.memory import limit_to_device, select_plan
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.model_zoo.resolve import resolve
 
@@ -125,9 +125,9 @@ class Workload:
         )
         complete = model.complete(config)
         if model.takes_image or any(job.image for job in jobs):
-            from demo_t2v.inference.pictures import with_pictures
+            from demo_t2v.inference.input_images import attach_image_metadata
 
-            jobs = with_pictures(jobs, model, config, complete)
+            jobs = attach_image_metadata(jobs, model, config, complete)
         jobs = express_speed_in_words(jobs, model, complete)
         effective = [job.effective for job in jobs]
         check_motion(effective, complete, model.speed_calibration, model.frames_per_latent)
@@ -148,10 +148,14 @@ class Workload:
             config.out, config.model, _settings(complete, model), model.fingerprint
         )
         had_other_defaults = model.spec.call_defaults is not None
-        if not overwrite and had_other_defaults and earlier_defaults.is_earlier(folder, config):
-            complete = earlier_defaults.with_earlier_defaults(complete, model, config)
+        if (
+            not overwrite
+            and had_other_defaults
+            and legacy_defaults.uses_legacy_defaults(folder, config)
+        ):
+            complete = legacy_defaults.apply_legacy_defaults(complete, model, config)
             settings = _settings(complete, model)
-            del settings[earlier_defaults.FLOW_SHIFT]  # so that the next run also resumes
+            del settings[legacy_defaults.FLOW_SHIFT]  # so that the next run also resumes
             folder = replace(folder, settings=settings)
         if world_size() > 1 and "://" in config.out:  # a remote manifest allows one writer
             raise ConfigError(
@@ -241,7 +245,7 @@ class Workload:
         from demo_t2v.inference.runner import Runner
 
         config = limit_to_device(self.model, self.config, len(self.missing))
-        plan, line = plan_for(self.model, config, len(self.missing))
+        plan, line = select_plan(self.model, config, len(self.missing))
         if self.coordinator.is_main:
             for text in filter(None, (line, _cpu_fallback_warning(self.config))):
                 observer.message(text)
@@ -268,7 +272,7 @@ class Workload:
 
     def _batches(self, runner: Runner) -> Iterator[Sequence[Job]]:
         """Yield the batches assigned to this process."""
-        batches = batches_of_one_size(self.missing, self.config.batch_size)
+        batches = batch_by_size(self.missing, self.config.batch_size)
         for number in self.coordinator.assign(len(batches), runner.lockstep):
             if number is None:  # the other processes need this rank's shard of the model
                 runner.denoise(batches[0])
@@ -300,15 +304,15 @@ def _settings(config: InferenceConfig, model: ModelInfo) -> dict[str, Any]:
     if config.speed is not None and model.speed_calibration is not None:
         settings["speed_calibration"] = digest(model.components / SPEED_FILE)[:16]
     if config.motion_word:
-        from demo_t2v.loaders.motion_token_files import word_file  # imports torch
+        from demo_t2v.loaders.motion_token_files import find_motion_token_file  # imports torch
 
-        hashes = [digest(word_file(source))[:16] for source in config.motion_word]
+        hashes = [digest(find_motion_token_file(source))[:16] for source in config.motion_word]
         settings["motion_word_hash"] = " ".join(hashes)
     if config.lora is None:
         return settings
-    from demo_t2v.loaders.lora import adapter_file  # imports diffusers
+    from demo_t2v.loaders.lora import find_lora_file  # imports diffusers
 
-    return settings | {"lora_hash": digest(adapter_file(config.lora))[:16]}
+    return settings | {"lora_hash": digest(find_lora_file(config.lora))[:16]}
 
 
 def _check_device(config: InferenceConfig) -> None:

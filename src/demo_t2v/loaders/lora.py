@@ -31,8 +31,8 @@ from demo_t2v.loaders.base_model import (
     warn_if_other_model,
 )
 from demo_t2v.loaders.lora_files import METADATA, read_adapter
-from demo_t2v.loaders.lora_files import adapter_file as adapter_file
-from demo_t2v.loaders.lora_files import layers_of as layers_of
+from demo_t2v.loaders.lora_files import find_lora_file as find_lora_file
+from demo_t2v.loaders.lora_files import list_adaptable_layers as list_adaptable_layers
 from demo_t2v.loaders.model_folder import WEIGHT_NAME as WEIGHT_NAME
 from demo_t2v.models.lora_targets import LoraTarget, lora_layers
 from demo_t2v.models.state_dicts import (
@@ -78,7 +78,7 @@ def add_lora(
     depth = 0 if motion_encoder is None else motion_encoder.config.num_hidden_layers
     components: dict[str, Any] = {"unet": unet, "motion_encoder": motion_encoder}
     for name, pattern in lora_layers(target, depth).items():
-        layers = layers_of(components[name]) if target == "network" else pattern
+        layers = list_adaptable_layers(components[name]) if target == "network" else pattern
         config = LoraConfig(r=rank, lora_alpha=alpha or rank, target_modules=layers)  # type: ignore[arg-type]
         components[name].add_adapter(config, adapter_name)
 
@@ -96,7 +96,7 @@ def merge_lora(network: nn.Module, source: str | Path, component: str) -> None:
     matrices, settings = (select_component(component, part) for part in (tensors, settings))
     scale = settings.get("lora_alpha", 1) / settings.get("r", 1)
     names = dict.fromkeys(name.partition(".lora_")[0] for name in matrices)
-    layers, expected = set(layers_of(network)), dict[str, Shape]()
+    layers, expected = set(list_adaptable_layers(network)), dict[str, Shape]()
     for name in names:
         down = matrices.get(f"{name}.lora_A.weight")
         weight = network.get_parameter(f"{name}.weight") if name in layers else None
@@ -218,7 +218,7 @@ def _peft_config(
             module_class.from_config if isinstance(module, ModelMixin) else module_class
         )(module.config)
         adapted = {name.partition(".lora_")[0] for name in tensors}
-        layers = [name for name in layers_of(meta_module) if name in adapted]
+        layers = [name for name in list_adaptable_layers(meta_module) if name in adapted]
         rank = next((len(t) for name, t in tensors.items() if ".lora_A." in name and t.ndim), 1)
         values = {"r": rank, "lora_alpha": rank}
         values |= {key: settings[key] for key in _CONFIG_KEYS if key in settings}

@@ -46,7 +46,7 @@ _GUIDANCE_CHANNELS: Final = 256  # `time_cond_proj_dim` of T2V-Turbo
 _log = logging.getLogger(__name__)
 
 
-def adapter_file(
+def find_lora_file(
     source: str | Path, weight_name: str = WEIGHT_NAME, subfolder: str | None = None, **options: Any
 ) -> Path:
     """Return the local path of the LoRA file in `source`, downloading it if necessary.
@@ -63,7 +63,7 @@ def adapter_file(
     return find_weight_file(source, first, "LoRA", UserError, others, [settings], **options)
 
 
-def layers_of(network: nn.Module) -> list[str]:
+def list_adaptable_layers(network: nn.Module) -> list[str]:
     """Return the names of the linear and convolution layers, which are the ones LoRA can adapt."""
     kinds = nn.Linear | nn.Conv2d | nn.Conv3d
     return [name for name, layer in network.named_modules() if isinstance(layer, kinds)]
@@ -78,11 +78,11 @@ def read_adapter(
     """Read a LoRA and return a label for messages, its tensors and its peft settings.
 
     The kohya and T2V-Turbo formats need `unet` to recover the layer names. `options` are forwarded
-    to `adapter_file`.
+    to `find_lora_file`.
     """
     if isinstance(source, Mapping):
         return "state dict", *_infer_settings(dict(source))
-    file = adapter_file(source, weight_name, **options)
+    file = find_lora_file(source, weight_name, **options)
     if file.suffix == ".pt" and unet is not None:
         return str(file), *_read_list(file, unet)
     try:
@@ -125,7 +125,7 @@ def _peft_settings(file: Path, saved_by_diffusers: bool) -> dict[str, Any]:
 def _from_kohya(tensors: Mapping[str, Tensor], unet: DemoUNet) -> dict[str, Tensor]:
     """Convert kohya keys to diffusers keys, keeping unknown layer names."""
     with torch.device("meta"):
-        layers = layers_of(type(unet).from_config(unet.config))
+        layers = list_adaptable_layers(type(unet).from_config(unet.config))
     names = {_KOHYA_PREFIX + layer.replace(".", "_"): f"unet.{layer}" for layer in layers}
     renamed = {}
     for name, tensor in tensors.items():
@@ -244,4 +244,7 @@ def _diffusers_layers(unet: DemoUNet) -> dict[str, torch.Size]:
             time_cond_proj_dim=_GUIDANCE_CHANNELS,
             **{key: sizes[key] for key in keys},
         )
-    return {name: network.get_parameter(f"{name}.weight").shape for name in layers_of(network)}
+    return {
+        name: network.get_parameter(f"{name}.weight").shape
+        for name in list_adaptable_layers(network)
+    }

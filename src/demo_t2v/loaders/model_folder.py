@@ -32,7 +32,7 @@ BUILT_IN: Final[Mapping[str, Path]] = {
 _SHARED_WEIGHTS: Final = {BUILT_IN["sprites-base"] / "vae": Path("..", "model", "vae")}
 """Built-in components whose weights are stored only once, and their path relative to the model."""
 DEFAULT_MODEL: Final = "tiny"
-OWN_CLASSES: Final[Mapping[str, str]] = {
+CUSTOM_CLASSES: Final[Mapping[str, str]] = {
     "DemoUNet": "demo_t2v.models.unet",
     "ModelScopeDDIMScheduler": "demo_t2v.diffusion.schedulers",
     "OpenCLIPTokenizer": "demo_t2v.models.tokenizer",
@@ -216,7 +216,7 @@ def init_arguments(network: Any) -> dict[str, Any]:
     return {key: value for key, value in network.config.items() if not key.startswith("_")}
 
 
-def only_variant(folder: Path) -> str | None:
+def infer_variant(folder: Path) -> str | None:
     """Return a model's variant (`fp16`) if one of its components exists only in that variant."""
     return _only_variant(_group_weights(network.glob("*")) for network in folder.glob("*/"))
 
@@ -243,7 +243,7 @@ def has_weights(folder: Path, without: Collection[str] = ()) -> bool:
     """
     if not (folder / "model_index.json").is_file():
         return (folder / "config.json").is_file() and _has_shards(network_files(folder))
-    variant = only_variant(folder)
+    variant = infer_variant(folder)
     try:
         index = json.loads((folder / "model_index.json").read_text(encoding="utf-8"))
         check_files(folder, index, without)
@@ -284,7 +284,7 @@ def files_to_load(
 def unused_weights(names: Iterable[str], variant: str | None = None) -> list[str]:
     """Return the repository's weight files that are not loaded: other variants and formats.
 
-    If `variant` is None, it is inferred as in `only_variant`.
+    If `variant` is None, it is inferred as in `infer_variant`.
     """
     networks: dict[Path, list[Path]] = {}
     for file in map(Path, names):

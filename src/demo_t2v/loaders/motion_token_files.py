@@ -36,7 +36,7 @@ _VERSION: Final = "1"
 
 
 @dataclass(frozen=True)
-class MotionWord:
+class MotionToken:
     """A learned motion token.
 
     Raises MotionWordError if the name is invalid or a tensor is not finite or has the wrong shape.
@@ -85,7 +85,7 @@ class MotionWord:
                 than 200 kB.
             ConnectionError: If the Hub is unreachable.
         """
-        file = word_file(source, weight_name)
+        file = find_motion_token_file(source, weight_name)
         invalid = MotionWordError(
             f"{file} is not a valid motion token file. Create one with `demo-t2v learn-motion`."
         )
@@ -113,7 +113,7 @@ class MotionWord:
             raise MotionWordError(f"{file}: {error}") from None
 
 
-def word_file(source: str | Path, weight_name: str = WEIGHT_NAME) -> Path:
+def find_motion_token_file(source: str | Path, weight_name: str = WEIGHT_NAME) -> Path:
     """Return the local path of the motion token in a file, folder or Hub repository.
 
     Raises:
@@ -132,7 +132,7 @@ def null_state(encode: TextConditioner) -> Tensor:
 
 
 def check_model(
-    word: MotionWord,
+    word: MotionToken,
     encode: TextConditioner,
     source: str | Path,
     base: TrainedOn | None = None,

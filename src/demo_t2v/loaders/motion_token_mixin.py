@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from demo_t2v.models.text import TextConditioner
 
 
-class MotionWordMixin:
+class MotionTokenMixin:
     """Loads learned motion tokens, like diffusers' `load_textual_inversion`."""
 
     motion_words: dict[str, Tensor]
@@ -40,15 +40,19 @@ class MotionWordMixin:
                 unchanged.
             ConnectionError: If the Hub is unreachable.
         """
-        from demo_t2v.loaders.motion_token_files import MotionWord, check_model, word_file
+        from demo_t2v.loaders.motion_token_files import (
+            MotionToken,
+            check_model,
+            find_motion_token_file,
+        )
 
         encode = self.text_conditioner()
         if encode.motion_encoder is None:
             raise MotionWordError(
                 f"Cannot load the motion token {source} because this model has no motion branch."
             )
-        file = word_file(source, weight_name)
-        word = MotionWord.read(file)
+        file = find_motion_token_file(source, weight_name)
+        word = MotionToken.read(file)
         name = word.name if name is None else name
         check_name(name)
         if name in self.motion_words:

@@ -21,12 +21,12 @@ from demo_t2v.core.atomic_io import make_readable, path_exists
 from demo_t2v.core.extras import repository
 from demo_t2v.loaders.base_model import set_base_model
 from demo_t2v.loaders.model_folder import (
+    CUSTOM_CLASSES,
     DTYPE,
     EXTRA_FILES,
     HUB_OPTIONS,
     MODEL_FILES,
     OLD_DIFFUSERS,
-    OWN_CLASSES,
     ModelError,
     adapted_defaults,
     base_folder,
@@ -37,8 +37,8 @@ from demo_t2v.loaders.model_folder import (
     files_to_load,
     first_line,
     has_weights,
+    infer_variant,
     load_network,
-    only_variant,
     weight_files,
     weights_folder,
 )
@@ -103,7 +103,7 @@ class DownloadMixin:
 class FolderMixin(DownloadMixin):
     """Validates model folders on load, and saves folders that `DiffusionPipeline` can load too.
 
-    A saved folder contains small Python files that import the pipeline class and `OWN_CLASSES`.
+    A saved folder contains small Python files that import the pipeline class and `CUSTOM_CLASSES`.
     `DiffusionPipeline.from_pretrained` runs these files when given `trust_remote_code=True`. This
     class's `from_pretrained` never runs code from the folder.
     """
@@ -151,7 +151,7 @@ class FolderMixin(DownloadMixin):
             _apply_adapted_model(adapted, folder, index, options.keys())
             return adapted
         check_files(folder, index, options.keys())
-        options = {"variant": only_variant(folder), **options}
+        options = {"variant": infer_variant(folder), **options}
         shared = _load_shared_vae(folder, options)
         pipeline: Any = super().from_pretrained(folder, **options, **shared)  # type: ignore[misc]
         pipeline.register_to_config(_name_or_path=str(name))
@@ -191,8 +191,8 @@ class FolderMixin(DownloadMixin):
         if isinstance(index.get("_class_name"), list):
             index["_class_name"] = index["_class_name"][-1]
         for name, _, kind in components(index):
-            if kind in OWN_CLASSES:
-                index[name] = [OWN_CLASSES[kind], kind]
+            if kind in CUSTOM_CLASSES:
+                index[name] = [CUSTOM_CLASSES[kind], kind]
         return index
 
     def save_config(self, save_directory: str | Path, **options: Any) -> None:
@@ -214,9 +214,9 @@ def write_imports(folder: Path) -> None:
     """
     file = folder / "model_index.json"
     index = json.loads(file.read_text(encoding="utf-8"))
-    custom = [(name, kind) for name, _, kind in components(index) if kind in OWN_CLASSES]
+    custom = [(name, kind) for name, _, kind in components(index) if kind in CUSTOM_CLASSES]
     for name, kind in custom:
-        write_import(folder / name / f"demo_{name}.py", OWN_CLASSES[kind], kind)
+        write_import(folder / name / f"demo_{name}.py", CUSTOM_CLASSES[kind], kind)
         index[name] = [f"demo_{name}", kind]
     source = "DemoVideoPipeline as DemoPipeline"
     write_import(folder / "pipeline.py", "demo_t2v.pipeline", "DemoPipeline", source)
@@ -307,12 +307,12 @@ def _read_tensor_names(folder: Path, variant: str | None) -> set[str]:
 
 
 def register_classes() -> None:
-    """Register `OWN_CLASSES` so that diffusers can load and save them like transformers classes.
+    """Register `CUSTOM_CLASSES` so that diffusers can load and save them like transformers classes.
 
     Modular Diffusers looks them up by the module names that `write_imports` uses.
     """
     for component, (name, module) in zip(
-        ("unet", "scheduler", "tokenizer"), OWN_CLASSES.items(), strict=True
+        ("unet", "scheduler", "tokenizer"), CUSTOM_CLASSES.items(), strict=True
     ):
         LOADABLE_CLASSES[module] = {name: ["save_pretrained", "from_pretrained"]}
         sys.modules[f"demo_{component}"] = import_module(module)

@@ -12,7 +12,7 @@ from demo_t2v.core.atomic_io import atomic_write, make_folder
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.loaders.base_model import CUSTOM, NAME_FILE, identify_folder
 from demo_t2v.loaders.model_folder import BASE_KEY, DEFAULT_KEYS
-from demo_t2v.model_zoo.fingerprint import FINGERPRINT, cached_folder
+from demo_t2v.model_zoo.fingerprint import FINGERPRINT, get_cached_folder
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.pipeline import DemoPipeline
 
@@ -31,7 +31,7 @@ def save_adapted(pipeline: DemoPipeline, folder: Path, base: Path) -> None:
     (folder / "model_index.json").write_text(text, encoding="utf-8")
 
 
-def complete_folder(model: ModelInfo) -> Path:
+def materialize_adapted_model(model: ModelInfo) -> Path:
     """Return a cached copy of an adapted model with its LoRA merged, for training to load."""
 
     def write(complete: Path) -> None:
@@ -43,7 +43,7 @@ def complete_folder(model: ModelInfo) -> Path:
             (partial / FINGERPRINT).write_text(model.fingerprint, encoding="utf-8")
 
     silence_library_logs()
-    folder = cached_folder(model.fingerprint, write)
+    folder = get_cached_folder(model.fingerprint, write)
     name = identify_folder(model.folder)
     if name != identify_folder(folder) and name != CUSTOM:
         # Written separately, because earlier versions cached the folder without this file.

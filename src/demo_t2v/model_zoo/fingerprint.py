@@ -13,7 +13,7 @@ from typing import Final
 
 from filelock import FileLock, SoftFileLock
 
-from demo_t2v.core.atomic_io import atomic_write, digest, reason
+from demo_t2v.core.atomic_io import atomic_write, describe_os_error, digest
 from demo_t2v.core.file_names import short_hash as short_hash
 from demo_t2v.loaders.model_folder import MODEL_FILES, ModelError, weights_folder
 
@@ -34,7 +34,7 @@ def cache() -> Path:
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "demo-t2v"
 
 
-def cached_folder(name: str, write: Callable[[Path], object]) -> Path:
+def get_cached_folder(name: str, write: Callable[[Path], object]) -> Path:
     """Return the cache folder `name` (a content hash), calling `write` to create it if needed."""
     folder = cache() / name
     if not folder.exists():
@@ -74,7 +74,7 @@ def fingerprint(folder: Path, base: Path | None = None) -> str:
         try:
             content = _file_hash(file)
         except OSError as error:
-            raise ModelError(f"{file} cannot be read ({reason(error, file)}).") from None
+            raise ModelError(f"{file} cannot be read ({describe_os_error(error, file)}).") from None
         combined.update(f"{path.relative_to(folder).as_posix()} {content}\n".encode())
     return combined.hexdigest()[:16]
 

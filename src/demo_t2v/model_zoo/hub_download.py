@@ -11,7 +11,7 @@ from typing import Any, Final
 import huggingface_hub as hub
 
 from demo_t2v.core.atomic_io import path_exists
-from demo_t2v.core.devices import name_and_memory, process_device, resolve_device
+from demo_t2v.core.devices import get_name_and_memory, process_device, resolve_device
 from demo_t2v.core.hub import Repository, RepositoryError
 from demo_t2v.core.hub import download as download_files
 from demo_t2v.loaders.model_folder import (
@@ -88,7 +88,7 @@ def _check_resources(repository: Repository, weights: Sequence[str], precision: 
         return
     values = sum(repository.count_values(file) for file in weights if file.endswith("safetensors"))
     size = values * ITEM_BYTES[precision]
-    capacities = (name_and_memory(device)[1] for device in {"cpu", process_device()})
+    capacities = (get_name_and_memory(device)[1] for device in {"cpu", process_device()})
     _require(name, f"memory in {precision}", size, sum(capacities))
     message = "%s: Downloading %.1f GB of weights, which need %.1f GB of memory."
     _log.warning(message, name, missing / 1e9, size / 1e9)

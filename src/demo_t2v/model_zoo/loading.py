@@ -16,7 +16,7 @@ from demo_t2v.loaders.model_folder import (
     DTYPE,
     ModelError,
     first_line,
-    only_variant,
+    infer_variant,
     weight_files,
 )
 from demo_t2v.pipeline import DemoPipeline
@@ -41,7 +41,7 @@ def load_folder(
         _check_offload(offload, device)
     check_dtype(device, precision)
     silence_library_logs()
-    variant = only_variant(base or folder)
+    variant = infer_variant(base or folder)
     _check_safetensors(base or folder, variant, without)
     pipeline_class: Any = DemoPipeline
     dtype: Any = getattr(torch, precision)

@@ -24,9 +24,9 @@ from demo_t2v.backbones.activations import Request as Request
 from demo_t2v.backbones.specs import DEMO, SPECS, spec_for_networks
 from demo_t2v.config import ConfigError
 from demo_t2v.config.inference import ResolvedConfig
-from demo_t2v.core.devices import SHARED_MEMORY, name_and_memory, resolve_device
+from demo_t2v.core.devices import SHARED_MEMORY, get_name_and_memory, resolve_device
 from demo_t2v.diffusion.guidance import make_guidance
-from demo_t2v.loaders.model_folder import ModelError, components, only_variant, weight_files
+from demo_t2v.loaders.model_folder import ModelError, components, infer_variant, weight_files
 from demo_t2v.model_zoo.model import ModelInfo
 
 Offload = Literal["none", "model", "sequential"]
@@ -129,13 +129,13 @@ def fastest_plan(
             return plan, need
     minimum = min(need for _, need in peaks)
     raise ModelError(
-        f"`max_memory` is {readable_size(limit)}, but this model needs at least "
-        f"{readable_size(minimum)} for {request.batch} videos of {request.frames} frames at "
+        f"`max_memory` is {format_size(limit)}, but this model needs at least "
+        f"{format_size(minimum)} for {request.batch} videos of {request.frames} frames at "
         f"{request.height}x{request.width}. Reduce batch_size, num_frames, height or width."
     )
 
 
-def plan_for(model: ModelInfo, config: ResolvedConfig, videos: int) -> tuple[Plan, str]:
+def select_plan(model: ModelInfo, config: ResolvedConfig, videos: int) -> tuple[Plan, str]:
     """Return the plan for generating `videos` videos, and a summary if `max_memory` is set.
 
     Raises:
@@ -153,7 +153,7 @@ def plan_for(model: ModelInfo, config: ResolvedConfig, videos: int) -> tuple[Pla
     plan, need = fastest_plan(
         networks, request, config.decode_chunk_size, device, config.max_memory
     )
-    line = f"{plan}: about {readable_size(need)} of {readable_size(config.max_memory)}"
+    line = f"{plan}: about {format_size(need)} of {format_size(config.max_memory)}"
     return plan, f"max_memory on {device}, {dtype}: {line}"
 
 
@@ -169,7 +169,7 @@ def limit_to_device(model: ModelInfo, config: ResolvedConfig, videos: int) -> Re
     networks, request = read_networks(model.folder), requested(model, config, videos)
     candidates = list(plans(config.decode_chunk_size, device, networks))
     needs = [peak(networks, request, plan, device) for plan in candidates]
-    memory, overlap = name_and_memory(device)[1], 0.0
+    memory, overlap = get_name_and_memory(device)[1], 0.0
     if model.spec.decodes_in_chunks and videos > request.batch:
         # Without a limit, a batch is decoded while the next one is denoised.
         active = activation_bytes(networks, request, candidates[0])
@@ -204,7 +204,7 @@ def activation_bytes(networks: Networks, request: Request, plan: Plan) -> dict[s
     return spec_for_networks(networks).activation_bytes(networks, request, plan.decode_chunk_size)
 
 
-def readable_size(size: int) -> str:
+def format_size(size: int) -> str:
     """Format a byte count as `7.5GiB` or `512MiB`, rounding up."""
     if size >= 1 << 30:
         return f"{math.ceil(size / (1 << 30) * 10) / 10:.1f}GiB"
@@ -212,7 +212,7 @@ def readable_size(size: int) -> str:
 
 
 def _read_network(folder: Path, kind: str) -> Network:
-    files = weight_files(folder, only_variant(folder.parent))
+    files = weight_files(folder, infer_variant(folder.parent))
     sizes = [
         size for file in files if file.suffix == ".safetensors" for size in _tensor_sizes(file)
     ]

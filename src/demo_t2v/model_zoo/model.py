@@ -68,9 +68,9 @@ class ModelInfo:
 
     @classmethod
     def read(cls, name: str, folder: Path, demo_only: bool = False) -> Self:
-        """Read the configs in a model folder. Raises ModelError as `check_kind` does."""
+        """Read the configs in a model folder. Raises ModelError as `check_pipeline_class` does."""
         index = read_object(folder / "model_index.json")
-        check_kind(name, index, demo_only)
+        check_pipeline_class(name, index, demo_only)
         if base := base_folder(folder, index):
             defaults = adapted_defaults(folder, index)
             index = read_object(base / "model_index.json") | defaults
@@ -310,7 +310,7 @@ def takes_image(index: Mapping[str, Any]) -> bool:
     return get_spec(index).supports_image(index)
 
 
-def check_kind(
+def check_pipeline_class(
     name: str | Path,
     index: Mapping[str, Any],
     demo_only: bool = False,

@@ -19,7 +19,7 @@ HUB_ID: Final = re.compile(r"(?!(models|datasets|spaces)/)[\w-][\w.-]*/[\w-][\w.
 """
 
 
-def is_published(name: str) -> bool:
+def is_official(name: str) -> bool:
     """Return True if `name` refers to official checkpoint files, locally or on the Hub."""
     path, suffix = Path(name), Path(name).suffix
     if suffix == ".pth" or (suffix == ".bin" and "," in name):

@@ -16,11 +16,11 @@ from demo_t2v.loaders.model_folder import (
     built_in_folder,
     check_component,
 )
-from demo_t2v.model_zoo.fingerprint import cache, cached_folder, short_hash
-from demo_t2v.model_zoo.model import Dtype, ModelInfo, check_kind
+from demo_t2v.model_zoo.fingerprint import cache, get_cached_folder, short_hash
+from demo_t2v.model_zoo.model import Dtype, ModelInfo, check_pipeline_class
 from demo_t2v.model_zoo.readers import HUB_ID as HUB_ID
 from demo_t2v.model_zoo.readers import PUBLISHED, read_object
-from demo_t2v.model_zoo.readers import is_published as is_published
+from demo_t2v.model_zoo.readers import is_official as is_official
 
 if TYPE_CHECKING:
     from demo_t2v.pipeline import DemoPipeline
@@ -47,7 +47,7 @@ def resolve(
     Args:
         name: A built-in name, a model folder or a Hub repository. For official weights, also a
             folder of `.pth` files, the UNet file, or a comma-separated list of files (see
-            `PublishedFiles.find`).
+            `OfficialFiles.find`).
         to_train: Add what training needs: motion transformers, CLIP's image tower, and the merged
             weights of an adapted model. Implies `demo_only`.
         demo_only: Reject Wan and LTX-Video models.
@@ -60,11 +60,11 @@ def resolve(
         ConnectionError: If the Hub is unreachable.
     """
     demo_only = demo_only or to_train
-    check = partial(check_kind, name, demo_only=demo_only, from_image=from_image)
+    check = partial(check_pipeline_class, name, demo_only=demo_only, from_image=from_image)
     folder = built_in_folder(name) or Path(name)
     if name and (folder / "model_index.json").is_file():
         check(read_object(folder / "model_index.json"))
-    elif is_published(name):
+    elif is_official(name):
         check({"_class_name": "DemoPipeline"})
         folder = _convert_cached(name, to_train)
     elif not path_exists(folder) and HUB_ID.fullmatch(name):
@@ -92,21 +92,21 @@ def resolve(
     model = ModelInfo.read(name, folder, demo_only)
     if model.base is None or not to_train:
         return model
-    from demo_t2v.model_zoo.adapted import complete_folder
+    from demo_t2v.model_zoo.adapted import materialize_adapted_model
 
-    return ModelInfo.read(name, complete_folder(model))
+    return ModelInfo.read(name, materialize_adapted_model(model))
 
 
 def _convert_cached(name: str, to_train: bool) -> Path:
     """Return the converted copy of official weights, reconverting if a source file has changed."""
     from demo_t2v.model_zoo.convert.download import downloaded, stored
-    from demo_t2v.model_zoo.convert.files import PublishedFiles
+    from demo_t2v.model_zoo.convert.files import OfficialFiles
     from demo_t2v.model_zoo.convert.importer import convert
 
     if name in PUBLISHED and not Path(name).exists():
-        files: PublishedFiles | None = downloaded(name)
+        files: OfficialFiles | None = downloaded(name)
     else:
-        files = PublishedFiles.find(Path(name if Path(name).exists() else stored(name)))
+        files = OfficialFiles.find(Path(name if Path(name).exists() else stored(name)))
     if files is None:
         raise ModelError(f"{name} contains .pth files, but none of them is a UNet checkpoint.")
     states = [(str(file.resolve()), file.stat().st_size, file.stat().st_mtime_ns) for file in files]
@@ -115,7 +115,7 @@ def _convert_cached(name: str, to_train: bool) -> Path:
     )
     start_motion = to_train and files.motion_encoder is None
     try:
-        return cached_folder(
+        return get_cached_folder(
             short_hash(json.dumps(source)),
             lambda folder: convert(files, folder, start_motion=start_motion, image_tower=to_train),
         )

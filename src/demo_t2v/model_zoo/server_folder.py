@@ -24,7 +24,7 @@ from demo_t2v.loaders.model_folder import (
     base_folder,
     class_name,
     components,
-    only_variant,
+    infer_variant,
     weight_files,
 )
 from demo_t2v.loaders.pipeline_folder import write_import, write_imports
@@ -45,7 +45,7 @@ def write_server_folder(model: Path, folder: Path) -> None:
     if folder.resolve().is_relative_to(model.resolve()):
         raise UserError(f"{folder} is inside the model folder. Choose a location outside it.")
     index = read_object(model / "model_index.json")
-    variant = only_variant(model)
+    variant = infer_variant(model)
     copied = 0
     with atomic_write(folder, new_folder=True) as partial:
         for name, _, _ in components(index):

@@ -21,16 +21,16 @@ from torch.nn import functional as F
 
 TransformerKind = Literal["content", "motion", "temporal"]
 
-ROWS_AT_ONCE: Final = 1024
+FEED_FORWARD_CHUNK_SIZE: Final = 1024
 """Chunk size, in rows, for feed-forward layers on CPU. At this size the widest layers read their
 weights only once, and the activations of narrow layers fit in the CPU cache.
 """
 
-SEQUENCES_AT_ONCE: Final = 65_535
+MAX_ATTENTION_BATCH_SIZE: Final = 65_535
 """Maximum batch size that the CUDA attention kernels accept in one call."""
 
 
-def computes_on_cpu(x: Tensor) -> bool:
+def is_eager_cpu(x: Tensor) -> bool:
     """Return True if operations on `x` run eagerly on the CPU, outside `torch.compile`."""
     return x.device.type == "cpu" and not torch.compiler.is_compiling()
 
@@ -55,7 +55,7 @@ class Linear(nn.Linear):
         """Project x from (..., C) to (..., C')."""
         rows = x.reshape(-1, self.in_features)
         is_plain = type(self.weight) in (nn.Parameter, Tensor)
-        if is_plain and computes_on_cpu(x) and x.dtype == torch.float32 and has_onednn():
+        if is_plain and is_eager_cpu(x) and x.dtype == torch.float32 and has_onednn():
             y = self._as_convolution(rows)
         else:
             y = super().forward(rows)
@@ -77,16 +77,16 @@ def scaled_dot_product_attention(query: Tensor, keys: Tensor, values: Tensor) ->
     can be changed with `set_attention_backend` on any model, the `attention_backend` context
     manager or the DIFFUSERS_ATTN_BACKEND environment variable.
 
-    On GPU, the batch is split into chunks of at most `SEQUENCES_AT_ONCE` sequences. On CPU, bf16
+    On GPU, the batch is split into chunks of `MAX_ATTENTION_BATCH_SIZE` sequences. On CPU, bf16
     training computes attention in fp32, because the bf16 backward pass is 4 to 23 times slower
     (torch 2.13).
     """
-    if not computes_on_cpu(query) and len(query) > SEQUENCES_AT_ONCE:
-        tensors = (torch.split(tensor, SEQUENCES_AT_ONCE) for tensor in (query, keys, values))
+    if not is_eager_cpu(query) and len(query) > MAX_ATTENTION_BATCH_SIZE:
+        tensors = (
+            torch.split(tensor, MAX_ATTENTION_BATCH_SIZE) for tensor in (query, keys, values)
+        )
         return torch.cat([_attention(*part) for part in zip(*tensors, strict=True)])
-    needs_fp32 = (
-        computes_on_cpu(query) and query.dtype == torch.bfloat16 and torch.is_grad_enabled()
-    )
+    needs_fp32 = is_eager_cpu(query) and query.dtype == torch.bfloat16 and torch.is_grad_enabled()
     if not needs_fp32:
         return _attention(query, keys, values)
     with torch.autocast("cpu", enabled=False):
@@ -170,10 +170,10 @@ class FeedForward(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         """Apply the layer to x (..., C). On CPU, rows are processed in cache-sized chunks."""
-        if not computes_on_cpu(x):
+        if not is_eager_cpu(x):
             return self.net(x)  # type: ignore[no-any-return]
         rows = x.reshape(-1, x.shape[-1])
-        parts = torch.split(rows, ROWS_AT_ONCE)
+        parts = torch.split(rows, FEED_FORWARD_CHUNK_SIZE)
         return torch.cat([self.net(part) for part in parts]).view(x.shape)
 
 

@@ -17,7 +17,7 @@ class StateDictError(UserError):
     """Raised when a state dict does not match a model."""
 
 
-def shapes_of(state: Mapping[str, Tensor]) -> dict[str, Shape]:
+def get_shapes(state: Mapping[str, Tensor]) -> dict[str, Shape]:
     """Return the shape of each tensor by name."""
     return {name: tuple(tensor.shape) for name, tensor in state.items()}
 
@@ -27,7 +27,7 @@ def check_state_dict(state: Mapping[str, Tensor], expected: Mapping[str, Shape])
 
     The message lists up to three missing, unexpected and mismatched tensors each.
     """
-    shapes = shapes_of(state)
+    shapes = get_shapes(state)
     problems = {
         "missing": [name for name in expected if name not in shapes],
         "unexpected": [name for name in shapes if name not in expected],

@@ -108,7 +108,7 @@ def token_ids(tokenizer: CLIPTokenizer, prompts: Sequence[str], config: CLIPText
 
 
 @lru_cache
-def warn_of_cut(length: int, prompt: str, rest: str) -> None:  # noqa: ARG001
+def warn_truncated(length: int, prompt: str, rest: str) -> None:  # noqa: ARG001
     """Warn that a prompt was truncated, once per prompt even if it appears in several batches."""
     dropped = textwrap.shorten(rest, 80, placeholder=" ...")
     logger.warning("Truncated a prompt longer than %d tokens. Dropped text: %r", length, dropped)
@@ -153,7 +153,7 @@ class TextConditioner:
             ids = self.tokenizer(prompt, add_special_tokens=False, verbose=False).input_ids
             dropped = ids[length:]
             if dropped:
-                warn_of_cut(length, prompt, str(self.tokenizer.decode(dropped)))
+                warn_truncated(length, prompt, str(self.tokenizer.decode(dropped)))
         return token_ids(self.tokenizer, prompts, self.content_encoder.config)
 
     def motion_tokens(self, prompts: Sequence[str]) -> Tensor:
@@ -184,7 +184,7 @@ class TextConditioner:
             body += words.get(segment, plain)
         if len(body) > self.max_tokens:
             dropped = [token for token in body[self.max_tokens :] if token < len(self.tokenizer)]
-            warn_of_cut(self.max_tokens, prompt, str(self.tokenizer.decode(dropped)))
+            warn_truncated(self.max_tokens, prompt, str(self.tokenizer.decode(dropped)))
         row: Tensor = token_ids(self.tokenizer, [""], self.content_encoder.config)[0]
         body = body[: self.max_tokens]
         row[1 : 1 + len(body)] = torch.tensor(body)

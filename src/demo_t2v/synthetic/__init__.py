@@ -5,5 +5,5 @@ General code uses them through `demo_t2v.synthetic.dataset`. Nothing in this pac
 
 from typing import Literal
 
-World = Literal["sprites", "toys"]
+DatasetName = Literal["sprites", "toys"]
 """Name of a synthetic dataset."""

@@ -1,6 +1,6 @@
 """The interface of a synthetic dataset, and lookups by name and by model folder.
 
-To add a dataset, add its name to `World` and create `synthetic/<name>/dataset.py` with a
+To add a dataset, add its name to `DatasetName` and create `synthetic/<name>/dataset.py` with a
 `SyntheticDataset` instance called `DATASET`.
 """
 
@@ -20,9 +20,9 @@ from numpy.typing import NDArray
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.errors import UserError
 from demo_t2v.data.clips.source import ClipSource
-from demo_t2v.synthetic import World
+from demo_t2v.synthetic import DatasetName
 
-DATASET_NAMES: Final[tuple[World, ...]] = get_args(World)
+DATASET_NAMES: Final[tuple[DatasetName, ...]] = get_args(DatasetName)
 _MIN_WORD_COVERAGE: Final = 0.8
 """Fraction of a dataset's words that a model must know to count as trained on that dataset."""
 _MAX_TOKENIZER_SIZE: Final = 10_000
@@ -39,7 +39,7 @@ class Positions(Protocol):
     def y(self) -> NDArray[np.float64]: ...
 
 
-class DrawnClip(Protocol):
+class SyntheticClip(Protocol):
     """A rendered clip with its caption and ground-truth positions."""
 
     @property
@@ -91,7 +91,7 @@ class SyntheticDataset(ABC):
     Released weights and feature caches depend on the exact random draws of each implementation.
     """
 
-    name: World
+    name: DatasetName
     characters: tuple[str, ...]
     actions: tuple[str, ...]
     latent_channels: int | None = None
@@ -108,7 +108,7 @@ class SyntheticDataset(ABC):
         *,
         still: bool = False,
         alone: bool = False,
-    ) -> DrawnClip:
+    ) -> SyntheticClip:
         """Sample a training clip.
 
         Args:
@@ -205,19 +205,19 @@ def extract_motion_phrase(caption: str) -> str | None:
 
 
 def draw_clip(
-    world: World,
+    world: DatasetName,
     rng: np.random.Generator,
     resolution: int,
     frames: int = 16,
     still: bool = False,
     alone: bool = False,
-) -> DrawnClip:
+) -> SyntheticClip:
     """Call `SyntheticDataset.sample_clip` on the dataset named `world`."""
     return get_dataset(world).sample_clip(rng, resolution, frames, still=still, alone=alone)
 
 
 def draw_pair(
-    world: World, rng: np.random.Generator, resolution: int, taught_side: int
+    world: DatasetName, rng: np.random.Generator, resolution: int, taught_side: int
 ) -> FramePair:
     """Call `SyntheticDataset.sample_frame_pair` on the dataset named `world`."""
     return get_dataset(world).sample_frame_pair(rng, resolution, taught_side)

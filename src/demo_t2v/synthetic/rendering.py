@@ -42,7 +42,7 @@ class Track:
         return zip(self.cell, self.x, self.y, self.size, self.angle, self.width, strict=True)
 
 
-def pyramid(picture: Image.Image, smallest: int = 16) -> tuple[Image.Image, ...]:
+def build_pyramid(picture: Image.Image, smallest: int = 16) -> tuple[Image.Image, ...]:
     """Build a mipmap pyramid of a square image, with premultiplied alpha and steps of sqrt(2)."""
     premultiplied, sides = picture.convert("RGBa"), [picture.width]
     while (side := round(picture.width / _SHRINK ** len(sides))) >= smallest:
@@ -50,7 +50,7 @@ def pyramid(picture: Image.Image, smallest: int = 16) -> tuple[Image.Image, ...]
     return tuple(premultiplied.resize((side, side), Image.Resampling.BOX) for side in sides)
 
 
-def draw_figure(
+def render_pyramid(
     sizes: Sequence[Image.Image],
     x: float,
     y: float,

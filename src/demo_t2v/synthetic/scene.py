@@ -31,7 +31,7 @@ class Scene:
     @cached_property
     def difference(self) -> Floats:
         """The difference D = I - B between the frames and the background, (F, N, N, 3)."""
-        return self.pixels - as_picture(self.rows)
+        return self.pixels - as_image(self.rows)
 
     @cached_property
     def backdrop(self) -> Floats:
@@ -81,7 +81,7 @@ class Scene:
         return np.asarray(np.max(shares, axis=0))
 
 
-def as_picture(rows: Floats) -> Floats:
+def as_image(rows: Floats) -> Floats:
     """Reshape row colors (N, 3) to (N, 1, 3). An image (N, N, 3) is returned unchanged."""
     return rows[:, None] if rows.ndim == 2 else rows
 
@@ -120,7 +120,7 @@ def area_weights(length: int, cells: int) -> NDArray[np.float64]:
     return np.asarray(np.clip(overlap, 0, None) * (cells / length))
 
 
-def shrink(pixels: NDArray[np.float32], side: int) -> Floats:
+def average_pool(pixels: NDArray[np.float32], side: int) -> Floats:
     """Average-pool (F, H, W, C) to (F, side, side, C). `side` must divide H and W.
 
     For integer-valued pixels the result does not depend on the summation order.

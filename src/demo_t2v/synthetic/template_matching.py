@@ -15,17 +15,17 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from demo_t2v.synthetic.scene import SIDE, Floats, Scene, as_picture, shrink
+from demo_t2v.synthetic.scene import SIDE, Floats, Scene, as_image, average_pool
 
 
-def frame_factors(scene: Scene, side: int) -> Floats:
-    """Compute the frame features (F, side, side, 9) that pair with `picture_features`.
+def compute_frame_features(scene: Scene, side: int) -> Floats:
+    """Compute the frame features (F, side, side, 9) that pair with `compute_sprite_features`.
 
     The features are already divided by <D, D>.
     """
     scale = scene.energy[:, None, None, None] * (side / SIDE) ** 2
-    difference = shrink(scene.difference, side)
-    background = as_picture(scene.backdrop)
+    difference = average_pool(scene.difference, side)
+    background = as_image(scene.backdrop)
     background = background.reshape(side, -1, *background.shape[1:]).mean(1)
     if background.shape[1] > 1:
         background = background.reshape(side, side, -1, 3).mean(2)
@@ -40,16 +40,16 @@ def frame_factors(scene: Scene, side: int) -> Floats:
     return np.asarray(np.concatenate(factors, -1) / scale, dtype=np.float32)
 
 
-def picture_features(pictures: NDArray[np.uint8], side: int) -> Floats:
+def compute_sprite_features(pictures: NDArray[np.uint8], side: int) -> Floats:
     """Compute the features (P, side * side * 9) of premultiplied sprites (P, H, W, 4)."""
-    small = shrink(pictures.astype(np.float32), side) / 255  # (P, N, N, 4)
+    small = average_pool(pictures.astype(np.float32), side) / 255  # (P, N, N, 4)
     color, opacity = small[..., :3], small[..., 3:]
     square = (color**2).sum(-1, keepdims=True)
     features = [color, opacity, square, opacity * color, opacity**2]
     return np.concatenate(features, -1).reshape(len(small), -1)
 
 
-def windows_about(factors: Floats, centres: NDArray[np.float64], reach: int) -> Floats:
+def extract_windows(factors: Floats, centres: NDArray[np.float64], reach: int) -> Floats:
     """Shift each frame (F, N, N, C) so that each of VxV candidate positions is at its center.
 
     The candidates lie within `reach` pixels of `centres` (F, 2), which are (y, x) in fractions of

@@ -11,7 +11,7 @@ import yaml
 
 from demo_t2v.config import ConfigError, load
 from demo_t2v.core.atomic_io import atomic_write, make_folder
-from demo_t2v.core.devices import name_and_memory, process_device, trains_on_cpu
+from demo_t2v.core.devices import get_name_and_memory, process_device, trains_on_cpu
 from demo_t2v.core.launch import world_size
 from demo_t2v.data.clips.captions import find_video
 from demo_t2v.data.clips.video_clips import VideoClips
@@ -24,7 +24,7 @@ from demo_t2v.training.networks import check_config
 
 RUNS: Final = Path("runs")
 MIN_STEPS: Final = 100
-SAVED: Final = 50
+CHECKPOINT_INTERVAL: Final = 50
 """Number of steps between checkpoints."""
 MIN_EPOCHS: Final = 5
 """Minimum number of passes over all clips when long videos are split."""
@@ -37,7 +37,7 @@ GPU_SETTINGS: Final[dict[int, dict[str, Any]]] = {
 """Settings for the official model by VRAM in GB, estimated with `scripts/gpu/memory.py`."""
 
 
-def adapter_config(
+def write_lora_config(
     clips: Path, name: str | None = None, model: str | None = None, overrides: Sequence[str] = ()
 ) -> Path:
     """Write `runs/NAME.yaml` with defaults suited to the clips, the model and this machine.
@@ -78,7 +78,9 @@ def adapter_config(
     defaults = _build_defaults(clips, name, model or _default_model())
     steps = load(AnyTrainConfig, None, overrides, defaults).num_steps
     defaults |= {"warmup_steps": steps // 10, "preview_interval": max(1, steps // 2)}
-    defaults["keep_every"] = SAVED * max(1, steps // SAVED // 4)  # keep a few LoRAs to compare
+    defaults["keep_every"] = CHECKPOINT_INTERVAL * max(
+        1, steps // CHECKPOINT_INTERVAL // 4
+    )  # keep a few LoRAs to compare
     config = load(AnyTrainConfig, None, overrides, defaults)
     check_config(find_models(config))  # validate first, so that a rejected config is not saved
     settings = config.model_dump(mode="json", by_alias=True, exclude_unset=True)
@@ -172,7 +174,7 @@ def _build_defaults(clips: Path, name: str, model: str) -> dict[str, Any]:
         "text_motion_weight": 0,
         "regularization_weight": 0,
         "log_interval": 10,
-        "save_ckp_interval": SAVED,
+        "save_ckp_interval": CHECKPOINT_INTERVAL,
     }
 
 
@@ -180,6 +182,6 @@ def _choose_device_settings(model: str) -> dict[str, Any]:
     """Choose settings that fit the available VRAM. The built-in models fit on any device."""
     if _is_built_in(model) or trains_on_cpu():
         return {"batch_size": 2}
-    memory = name_and_memory(process_device())[1] / 1e9
+    memory = get_name_and_memory(process_device())[1] / 1e9
     size = max((size for size in GPU_SETTINGS if size <= memory), default=min(GPU_SETTINGS))
     return {"mixed_precision": "bf16", "gradient_checkpointing": True, **GPU_SETTINGS[size]}

@@ -35,7 +35,7 @@ class RunLogger:
 
     def __init__(self, task: Task, config: AnyTrainConfig) -> None:
         self._config, self._step = config, 0
-        self._boards: list[Board] = []
+        self._boards: list[LoggingBackend] = []
         self._samples = (
             SampleVideos(task, config) if isinstance(config, DenoiserTrainConfig) else None
         )
@@ -79,7 +79,7 @@ class RunLogger:
     def _show_video(self, step: int, video: Preview) -> None:
         self._on_boards(lambda board: board.show(step, video))
 
-    def _on_boards(self, action: Callable[[Board], None]) -> None:
+    def _on_boards(self, action: Callable[[LoggingBackend], None]) -> None:
         """Apply `action` to each logging backend, and disable any backend that fails."""
         for board in [*self._boards]:
             try:
@@ -100,7 +100,7 @@ def _first_line(error: Exception) -> str:
     return str(error).strip().partition("\n")[0] or type(error).__name__
 
 
-class Board(Protocol):
+class LoggingBackend(Protocol):
     """Interface of a logging backend. Backends connect lazily, when the first metrics arrive."""
 
     def add(self, step: int, figures: Mapping[str, float]) -> None:

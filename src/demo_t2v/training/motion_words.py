@@ -28,7 +28,7 @@ from demo_t2v.data.clips.whole_clips import read_whole_clip
 from demo_t2v.diffusion.noise import shifted_timesteps
 from demo_t2v.diffusion.schedulers import make_scheduler
 from demo_t2v.loaders.base_model import get_base_model
-from demo_t2v.loaders.motion_token_files import MotionWord, null_state
+from demo_t2v.loaders.motion_token_files import MotionToken, null_state
 from demo_t2v.losses.objective import DenoiserBatch, DenoiserOutput, Objective
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.models.autoencoder import encode_clips
@@ -117,7 +117,7 @@ class MotionWordTask(SimpleTask):
     def export(self, folder: Path) -> None:
         """Save the token as `motion_word.safetensors`."""
         folder.mkdir(parents=True, exist_ok=True)
-        word = MotionWord(
+        word = MotionToken(
             self.config.name,
             self.model.vectors.detach(),
             self.null_state,
@@ -190,7 +190,7 @@ def learn_motion_word(
     run = config.log_dir / _run_name(config, model, clips)
     config = config.model_copy(update={"log_dir": run})
     yield from train(MotionWordTask(config, pipeline, _encode_clips(pipeline, clips)), config)
-    MotionWord.read(run / "final" / WEIGHT_NAME).save(out)
+    MotionToken.read(run / "final" / WEIGHT_NAME).save(out)
     shutil.rmtree(run)
 
 

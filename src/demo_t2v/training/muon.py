@@ -70,7 +70,7 @@ class Muon(torch.optim.Optimizer):
         for shape in dict.fromkeys(matrix.shape for matrix in matrices):
             same_shape = [number for number, matrix in enumerate(matrices) if matrix.shape == shape]
             batch = torch.stack([matrices[number] for number in same_shape])
-            orthogonal = orthogonalise(batch.to(self._precision)).to(batch.dtype)
+            orthogonal = orthogonalize(batch.to(self._precision)).to(batch.dtype)
             updates |= zip(same_shape, orthogonal.mul_(_RMS * max(shape) ** 0.5), strict=True)
         return [updates[number].reshape(grad.shape) for number, grad in enumerate(grads)]
 
@@ -102,7 +102,7 @@ class Muon(torch.optim.Optimizer):
         return count
 
 
-def orthogonalise(matrices: Tensor) -> Tensor:
+def orthogonalize(matrices: Tensor) -> Tensor:
     """Orthogonalize matrices (K, N, M) so that their singular values lie between 0.7 and 1.2."""
     x = matrices / (matrices.flatten(1).norm(dim=1)[:, None, None] + 1e-7)
     tall = x.shape[1] > x.shape[2]

@@ -12,7 +12,7 @@ from transformers import CLIPTextModel
 from demo_t2v.config import ConfigError, read_json
 from demo_t2v.core.atomic_io import describe_broken_link
 from demo_t2v.core.launch import world_size
-from demo_t2v.loaders.lora_files import adapter_file
+from demo_t2v.loaders.lora_files import find_lora_file
 from demo_t2v.loaders.model_folder import (
     AUTOENCODER,
     TEXT_ENCODER,
@@ -27,8 +27,8 @@ from demo_t2v.training.config import (
     DecoderTrainConfig,
     DenoiserTrainConfig,
     Distillation,
-    LargerAutoencoderTrainConfig,
     MotionEncoderTrainConfig,
+    VaeDistillationTrainConfig,
 )
 
 Network = TypeVar("Network")
@@ -41,7 +41,7 @@ def check_config(config: AnyTrainConfig) -> None:
     Hub.
     """
     match config:
-        case LargerAutoencoderTrainConfig():
+        case VaeDistillationTrainConfig():
             _check_component("teacher", config.teacher, "vae", AUTOENCODER)
             _check_component("base", config.base, "vae", AUTOENCODER)
         case DecoderTrainConfig():
@@ -113,7 +113,7 @@ def _check_lora_base(config: DenoiserTrainConfig) -> None:
     if config.lora is None or config.base is None:
         return
     if config.lora.pretrained is not None:
-        adapter_file(config.lora.pretrained)
+        find_lora_file(config.lora.pretrained)
     base = {"motion": True, "temporal": True} | DemoUNet.load_config(config.base / "unet")
     for key in ("motion", "temporal", "frame_embedding"):
         if config.model.get(key) and not base.get(key):

@@ -14,7 +14,7 @@ from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.muon import Muon
 
 
-def rate_factor(config: TrainConfig, step: int) -> float:
+def compute_lr_multiplier(config: TrainConfig, step: int) -> float:
     """Return the learning rate multiplier for `step`.
 
     All schedules warm up over `warmup_steps`. After that, `cosine` decays to zero, and `constant`
@@ -79,7 +79,7 @@ def make_optimizer(
     return Muon(split, config.lr, config.weight_decay, config.betas, config.eps, precision)
 
 
-def make_average(weights: Mapping[str, Tensor], config: TrainConfig) -> EMAModel | None:
+def make_ema(weights: Mapping[str, Tensor], config: TrainConfig) -> EMAModel | None:
     """Create an EMA initialized from `weights`, or return None if `ema_decay` is None."""
     if config.ema_decay is None:
         return None

@@ -44,8 +44,8 @@ from demo_t2v.training.data.prefetch import Prefetcher
 from demo_t2v.training.distributed.base import Engine, TrainingStopped
 from demo_t2v.training.distributed.engines import make_engine
 from demo_t2v.training.distributed.model_weights import load_weights
-from demo_t2v.training.ending import ShutdownHandler, find_reason
 from demo_t2v.training.run_lock import lock_run
+from demo_t2v.training.shutdown import ShutdownHandler, explain_stop
 from demo_t2v.training.task import Task
 from demo_t2v.training.validation import validation_loss
 
@@ -168,7 +168,7 @@ def _train(
         raise shutdown.error
     if shutdown.is_closed:
         return
-    if reason := find_reason(shutdown, state, checkpoints, resume, probe is not None):
+    if reason := explain_stop(shutdown, state, checkpoints, resume, probe is not None):
         raise engine.stopped(*reason)
     engine.finish()
     if engine.main:

@@ -32,14 +32,14 @@ from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.models.autoencoder import encode_clips
 from demo_t2v.visualization.frame_overlays import (
     draw_color_bar,
-    enlarged,
-    flow_row,
+    draw_flow_row,
+    draw_heatmap_row,
     format_range,
-    heat_row,
+    resize_to_height,
 )
-from demo_t2v.visualization.grids import GAP, image_grid, labelled_grid
+from demo_t2v.visualization.grids import GAP, draw_labeled_grid, image_grid
 
-LEVELS: Final = (0.25, 0.5, 0.75)
+NOISE_LEVELS: Final = (0.25, 0.5, 0.75)
 """Timesteps at which an input video is noised, as fractions of the noise schedule."""
 
 COLUMNS: Final = 8
@@ -126,7 +126,7 @@ def explain_prompt(
 def explain_video(runner: Runner, frames: Frames, job: Job, against: str | None) -> Explanation:
     """Compute the motion attention for an existing video (F, H, W, 3), using the job's prompt.
 
-    The video's latents are noised to each of `LEVELS` and denoised in a single forward pass. The
+    The latents are noised to each of `NOISE_LEVELS` and denoised in a single forward pass. The
     difference is computed between the clean latents predicted with the two motion prompts and
     averaged over the channels.
     """
@@ -141,7 +141,7 @@ def explain_video(runner: Runner, frames: Frames, job: Job, against: str | None)
         noise = torch.randn(latents.shape, generator=generator).to(latents)
         first_denoiser = _build_denoiser(runner, job, len(frames), maps)
         second_denoiser = _build_denoiser(runner, with_motion(job, against), len(frames))
-        for level in LEVELS:
+        for level in NOISE_LEVELS:
             timestep = torch.tensor([round(level * (len(alphas) - 1))], device=latents.device)
             alpha_bar = alphas.to(latents)[timestep]
             noisy = alpha_bar.sqrt() * latents + (1 - alpha_bar).sqrt() * noise
@@ -177,21 +177,23 @@ def draw_explanation(explanation: Explanation, title: str, against: str) -> Imag
     other = f"the motion prompt {quoted}" if against else "an empty motion prompt"
     attention, difference = explanation.attention, explanation.difference
     rows = {
-        "Video": [enlarged(frames[index]) for index in indices],
-        "Optical flow to the next frame (longer arrows mean faster motion)": flow_row(
+        "Video": [resize_to_height(frames[index]) for index in indices],
+        "Optical flow to the next frame (longer arrows mean faster motion)": draw_flow_row(
             frames, indices
         ),
-        f"Attention to the [eot] token of the motion prompt ({format_range(attention)})": heat_row(
+        f"Attention to the motion prompt's [eot] ({format_range(attention)})": draw_heatmap_row(
             frames, attention, indices
         ),
     }
     change = f"Change in the predicted latents with {other}"
     if explanation.other_frames is not None:
-        rows[f"Video with {other}"] = [enlarged(explanation.other_frames[i]) for i in indices]
+        rows[f"Video with {other}"] = [
+            resize_to_height(explanation.other_frames[i]) for i in indices
+        ]
         change = "Difference between the two videos"
-    rows[f"{change} ({format_range(difference)})"] = heat_row(frames, difference, indices)
+    rows[f"{change} ({format_range(difference)})"] = draw_heatmap_row(frames, difference, indices)
     headers = [f"Frame {index}" for index in indices]
-    grid = labelled_grid(list(rows.items()), headers, title, label_width=240)
+    grid = draw_labeled_grid(list(rows.items()), headers, title, label_width=240)
     return image_grid([[grid], [draw_color_bar("Heatmaps: row minimum", "row maximum")]], GAP)
 
 

@@ -59,10 +59,10 @@ def draw_flow(videos: Sequence[Frames], labels: Sequence[str] = ()) -> Image.Ima
             Otherwise it is an RGBA grid with transparent gaps.
     """
     if not labels:
-        rows = [flow_row(frames, _sample_frames(len(frames) - 1)) for frames in videos]
+        rows = [draw_flow_row(frames, _sample_frames(len(frames) - 1)) for frames in videos]
         return _transparent_grid(rows)
     indices = _sample_frames(len(videos[0]) - 1, _FIGURE_COLUMNS)
-    rows = [flow_row(frames, indices, _FIGURE_HEIGHT) for frames in videos]
+    rows = [draw_flow_row(frames, indices, _FIGURE_HEIGHT) for frames in videos]
     legend = _render_text("Arrows: optical flow to the next frame. Longer means faster.")
     return _compose_figure(rows, labels, indices, legend)
 
@@ -80,9 +80,9 @@ def draw_attention(
     """
     if not labels:
         indices = _sample_frames(len(frames))
-        return _transparent_grid([heat_row(frames, maps, indices) for maps in attention])
+        return _transparent_grid([draw_heatmap_row(frames, maps, indices) for maps in attention])
     indices = _sample_frames(len(frames), _FIGURE_COLUMNS)
-    rows = [heat_row(frames, maps, indices, _FIGURE_HEIGHT) for maps in attention]
+    rows = [draw_heatmap_row(frames, maps, indices, _FIGURE_HEIGHT) for maps in attention]
     headings = [
         f"{label} (attention {format_range(maps)})"
         for label, maps in zip(labels, attention, strict=True)
@@ -91,7 +91,9 @@ def draw_attention(
     return _compose_figure(rows, headings, indices, legend)
 
 
-def flow_row(frames: Frames, indices: Sequence[int], height: int = HEIGHT) -> list[Image.Image]:
+def draw_flow_row(
+    frames: Frames, indices: Sequence[int], height: int = HEIGHT
+) -> list[Image.Image]:
     """Draw the optical flow to the next frame as arrows on the frames at `indices`.
 
     The last frame has no flow, so `indices` must not include it. Arrow length grows with the
@@ -102,10 +104,12 @@ def flow_row(frames: Frames, indices: Sequence[int], height: int = HEIGHT) -> li
     # On a smooth gradient such as the sky, slight flicker looks like large flow. Ignore pixels
     # whose color barely changes.
     changed = np.abs(np.diff(frames.astype(np.int16), axis=0)).max(axis=-1) > _MIN_COLOR_CHANGE
-    return [_overlay_arrows(enlarged(frames[i], height), flow[i], changed[i]) for i in indices]
+    return [
+        _overlay_arrows(resize_to_height(frames[i], height), flow[i], changed[i]) for i in indices
+    ]
 
 
-def heat_row(
+def draw_heatmap_row(
     frames: Frames, maps: NDArray[np.float32], indices: Sequence[int], height: int = HEIGHT
 ) -> list[Image.Image]:
     """Overlay heatmaps (F, h, w) on the frames at `indices`.
@@ -114,7 +118,7 @@ def heat_row(
     """
     span = float(np.ptp(maps))
     normalized = (maps - maps.min()) / span if span else np.zeros_like(maps)
-    return [_overlay_heatmap(enlarged(frames[i], height), normalized[i]) for i in indices]
+    return [_overlay_heatmap(resize_to_height(frames[i], height), normalized[i]) for i in indices]
 
 
 def format_range(maps: NDArray[np.float32]) -> str:
@@ -131,7 +135,7 @@ def draw_color_bar(low: str, high: str, font_size: int = 16) -> Image.Image:
     return image_grid([[left, bar, right]])
 
 
-def enlarged(frame: NDArray[np.uint8], height: int = HEIGHT) -> Image.Image:
+def resize_to_height(frame: NDArray[np.uint8], height: int = HEIGHT) -> Image.Image:
     """Resize a frame (H, W, 3) to `height` pixels, keeping its aspect ratio."""
     width = max(1, round(height * frame.shape[1] / frame.shape[0]))
     return Image.fromarray(frame).resize((width, height))

@@ -16,9 +16,9 @@ from demo_t2v.data.clips.whole_clips import Frames, read_frames, spread_indices
 
 COLUMNS: Final = 6
 """Number of frames per row of a contact sheet."""
-SIDE: Final = 96
+FRAME_HEIGHT: Final = 96
 """Frame height in a contact sheet, in pixels."""
-CAPTION: Final = 300
+CAPTION_WIDTH: Final = 300
 """Caption width in a contact sheet, in pixels."""
 GAP: Final = 4
 """Spacing between the images of a labeled grid, in pixels."""
@@ -48,7 +48,7 @@ def image_grid(
     return grid
 
 
-def labelled_grid(
+def draw_labeled_grid(
     rows: Sequence[tuple[str, Sequence[Image.Image]]],
     heads: Sequence[str] = (),
     title: str = "",
@@ -117,15 +117,15 @@ def contact_sheet(videos: Iterable[tuple[Path, str]]) -> Image.Image:
         OSError: If a file cannot be read.
     """
     rows = [(prompt, frame_cells(read_frames(file))) for file, prompt in videos]
-    return labelled_grid(rows, label_width=CAPTION)
+    return draw_labeled_grid(rows, label_width=CAPTION_WIDTH)
 
 
 def frame_cells(frames: Frames) -> list[Image.Image]:
-    """Select `COLUMNS` evenly spaced frames from (F, H, W, 3) and resize them to height `SIDE`."""
-    size = (max(1, round(SIDE * frames.shape[2] / frames.shape[1])), SIDE)
-    return [resized(frames[index], size) for index in spread_indices(len(frames), COLUMNS)]
+    """Select `COLUMNS` evenly spaced frames from (F, H, W, 3), resized to `FRAME_HEIGHT`."""
+    size = (max(1, round(FRAME_HEIGHT * frames.shape[2] / frames.shape[1])), FRAME_HEIGHT)
+    return [resize_frame(frames[index], size) for index in spread_indices(len(frames), COLUMNS)]
 
 
-def resized(frame: NDArray[np.uint8], size: tuple[int, int]) -> Image.Image:
+def resize_frame(frame: NDArray[np.uint8], size: tuple[int, int]) -> Image.Image:
     """Convert a frame (H, W, 3) to an image of the given (width, height)."""
     return Image.fromarray(frame).resize(size, Image.Resampling.LANCZOS)

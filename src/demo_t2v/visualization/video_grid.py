@@ -12,13 +12,13 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image, ImageOps
 
-from demo_t2v.core.atomic_io import FRAMES, atomic_write
+from demo_t2v.core.atomic_io import FRAME_PATTERN, atomic_write
 from demo_t2v.data.clips.whole_clips import StoredFrames
 from demo_t2v.data.video import FrameSequence, write_video
 from demo_t2v.inference.grid import Grid, sheet_file
 from demo_t2v.inference.jobs import Job, split_batches
 from demo_t2v.inference.outputs import OutputFolder
-from demo_t2v.visualization.grids import labelled_grid, resized
+from demo_t2v.visualization.grids import draw_labeled_grid, resize_frame
 
 MAX_SIDE: Final = 4096
 """Approximate size limit of a grid video in pixels, so that H.264 players can decode it."""
@@ -38,7 +38,7 @@ def write_sheet(grid: Grid, folder: OutputFolder, jobs: Sequence[Job]) -> Path:
     rows, columns = ([text for _, text in texts] for texts in (grid.rows, grid.columns))
     sheet = VideoGrid(split_batches(videos, len(columns)), rows, columns)
     file, settings = sheet_file(folder, jobs), folder.settings
-    with atomic_write(file, replaced=FRAMES) as partial:
+    with atomic_write(file, replaced=FRAME_PATTERN) as partial:
         write_video(sheet, partial, settings["fps"], settings["format"])
     return file
 
@@ -68,12 +68,12 @@ class VideoGrid:
 
     def __iter__(self) -> Iterator[NDArray[np.uint8]]:
         for frames in zip(*chain(*self.videos), strict=True):
-            yield np.asarray(self._draw([resized(frame, self._cell) for frame in frames]))
+            yield np.asarray(self._draw([resize_frame(frame, self._cell) for frame in frames]))
 
     def _draw(self, images: Sequence[Image.Image]) -> Image.Image:
         """Render one frame of the grid from its cells, given in row-major order."""
         rows = zip(self.rows, split_batches(images, len(self.columns)), strict=True)
-        sheet = labelled_grid(list(rows), self.columns)
+        sheet = draw_labeled_grid(list(rows), self.columns)
         return ImageOps.expand(sheet, (0, 0, sheet.width % 2, sheet.height % 2), "white")
 
     @property

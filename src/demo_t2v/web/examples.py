@@ -15,7 +15,7 @@ from demo_t2v.conditioning.vocabulary import Vocabulary, tokens
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.outputs import slug
 from demo_t2v.loaders.model_folder import BUILT_IN, built_in_folder
-from demo_t2v.web.request import GenerationRequest, Limits, Tab
+from demo_t2v.web.request import FormSpec, GenerationRequest, Tab
 
 EXAMPLES_FOLDER: Final = BUILT_IN["sprites"].parent / "examples"
 TOY_EXAMPLES_FOLDER: Final = BUILT_IN["toys"].parent / "examples"
@@ -44,7 +44,7 @@ class Example:
         """The tab that generates this example."""
         return "decompose" if self.motion_prompt or self.handles else "generate"
 
-    def request(self, limits: Limits) -> GenerationRequest:
+    def request(self, limits: FormSpec) -> GenerationRequest:
         """Build the request that reproduces this video."""
         values = limits.values(seed=self.seed, **self.handles)
         return limits.read_form(self.tab, self.prompt, self.motion_prompt, *values)
@@ -155,7 +155,7 @@ def built_in_name(model: str) -> str | None:
     return next((name for name, path in BUILT_IN.items() if path == folder), None)
 
 
-def surprise(vocabulary: Vocabulary, prompt: str) -> str:
+def sample_prompt(vocabulary: Vocabulary, prompt: str) -> str:
     """Pick a random prompt from the model's vocabulary that differs from `prompt`."""
     known = [text for text in vocabulary.prompts if text != prompt]
     preferred = [text for text in known if _AVOIDED.isdisjoint(tokens(text))]

@@ -34,7 +34,7 @@ class Field(Protocol):
 
 
 @dataclass(frozen=True)
-class Bound:
+class NumberField:
     """A numeric field with an inclusive range, an initial value `start` and a step size."""
 
     low: float
@@ -61,7 +61,7 @@ class Bound:
 
 
 @dataclass(frozen=True)
-class Seed(Bound):
+class Seed(NumberField):
     """A seed that JavaScript can represent exactly. If empty, a random 32-bit seed is used."""
 
     def check(self, name: str, value: Any) -> Any:
@@ -101,7 +101,7 @@ class Choice:
 
 
 @dataclass(frozen=True)
-class Picture:
+class ImageField:
     """The path of an uploaded image. It is optional unless `needed` is True."""
 
     needed: bool
@@ -119,7 +119,7 @@ class Picture:
 
 
 @dataclass(frozen=True)
-class NoiseLevels:
+class IntervalField:
     """A guidance interval entered as text, such as `0.3-1`."""
 
     start: Interval

@@ -20,17 +20,17 @@ from demo_t2v.web.examples import (
     example_prompts,
     example_videos,
 )
-from demo_t2v.web.fields import Bound, Choice, NoiseLevels, Picture
+from demo_t2v.web.fields import Choice, ImageField, IntervalField, NumberField
 from demo_t2v.web.history import HISTORY_LENGTH, VideoFiles
 from demo_t2v.web.request import (
     ADVANCED,
-    GRID_SIDE,
-    MOTION_LENGTH,
-    PROMPT_LENGTH,
+    MAX_GRID_SIZE,
+    MAX_MOTION_CHARS,
+    MAX_PROMPT_CHARS,
     SAMPLING,
     SETTINGS,
     TABS,
-    Limits,
+    FormSpec,
     Tab,
     option_key,
 )
@@ -91,7 +91,7 @@ class PageLayout:
     def __init__(
         self,
         config: InferenceConfig,
-        limits: Limits,
+        limits: FormSpec,
         selectable: Mapping[str, InferenceConfig] | None = None,
     ) -> None:
         self.visitor = gr.Textbox(visible=False)  # the visitor key, stored in the browser tab
@@ -137,7 +137,7 @@ class PageLayout:
 
     @property
     def inputs(self) -> list[gr.blocks.Block]:
-        """The form components, in the order of `Limits.form`."""
+        """The form components, in the order of `FormSpec.form`."""
         return [self.prompt, self.motion_prompt, *self.settings.values(), *self.handles.values()]
 
     @property
@@ -147,7 +147,7 @@ class PageLayout:
 
     @property
     def grid_inputs(self) -> list[gr.blocks.Block]:
-        """The form components of the Grid tab, in the order of `Limits.form`."""
+        """The form components of the Grid tab, in the order of `FormSpec.form`."""
         return [*self.grid_prompts, *self.inputs[2:]]
 
     def _add_examples(self, config: InferenceConfig) -> None:
@@ -162,7 +162,7 @@ class PageLayout:
         if name:
             _vocabulary(name)
 
-    def _tabs(self, limits: Limits, config: InferenceConfig) -> None:
+    def _tabs(self, limits: FormSpec, config: InferenceConfig) -> None:
         """Create the tabs with their controls and submit buttons."""
         self.starts: dict[Tab, gr.Button] = {}
         available = {tab: tab in limits.tabs for tab in TABS}
@@ -189,9 +189,12 @@ class PageLayout:
             with gr.Tab("Grid", id="grid", elem_id="grid", visible=available["grid"]) as grid:
                 gr.Markdown(_GRID_TEXT)
                 with gr.Row():
-                    placeholder, texts = f"One per line, up to {GRID_SIDE}", example_grid(config)
+                    placeholder, texts = (
+                        f"One per line, up to {MAX_GRID_SIZE}",
+                        example_grid(config),
+                    )
                     self.grid_prompts = [
-                        _text_box(name, placeholder, text, lines=GRID_SIDE)
+                        _text_box(name, placeholder, text, lines=MAX_GRID_SIZE)
                         for name, text in zip(
                             ("Content prompts", "Motion prompts"), texts, strict=True
                         )
@@ -237,7 +240,7 @@ def _prompts(placeholder: str, first: Example | None) -> tuple[gr.Textbox, gr.Te
                 "Same as the prompt",
                 "",
                 visible=False,
-                max_length=MOTION_LENGTH,
+                max_length=MAX_MOTION_CHARS,
             ),
         )
 
@@ -248,7 +251,7 @@ def _text_box(
     text: str,
     visible: bool = True,
     lines: int = 1,
-    max_length: int = PROMPT_LENGTH,
+    max_length: int = MAX_PROMPT_CHARS,
 ) -> gr.Textbox:
     return gr.Textbox(
         text,
@@ -267,7 +270,7 @@ def _submit_button(text: str) -> gr.Button:
     return gr.Button(text, variant="primary", elem_classes="start")
 
 
-def _preset(limits: Limits) -> gr.Radio:
+def _preset(limits: FormSpec) -> gr.Radio:
     """Create the preset selector, with the preset that matches the initial settings selected."""
     _, option = inference_options()["preset"]
     fields = limits.fields
@@ -280,7 +283,7 @@ def _preset(limits: Limits) -> gr.Radio:
     )
 
 
-def _settings(limits: Limits, image: gr.Image) -> tuple[dict[str, Any], gr.Button]:
+def _settings(limits: FormSpec, image: gr.Image) -> tuple[dict[str, Any], gr.Button]:
     """Create the settings shared by all tabs. Returns them by name, with the Last seed button."""
     seeds = limits.fields["seed"]
     with gr.Row():
@@ -304,7 +307,7 @@ def _settings(limits: Limits, image: gr.Image) -> tuple[dict[str, Any], gr.Butto
     return {"seed": seed, **settings, "image": image, **advanced}, buttons[1]
 
 
-def _field(name: str, limits: Limits) -> Any:
+def _field(name: str, limits: FormSpec) -> Any:
     """Create the component for an option, using the label and help from the config schema."""
     field, key = limits.fields[name], option_key(name)
     _, option = inference_options()[key]
@@ -316,15 +319,15 @@ def _field(name: str, limits: Limits) -> Any:
         "visible": name not in limits.hidden,
     }
     match field:
-        case Bound(low, high, step=step):
+        case NumberField(low, high, step=step):
             return gr.Slider(low, high, step=step, **kwargs)
-        case Picture():
+        case ImageField():
             del kwargs["info"]
             sources: Any = ["upload", "clipboard"]  # no webcam
             return gr.Image(type="filepath", image_mode=None, sources=sources, height=200, **kwargs)
         case Choice():
             return gr.Dropdown(list(field.choices), **kwargs)
-        case NoiseLevels():
+        case IntervalField():
             return gr.Textbox(max_lines=1, placeholder="0.3-1", max_length=20, **kwargs)
 
 

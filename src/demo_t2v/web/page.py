@@ -16,14 +16,14 @@ from demo_t2v.conditioning.motion_text import read_motion
 from demo_t2v.conditioning.motion_words import plain_text
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import printable_html
-from demo_t2v.web.examples import Example, example_grid, surprise
+from demo_t2v.web.examples import Example, example_grid, sample_prompt
 from demo_t2v.web.generation import StepUpdate
 from demo_t2v.web.history import GenerationResult, VideoFiles
 from demo_t2v.web.layout import PageLayout, describe_comparison, render_model_note
-from demo_t2v.web.request import GUIDED, SAMPLING, GenerationRequest, Tab
+from demo_t2v.web.request import BRANCH_GUIDANCE_FIELDS, SAMPLING, GenerationRequest, Tab
 from demo_t2v.web.results_panel import render_notes
 from demo_t2v.web.session import GenerationSession, error_message
-from demo_t2v.web.timeline_editor import AT_ONCE
+from demo_t2v.web.timeline_editor import UNQUEUED
 from demo_t2v.web.visitor import Update, Visitors
 
 # Playback competes with generation for the CPU, so pause all videos while a request runs.
@@ -93,7 +93,7 @@ class Page:
         for tab in layout.tab_items:
             shown = partial(_show_prompts, tab.id)
             prompts = [layout.prompt, layout.motion_prompt]
-            tab.select(shown, None, prompts, **AT_ONCE)
+            tab.select(shown, None, prompts, **UNQUEUED)
         for box in (layout.prompt, layout.motion_prompt):
             box.submit(None, js=_CLICK_START)
         if selectable:
@@ -114,30 +114,30 @@ class Page:
             [layout.prompt, layout.motion_prompt, layout.model],
             [layout.hint, layout.nearest],
             trigger_mode="always_last",
-            **AT_ONCE,
+            **UNQUEUED,
         )
         # As in the CLI, the guidance scale sets both the content and the motion guidance scale.
         layout.settings["guidance_scale"].input(
             None,
             layout.settings["guidance_scale"],
-            [layout.handles[name] for name in GUIDED],
+            [layout.handles[name] for name in BRANCH_GUIDANCE_FIELDS],
             js="scale => [scale, scale]",
         )
         sides = [layout.settings[name] for name in ("width", "height")]
-        layout.image.upload(session.limits.picture_size, layout.image, sides, **AT_ONCE)
+        layout.image.upload(session.limits.picture_size, layout.image, sides, **UNQUEUED)
         if session.vocabulary:
             layout.surprise.visible = True
             layout.surprise.click(
                 self._surprise,
                 [layout.prompt, layout.model],
                 layout.prompt,
-                **AT_ONCE,
+                **UNQUEUED,
             )
             layout.nearest.click(
                 lambda prompt: session.vocabulary.nearest(prompt)[0],
                 layout.prompt,
                 layout.prompt,
-                **AT_ONCE,
+                **UNQUEUED,
             )
         loaded = [
             layout.tabs,
@@ -152,15 +152,20 @@ class Page:
         if layout.example_videos:
             clicks = [video.click for _, video in layout.example_videos]
             gr.on(
-                clicks, self._load_clicked_example, layout.model, loaded, js=_SHOW_RESULT, **AT_ONCE
+                clicks,
+                self._load_clicked_example,
+                layout.model,
+                loaded,
+                js=_SHOW_RESULT,
+                **UNQUEUED,
             )
-        layout.gallery.select(self.load_result, layout.visitor, loaded, js=_SHOW_RESULT, **AT_ONCE)
+        layout.gallery.select(self.load_result, layout.visitor, loaded, js=_SHOW_RESULT, **UNQUEUED)
         self._update_gallery(layout.history_tab.select)
         layout.last_seed.click(
             lambda key: self.visitors[key].history.last_seed(),
             layout.visitor,
             layout.settings["seed"],
-            **AT_ONCE,
+            **UNQUEUED,
         )
 
     def connect_reloads(self, blocks: gr.Blocks) -> None:
@@ -204,13 +209,13 @@ class Page:
                 *layout.timeline.outputs,
                 *layout.results.outputs,
             ],
-            **AT_ONCE,
+            **UNQUEUED,
         )
         blocks.unload(self.leave)
 
     def _surprise(self, prompt: str, selection: str | None) -> str:
         vocabulary = self.session.get_model(selection).vocabulary
-        return surprise(vocabulary, prompt) if vocabulary else prompt
+        return sample_prompt(vocabulary, prompt) if vocabulary else prompt
 
     def hint(self, prompt: str, motion_prompt: str, selection: str | None = None) -> list[Any]:
         """Warn about unknown words while the user types, and offer a known prompt."""
@@ -402,14 +407,14 @@ class Page:
                 *layout.example_panels.values(),
             ],
             trigger_mode="always_last",
-            **AT_ONCE,
+            **UNQUEUED,
         )
         layout.model.input(
             load_defaults,
             [layout.model, *layout.grid_prompts],
             [layout.preset, *(fields[name] for name in names), *layout.grid_prompts],
             trigger_mode="always_last",
-            **AT_ONCE,
+            **UNQUEUED,
         )
 
     def _connect_preset(self) -> None:
@@ -419,7 +424,7 @@ class Page:
             lambda selection, preset: get_model(selection).limits.preset_values(preset),
             [layout.model, layout.preset],
             layout.sampling,
-            **AT_ONCE,
+            **UNQUEUED,
         )
         gr.on(
             # `change` would fire with stale values when several fields are updated at once.
@@ -428,7 +433,7 @@ class Page:
             [layout.model, *layout.sampling],
             layout.preset,
             trigger_mode="always_last",
-            **AT_ONCE,
+            **UNQUEUED,
         )
 
     def _connect_runs(self) -> None:
@@ -447,7 +452,7 @@ class Page:
                 layout.visitor,
                 [layout.tabs, layout.prompt, layout.motion_prompt, *layout.results.status_outputs],
                 js=_PAUSE_VIDEOS,
-                **AT_ONCE,
+                **UNQUEUED,
             )
             run = started.then(
                 partial(self._submit, tab),
@@ -467,14 +472,14 @@ class Page:
                 self._on_queue_full,
                 [layout.visitor, layout.results.status],
                 layout.results.outputs,
-                **AT_ONCE,
+                **UNQUEUED,
             )
             runs.append(run)
         layout.follows.tick(
             self.follow,
             layout.visitor,
             [layout.follows, layout.gallery, *layout.results.outputs],
-            **AT_ONCE,
+            **UNQUEUED,
         )
         for run in runs:
             run.then(None, js=_RESUME_VIDEOS)
@@ -482,13 +487,13 @@ class Page:
             self._update_gallery(run.then)
         # Change the status first, because Gradio reports a canceled queued request as a failure.
         layout.results.stop.click(None, None, layout.results.status, js=_STOPPING)
-        stopped = layout.results.stop.click(None, cancels=runs, **AT_ONCE)
+        stopped = layout.results.stop.click(None, cancels=runs, **UNQUEUED)
         stopped.then(
             self._on_stop,
             layout.visitor,
             [layout.follows, *layout.results.status_outputs],
             js=_RESUME_VIDEOS,
-            **AT_ONCE,
+            **UNQUEUED,
         )
 
     def _on_submit(self, tab: Tab, key: str) -> list[Any]:
@@ -507,7 +512,7 @@ class Page:
         return [gr.Timer(active=False), *self.layout.results.stopped()]
 
     def _update_gallery(self, event: Any) -> None:
-        options = {**AT_ONCE, "show_progress": "full"}
+        options = {**UNQUEUED, "show_progress": "full"}
         event(
             lambda key: self.visitors[key].history.gallery(),
             self.layout.visitor,

@@ -26,15 +26,15 @@ from demo_t2v.config.inference import (
 from demo_t2v.core.messages import printable
 from demo_t2v.data.video.images import read_picture
 from demo_t2v.inference.grid import Grid
-from demo_t2v.inference.pictures import fitted_size
+from demo_t2v.inference.input_images import fit_size_to_aspect
 from demo_t2v.model_zoo.model import ModelInfo, model_of
 from demo_t2v.web.fields import (
     RANDOM_SEED,
-    Bound,
     Choice,
     Field,
-    NoiseLevels,
-    Picture,
+    ImageField,
+    IntervalField,
+    NumberField,
     RequestError,
     Seed,
 )
@@ -43,12 +43,12 @@ Tab = Literal["generate", "compare", "decompose", "grid", "attention"]
 TABS: Final[tuple[Tab, ...]] = get_args(Tab)
 """The tabs that generate videos."""
 
-PROMPT_LENGTH: Final = 300
+MAX_PROMPT_CHARS: Final = 300
 """Maximum prompt length in characters. CLIP reads only the first 75 tokens."""
-MOTION_LENGTH: Final = 6 * PROMPT_LENGTH
+MAX_MOTION_CHARS: Final = 6 * MAX_PROMPT_CHARS
 """Maximum length of a motion prompt, which may be a timeline of several motions."""
 MAX_VIDEOS: Final = 4
-GRID_SIDE: Final = 3
+MAX_GRID_SIZE: Final = 3
 """Maximum number of rows or columns in a grid."""
 _MARKUP: Final = re.compile(r"<\s*[a-z/!?]", re.IGNORECASE)
 _UNPRINTABLE: Final = re.compile("[\x00-\x09\x0b-\x1f\x7f\ud800-\udfff]")
@@ -68,14 +68,14 @@ ADVANCED: Final = (
     "cache_interval",
 )
 """The input image and the advanced settings, shared by all tabs."""
-GUIDED: Final = ("content_guidance_scale", "motion_guidance_scale")
+BRANCH_GUIDANCE_FIELDS: Final = ("content_guidance_scale", "motion_guidance_scale")
 """The guidance scales that default to `guidance_scale`."""
 SAMPLING: Final = ("num_inference_steps", "scheduler", "guidance_interval")
 """The fields that a preset controls."""
 
 
 @dataclass(frozen=True)
-class Limits:
+class FormSpec:
     """The form of one model: its fields, presets and available tabs."""
 
     fields: Mapping[str, Field]
@@ -89,7 +89,7 @@ class Limits:
     frames_per_latent: int = 1
 
     @classmethod
-    def of(cls, pipeline: Any, config: InferenceConfig) -> Limits:
+    def of(cls, pipeline: Any, config: InferenceConfig) -> FormSpec:
         """Build the form for a pipeline, allowing up to twice its default length and resolution.
 
         Initial values come from `config` if set there, and from the model's defaults otherwise.
@@ -102,24 +102,24 @@ class Limits:
         )
         fields: dict[str, Field] = {
             "seed": Seed(0, 2**53 - 1, config.seed if "seed" in explicit else RANDOM_SEED),
-            "repeat_times": Bound(1, MAX_VIDEOS, config.infer_dataset.repeat_times),
-            "num_inference_steps": Bound(1, max(100, 2 * defaults.steps), defaults.steps),
-            "num_frames": Bound(1 + latent, 2 * defaults.frames, defaults.frames, latent),
+            "repeat_times": NumberField(1, MAX_VIDEOS, config.infer_dataset.repeat_times),
+            "num_inference_steps": NumberField(1, max(100, 2 * defaults.steps), defaults.steps),
+            "num_frames": NumberField(1 + latent, 2 * defaults.frames, defaults.frames, latent),
             "width": _size_field(defaults.width or defaults.side, model.side_step),
             "height": _size_field(defaults.side, model.side_step),
-            "fps": Bound(1, 30, config.fps if "fps" in explicit else defaults.fps),
-            "guidance_scale": Bound(1, 20, defaults.guidance, 0.5),
-            "image": Picture(model.needs_image),
+            "fps": NumberField(1, 30, config.fps if "fps" in explicit else defaults.fps),
+            "guidance_scale": NumberField(1, 20, defaults.guidance, 0.5),
+            "image": ImageField(model.needs_image),
             "scheduler": Choice(tuple(model.schedulers), config.scheduler, "model default"),
-            "flow_shift": Bound(0, 20, config.flow_shift or 0, 0.5),
-            "guidance_interval": NoiseLevels(defaults.guidance_interval),
+            "flow_shift": NumberField(0, 20, config.flow_shift or 0, 0.5),
+            "guidance_interval": IntervalField(defaults.guidance_interval),
             "cache": Choice(get_args(CacheName), config.cache, "none"),
-            "cache_interval": Bound(1, max(8, config.cache_interval), config.cache_interval),
-            "motion_strength": Bound(0, 3, config.motion_strength, 0.1),
-            "motion_crossfade": Bound(0, defaults.frames // 2, config.motion_crossfade),
-            "content_guidance_scale": Bound(0, 20, defaults.guidance, 0.5),
-            "motion_guidance_scale": Bound(0, 20, defaults.guidance, 0.5),
-            "bypass_guidance_scale": Bound(0, 5, config.bypass_guidance_scale, 0.1),
+            "cache_interval": NumberField(1, max(8, config.cache_interval), config.cache_interval),
+            "motion_strength": NumberField(0, 3, config.motion_strength, 0.1),
+            "motion_crossfade": NumberField(0, defaults.frames // 2, config.motion_crossfade),
+            "content_guidance_scale": NumberField(0, 20, defaults.guidance, 0.5),
+            "motion_guidance_scale": NumberField(0, 20, defaults.guidance, 0.5),
+            "bypass_guidance_scale": NumberField(0, 5, config.bypass_guidance_scale, 0.1),
         }
         if pipeline.speed_calibration is not None:
             fields["speed"] = _speed_field(pipeline.speed_calibration)
@@ -140,10 +140,10 @@ class Limits:
     def values(self, **others: Any) -> list[Any]:
         """Return the initial form values of all fields, overridden by name with `others`.
 
-        Overriding `guidance_scale` also sets the `GUIDED` fields.
+        Overriding `guidance_scale` also sets the `BRANCH_GUIDANCE_FIELDS` fields.
         """
         if "guidance_scale" in others:
-            others = dict.fromkeys(GUIDED, others["guidance_scale"]) | others
+            others = dict.fromkeys(BRANCH_GUIDANCE_FIELDS, others["guidance_scale"]) | others
         return [field.shown(others.get(name, field.start)) for name, field in self.fields.items()]
 
     def form(self, request: GenerationRequest) -> tuple[Any, ...]:
@@ -153,9 +153,11 @@ class Limits:
     def picture_size(self, image: str) -> list[int]:
         """Compute the video width and height for an input image, as `generate --image` does."""
         width, height = (self.fields[name] for name in ("width", "height"))
-        assert isinstance(width, Bound)
+        assert isinstance(width, NumberField)
         size = read_picture(Path(image)).size
-        sides = fitted_size(size[0] / size[1], int(width.start * height.start), int(width.step))
+        sides = fit_size_to_aspect(
+            size[0] / size[1], int(width.start * height.start), int(width.step)
+        )
         return [min(side, int(width.high)) for side in reversed(sides)]
 
     def preset_values(self, preset: PresetName) -> list[Any]:
@@ -186,7 +188,7 @@ class Limits:
         Args:
             tab: The submitted tab. The motion controls apply only to `decompose`, and the number of
                 videos only to `generate`.
-            prompt: The prompt. For `grid`, up to `GRID_SIDE` prompts, one per line.
+            prompt: The prompt. For `grid`, up to `MAX_GRID_SIZE` prompts, one per line.
             motion_prompt: The motion prompt for `decompose`, or one per line for `grid`.
             *others: The values of `fields`, in order.
             motion_words: Names of the loaded motion tokens, which motion prompts may reference as
@@ -204,7 +206,7 @@ class Limits:
             values["repeat_times"] = 1
         optional = (*ADVANCED, *self.handles) if tab == "decompose" else ADVANCED
         initial = {name: field.start for name, field in self.fields.items()}
-        initial |= dict.fromkeys(GUIDED, values["guidance_scale"])
+        initial |= dict.fromkeys(BRANCH_GUIDANCE_FIELDS, values["guidance_scale"])
         options = {name: values[name] for name in SETTINGS} | {
             name: values[name] for name in optional if values[name] != initial[name]
         }
@@ -254,15 +256,15 @@ def _resolve_preset(model: ModelInfo, preset: PresetName) -> tuple[Any, ...]:
     return tuple(getattr(config, name) for name in SAMPLING)
 
 
-def _size_field(size: int, step: int) -> Bound:
+def _size_field(size: int, step: int) -> NumberField:
     """Build a width or height field with the default `size`."""
-    return Bound(min(2 * step, size), 2 * size, size, step)
+    return NumberField(min(2 * step, size), 2 * size, size, step)
 
 
-def _speed_field(calibration: SpeedCalibration) -> Bound:
+def _speed_field(calibration: SpeedCalibration) -> NumberField:
     """Build the speed field, whose value is a multiple of the normal speed."""
     low, high = calibration.factors[0], calibration.factors[-1]
-    return Bound(math.ceil(low * 20) / 20, math.floor(high * 20) / 20, start=1.0, step=0.05)
+    return NumberField(math.ceil(low * 20) / 20, math.floor(high * 20) / 20, start=1.0, step=0.05)
 
 
 def option_key(name: str) -> str:
@@ -402,10 +404,10 @@ def _format_option(name: str, value: Any) -> Iterator[str]:
 
 
 def _read_lines(name: str, text: Any, motion_words: Collection[str] | None = None) -> str:
-    """Validate 1 to `GRID_SIDE` prompts, one per line, and drop empty lines."""
+    """Validate 1 to `MAX_GRID_SIZE` prompts, one per line, and drop empty lines."""
     lines = [line for line in str(text or "").splitlines() if line.strip()]
-    if not 1 <= len(lines) <= GRID_SIDE:
-        raise RequestError(f"Enter 1 to {GRID_SIDE} {name}s, one per line (got {len(lines)}).")
+    if not 1 <= len(lines) <= MAX_GRID_SIZE:
+        raise RequestError(f"Enter 1 to {MAX_GRID_SIZE} {name}s, one per line (got {len(lines)}).")
     return "\n".join(
         _read_text(f"{name} {number}", line, motion_words)
         for number, line in enumerate(lines, start=1)
@@ -418,7 +420,9 @@ def _read_text(name: str, text: Any, motion_words: Collection[str] | None = None
     `motion_words` is None for a content prompt, which is also joined into a single line.
     """
     lines = [" ".join(line.split()) for line in str(text or "").splitlines()]
-    separator, max_length = (" ", PROMPT_LENGTH) if motion_words is None else ("\n", MOTION_LENGTH)
+    separator, max_length = (
+        (" ", MAX_PROMPT_CHARS) if motion_words is None else ("\n", MAX_MOTION_CHARS)
+    )
     cleaned = separator.join(filter(None, lines))
     if len(cleaned) > max_length:
         raise RequestError(f"The {name} is longer than {max_length} characters. Shorten it.")

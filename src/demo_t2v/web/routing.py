@@ -17,7 +17,7 @@ from demo_t2v.core.messages import quoted
 from demo_t2v.inference.default_model import choose_model, substitute_prompt
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 from demo_t2v.web.fields import RequestError
-from demo_t2v.web.request import GenerationRequest, Limits
+from demo_t2v.web.request import FormSpec, GenerationRequest
 
 AUTO: Final = "auto"
 """The selector entry that picks a model for each prompt."""
@@ -25,7 +25,7 @@ SELECTABLE_MODELS: Final = (DEFAULT_MODEL, "toys", "sprites")
 
 
 def route_request(
-    request: GenerationRequest, selection: str, limits: Mapping[str, Limits]
+    request: GenerationRequest, selection: str, limits: Mapping[str, FormSpec]
 ) -> GenerationRequest:
     """Resolve the selected model and replace unknown subjects and actions with known ones.
 
@@ -81,7 +81,7 @@ def _choose(request: GenerationRequest, config: InferenceConfig) -> tuple[str, l
 
 
 def _transfer_settings(
-    request: GenerationRequest, source: Limits, target: Limits
+    request: GenerationRequest, source: FormSpec, target: FormSpec
 ) -> GenerationRequest:
     """Apply the target model's defaults to every setting that the user left unchanged."""
     prompt, motion_prompt, *submitted = source.form(request)

@@ -19,12 +19,12 @@ import gradio as gr
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.core.devices import as_device_error, free_memory
-from demo_t2v.inference.runner import CancelledError, out_of_memory
+from demo_t2v.inference.runner import CancelledError, is_out_of_memory
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL, first_line
 from demo_t2v.web.fields import RequestError
 from demo_t2v.web.generation import Generation, StepUpdate
 from demo_t2v.web.history import GenerationResult
-from demo_t2v.web.request import GenerationRequest, Limits
+from demo_t2v.web.request import FormSpec, GenerationRequest
 from demo_t2v.web.routing import AUTO, route_request
 
 _HEARTBEAT_INTERVAL: Final = 0.5
@@ -47,7 +47,7 @@ def _describe(error: Exception) -> str:
         return " ".join(str(error.message).split())
     if isinstance(error, (RequestError, ConfigError, ArithmeticError)):
         return str(error)
-    if out_of_memory(error):
+    if is_out_of_memory(error):
         return "Out of memory. Reduce the number of videos, the frames or the resolution."
     reason = first_line(as_device_error(error) or error).rstrip(".")
     return f"Generation failed: {reason}."
@@ -59,13 +59,13 @@ class ServedModel:
 
     pipeline: Any
     config: InferenceConfig
-    limits: Limits
+    limits: FormSpec
     scheduler: Any
 
     @classmethod
     def from_pipeline(cls, pipeline: Any, config: InferenceConfig) -> ServedModel:
         """Wrap a pipeline whose scheduler has not been replaced yet."""
-        return cls(pipeline, config, Limits.of(pipeline, config), pipeline.scheduler)
+        return cls(pipeline, config, FormSpec.of(pipeline, config), pipeline.scheduler)
 
     @property
     def vocabulary(self) -> Vocabulary | None:
@@ -206,7 +206,7 @@ class GenerationSession:
                 )
                 put(generation.run())
         except Exception as error:
-            if out_of_memory(error):
+            if is_out_of_memory(error):
                 error.__traceback__ = None  # the traceback keeps tensors alive
                 free_memory()
             elif not isinstance(error, (CancelledError, ConfigError, ArithmeticError)):

@@ -14,7 +14,7 @@ from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.conditioning.motion_text import read_motion
 from demo_t2v.conditioning.timeline import Timeline
 from demo_t2v.core.messages import printable_html
-from demo_t2v.web.request import MOTION_LENGTH, PROMPT_LENGTH
+from demo_t2v.web.request import MAX_MOTION_CHARS, MAX_PROMPT_CHARS
 
 MAX_ROWS: Final = 6
 
@@ -28,7 +28,7 @@ _WRITE_TEXT: Final = """(text, ...cells) => cells.flatMap((frame, i) => {
 _FOLLOW_PROMPT: Final = """(prompt, copied, ...cells) => prompt ? [prompt, ...cells.map(
     (cell, i) => i % 2 && copied && cell === copied ? prompt : cell
 )] : []"""
-AT_ONCE: Final[dict[str, Any]] = {
+UNQUEUED: Final[dict[str, Any]] = {
     "queue": False,
     "show_progress": "hidden",
     "api_visibility": "private",
@@ -77,15 +77,15 @@ class TimelineEditor:
     ) -> None:
         """Sync the rows with the motion prompt in both directions and show errors inline."""
         cells, edited = self._cells, [*self.outputs, motion_prompt]
-        self._add.click(self._add_row, [prompt, motion_prompt, frames, *cells], edited, **AT_ONCE)
+        self._add.click(self._add_row, [prompt, motion_prompt, frames, *cells], edited, **UNQUEUED)
         for number, button in enumerate(self._removals):
-            button.click(partial(self._remove_row, number), cells, edited, **AT_ONCE)
+            button.click(partial(self._remove_row, number), cells, edited, **UNQUEUED)
         for cell in cells:  # `input` does not fire when text is pasted or deleted
             cell.change(None, [motion_prompt, *cells], motion_prompt, js=_WRITE_TEXT)
         copies = [self.copied, *cells]
         prompt.change(None, [prompt, *copies], copies, js=_FOLLOW_PROMPT)
         text = [motion_prompt, frames, fps, *cells]
-        motion_prompt.blur(self._sync_rows, text, self.outputs, **AT_ONCE)
+        motion_prompt.blur(self._sync_rows, text, self.outputs, **UNQUEUED)
         # A single listener ensures that a stale response never overwrites a newer one.
         checked = [frames, crossfade, *cells]
         gr.on(
@@ -94,16 +94,16 @@ class TimelineEditor:
             checked,
             self._errors,
             trigger_mode="always_last",
-            **AT_ONCE,
+            **UNQUEUED,
         )
 
     def show(self, motion_prompt: str, num_frames: int, fps: float) -> list[Any]:
         """Fill the rows from a timeline, or hide them for any other motion prompt."""
-        return _updates(timeline_rows(motion_prompt, num_frames, fps))
+        return _updates(parse_timeline_rows(motion_prompt, num_frames, fps))
 
     def _sync_rows(self, motion_prompt: str, num_frames: int, fps: float, *cells: Any) -> list[Any]:
         """Refresh the rows from the motion prompt, unless they already match it."""
-        if motion_prompt == rows_text(_read(cells)):
+        if motion_prompt == format_rows(_read(cells)):
             return [gr.skip()] * len(self.outputs)
         return self.show(motion_prompt, num_frames, fps)
 
@@ -112,17 +112,17 @@ class TimelineEditor:
         rows = _read(cells) or [(0, motion_prompt or prompt)]
         last = rows[-1][0] or 0
         rows = [*rows, ((last + frames + 1) // 2, "")][:MAX_ROWS]
-        return [*_updates(rows), rows_text(rows)]
+        return [*_updates(rows), format_rows(rows)]
 
     def _remove_row(self, number: int, *cells: Any) -> list[Any]:
         """Remove a row and rewrite the motion prompt."""
         pairs = [*cells[: 2 * number], *cells[2 * number + 2 :]]
         rows = _read(pairs)
-        return [*_updates(rows), rows_text(rows)]
+        return [*_updates(rows), format_rows(rows)]
 
     def _show_errors(self, frames: int, crossfade: float, *cells: Any) -> list[Any]:
         """Show the first validation error below its row and hide all other errors."""
-        error = row_error(_pairs(cells), frames, crossfade)
+        error = find_row_error(_pairs(cells), frames, crossfade)
         return [
             gr.HTML(f'<p role="alert">{printable_html(error[1])}</p>', visible=True)
             if error and error[0] == number
@@ -131,20 +131,20 @@ class TimelineEditor:
         ]
 
 
-def timeline_rows(motion_prompt: str, num_frames: int, fps: float) -> Rows:
+def parse_timeline_rows(motion_prompt: str, num_frames: int, fps: float) -> Rows:
     """Parse a timeline into rows. Returns no rows if the editor cannot represent the prompt."""
-    if len(motion_prompt) > MOTION_LENGTH:
+    if len(motion_prompt) > MAX_MOTION_CHARS:
         return ()
     with suppress(MotionPromptError):
         timeline = read_motion(motion_prompt, fps, num_frames)
         if isinstance(timeline, Timeline) and len(timeline.starts) <= MAX_ROWS:
             rows = [*zip(timeline.starts, map(str, timeline.prompts), strict=True)]
-            if read_motion(rows_text(rows)) == timeline:
+            if read_motion(format_rows(rows)) == timeline:
                 return rows
     return ()
 
 
-def row_error(rows: Rows, num_frames: int, crossfade: float) -> tuple[int, str] | None:
+def find_row_error(rows: Rows, num_frames: int, crossfade: float) -> tuple[int, str] | None:
     """Return the index and error message of the first invalid row, or None.
 
     Rows without a motion are skipped, because the user has not filled them in yet.
@@ -156,8 +156,8 @@ def row_error(rows: Rows, num_frames: int, crossfade: float) -> tuple[int, str] 
             continue
         if start is None:
             return number, "Enter a start frame for this motion."
-        if len(motion) > PROMPT_LENGTH:
-            return number, f"A motion can have at most {PROMPT_LENGTH} characters."
+        if len(motion) > MAX_PROMPT_CHARS:
+            return number, f"A motion can have at most {MAX_PROMPT_CHARS} characters."
         if separator := re.search(r"[;|]", motion):
             return number, f"Remove `{separator[0]}`, which separates timeline segments."
         starts, motions = (*starts, start), (*motions, motion)
@@ -178,7 +178,7 @@ def _read(cells: Sequence[Any]) -> list[tuple[int | None, str]]:
     return [row for row in _pairs(cells) if row != (None, "")]
 
 
-def rows_text(rows: Rows) -> str:
+def format_rows(rows: Rows) -> str:
     """Format rows as a timeline string, matching the browser-side formatting."""
     return "; ".join(f"{'' if start is None else start}: {motion}" for start, motion in rows)
 

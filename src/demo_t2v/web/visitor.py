@@ -21,7 +21,7 @@ _VISITOR_LIFETIME: Final = 3600.0
 """Seconds after which the state of a closed browser tab is discarded."""
 
 
-class Work:
+class BackgroundGeneration:
     """Runs a generation in a background thread and passes its result to `keep`.
 
     The generation is canceled if no browser tab polls it for a minute.
@@ -86,15 +86,15 @@ class Visitor:
     """The history and the latest generation of one browser tab."""
 
     history: History = field(default_factory=History)
-    work: Work | None = None
+    work: BackgroundGeneration | None = None
     waits: bool = False
     """True while a request is waiting in the queue."""
     seen: float = 0.0
     """The time at which the tab last sent a request or was closed."""
 
-    def start(self, generate: Callable[[], Iterator[Update]]) -> Work:
+    def start(self, generate: Callable[[], Iterator[Update]]) -> BackgroundGeneration:
         """Start a generation and add its result to the history when it finishes."""
-        self.work, self.waits = Work(generate, self._keep), False
+        self.work, self.waits = BackgroundGeneration(generate, self._keep), False
         return self.work
 
     def stop(self) -> None:

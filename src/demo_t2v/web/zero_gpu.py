@@ -24,7 +24,7 @@ corresponds to 50 TFLOP/s, a fifth of the peak of half an RTX Pro 6000 Blackwell
 """
 
 
-def gpu_seconds(model: ModelInfo, request: GenerationRequest) -> int:
+def estimate_gpu_seconds(model: ModelInfo, request: GenerationRequest) -> int:
     """Estimate the GPU time to request from ZeroGPU, in seconds.
 
     ZeroGPU may abort a request that exceeds its estimate, rejects estimates above the visitor's

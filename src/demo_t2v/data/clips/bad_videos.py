@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from demo_t2v.data.errors import ClipError
-from demo_t2v.data.folder import first_few
+from demo_t2v.data.folder import format_examples
 
 MIN_TRIED: Final = 100
 """Samples required before the bad-video fraction is tested. Also limits the retries per clip."""
@@ -105,7 +105,7 @@ class BadVideos:
 
     def examples(self) -> str:
         """Format the first few bad videos and their failure reasons for a message."""
-        return first_few([f"{key} ({why.rstrip('.')})" for key, why in self.reasons.items()])
+        return format_examples([f"{key} ({why.rstrip('.')})" for key, why in self.reasons.items()])
 
 
 def reason(error: OSError | ValueError) -> str:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from demo_t2v.data.folder import kind
-from demo_t2v.data.video.images import picture_aspect
+from demo_t2v.data.video.images import read_image_aspect
 from demo_t2v.data.video.reading import measure, measure_length
 from demo_t2v.data.video.sampling import Sampling
 from demo_t2v.data.video.sampling import Shape as Shape
@@ -62,7 +62,7 @@ class Buckets:
         set.
         """
         if kind(file) == "picture":
-            return VideoMetadata(picture_aspect(file) if self.multiple else 1.0, 1, Fraction(0))
+            return VideoMetadata(read_image_aspect(file) if self.multiple else 1.0, 1, Fraction(0))
         if self.vary or with_aspect:
             return VideoMetadata(*measure(file, self.sampling))
         return VideoMetadata(1.0, *measure_length(file, self.sampling))
@@ -82,7 +82,9 @@ class Buckets:
 
     def size(self, aspect: float) -> tuple[int, int]:
         """Return the (height, width) bucket that crops the least at the given aspect ratio."""
-        return max(self.sizes, key=lambda size: (visible_share(aspect, *size), size[0] * size[1]))
+        return max(
+            self.sizes, key=lambda size: (visible_fraction(aspect, *size), size[0] * size[1])
+        )
 
     def frames(self, total: int, rate: Fraction) -> int:
         """Return the longest clip length that a video of `total` frames at `rate` fps can fill.
@@ -96,7 +98,7 @@ class Buckets:
         return max(fitting, default=lengths[0])
 
 
-def visible_share(aspect: float, height: int, width: int) -> float:
+def visible_fraction(aspect: float, height: int, width: int) -> float:
     """Return the fraction of an image that remains after resizing and center-cropping it."""
     ratio = aspect * height / width
     return min(ratio, 1 / ratio)

@@ -8,19 +8,19 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path, PureWindowsPath
 from unicodedata import normalize
 
-from demo_t2v.core.atomic_io import reason
+from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.text_files import read_text
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.folder import (
-    PICTURES,
+    IMAGE_EXTENSIONS,
     VIDEOS,
     find_clips,
-    first_few,
-    has_usual_ending,
+    format_examples,
+    has_common_extension,
     list_files,
     log_unused,
-    without_ending,
+    strip_media_extension,
 )
 from demo_t2v.data.table import TABLES, Table, TableColumn, normal
 from demo_t2v.data.video.paths import find_video
@@ -55,7 +55,7 @@ def read_table(file: Path, path_column: str, caption_column: str) -> Iterator[tu
                 *parts, caption = ("" if cell is None else str(cell).strip() for cell in row.cells)
                 yield "/".join(filter(None, parts)), caption
     except OSError as error:
-        raise ClipError(f"Cannot read {file}: {reason(error, file)}.") from None
+        raise ClipError(f"Cannot read {file}: {describe_os_error(error, file)}.") from None
     except UserError as error:
         raise ClipError(str(error)) from None
 
@@ -65,15 +65,16 @@ def read_folder(folder: Path, path_column: str, caption_column: str) -> Iterator
     try:
         files = list_files(folder)
     except OSError as error:
-        raise ClipError(f"Cannot read {folder}: {reason(error, folder)}.") from None
+        raise ClipError(f"Cannot read {folder}: {describe_os_error(error, folder)}.") from None
     clips = find_clips(files)
     if not clips:
         kinds = [
-            ", ".join(sorted(suffix[1:] for suffix in suffixes)) for suffixes in (VIDEOS, PICTURES)
+            ", ".join(sorted(suffix[1:] for suffix in suffixes))
+            for suffixes in (VIDEOS, IMAGE_EXTENSIONS)
         ]
         raise ClipError(f"{folder} contains no videos ({kinds[0]}) or images ({kinds[1]}).")
     captions = _read_sidecars(clips, files)
-    common_clips = [*filter(has_usual_ending, clips)] or clips
+    common_clips = [*filter(has_common_extension, clips)] or clips
     parents = sorted({clip.parent for clip in common_clips})
     tables = [file for file in files if file.suffix.lower() in TABLES | {".txt"}]
     if not captions and (table := _find_table(folder, tables)):
@@ -98,7 +99,7 @@ def read_folder(folder: Path, path_column: str, caption_column: str) -> Iterator
         first = Path(uncaptioned[0])
         raise ClipError(
             f"{folder}: {len(uncaptioned):,} of {len(clips):,} clips have no caption "
-            f"({first_few(uncaptioned)}). Add a text file next to each clip, such as "
+            f"({format_examples(uncaptioned)}). Add a text file next to each clip, such as "
             f"{first.stem}.txt for {first.name}."
         )
     log_unused(folder, [file for file in files if file not in captions])
@@ -142,7 +143,7 @@ def _index_by_name(clip_paths: Iterable[str], start: int = 0) -> dict[str, str]:
     names: dict[str, str] = {}
     for clip_path in clip_paths:
         name = _normalize(clip_path.split("/", start)[-1])
-        stem = without_ending(name)
+        stem = strip_media_extension(name)
         for form in (name, stem, re.sub(r"(^|/)0+(?=\d+$)", r"\1", stem)):
             names.setdefault(form, clip_path)
     return names
@@ -177,7 +178,7 @@ def _normalize(name: str) -> str:
 
 def _name_variants(name: str) -> set[str]:
     """Return the normalized file name with and without its extension."""
-    return {_normalize(name), _normalize(without_ending(name))}
+    return {_normalize(name), _normalize(strip_media_extension(name))}
 
 
 def _find_table(folder: Path, files: Iterable[Path]) -> Path | None:
@@ -192,6 +193,6 @@ def _find_table(folder: Path, files: Iterable[Path]) -> Path | None:
     texts = [file for file in named if file.suffix.lower() == ".txt"]
     found = [file for file in named if file in tables] or tables or texts
     if len(found) > 1:
-        names = first_few([file.name for file in found])
+        names = format_examples([file.name for file in found])
         raise ClipError(f"{folder} contains several tables ({names}). Keep only the caption table.")
     return found[0] if found else None

@@ -31,7 +31,7 @@ from demo_t2v.data.clips.bad_videos import BadVideos
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.errors import ClipError, VideoError
-from demo_t2v.data.folder import is_leftover
+from demo_t2v.data.folder import is_system_file
 from demo_t2v.data.video.reading import sample_video
 from demo_t2v.data.video.sampling import Sampling
 
@@ -111,7 +111,7 @@ def shard_files(folder: Path) -> list[Path]:
     files = sorted(
         file
         for file in folder.glob("*")
-        if file.suffix.lower() == ".tar" and not is_leftover(file.name)
+        if file.suffix.lower() == ".tar" and not is_system_file(file.name)
     )
     if not files:
         raise ClipError(f"{folder} contains no shards (.tar files).")

@@ -18,15 +18,15 @@ from demo_t2v.data.clips.buckets import Buckets, Shape, VideoMetadata
 from demo_t2v.data.clips.captions import find_video, read_captions
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.errors import ClipError, VideoError
-from demo_t2v.data.folder import first_few, kind, kind_by_ending
-from demo_t2v.data.video.decoding import holds_video
+from demo_t2v.data.folder import format_examples, kind, media_type_from_extension
+from demo_t2v.data.video.decoding import is_video_file
 from demo_t2v.data.video.images import read_still
 from demo_t2v.data.video.reading import sample_video
 from demo_t2v.data.video.sampling import Sampling
 
 _MAX_DRAWS: Final = 100_000
 """Maximum number of rows tried for one clip. Most videos in a table may be missing."""
-MEASURED: Final = 500
+MAX_INSPECTED_VIDEOS: Final = 500
 """Number of videos opened to summarize a dataset."""
 _MAX_CHECKED_ROWS: Final = 10_000
 """Maximum number of files checked before training. Checking millions of files on a network drive
@@ -129,7 +129,7 @@ class VideoClips:
             return None
         videos = "videos" if len(rows) == len(self) else "sampled videos"
         count = f"{len(missing_keys):,} of {len(rows):,} {videos} are missing"
-        line = f"{self.bad.where}: {count} in {self.folder}: {first_few(missing_keys)}"
+        line = f"{self.bad.where}: {count} in {self.folder}: {format_examples(missing_keys)}"
         if len(missing_keys) == len(rows):
             raise ClipError(f"{line}. Check the video folder and the path column.")
         return line
@@ -166,7 +166,7 @@ class VideoClips:
         share = self.bad.max_share if samples >= MIN_TRIED else 1.0
         bad = BadVideos(self.bad.where, share, on_bad=self.bad.on_bad, total=self.bad.total)
         usable = []
-        for row in range(0, len(self), -(-len(self) // MEASURED)):
+        for row in range(0, len(self), -(-len(self) // MAX_INSPECTED_VIDEOS)):
             name = self.name(row)
             try:
                 _, file, caption = self.video(row)
@@ -243,7 +243,7 @@ class VideoClips:
         There may be millions of rows, so a file is opened only if its extension is ambiguous.
         """
         key = self._keys[row]
-        media_type = kind_by_ending(key) if "." in key else "video"
+        media_type = media_type_from_extension(key) if "." in key else "video"
         media_type = media_type or kind(find_video(self.folder, key))
         return self._squares[media_type == "picture"]
 
@@ -290,7 +290,7 @@ class VideoClips:
                 return CaptionedClip(frames, caption, key, tuple(skipped))
         raise ClipError(
             f"{self.bad.where}: {len(skipped):,} videos in a row could not be used: "
-            f"{first_few(list(dict.fromkeys(skipped)))}"
+            f"{format_examples(list(dict.fromkeys(skipped)))}"
         )
 
     def _read_clip(
@@ -298,7 +298,7 @@ class VideoClips:
     ) -> NDArray[np.uint8]:
         """Read a clip of the given shape from a video or image."""
         size = (shape.height, shape.width)
-        if shape.frames == 1 and not holds_video(file):  # decided by content, not by extension
+        if shape.frames == 1 and not is_video_file(file):  # decided by content, not by extension
             return read_still(file, size)
         sampling = replace(self.sampling, frames=shape.frames, size=size, piece=piece)
         return sample_video(file, sampling, rng)

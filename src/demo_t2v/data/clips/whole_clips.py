@@ -15,9 +15,9 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image, ImageOps
 
-from demo_t2v.core.atomic_io import reason
+from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.data.errors import VideoError, prefix_errors
-from demo_t2v.data.folder import is_leftover, kind
+from demo_t2v.data.folder import is_system_file, kind
 from demo_t2v.data.video.images import read_picture
 from demo_t2v.data.video.reading import decode_frames, read_video, sample_clip
 from demo_t2v.data.video.sampling import Sampling
@@ -31,7 +31,7 @@ _SPREAD_FPS: Final = 1e-3
 def read_whole_clip(source: Path, frames: int, resolution: int) -> NDArray[np.uint8]:
     """Read `frames` evenly spaced frames as a uint8 RGB array (F, resolution, resolution, 3).
 
-    The first and last frames are included. Images in a folder are sorted with `in_order`. Frames
+    The first and last frames are included. Images in a folder are sorted naturally. Frames
     are resized so that the short side equals `resolution`, then center-cropped. Raises a VideoError
     that names the source if it is missing, cannot be decoded, or has too few frames.
     """
@@ -78,7 +78,7 @@ def read_clip(
             assert sampling is not None
             return sample_clip(source, sampling, rng)
     except OSError as error:
-        raise VideoError(f"Cannot read {source}: {reason(error, source)}.") from None
+        raise VideoError(f"Cannot read {source}: {describe_os_error(error, source)}.") from None
 
 
 def _sample_images(
@@ -111,8 +111,8 @@ def list_frames(folder: Path) -> list[Path]:
 
     Raises a VideoError, which does not name the folder, if there are no images.
     """
-    files = [file for file in folder.iterdir() if not is_leftover(file.name)]
-    images = in_order(file for file in files if kind(file) == "picture")
+    files = [file for file in folder.iterdir() if not is_system_file(file.name)]
+    images = natural_sort(file for file in files if kind(file) == "picture")
     if not images:
         raise VideoError("The folder contains no images (png, jpg, webp, bmp).")
     return [file for file in images if file.suffix.lower() == ".png"] or images
@@ -152,7 +152,7 @@ class StoredFrames:
         return 1 + len(others), *first
 
 
-def in_order(frames: Iterable[Path]) -> list[Path]:
+def natural_sort(frames: Iterable[Path]) -> list[Path]:
     """Sort files in natural order, so that `frame2.png` comes before `frame10.png`."""
 
     def key(file: Path) -> tuple[list[str | int], str]:

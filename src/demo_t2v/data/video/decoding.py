@@ -20,7 +20,7 @@ from av.container import InputContainer
 from av.packet import Packet
 from av.stream import Disposition
 
-from demo_t2v.core.text_files import describe_other
+from demo_t2v.core.text_files import describe_wrong_format
 from demo_t2v.data.errors import VideoError as VideoError
 from demo_t2v.data.errors import prefix_errors as prefix_errors
 
@@ -78,7 +78,7 @@ def open_video(source: Path | BinaryIO) -> tuple[InputContainer, av.VideoStream]
     except av.error.InvalidDataError:
         if isinstance(source, Path):
             with source.open("rb") as file:
-                if problem := describe_other(file.read(100)):
+                if problem := describe_wrong_format(file.read(100)):
                     raise VideoError(problem) from None
         raise
     if stream := _main_stream(container):
@@ -87,7 +87,7 @@ def open_video(source: Path | BinaryIO) -> tuple[InputContainer, av.VideoStream]
     raise VideoError("The file has no video stream.")
 
 
-def holds_video(file: Path) -> bool:
+def is_video_file(file: Path) -> bool:
     """Check by content whether a file is a video. Still images and text files are not."""
     # The first bytes identify the format. By default, FFmpeg would probe 1 MB of unknown files.
     options = {"formatprobesize": "4096"}
@@ -99,7 +99,7 @@ def holds_video(file: Path) -> bool:
         return False
 
 
-def decoder_of(stream: av.VideoStream) -> av.VideoCodecContext:
+def create_decoder(stream: av.VideoStream) -> av.VideoCodecContext:
     """Return a decoder for the stream. FFmpeg's native VP8 and VP9 decoders drop transparency."""
     name = {"vp8": "libvpx", "vp9": "libvpx-vp9"}.get(stream.codec_context.name)
     if not name or stream.metadata.get("alpha_mode") != "1":
@@ -189,7 +189,7 @@ class VideoReader:
         if not isinstance(self._source, Path):
             self._source.seek(0)
         self._container, self.stream = open_video(self._source)
-        self._decoder = decoder_of(self.stream)
+        self._decoder = create_decoder(self.stream)
         self._decoder.thread_count = 1  # parallelism comes from the data loader workers
         self._at_start = True
 

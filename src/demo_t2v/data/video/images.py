@@ -59,13 +59,13 @@ def read_still(file: Path, size: tuple[int, int]) -> NDArray[np.uint8]:
     return np.array(fitted)[None]
 
 
-def picture_aspect(file: Path) -> float:
+def read_image_aspect(file: Path) -> float:
     """Return an image's display aspect ratio. Raises the same errors as `read_picture`."""
     width, height = read_picture(file).size
     return width / height
 
 
-def on_white(picture: Image.Image) -> Image.Image:
+def composite_on_white(picture: Image.Image) -> Image.Image:
     """Convert an image to RGB, compositing any transparency onto white."""
     if picture.has_transparency_data:
         white = Image.new("RGBA", picture.size, "white")
@@ -82,7 +82,7 @@ def is_read_by_pillow(source: Path | BinaryIO) -> bool:
     return _PILLOW_ONLY.match(source.read(16)) is not None
 
 
-class AnimatedPicture:
+class AnimatedImageReader:
     """Reads WebP and AVIF files with the `VideoReader` interface. A still image has one frame.
 
     Raises VideoError or OSError if the file cannot be read.
@@ -138,7 +138,7 @@ def _to_display_rgb(image: Image.Image) -> Image.Image:
             2.0**16 if is_16_bits and image.mode != "F" else _guess_white_level(image.mode, gray)
         )
         image = Image.fromarray(np.clip(gray * (256 / levels), 0, 255).astype(np.uint8))
-    return on_white(_to_srgb(image))
+    return composite_on_white(_to_srgb(image))
 
 
 def _guess_white_level(mode: str, gray: NDArray[np.float64]) -> float:

@@ -10,7 +10,7 @@ from itertools import chain
 import av
 
 
-def with_palette(
+def apply_palette(
     pictures: Iterator[av.VideoFrame], palette: av.VideoFrame
 ) -> Iterator[av.VideoFrame]:
     """Map the frames to the palette, with dithering."""
@@ -29,7 +29,7 @@ def with_palette(
         yield from _pull(sink)
 
 
-def best_palette(pictures: Iterator[av.VideoFrame]) -> av.VideoFrame:
+def compute_palette(pictures: Iterator[av.VideoFrame]) -> av.VideoFrame:
     """Compute the optimal 256-color palette for the frames."""
     first = next(pictures)
     graph = av.filter.Graph()

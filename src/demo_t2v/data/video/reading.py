@@ -17,7 +17,7 @@ from PIL import Image
 from demo_t2v.data.errors import VideoError, prefix_errors
 from demo_t2v.data.video.decoding import VideoReader, ffmpeg_errors, mean_rate
 from demo_t2v.data.video.hdr import to_sdr
-from demo_t2v.data.video.images import AnimatedPicture, is_read_by_pillow, on_white
+from demo_t2v.data.video.images import AnimatedImageReader, composite_on_white, is_read_by_pillow
 from demo_t2v.data.video.sampling import Sampling
 
 # By default, PyAV 16 always uses the BT.601 matrix when converting to RGB.
@@ -139,18 +139,18 @@ def measure(source: Path, sampling: Sampling) -> tuple[float, int, Fraction]:
         return (1 / aspect if _is_rotated_90(frame) else aspect, *_length(video, sampling))
 
 
-def _open(source: Path | BinaryIO) -> VideoReader | AnimatedPicture:
-    return AnimatedPicture(source) if is_read_by_pillow(source) else VideoReader(source)
+def _open(source: Path | BinaryIO) -> VideoReader | AnimatedImageReader:
+    return AnimatedImageReader(source) if is_read_by_pillow(source) else VideoReader(source)
 
 
-def _rgb_frames(video: VideoReader | AnimatedPicture) -> Iterator[NDArray[np.uint8]]:
+def _rgb_frames(video: VideoReader | AnimatedImageReader) -> Iterator[NDArray[np.uint8]]:
     """Yield every frame as a display-ready RGB array (H, W, 3)."""
     scaler = VideoReformatter()  # reused, since `to_ndarray` would create one per frame
     for frame in video.frames():
         yield _to_display(scaler.reformat(_flatten_alpha(frame), **_RGB).to_ndarray(), frame)
 
 
-def _length(video: VideoReader | AnimatedPicture, sampling: Sampling) -> tuple[int, Fraction]:
+def _length(video: VideoReader | AnimatedImageReader, sampling: Sampling) -> tuple[int, Fraction]:
     """Return a video's frame count and frame rate.
 
     Frames are counted exactly for short or low-rate videos, where a clip may need all of them.
@@ -184,7 +184,7 @@ def _flatten_alpha(frame: av.VideoFrame) -> av.VideoFrame:
     pixels = frame.reformat(**_RGB | {"format": "rgba"}).to_ndarray()
     if pixels[..., 3].min() == 255:
         return frame
-    flattened = np.asarray(on_white(Image.fromarray(pixels)))
+    flattened = np.asarray(composite_on_white(Image.fromarray(pixels)))
     return av.VideoFrame.from_ndarray(flattened, format="rgb24")
 
 

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from demo_t2v.data.errors import VideoError
-from demo_t2v.data.video.palette import best_palette, with_palette
+from demo_t2v.data.video.palette import apply_palette, compute_palette
 
 Format = Literal["mp4", "webm", "gif", "png"]
 
@@ -109,7 +109,7 @@ def _encode(
         stream.pix_fmt = pixels
         av_frames = _with_timestamps(frames, fps)
         if format == "gif":
-            av_frames = with_palette(av_frames, best_palette(_with_timestamps(frames, fps)))
+            av_frames = apply_palette(av_frames, compute_palette(_with_timestamps(frames, fps)))
         else:
             av_frames = _as_bt709(av_frames, stream)
         for av_frame in av_frames:

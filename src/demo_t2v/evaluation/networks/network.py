@@ -20,7 +20,7 @@ from torch.nn import functional as F
 from transformers import AutoImageProcessor
 
 from demo_t2v.config import ConfigError
-from demo_t2v.core.atomic_io import atomic_write, digest, make_folder, reason
+from demo_t2v.core.atomic_io import atomic_write, describe_os_error, digest, make_folder
 from demo_t2v.core.devices import process_device
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.data.clips.whole_clips import Frames, spread_indices
@@ -126,7 +126,7 @@ class FeatureNetwork(ABC):
                 np.save(stream, features)
         except OSError as error:
             raise EvaluationError(
-                f"Cannot access the feature cache file {file}: {reason(error, file)}."
+                f"Cannot access the feature cache file {file}: {describe_os_error(error, file)}."
             ) from None
         return features
 

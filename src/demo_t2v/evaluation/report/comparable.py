@@ -64,7 +64,7 @@ def find_difference(one: Results, other: Results) -> str:
     return ""
 
 
-def unite(files: Iterable[tuple[Path, Results]]) -> list[Results]:
+def merge_comparable_results(files: Iterable[tuple[Path, Results]]) -> list[Results]:
     """Merge results that describe the same videos, and give each column a unique name.
 
     For example, `evaluate videos` and VBench results for one folder share a column. Duplicate names

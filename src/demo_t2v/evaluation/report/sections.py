@@ -11,12 +11,12 @@ from typing import Any, Final
 
 import yaml
 
-from demo_t2v.data.folder import without_ending
+from demo_t2v.data.folder import strip_media_extension
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.metrics.metric import Better
 from demo_t2v.evaluation.paired_tests import PairedTest, PairedValues, paired_tests
-from demo_t2v.evaluation.report.comparable import unite
-from demo_t2v.evaluation.results import MetricResult, Results, by_metric, read_results
+from demo_t2v.evaluation.report.comparable import merge_comparable_results
+from demo_t2v.evaluation.results import MetricResult, Results, group_notes_by_text, read_results
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.synthetic.score import (
     BENCHMARK_VERSION,
@@ -72,8 +72,12 @@ def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[S
         if file in files[:number]:
             raise EvaluationError(f"{file} was passed more than once.")
     found = [(file, item) for file in files for item in read_any(file)]
-    scores = unite((file, item) for file, item in found if "role" in item.settings)
-    videos = unite((file, item) for file, item in found if "role" not in item.settings)
+    scores = merge_comparable_results(
+        (file, item) for file, item in found if "role" in item.settings
+    )
+    videos = merge_comparable_results(
+        (file, item) for file, item in found if "role" not in item.settings
+    )
     tables: list[tuple[str, list[Results], str | None]] = []
     if videos:
         tables.append(("Videos", videos, benchmark))
@@ -115,7 +119,9 @@ def pair_videos(results: Sequence[Results]) -> list[tuple[str, list[Mapping[str,
     for item in results:
         uses: Counter[str] = Counter()
         for number, row in enumerate(item.videos):
-            text = row["prompt"] if by_prompt else without_ending(str(row.get("name", number)))
+            text = (
+                row["prompt"] if by_prompt else strip_media_extension(str(row.get("name", number)))
+            )
             found.setdefault((text, uses[text]), []).append(row)
             uses[text] += 1
     return [(text, rows) for (text, _), rows in found.items() if len(rows) == len(results)]
@@ -129,7 +135,9 @@ def _section(
 ) -> Section:
     """Build a section from results, tests and the benchmark's published results."""
     metrics = [metric for item in results for metric in item.metrics]
-    notes = by_metric((m.name, f"{note}.") for m in metrics if m.figure for note in m.figure.notes)
+    notes = group_notes_by_text(
+        (m.name, f"{note}.") for m in metrics if m.figure for note in m.figure.notes
+    )
     notes += dict.fromkeys(f"{item.subject}: {text}." for item in results for text in item.notes)
     if any(item.versions != results[0].versions for item in results):
         notes.append("The results were computed with different package versions.")
@@ -160,7 +168,7 @@ def _section(
         [*results, *quoted],
         tests,
         notes,
-        by_metric(
+        group_notes_by_text(
             (m.name, f"Not computed. {m.not_computed.rstrip('.')}.")
             for m in metrics
             if not m.figure

@@ -20,19 +20,19 @@ from demo_t2v.evaluation.errors import prefix_errors
 from demo_t2v.evaluation.measurement import measure
 from demo_t2v.evaluation.synthetic.prompts import HELD_OUT, TRAINED, SpritePrompt, list_prompts
 from demo_t2v.evaluation.synthetic.score import BENCHMARK_VERSION, REAL_CLIPS, Report, Subject
-from demo_t2v.evaluation.synthetic.scoring import complete_to_score, sprite_score
+from demo_t2v.evaluation.synthetic.scoring import resolve_scoring_config, sprite_score
 from demo_t2v.evaluation.synthetic.toy_prompts import list_toy_prompts
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.model_zoo.resolve import resolve
-from demo_t2v.synthetic import World
+from demo_t2v.synthetic import DatasetName
 from demo_t2v.synthetic.dataset import find_model_dataset
 
 
-def prompts_of(
-    world: World,
+def get_prompts(
+    world: DatasetName,
     num_trained: int,
     num_held_out: int,
     seed: int = 0,
@@ -51,7 +51,7 @@ def prompts_of(
 def evaluate(
     model: str,
     *,
-    world: World | None = None,
+    world: DatasetName | None = None,
     base: str | None = None,
     num_trained: int = TRAINED,
     num_held_out: int = HELD_OUT,
@@ -83,11 +83,11 @@ def evaluate(
     resolved = {role: resolve(name) for role, name in models.items()}
     world = _select_dataset(resolved["model"], world)
     known = Vocabulary.read(resolved["model"].components)
-    prompts = prompts_of(world, num_trained, num_held_out, config.seed, known)
+    prompts = get_prompts(world, num_trained, num_held_out, config.seed, known)
     configs = {}
     for role, info in resolved.items():
         with prefix_errors(info.name):
-            configs[role] = complete_to_score(info, config)
+            configs[role] = resolve_scoring_config(info, config)
     jobs = make_jobs([(prompt.id, prompt.prompt) for prompt in prompts], 1, config.seed, config)
     metric = replace(sprite_score(prompts), min_frames=1)
     score = partial(measure, [metric], on_video=on_video)
@@ -103,7 +103,7 @@ def evaluate(
         subjects.append(Subject.of(role, prompts, results))
     num_frames, size = configs["model"].num_frames, configs["model"].height
     clips = (
-        VideoSource(prompt.id, real_clip(prompt, num_frames, size), prompt.prompt)
+        VideoSource(prompt.id, render_reference(prompt, num_frames, size), prompt.prompt)
         for prompt in prompts
     )
     settings = {"num_frames": num_frames, "height": size, "width": size}
@@ -114,7 +114,7 @@ def evaluate(
     return Report(config.seed, subjects, BENCHMARK_VERSION, results.versions)
 
 
-def _select_dataset(model: ModelInfo, requested: World | None) -> World:
+def _select_dataset(model: ModelInfo, requested: DatasetName | None) -> DatasetName:
     """Return the requested dataset, or else the model's. Warn if the two differ."""
     inferred = find_model_dataset(model.folder)
     if inferred is None:
@@ -127,6 +127,6 @@ def _select_dataset(model: ModelInfo, requested: World | None) -> World:
     return requested or inferred.name
 
 
-def real_clip(prompt: SpritePrompt, frames: int, side: int) -> Frames:
+def render_reference(prompt: SpritePrompt, frames: int, side: int) -> Frames:
     """Render the ground-truth video (F, H, W, 3) of a prompt."""
     return prompt.draw(frames, side)

@@ -25,15 +25,15 @@ from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.score import BENCHMARK_VERSION
 from demo_t2v.inference.jobs import Job, split_batches
 from demo_t2v.inference.runner import Runner
-from demo_t2v.synthetic import World
-from demo_t2v.synthetic.sprites.captions import caption
+from demo_t2v.synthetic import DatasetName
+from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.classifier import VideoClassification, classify_video
 from demo_t2v.synthetic.sprites.renderer import MOTIONS as WORDINGS
 from demo_t2v.synthetic.sprites.renderer import Trajectory
-from demo_t2v.synthetic.toys.captions import Writer, verb_phrase
+from demo_t2v.synthetic.toys.captions import CaptionWriter, verb_phrase
 from demo_t2v.synthetic.toys.classifier import classify_toys
 from demo_t2v.synthetic.toys.renderer import Act
-from demo_t2v.visualization.grids import image_grid, labelled_grid, wrap
+from demo_t2v.visualization.grids import draw_labeled_grid, image_grid, wrap
 
 CONTENTS: Final = (
     ("car", "in the sky"),
@@ -60,7 +60,7 @@ TOY_CONTENTS: Final = (
 )
 TOY_MOTIONS: Final = ("walk", "jump", "nearer", "sit", "fall", "away", "swim", "stand")
 """Columns and rows for the `toys` dataset. Each character can perform each action."""
-HANDLES: Final = ("one prompt", "motion words", "another thing's caption")
+PROMPT_MODES: Final = ("one prompt", "motion words", "another thing's caption")
 """Prompting modes, named as in the JSON report.
 
 The first uses a single prompt. The others use a content prompt without a motion, and a motion
@@ -94,7 +94,7 @@ class Cell:
     @cached_property
     def colours(self) -> NDArray[np.float64]:
         """The video's color histogram."""
-        return colour_histogram(self.frames)
+        return color_histogram(self.frames)
 
 
 @dataclass(frozen=True)
@@ -112,9 +112,9 @@ class ContentMotionGrid:
     """The videos of one prompting mode, with one row per motion and one column per content."""
 
     handle: str
-    """One of HANDLES."""
+    """One of PROMPT_MODES."""
     rows: Sequence[Sequence[Cell]]
-    dataset: World = "sprites"
+    dataset: DatasetName = "sprites"
 
     @property
     def cells(self) -> list[Cell]:
@@ -195,7 +195,7 @@ class Variant:
     settings: Mapping[str, Any]
     """Options that affect the videos, as JSON values."""
     grids: Sequence[ContentMotionGrid]
-    """One grid per prompting mode, in the order of `HANDLES`."""
+    """One grid per prompting mode, in the order of `PROMPT_MODES`."""
 
 
 def measure_disentanglement(
@@ -203,7 +203,7 @@ def measure_disentanglement(
     contents: int,
     motions: int,
     on_video: Callable[[], None] | None = None,
-    dataset: World = "sprites",
+    dataset: DatasetName = "sprites",
 ) -> list[ContentMotionGrid]:
     """Generate and classify one grid per prompting mode, using the runner's seed for all videos.
 
@@ -219,7 +219,7 @@ def measure_disentanglement(
     """
     columns = (CONTENTS if dataset == "sprites" else TOY_CONTENTS)[:contents]
     rows = (MOTIONS if dataset == "sprites" else TOY_MOTIONS)[:motions]
-    handles = HANDLES if runner.pipeline.unet.config.motion else HANDLES[:1]
+    handles = PROMPT_MODES if runner.pipeline.unet.config.motion else PROMPT_MODES[:1]
     seed, speed = runner.config.seed, runner.config.speed
     grids = []
     for index, handle in enumerate(handles):
@@ -255,12 +255,12 @@ def save_variants(variants: Sequence[Variant], file: Path) -> None:
     write_json({"version": BENCHMARK_VERSION, "variants": trees, "versions": versions}, file)
 
 
-def both_right_chart(variants: Sequence[Variant]) -> Image.Image:
+def plot_accuracy(variants: Sequence[Variant]) -> Image.Image:
     """Plot the `both` accuracy, with one group of bars per variant and one bar per mode."""
     rows = zip_longest(*(variant.grids for variant in variants))
     series = {
         handle: [None if grid is None else grid.right["both"].estimate() for grid in grids]
-        for handle, grids in zip(HANDLES, rows, strict=False)
+        for handle, grids in zip(PROMPT_MODES, rows, strict=False)
     }
     names = [variant.name.replace("_", " ") for variant in variants]  # allow line breaks
     groups = ["\n".join(wrap(name, GROUP, 3)) for name in names]
@@ -283,7 +283,7 @@ def draw_grids(variants: Sequence[Variant]) -> Image.Image:
             separator = " " if grid.dataset == "sprites" else ", "  # "car at night", "dog, park"
             headers = [cell.thing + separator + cell.background for cell in grid.rows[0]]
             title = f"{grid.handle}: {variant.name}"
-            images.append([labelled_grid(rows, headers, title, label_width=140)])
+            images.append([draw_labeled_grid(rows, headers, title, label_width=140)])
     return image_grid(images, gap=20)
 
 
@@ -308,7 +308,7 @@ def track_distance(first: Trajectory, second: Trajectory) -> float:
     return float(np.sqrt((difference**2).sum(axis=1).mean()))
 
 
-def colour_histogram(frames: Frames) -> NDArray[np.float64]:
+def color_histogram(frames: Frames) -> NDArray[np.float64]:
     """Compute the normalized 8x8x8 color histogram (512,) of a video (F, H, W, 3)."""
     levels = frames.reshape(-1, 3).astype(np.int64) // (256 // _LEVELS)
     counts = np.bincount(levels @ (_LEVELS**2, _LEVELS, 1), minlength=_LEVELS**3)
@@ -321,9 +321,9 @@ def total_variation(first: NDArray[np.float64], second: NDArray[np.float64]) -> 
 
 
 def _make_prompts(
-    dataset: World, content: tuple[str, str], motion: str, other: tuple[str, str]
+    dataset: DatasetName, content: tuple[str, str], motion: str, other: tuple[str, str]
 ) -> tuple[tuple[str, str | None], ...]:
-    """Return the (prompt, motion prompt) pair for each of `HANDLES`."""
+    """Return the (prompt, motion prompt) pair for each of `PROMPT_MODES`."""
     without_motion = _write_caption(dataset, *content, "")
     return (
         (_write_caption(dataset, *content, motion), None),
@@ -332,18 +332,18 @@ def _make_prompts(
     )
 
 
-def _write_caption(dataset: World, character: str, scene: str, motion: str) -> str:
+def _write_caption(dataset: DatasetName, character: str, scene: str, motion: str) -> str:
     if dataset == "sprites":
-        return caption(character, motion, "", scene)
-    return Writer().caption(character, [Act(motion)] if motion else [], scene, night=False)
+        return write_caption(character, motion, "", scene)
+    return CaptionWriter().caption(character, [Act(motion)] if motion else [], scene, night=False)
 
 
-def _write_motion(dataset: World, motion: str) -> str:
+def _write_motion(dataset: DatasetName, motion: str) -> str:
     """Return a motion's bare verb phrase, such as "falls"."""
     return WORDINGS[motion][0] if dataset == "sprites" else verb_phrase(motion)
 
 
-def _classify(dataset: World, frames: Frames, motion: str) -> VideoClassification:
+def _classify(dataset: DatasetName, frames: Frames, motion: str) -> VideoClassification:
     """Classify a video. For `toys`, the requested `motion` wins a tie with similar actions."""
     if dataset == "sprites":
         return classify_video(frames)

@@ -16,14 +16,19 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.evaluation.statistics import Proportion
-from demo_t2v.synthetic.toys.captions import Writer
+from demo_t2v.synthetic.toys.captions import CaptionWriter
 from demo_t2v.synthetic.toys.classifier import (
     ToyClassification,
     are_distinguishable,
     classify_toys,
 )
-from demo_t2v.synthetic.toys.renderer import FIGURES, Act
-from demo_t2v.synthetic.toys.sampling import FIRST, LAST, draw_direction, draw_scene
+from demo_t2v.synthetic.toys.renderer import CHARACTERS, Act
+from demo_t2v.synthetic.toys.sampling import (
+    FIRST_ONLY_ACTIONS,
+    LAST_ONLY_ACTIONS,
+    sample_direction,
+    sample_scene,
+)
 
 ROWS: Final = ("plain", "contradiction", "branch-off", "timeline", "seeds", "then")
 """Groups of videos. `then` asks for the actions of `timeline` in one prompt ("..., then ...")."""
@@ -120,27 +125,27 @@ def make_cases(row: str, count: int, seed: int) -> list[Case]:
 
 
 def _sample_cases(row: str, rng: np.random.Generator) -> Iterator[Case]:
-    writer = Writer()
+    writer = CaptionWriter()
     uses: Counter[str] = Counter()
     pair_uses: Counter[tuple[str, str]] = Counter()
 
     def sample_act(character: str, excluded: Sequence[str] = ()) -> Act:
-        actions = [action for action in FIGURES[character].actions if action not in excluded]
+        actions = [action for action in CHARACTERS[character].actions if action not in excluded]
         rng.shuffle(actions)
         action = min(actions, key=lambda action: (pair_uses[character, action], uses[action]))
         uses[action] += 1
         pair_uses[character, action] += 1
-        return Act(action, draw_direction(character, action, rng))
+        return Act(action, sample_direction(character, action, rng))
 
-    for character in cycle(rng.permutation(list(FIGURES)).tolist()):
+    for character in cycle(rng.permutation(list(CHARACTERS)).tolist()):
         acts: tuple[Act, ...]
         if row in ("timeline", "then"):
-            first = sample_act(character, LAST)
-            second = sample_act(character, (first.action, *FIRST))
+            first = sample_act(character, LAST_ONLY_ACTIONS)
+            second = sample_act(character, (first.action, *FIRST_ONLY_ACTIONS))
             acts = first, replace(second, start=SWITCH_FRAME)
         else:
             acts = (sample_act(character),)
-        scene = "" if rng.random() < _P_OPEN_SCENE else draw_scene(character, acts, rng)
+        scene = "" if rng.random() < _P_OPEN_SCENE else sample_scene(character, acts, rng)
         night = bool(rng.random() < _P_NIGHT)
 
         named_acts: tuple[Act, ...] = acts
@@ -148,7 +153,7 @@ def _sample_cases(row: str, rng: np.random.Generator) -> Iterator[Case]:
         if row == "contradiction":
             others = [
                 action
-                for action in FIGURES[character].actions
+                for action in CHARACTERS[character].actions
                 if are_distinguishable(character, acts[0].action, action)
             ]
             distractor = str(rng.choice(others))
@@ -193,7 +198,7 @@ def summarize(verdicts: Mapping[str, Sequence[Verdict]]) -> dict[str, Proportion
         add("branch off, of those: doing the requested action", recognized, "shows_actions")
         if recognized:
             chance = [
-                len(verdict.result.acts[0].alike) / len(FIGURES[verdict.case.character].actions)
+                len(verdict.result.acts[0].alike) / len(CHARACTERS[verdict.case.character].actions)
                 for verdict in recognized
             ]
             metrics["branch off, of those: chance level"] = float(np.mean(chance))

@@ -14,17 +14,17 @@ from numpy.typing import NDArray
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.inference.jobs import video_seed
-from demo_t2v.synthetic.sprites.captions import caption
+from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.classifier import classify_video
 from demo_t2v.synthetic.sprites.renderer import (
     BACKGROUNDS,
     MOTIONS,
+    OBJECTS,
     SPEEDS,
-    THINGS,
     render,
-    trajectory,
+    sample_trajectory,
 )
-from demo_t2v.synthetic.sprites.sampling import held_out
+from demo_t2v.synthetic.sprites.sampling import is_held_out_pair
 
 TRAINED: Final = 216
 """Default number of prompts with pairs seen in training."""
@@ -59,7 +59,7 @@ class SpritePrompt:
 
     def draw(self, frames: int, side: int) -> NDArray[np.uint8]:
         """Render the ground-truth video (F, H, W, 3) of this prompt."""
-        path = trajectory(self.motion, self.speed, np.random.default_rng(self.seed), frames)
+        path = sample_trajectory(self.motion, self.speed, np.random.default_rng(self.seed), frames)
         return render(self.thing, self.background, path, side)
 
 
@@ -83,7 +83,7 @@ def list_prompts(
         for number, (thing, motion) in enumerate(pairs[:count]):
             speed = str(rng.choice(SPEEDS, p=_SPEED_PROBABILITIES))
             background = str(rng.choice(list(BACKGROUNDS)))
-            text = caption(thing, motion, speed, background)
+            text = write_caption(thing, motion, speed, background)
             key = f"{label}-{number:03d}"
             request = thing, motion, speed, background, is_held_out
             prompts.append(SpritePrompt(key, text, *request, video_seed(seed, key, 0)))
@@ -106,7 +106,7 @@ def _choose_pairs(
     Motions are chosen round-robin, and each is paired with the least-used object.
     """
     rng = np.random.default_rng((seed, is_held_out))
-    remaining = {m: [t for t in THINGS if held_out(t, m) == is_held_out] for m in MOTIONS}
+    remaining = {m: [t for t in OBJECTS if is_held_out_pair(t, m) == is_held_out] for m in MOTIONS}
     available = sum(map(len, remaining.values()))
     if not 0 <= count <= available:
         kind = "held-out" if is_held_out else "trained"
@@ -114,7 +114,7 @@ def _choose_pairs(
             f"The sprites dataset has only {available} {kind} pairs, but {count} were requested. "
             f"Pass --{kind} {available} or fewer."
         )
-    uses = dict.fromkeys(THINGS, 0)
+    uses = dict.fromkeys(OBJECTS, 0)
     pairs: list[tuple[str, str]] = []
     while len(pairs) < count:
         for motion in [m for m in MOTIONS if remaining[m]][: count - len(pairs)]:

@@ -118,7 +118,7 @@ class Subject:
         splits = {"all": self.videos} | {kind: self.subset(held) for kind, held in PAIRS.items()}
         metrics = []
         for kind, videos in splits.items():
-            for criterion, accuracy in accuracies(videos).items() if videos else ():
+            for criterion, accuracy in compute_accuracies(videos).items() if videos else ():
                 name = f"{criterion} right, {kind} pairs (%)"
                 metrics.append(MetricResult(name, accuracy.estimate(100), {}, better="higher"))
         rows = []
@@ -144,7 +144,8 @@ class Subject:
             "missing": self.missing,
             **{
                 kind: {
-                    name: value.as_json() for name, value in accuracies(self.subset(held)).items()
+                    name: value.as_json()
+                    for name, value in compute_accuracies(self.subset(held)).items()
                 }
                 for kind, held in PAIRS.items()
             },
@@ -169,7 +170,7 @@ class Report:
     """Versions of the packages that generated and scored the videos."""
 
 
-def accuracies(videos: Iterable[VideoScore]) -> dict[str, Proportion]:
+def compute_accuracies(videos: Iterable[VideoScore]) -> dict[str, Proportion]:
     """Return the proportion of videos that meet each of `CRITERIA`."""
     results = [video.right for video in videos]
     return {
@@ -177,14 +178,14 @@ def accuracies(videos: Iterable[VideoScore]) -> dict[str, Proportion]:
     }
 
 
-def tables(report: Report) -> list[Table]:
+def make_tables(report: Report) -> list[Table]:
     """Format a report as an accuracy table followed by a per-motion table for each subject."""
     summary = Table("", "pairs", "videos", *CRITERIA, title="Accuracy with 95% intervals")
     all_tables = [summary]
     for subject in report.subjects:
         for kind, held_out in PAIRS.items():
             videos = subject.subset(held_out)
-            cells = map(str, accuracies(videos).values())
+            cells = map(str, compute_accuracies(videos).values())
             summary.add_row(subject.role, kind, str(len(videos)), *cells)
         motions = Table("requested", "correct", "classified as", title=f"Motions: {subject.role}")
         for motion, (accuracy, confusions) in subject.per_motion().items():

@@ -18,11 +18,11 @@ from demo_t2v.data.clips.whole_clips import spread_indices
 from demo_t2v.evaluation.errors import EvaluationError, prefix_errors
 from demo_t2v.evaluation.measurement import check_videos, measure
 from demo_t2v.evaluation.metrics.metric import Metric
-from demo_t2v.evaluation.results import name_folder
+from demo_t2v.evaluation.results import folder_display_name
 from demo_t2v.evaluation.statistics import percentage
 from demo_t2v.evaluation.synthetic.prompts import SpritePrompt
 from demo_t2v.evaluation.synthetic.score import BENCHMARK_VERSION, Report, Subject, VideoScore
-from demo_t2v.evaluation.videos import VideoClip, VideoSource, list_videos, one_model
+from demo_t2v.evaluation.videos import VideoClip, VideoSource, find_common_model, list_videos
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.synthetic.scene import SIDE
 
@@ -34,7 +34,7 @@ MIN_FRAMES: Final = 8
 """Minimum number of frames needed to distinguish all motions."""
 
 
-def complete_to_score(model: ModelInfo, config: InferenceConfig) -> ResolvedConfig:
+def resolve_scoring_config(model: ModelInfo, config: InferenceConfig) -> ResolvedConfig:
     """Resolve a model's generation settings and check that its videos can be scored.
 
     Raises ConfigError for invalid settings, and EvaluationError if the videos would be too small.
@@ -67,11 +67,11 @@ def score_folder(
     """
     metrics, videos = [sprite_score(prompts)], _match_videos(folder, prompts)
     check_videos(metrics, videos)
-    model = one_model(videos)
+    model = find_common_model(videos)
     results = measure(
         metrics,
         videos,
-        subject=name_folder(folder),
+        subject=folder_display_name(folder),
         settings={"model_hash": model} if model else {},
         processes=processes,
         on_video=on_video,

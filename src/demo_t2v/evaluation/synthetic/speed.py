@@ -11,28 +11,28 @@ from numpy.typing import NDArray
 from demo_t2v.conditioning.speed import SpeedCalibration, SpeedError, SpeedWords
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
-from demo_t2v.synthetic.sprites.captions import caption
+from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.classifier import classify_video
-from demo_t2v.synthetic.sprites.renderer import BACKGROUNDS, MOTIONS, SPEEDS, THINGS, Trajectory
+from demo_t2v.synthetic.sprites.renderer import BACKGROUNDS, MOTIONS, OBJECTS, SPEEDS, Trajectory
 
 WORDS: Final = SpeedWords(SPEEDS[0], SPEEDS[-1], tuple(BACKGROUNDS))
 """Speed adverbs used in the `sprites` captions."""
-ACROSS: Final = tuple(MOTIONS)[:8]
+LINEAR_MOTIONS: Final = tuple(MOTIONS)[:8]
 """Motions along a straight line at constant speed."""
-OTHERS: Final = ("grows", "shrinks", "circles", "bounces")
+NONLINEAR_MOTIONS: Final = ("grows", "shrinks", "circles", "bounces")
 """Non-linear motions, which are used to calibrate relative speed factors."""
 KNOBS: Final = (-1.5, -1.0, -0.5, 0.0, 0.5, 1.0, 1.5)
 """Default speed control values to measure during calibration."""
-MIN_RIGHT: Final = 0.75
+MIN_CORRECT: Final = 0.75
 """Minimum number of correct videos at a knob value, relative to the number at 0."""
 
 
-def draw_cases(motions: Sequence[str], count: int, seed: int) -> list[tuple[str, str, str]]:
+def sample_cases(motions: Sequence[str], count: int, seed: int) -> list[tuple[str, str, str]]:
     """Sample (object, motion, background) triples, cycling through `motions`."""
     rng = np.random.default_rng(seed)
     return [
         (
-            str(rng.choice(THINGS)),
+            str(rng.choice(OBJECTS)),
             motions[index % len(motions)],
             str(rng.choice(list(BACKGROUNDS))),
         )
@@ -40,14 +40,14 @@ def draw_cases(motions: Sequence[str], count: int, seed: int) -> list[tuple[str,
     ]
 
 
-def path_speed(path: Trajectory, motion: str) -> float:
+def measure_speed(path: Trajectory, motion: str) -> float:
     """Measure the speed of a trajectory in frame widths per frame.
 
     This is the slope of a line fitted to the position for straight motions, and to the size for
     `grows` and `shrinks`. For other motions it is the mean distance between consecutive frames.
     """
     time = np.arange(len(path.x))
-    if motion in ACROSS:
+    if motion in LINEAR_MOTIONS:
         return float(np.hypot(*(np.polyfit(time, axis, 1)[0] for axis in (path.x, path.y))))
     if motion in ("grows", "shrinks"):
         return float(abs(np.polyfit(time, path.size, 1)[0]))
@@ -65,30 +65,32 @@ def calibrate(
 
     Each speed is the median over the videos with the correct object and background. Each factor is
     the median speed relative to the same case at knob 0. Knob values are accepted outward from 0 as
-    long as the speeds stay monotonic and enough videos are correct (`MIN_RIGHT`).
+    long as the speeds stay monotonic and enough videos are correct (`MIN_CORRECT`).
 
     `on_knob` is called with each knob value and its videos' speeds, which are NaN for incorrect
     videos. Raises SpeedError if fewer than two knob values are accepted.
     """
-    cases = draw_cases(ACROSS[::2], num_across, 0) + draw_cases(OTHERS, num_others, 1)
+    cases = sample_cases(LINEAR_MOTIONS[::2], num_across, 0) + sample_cases(
+        NONLINEAR_MOTIONS, num_others, 1
+    )
 
     def measure(knob: float) -> NDArray[np.float64]:
         rows = []
         for index, (thing, motion, background) in enumerate(cases):
-            prompt = caption(thing, motion, "", background)
+            prompt = write_caption(thing, motion, "", background)
             rows.append((str(index), prompt, str(WORDS.steer(prompt, knob))))
         videos = runner.videos(make_jobs(rows, 1, runner.config.seed))  # same seeds for all knobs
         speeds = np.full(len(cases), np.nan)
         for index, video in enumerate(videos):
             seen, (thing, motion, background) = classify_video(video.frames), cases[index]
             if (seen.thing, seen.background) == (thing, background):
-                speeds[index] = path_speed(seen.track, motion)
+                speeds[index] = measure_speed(seen.track, motion)
         if on_knob:
             on_knob(knob, speeds)
         return speeds
 
     baseline = measure(0.0)
-    min_correct = MIN_RIGHT * np.isfinite(baseline).sum()
+    min_correct = MIN_CORRECT * np.isfinite(baseline).sum()
 
     def summarize(speeds: NDArray[np.float64]) -> tuple[float, float]:
         """Return the straight-line speed and the speed factor of the other motions."""

@@ -14,10 +14,10 @@ from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.synthetic.prompts import HELD_OUT, TRAINED, SpritePrompt
 from demo_t2v.inference.jobs import video_seed
-from demo_t2v.synthetic.toys.captions import Writer
+from demo_t2v.synthetic.toys.captions import CaptionWriter
 from demo_t2v.synthetic.toys.classifier import classify_toys
-from demo_t2v.synthetic.toys.renderer import FIGURES, SPEEDS, Act, perform, render
-from demo_t2v.synthetic.toys.sampling import draw_direction, draw_scene, held_out
+from demo_t2v.synthetic.toys.renderer import CHARACTERS, SPEEDS, Act, compute_track, render
+from demo_t2v.synthetic.toys.sampling import is_held_out_pair, sample_direction, sample_scene
 
 _AT_NIGHT: Final = " at night"
 _MAX_DUPLICATES: Final = 500
@@ -60,7 +60,7 @@ class ToyPrompt(SpritePrompt):
         """Render the ground-truth video (F, H, W, 3) of this prompt."""
         act = Act(self.motion, self.direction, self.speed)  # type: ignore[arg-type]
         scene = self.background.removesuffix(_AT_NIGHT)
-        track = perform(self.thing, [act], frames)
+        track = compute_track(self.thing, [act], frames)
         return render(track, scene, scene != self.background, side)
 
 
@@ -91,19 +91,19 @@ def _sample_prompts(
     rng = np.random.default_rng((seed, is_held_out))
     pairs = [
         (name, action)
-        for name, figure in FIGURES.items()
+        for name, figure in CHARACTERS.items()
         for action in figure.actions
-        if held_out(name, action) == is_held_out
-        and not (known and known.unknown(Writer().motion(name, Act(action))))
+        if is_held_out_pair(name, action) == is_held_out
+        and not (known and known.unknown(CaptionWriter().motion(name, Act(action))))
     ]
     rng.shuffle(pairs)
     texts: set[str] = set()
     duplicates = 0
     for name, action in cycle(pairs):
         speed = str(rng.choice(SPEEDS, p=(0.1, 0.8, 0.1)))
-        act = Act(action, draw_direction(name, action, rng), speed)
-        scene, night = draw_scene(name, (act,), rng), bool(rng.random() < 0.2)
-        text = Writer().caption(name, [act], scene, night)
+        act = Act(action, sample_direction(name, action, rng), speed)
+        scene, night = sample_scene(name, (act,), rng), bool(rng.random() < 0.2)
+        text = CaptionWriter().caption(name, [act], scene, night)
         if text in texts:
             duplicates += 1
             if duplicates > _MAX_DUPLICATES:

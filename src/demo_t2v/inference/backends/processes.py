@@ -50,7 +50,7 @@ class LostProcessError(RuntimeError):
 
 
 @contextmanager
-def mark_in(folder: Path) -> Iterator[Path]:
+def create_marker_file(folder: Path) -> Iterator[Path]:
     """Yield a temporary marker file that lets other processes verify that they share `folder`."""
     with temporary_path(folder / uuid.uuid4().hex) as mark:
         mark.touch()
@@ -137,7 +137,9 @@ class Coordinator:
                 work: dict[str, Any] | None = None  # None tells the other ranks that rank 0 failed
                 try:
                     missing = _find_missing(folder, jobs, overwrite)
-                    mark = stack.enter_context(mark_in(folder.path)).name if missing else ""
+                    mark = (
+                        stack.enter_context(create_marker_file(folder.path)).name if missing else ""
+                    )
                     indices = {job: index for index, job in enumerate(jobs)}
                     missing_indices = [indices[job] for job in missing]
                     names = [(indices[job], name) for job, name in folder.names.items()]

@@ -21,15 +21,15 @@ from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.extras import install_command
 from demo_t2v.core.launch import world_size
-from demo_t2v.inference.backends.processes import mark_in
+from demo_t2v.inference.backends.processes import create_marker_file
 from demo_t2v.inference.folders import open_folder
-from demo_t2v.inference.jobs import Job, Outcome, batches_of_one_size
+from demo_t2v.inference.jobs import Job, Outcome, batch_by_size
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.runner import Runner
 from demo_t2v.loaders.model_folder import BUILT_IN
-from demo_t2v.model_zoo.convert.files import PublishedFiles
-from demo_t2v.model_zoo.memory import limit_to_device, plan_for
-from demo_t2v.model_zoo.resolve import is_published, resolve
+from demo_t2v.model_zoo.convert.files import OfficialFiles
+from demo_t2v.model_zoo.memory import limit_to_device, select_plan
+from demo_t2v.model_zoo.resolve import is_official, resolve
 
 
 class Worker:
@@ -56,8 +56,8 @@ class Worker:
         """
         model = resolve(config.model, device=config.device, dtype=config.dtype)
         config = limit_to_device(model, model.complete(config), len(jobs))
-        plan, _ = plan_for(model, config, len(jobs))
-        self.batches = batches_of_one_size(jobs, config.batch_size)
+        plan, _ = select_plan(model, config, len(jobs))
+        self.batches = batch_by_size(jobs, config.batch_size)
         self.runner = Runner.load(model, config, plan, jobs)
         self.folder = open_folder(*folder).with_settings(dtype=self.runner.dtype)
         self.folder.names.update(names)
@@ -119,7 +119,7 @@ def _results(
     context = ray.data.DataContext.get_current()
     context.enable_progress_bars = False
     logging.getLogger("ray.data").setLevel(logging.ERROR)
-    batches = len(batches_of_one_size(jobs, config.batch_size))
+    batches = len(batch_by_size(jobs, config.batch_size))
     resources = ray.cluster_resources()
     gpus = int(resources.get("GPU", 0)) if config.device != "cpu" else 0
     if not gpus and config.device == "auto":  # run the actors on CPUs
@@ -152,7 +152,7 @@ def _check_shared(ray: Any, folder: Path) -> None:
     """Raise UserError if any node in the cluster cannot access `folder`."""
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    with mark_in(folder) as mark:
+    with create_marker_file(folder) as mark:
         for node in ray.nodes():
             if node["Alive"] and node["Resources"].get("CPU"):
                 strategy = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
@@ -179,7 +179,7 @@ def with_absolute_paths(config: InferenceConfig) -> InferenceConfig:
     }
     if config.motion_word:
         changes["motion_word"] = tuple(map(absolute, config.motion_word))
-    if is_published(config.model) and (files := PublishedFiles.find(Path(config.model))):
+    if is_official(config.model) and (files := OfficialFiles.find(Path(config.model))):
         changes["model"] = ",".join(str(file.resolve()) for file in files)
     elif config.model not in BUILT_IN:  # built-in names take precedence over folders
         changes["model"] = absolute(config.model)

@@ -28,7 +28,7 @@ from demo_t2v.model_zoo.convert.files import (
     DEMO,
     DEMO_REPOSITORY,
     MOTION_ENCODER,
-    PublishedFiles,
+    OfficialFiles,
 )
 
 _log = logging.getLogger(__name__)
@@ -51,7 +51,7 @@ def model_of(repository: str) -> Literal["base", "demo"]:
     return "demo" if repository == DEMO_REPOSITORY else "base"
 
 
-def licences(files: HubFiles) -> Iterator[str]:
+def describe_licenses(files: HubFiles) -> Iterator[str]:
     """Yield a license notice for each repository."""
     for repository in files:
         terms = "CC BY-NC 4.0 (no commercial use)"
@@ -65,7 +65,7 @@ def licences(files: HubFiles) -> Iterator[str]:
 
 def _stated_license(repository: str) -> str:
     try:
-        card = HfApi().model_info(repository, timeout=hub.SECONDS).card_data
+        card = HfApi().model_info(repository, timeout=hub.FALLBACK_TIMEOUT).card_data
     except Exception as error:  # the download itself reports network errors
         return f"unknown ({first_line(error)})"
     terms = card.get("license") if card else None
@@ -83,7 +83,7 @@ def download(files: HubFiles) -> Iterator[Path]:
         UserError: If there is not enough disk space.
         DownloadError: If a download fails.
     """
-    check_room(
+    check_disk_space(
         Path(constants.HF_HUB_CACHE), _missing_bytes(files), "Set HF_HOME to use another disk."
     )
     for repository, names in files.items():
@@ -101,7 +101,7 @@ def download(files: HubFiles) -> Iterator[Path]:
                 ) from None
 
 
-def check_room(folder: Path, missing: int, remedy: str) -> None:
+def check_disk_space(folder: Path, missing: int, remedy: str) -> None:
     """Announce a download of `missing` bytes, or raise UserError if it does not fit on the disk."""
     while not folder.exists():
         folder = folder.parent
@@ -124,7 +124,7 @@ def _missing_bytes(files: HubFiles) -> int:
                 continue
             try:
                 url = hf_hub_url(repository, name)
-                missing += get_hf_file_metadata(url, timeout=hub.SECONDS).size or 0
+                missing += get_hf_file_metadata(url, timeout=hub.FALLBACK_TIMEOUT).size or 0
             except Exception:  # the download itself reports network errors
                 return 0
     return missing
@@ -137,7 +137,7 @@ def _download(repository: str, name: str) -> Path:
     return folder / name
 
 
-def downloaded(repository: str) -> PublishedFiles:
+def downloaded(repository: str) -> OfficialFiles:
     """Return a repository's model files from the Hub cache. Raises ModelError if incomplete."""
     model = model_of(repository)
     found: dict[str, Path] = {}
@@ -150,7 +150,7 @@ def downloaded(repository: str) -> PublishedFiles:
                     f"{model}`."
                 )
             found[name] = Path(cached)
-    return PublishedFiles.of(found[DEMO if model == "demo" else BASE], found)
+    return OfficialFiles.of(found[DEMO if model == "demo" else BASE], found)
 
 
 def stored(files: str) -> str:

@@ -26,8 +26,8 @@ from demo_t2v.model_zoo.readers import read_tensors
 from demo_t2v.models.state_dicts import (
     StateDictError,
     check_state_dict,
+    get_shapes,
     select_component,
-    shapes_of,
 )
 
 _log = logging.getLogger(__name__)
@@ -128,7 +128,7 @@ def _motion_encoder(source: Path, trained: _Weights, clip: Path) -> _Weights:
         raise ModelError(f"{clip} is not an OpenCLIP checkpoint: it has no {', '.join(missing)}.")
     encoder = to_openclip(trained)
     try:
-        check_state_dict(encoder, shapes_of(text_tower(original)))
+        check_state_dict(encoder, get_shapes(text_tower(original)))
     except StateDictError as error:
         raise _export_error(source, error) from None
     return encoder | {name: original[name] for name in HEAD}

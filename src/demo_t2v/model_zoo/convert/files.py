@@ -69,7 +69,7 @@ _SAFE_GLOBALS_LOCK: Final = Lock()
 
 
 @dataclass(frozen=True)
-class PublishedFiles:
+class OfficialFiles:
     """The official files of one model. `motion_encoder` is None for the base model."""
 
     denoiser: Path
@@ -78,7 +78,7 @@ class PublishedFiles:
     motion_encoder: Path | None = None
 
     @classmethod
-    def find(cls, path: Path) -> PublishedFiles | None:
+    def find(cls, path: Path) -> OfficialFiles | None:
         """Find the files of the model at `path`, or return None if there is no UNet checkpoint.
 
         `path` is a folder, a UNet file, or a comma-separated list in the order UNet, VAE, OpenCLIP,
@@ -101,7 +101,7 @@ class PublishedFiles:
         return cls.of(denoiser, _companion_files(denoiser) | listed)
 
     @classmethod
-    def of(cls, denoiser: Path, companions: Mapping[str, Path]) -> PublishedFiles:
+    def of(cls, denoiser: Path, companions: Mapping[str, Path]) -> OfficialFiles:
         """Combine a UNet file with the `companions` it needs, which are keyed by official file
         name.
 

@@ -14,7 +14,7 @@ from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]
 
 from demo_t2v.core.errors import UserError
 from demo_t2v.loaders.model_folder import first_line
-from demo_t2v.model_zoo.convert.download import FOLDERS, DownloadError, HubFiles, check_room
+from demo_t2v.model_zoo.convert.download import FOLDERS, DownloadError, HubFiles, check_disk_space
 
 
 def download_to(parent: Path, files: HubFiles) -> Iterator[Path]:
@@ -39,7 +39,7 @@ def download_to(parent: Path, files: HubFiles) -> Iterator[Path]:
             for repository, names in files.items():
                 downloads += [_Download.plan(repository, folders[repository] / n) for n in names]
             missing = sum(download.missing for download in downloads)
-            check_room(parent, missing, "Use --to to choose another disk.")
+            check_disk_space(parent, missing, "Use --to to choose another disk.")
             for download in downloads:
                 repository = download.repository
                 download.finish()

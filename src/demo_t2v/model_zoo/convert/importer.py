@@ -40,7 +40,7 @@ from demo_t2v.model_zoo.convert.files import (
     DEMO,
     MOTION_ENCODER,
     NAMES,
-    PublishedFiles,
+    OfficialFiles,
     check_intact,
     read_torch_file,
     read_weights,
@@ -60,7 +60,7 @@ from demo_t2v.model_zoo.convert.openclip import (
     text_from_openclip,
 )
 from demo_t2v.model_zoo.readers import PUBLISHED, read_object
-from demo_t2v.models.state_dicts import StateDictError, check_state_dict, shapes_of
+from demo_t2v.models.state_dicts import StateDictError, check_state_dict, get_shapes
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
 
@@ -90,7 +90,7 @@ SourceNetworks = dict[str, SourceNetwork]
 
 
 def convert(
-    source: Path | PublishedFiles,
+    source: Path | OfficialFiles,
     out: Path,
     dtype: ConvertedDtype | None = None,
     start_motion: bool = False,
@@ -128,14 +128,14 @@ def convert(
     write_pipeline(sources, out, dtype, negative_prompt)
 
 
-def _open(source: Path | PublishedFiles) -> SourceNetworks:
+def _open(source: Path | OfficialFiles) -> SourceNetworks:
     if isinstance(source, Path) and source.as_posix() in PUBLISHED and not source.exists():
         source = downloaded(source.as_posix())
-    if isinstance(source, PublishedFiles):
+    if isinstance(source, OfficialFiles):
         return _open_published(source)
     if (source / "model_index.json").is_file():
         return _open_diffusers(source)
-    files = PublishedFiles.find(source)
+    files = OfficialFiles.find(source)
     if files is None:
         if not source.exists():
             raise ModelError(f"{source} does not exist.")
@@ -151,7 +151,7 @@ def _open(source: Path | PublishedFiles) -> SourceNetworks:
     return _open_published(files)
 
 
-def _open_published(files: PublishedFiles) -> SourceNetworks:
+def _open_published(files: OfficialFiles) -> SourceNetworks:
     """Open the components in official files, inferring their sizes from the tensors."""
     denoiser, vae, clip = files.denoiser, files.autoencoder, files.clip
     sources = {
@@ -218,7 +218,7 @@ def _open_diffusers(folder: Path) -> SourceNetworks:
 
     def read_denoiser() -> Mapping[str, Tensor]:
         state = read_weights(folder / "unet")
-        check_state_dict(state, shapes_of(unet.state_dict()))
+        check_state_dict(state, get_shapes(unet.state_dict()))
         return state
 
     return {

@@ -13,7 +13,7 @@ from diffusers import AutoencoderKL
 from diffusers.loaders.single_file_utils import convert_ldm_vae_checkpoint
 from torch import Tensor
 
-from demo_t2v.models.state_dicts import Shape, StateDictError, check_state_dict, shapes_of
+from demo_t2v.models.state_dicts import Shape, StateDictError, check_state_dict, get_shapes
 from demo_t2v.models.unet import DemoUNet
 
 AUTOENCODER_PREFIX: Final = "first_stage_model."
@@ -65,7 +65,7 @@ def autoencoder_from_original(
     # The converter silently skips unknown tensors.
     used = {id(tensor) for tensor in converted.values()}
     surplus = {name: tensor for name, tensor in original.items() if id(tensor) not in used}
-    check_state_dict(converted | surplus, shapes_of(network.state_dict()))
+    check_state_dict(converted | surplus, get_shapes(network.state_dict()))
     return converted
 
 
@@ -150,14 +150,14 @@ def denoiser_from_original(state: Mapping[str, Tensor], unet: DemoUNet) -> dict[
 
     Raises StateDictError if a tensor is missing, unexpected or has the wrong shape.
     """
-    ours, names = shapes_of(unet.state_dict()), original_names(unet)
+    ours, names = get_shapes(unet.state_dict()), original_names(unet)
     check_state_dict(state, {names[n]: _original_shape(n, shape) for n, shape in ours.items()})
     return {name: state[names[name]].reshape(shape) for name, shape in ours.items()}
 
 
 def denoiser_to_original(state: Mapping[str, Tensor], unet: DemoUNet) -> dict[str, Tensor]:
     """Convert a state dict of `unet` to the official keys and shapes."""
-    ours, names = shapes_of(unet.state_dict()), original_names(unet)
+    ours, names = get_shapes(unet.state_dict()), original_names(unet)
     check_state_dict(state, ours)
     return {names[n]: w.reshape(_original_shape(n, ours[n])) for n, w in state.items()}
 

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 from transformers import CLIPConfig, CLIPModel, CLIPTextConfig, CLIPTextModel
 
-from demo_t2v.models.state_dicts import StateDictError, check_state_dict, shapes_of
+from demo_t2v.models.state_dicts import StateDictError, check_state_dict, get_shapes
 from demo_t2v.models.tokenizer import OpenCLIPTokenizer, clip_vocabulary
 
 # Rules that turn transformers keys into OpenCLIP keys, applied in order.
@@ -148,7 +148,7 @@ def clip_from_openclip(state: Mapping[str, Tensor], model: CLIPModel) -> dict[st
 def _from_openclip(state: Mapping[str, Tensor], target: Mapping[str, Tensor]) -> dict[str, Tensor]:
     with torch.device("meta"):
         expected = to_openclip({name: torch.empty(w.shape) for name, w in target.items()})
-    check_state_dict(state, shapes_of(expected))
+    check_state_dict(state, get_shapes(expected))
     converted = {}
     for name in target:
         tensor = state[_openclip_name(name)]

@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 
 from demo_t2v.core.messages import quoted
-from demo_t2v.synthetic.sprites.renderer import BACKGROUNDS, MOTIONS, THINGS
+from demo_t2v.synthetic.sprites.renderer import BACKGROUNDS, MOTIONS, OBJECTS
 
 
-def caption(
+def write_caption(
     thing: str, motion: str, speed: str, background: str, rng: np.random.Generator | None = None
 ) -> str:
     """Write a caption with random wording, or with the canonical wording if `rng` is None.
@@ -31,7 +31,7 @@ def caption(
     return f"{action} {background}"
 
 
-def motion_phrase(words: str) -> str:
+def parse_motion_phrase(words: str) -> str:
     """Strip the object and the background from a caption.
 
     For example, "in the sky, a car slowly goes left" becomes "slowly goes left". The result is
@@ -39,7 +39,7 @@ def motion_phrase(words: str) -> str:
     """
     for background in BACKGROUNDS:
         words = words.removeprefix(f"{background}, ").removesuffix(f" {background}")
-    for thing in THINGS:
+    for thing in OBJECTS:
         for article in ("a", "an", "the"):
             if f"{words} ".startswith(f"{article} {thing} "):
                 return words.removeprefix(f"{article} {thing}").strip()

@@ -10,12 +10,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.synthetic.sprites.background import read_scene
-from demo_t2v.synthetic.sprites.renderer import MOTIONS, SPEEDS, Trajectory, trajectory
-from demo_t2v.synthetic.sprites.tracker import Match, find_things
+from demo_t2v.synthetic.sprites.renderer import MOTIONS, SPEEDS, Trajectory, sample_trajectory
+from demo_t2v.synthetic.sprites.tracker import Match, find_objects
 
-MIN_SHARE: Final = 0.6
+MIN_EXPLAINED: Final = 0.6
 """Fraction of a frame's foreground that the object must explain to count as visible."""
-MAX_RIVAL_RESIDUAL: Final = 0.85
+MAX_RESIDUAL_RATIO: Final = 0.85
 """Maximum ratio between the residuals of the best and the second-best object."""
 MAX_ELLIPSE_LEAD: Final = 0.1
 """A frame counts as a blob if a solid ellipse outscores the object by more than this margin."""
@@ -23,7 +23,7 @@ MIN_VISIBLE_FRAMES: Final = 0.8
 """Fraction of the frames in which the object must be visible."""
 TOLERANCE: Final = np.array([0.03, 0.03, 0.025])
 """One unit of deviation in x, y and size, as fractions of the frame size."""
-SHARE_TOLERANCE: Final = 0.05
+EXPLAINED_TOLERANCE: Final = 0.05
 """Drop in explained fraction, caused by imposing a motion's angles, that adds 1 to the error."""
 MAX_DEVIATION: Final = 1.5
 """RMS deviation above which a track matches no motion."""
@@ -51,10 +51,10 @@ def classify_video(frames: NDArray[np.uint8]) -> VideoClassification:
     EvaluationError if it has another shape or is smaller than 32x32.
     """
     scene = read_scene(frames)
-    match, runner_up = find_things(scene)
+    match, runner_up = find_objects(scene)
     track, share = match.fitted_path
-    visible = share >= MIN_SHARE
-    visible &= 1 - share <= MAX_RIVAL_RESIDUAL * (1 - runner_up.fitted_path[1])
+    visible = share >= MIN_EXPLAINED
+    visible &= 1 - share <= MAX_RESIDUAL_RATIO * (1 - runner_up.fitted_path[1])
     visible &= share >= scene.ellipse_share - MAX_ELLIPSE_LEAD
     recognized = bool(visible.mean() >= MIN_VISIBLE_FRAMES)
     motion, deviation = classify_motion(match, visible) if recognized else (None, np.inf)
@@ -94,7 +94,7 @@ def _deviation(
     """Compute the weighted RMS distance between a track and a motion's path (F, 3)."""
     offset = (_positions(track) - shape) / TOLERANCE  # (F, 3)
     offset = offset - weight @ offset
-    lost = np.clip(loss, 0, None) / SHARE_TOLERANCE
+    lost = np.clip(loss, 0, None) / EXPLAINED_TOLERANCE
     return float(np.sqrt(weight @ ((offset**2).sum(1) + lost)))
 
 
@@ -107,7 +107,7 @@ def _templates(frames: int) -> tuple[tuple[tuple[float, ...], _Shapes], ...]:
     groups: dict[tuple[float, ...], _Shapes] = {}
     for motion in MOTIONS:
         for speed in SPEEDS:
-            path = trajectory(motion, speed, np.random.default_rng(0), frames)
+            path = sample_trajectory(motion, speed, np.random.default_rng(0), frames)
             groups.setdefault(tuple(path.angle), []).append((motion, _positions(path)))
     return tuple(groups.items())
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import numpy as np
 
 from demo_t2v.data.clips.source import CaptionedClip
-from demo_t2v.synthetic.sprites.sampling import draw_clip, draw_pose
+from demo_t2v.synthetic.sprites.sampling import sample_sprite_clip, sample_static_clip
 
 
 class SpriteClips:
@@ -43,9 +43,9 @@ class SpriteClips:
         """Render the clip at `index`. `seed` is ignored."""
         rng = np.random.default_rng([self._seed, index])
         if self._poses and rng.random() < self._poses:
-            sample = draw_pose(rng, self._resolution, self._frames)
+            sample = sample_static_clip(rng, self._resolution, self._frames)
         else:
-            sample = draw_clip(
+            sample = sample_sprite_clip(
                 rng,
                 self._resolution,
                 self._frames,

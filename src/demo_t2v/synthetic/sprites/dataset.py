@@ -11,11 +11,11 @@ from numpy.typing import NDArray
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.synthetic.dataset import Classification, FramePair, SyntheticDataset
-from demo_t2v.synthetic.sprites.captions import motion_phrase
+from demo_t2v.synthetic.sprites.captions import parse_motion_phrase
 from demo_t2v.synthetic.sprites.classifier import classify_video
 from demo_t2v.synthetic.sprites.clips import SpriteClips
-from demo_t2v.synthetic.sprites.renderer import MOTIONS, SHEET, THINGS, render
-from demo_t2v.synthetic.sprites.sampling import Clip, draw_clip, draw_pose
+from demo_t2v.synthetic.sprites.renderer import MOTIONS, OBJECTS, SHEET, render
+from demo_t2v.synthetic.sprites.sampling import Clip, sample_sprite_clip, sample_static_clip
 
 _TRAVELING: Final = (
     *("left", "right", "up", "down", "up-left", "up-right", "down-left", "down-right"),
@@ -28,7 +28,7 @@ class Sprites(SyntheticDataset):
     """32 emoji objects that perform 18 rigid motions in front of 5 gradients."""
 
     name = "sprites"
-    characters = THINGS
+    characters = OBJECTS
     actions = tuple(MOTIONS)
 
     def sample_clip(
@@ -40,12 +40,12 @@ class Sprites(SyntheticDataset):
         still: bool = False,
         alone: bool = False,  # noqa: ARG002
     ) -> Clip:
-        return draw_clip(rng, resolution, frames, still=still)
+        return sample_sprite_clip(rng, resolution, frames, still=still)
 
     def sample_frame_pair(
         self, rng: np.random.Generator, resolution: int, target_size: int
     ) -> FramePair:
-        clip = draw_pose(rng, resolution)
+        clip = sample_static_clip(rng, resolution)
         small = render(clip.thing, clip.background, clip.truth, target_size)
         center = clip.truth.x[0], clip.truth.y[0]
         return FramePair(clip.frames[0], small[0], clip.render_background(resolution), center)
@@ -70,7 +70,7 @@ class Sprites(SyntheticDataset):
 
     def extract_motion_phrase(self, caption: str) -> str | None:
         try:
-            return motion_phrase(caption)
+            return parse_motion_phrase(caption)
         except ValueError:
             return None
 

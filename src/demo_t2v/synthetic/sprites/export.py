@@ -11,7 +11,7 @@ import numpy as np
 from demo_t2v.core.atomic_io import atomic_write, make_folder
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.video import Sampling, write_video
-from demo_t2v.synthetic.sprites.sampling import draw_clip
+from demo_t2v.synthetic.sprites.sampling import sample_sprite_clip
 
 
 def _check_captions(file: Path) -> None:
@@ -74,7 +74,7 @@ def write_sprite_dataset(
             video = folder / "videos" / f"{name}.mp4"
             exists = video.exists()
             # An existing video only needs its caption, which is the same at any resolution.
-            clip = draw_clip(
+            clip = sample_sprite_clip(
                 np.random.default_rng([seed, index]), 8 if exists else resolution, frames
             )
             if not exists:

@@ -16,13 +16,13 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
-from demo_t2v.synthetic.rendering import compose, draw_figure, pyramid
+from demo_t2v.synthetic.rendering import build_pyramid, compose, render_pyramid
 
 SHEET: Final = Path(__file__).parents[2] / "assets" / "sprites" / "sheet.png"
 CELL: Final = 64
 COLUMNS: Final = 8
 
-THINGS: Final = (
+OBJECTS: Final = (
     "car", "rocket", "balloon", "fish", "bus", "tractor", "airplane", "sailboat",
     "banana", "carrot", "eggplant", "strawberry", "pear", "ice cream", "tree", "cactus",
     "umbrella", "key", "guitar", "hat", "shoe", "bell", "duck", "frog",
@@ -92,7 +92,7 @@ class Trajectory:
         return Trajectory(self.x[one], self.y[one], self.size[one], self.angle[one])
 
 
-def trajectory(
+def sample_trajectory(
     motion: str,
     speed: str,
     rng: np.random.Generator,
@@ -142,19 +142,19 @@ def trajectory(
 
 
 @cache
-def sprite_pyramid(thing: str) -> tuple[Image.Image, ...]:
+def load_sprite(thing: str) -> tuple[Image.Image, ...]:
     """Load an object's sprite as a mipmap pyramid with premultiplied alpha."""
-    row, column = divmod(THINGS.index(thing), COLUMNS)
+    row, column = divmod(OBJECTS.index(thing), COLUMNS)
     box = (column * CELL, row * CELL, (column + 1) * CELL, (row + 1) * CELL)
     with Image.open(SHEET) as sheet:
-        return pyramid(sheet.convert("RGBA").crop(box))
+        return build_pyramid(sheet.convert("RGBA").crop(box))
 
 
 def render_sprite(
     thing: str, x: float, y: float, size: float, angle: float, resolution: int
 ) -> NDArray[np.uint8]:
     """Render an object on a transparent frame: (H, W, 4) with premultiplied alpha."""
-    return draw_figure(sprite_pyramid(thing), x, y, size, angle, resolution)
+    return render_pyramid(load_sprite(thing), x, y, size, angle, resolution)
 
 
 def render_background(background: str, resolution: int) -> NDArray[np.float32]:

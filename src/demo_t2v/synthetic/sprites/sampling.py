@@ -8,16 +8,16 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from demo_t2v.synthetic.sprites.captions import caption, motion_phrase
+from demo_t2v.synthetic.sprites.captions import parse_motion_phrase, write_caption
 from demo_t2v.synthetic.sprites.renderer import (
     BACKGROUNDS,
     MOTIONS,
+    OBJECTS,
     SPEEDS,
-    THINGS,
     Trajectory,
     render,
     render_background,
-    trajectory,
+    sample_trajectory,
 )
 
 
@@ -36,25 +36,25 @@ class Clip:
     @property
     def motions(self) -> tuple[tuple[int, str], ...]:
         """The motion phrase of the caption, as a timeline with one entry."""
-        return ((0, motion_phrase(self.caption)),)
+        return ((0, parse_motion_phrase(self.caption)),)
 
     def render_background(self, resolution: int) -> NDArray[np.float32]:
         """Render the background without the object: (H, W, 3) in [0, 255]."""
         return render_background(self.background, resolution)
 
 
-def held_out(thing: str, motion: str) -> bool:
+def is_held_out_pair(thing: str, motion: str) -> bool:
     """Return True for the one in five (object, motion) pairs that training never samples."""
-    return (THINGS.index(thing) + 2 * list(MOTIONS).index(motion)) % 5 == 0
+    return (OBJECTS.index(thing) + 2 * list(MOTIONS).index(motion)) % 5 == 0
 
 
-def draw_pose(rng: np.random.Generator, resolution: int = 64, frames: int = 1) -> Clip:
+def sample_static_clip(rng: np.random.Generator, resolution: int = 64, frames: int = 1) -> Clip:
     """Sample a static clip of an object with a random size and position.
 
     Two thirds of the objects are rotated. Their angles are uniformly distributed, unlike the angles
     in moving clips. The caption names no motion.
     """
-    thing = THINGS[rng.integers(len(THINGS))]
+    thing = OBJECTS[rng.integers(len(OBJECTS))]
     background = list(BACKGROUNDS)[rng.integers(len(BACKGROUNDS))]
     rotated = rng.random() < 2 / 3
     x, y, size = rng.uniform((0.2, 0.2, 0.26), (0.8, 0.8, 0.63))
@@ -63,7 +63,7 @@ def draw_pose(rng: np.random.Generator, resolution: int = 64, frames: int = 1) -
     frame = render(thing, background, pose, resolution)
     return Clip(
         frames=np.repeat(frame, frames, axis=0),
-        caption=caption(thing, "", "", background),
+        caption=write_caption(thing, "", "", background),
         thing=thing,
         motion="still",
         speed="",
@@ -72,7 +72,7 @@ def draw_pose(rng: np.random.Generator, resolution: int = 64, frames: int = 1) -
     )
 
 
-def draw_clip(
+def sample_sprite_clip(
     rng: np.random.Generator,
     resolution: int = 64,
     frames: int = 16,
@@ -86,20 +86,20 @@ def draw_clip(
     """
     counts = emphasis or {}
     things, motions = (
-        [name for name in names for _ in range(counts.get(name, 1))] for names in (THINGS, MOTIONS)
+        [name for name in names for _ in range(counts.get(name, 1))] for names in (OBJECTS, MOTIONS)
     )
     while True:
         thing, motion = things[rng.integers(len(things))], motions[rng.integers(len(motions))]
-        if not held_out(thing, motion):
+        if not is_held_out_pair(thing, motion):
             break
     speed = SPEEDS[rng.integers(len(SPEEDS))]
     background = list(BACKGROUNDS)[rng.integers(len(BACKGROUNDS))]
-    path = trajectory(motion, speed, rng, 16 if still else frames)
+    path = sample_trajectory(motion, speed, rng, 16 if still else frames)
     if still:
         path = path.frame(int(rng.integers(len(path.x))))
     return Clip(
         frames=render(thing, background, path, resolution),
-        caption=caption(thing, motion, speed, background, rng),
+        caption=write_caption(thing, motion, speed, background, rng),
         thing=thing,
         motion=motion,
         speed=speed,

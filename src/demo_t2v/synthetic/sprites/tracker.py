@@ -10,13 +10,13 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from demo_t2v.synthetic.scene import SIDE, Floats, Scene, as_picture, shrink
-from demo_t2v.synthetic.sprites.renderer import THINGS, Trajectory, render_sprite
+from demo_t2v.synthetic.scene import SIDE, Floats, Scene, as_image, average_pool
+from demo_t2v.synthetic.sprites.renderer import OBJECTS, Trajectory, render_sprite
 from demo_t2v.synthetic.template_matching import (
-    frame_factors,
+    compute_frame_features,
+    compute_sprite_features,
+    extract_windows,
     nearest_pixel,
-    picture_features,
-    windows_about,
 )
 
 COARSE: Final = 16
@@ -80,8 +80,8 @@ class Match:
         rendered = _render_poses(
             self.thing, [(x, y, max(size, 0.05), turn) for x, y, size, turn in poses]
         )
-        sprites = shrink(rendered.astype(np.float32), SIDE).astype(np.float64) / 255
-        return np.asarray(sprites[..., :3] - sprites[..., 3:] * as_picture(self.scene.backdrop))
+        sprites = average_pool(rendered.astype(np.float32), SIDE).astype(np.float64) / 255
+        return np.asarray(sprites[..., :3] - sprites[..., 3:] * as_image(self.scene.backdrop))
 
     def path_with_angles(self, angles: NDArray[np.float64]) -> MatchedPath:
         """Find the best path within one grid step (15 degrees) of the given angles (F,)."""
@@ -125,18 +125,18 @@ class Match:
         return Trajectory(x, y, size, turn), np.minimum(peak, 1.0)
 
 
-def find_things(scene: Scene) -> tuple[Match, Match]:
+def find_objects(scene: Scene) -> tuple[Match, Match]:
     """Find the two objects whose explained fractions, summed over all frames, are highest."""
-    windows = windows_about(frame_factors(scene, COARSE), scene.centres, SHIFTS[COARSE])
+    windows = extract_windows(compute_frame_features(scene, COARSE), scene.centres, SHIFTS[COARSE])
     coarse = np.stack(
-        [_score_poses(windows, thing).max((3, 4)) for thing in THINGS]
+        [_score_poses(windows, thing).max((3, 4)) for thing in OBJECTS]
     )  # (T, F, V, V)
-    features = frame_factors(scene, FINE)
+    features = compute_frame_features(scene, FINE)
     matches = []
     for index in np.argsort(-_evidence(coarse.max((2, 3))))[:CANDIDATES]:
         centres = _best_centers(coarse[index], scene.centres)
-        shares = _score_poses(windows_about(features, centres, SHIFTS[FINE]), THINGS[index])
-        matches.append(Match(scene, THINGS[index], centres, shares))
+        shares = _score_poses(extract_windows(features, centres, SHIFTS[FINE]), OBJECTS[index])
+        matches.append(Match(scene, OBJECTS[index], centres, shares))
     matches.sort(key=lambda match: -_evidence(match.best_path[1]))
     first, second = sorted(matches[:2], key=lambda match: -_evidence(match.fitted_path[1]))
     return first, second
@@ -153,7 +153,7 @@ def _sprite_features(thing: str, side: int) -> Floats:
     poses = _render_poses(
         thing, [(0.5, 0.5, size, angle) for angle in ANGLES[side] for size in SIZES]
     )
-    return picture_features(poses, side)
+    return compute_sprite_features(poses, side)
 
 
 def _render_poses(

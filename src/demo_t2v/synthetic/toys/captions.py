@@ -16,16 +16,16 @@ from typing import Any, Final
 import numpy as np
 import yaml
 
-from demo_t2v.synthetic.toys.renderer import ASSETS, FIGURES, Act, home
+from demo_t2v.synthetic.toys.renderer import ASSETS, CHARACTERS, Act, get_default_scene
 
-PLAIN: Final = 0.4
+P_CANONICAL: Final = 0.4
 """Probability of choosing the canonical wording instead of a uniformly random one."""
 _THEN: Final = (", then", " and then", ", after that", ", and")
 """Connectives between two actions."""
 
 
 @dataclass(frozen=True)
-class Words:
+class WordLists:
     """The contents of `words.yaml`. Each list starts with the canonical wording."""
 
     figures: Mapping[str, Sequence[str]]
@@ -43,53 +43,59 @@ class Words:
 
 
 @cache
-def words() -> Words:
+def load_words() -> WordLists:
     """Load the word lists."""
     content: dict[str, Any] = yaml.safe_load((ASSETS / "words.yaml").read_text(encoding="utf-8"))
-    return Words(**content)
+    return WordLists(**content)
 
 
-def wordings(figures: Iterable[str] = FIGURES) -> Iterator[str]:
+def list_phrases(figures: Iterable[str] = CHARACTERS) -> Iterator[str]:
     """Yield every word and phrase that can occur in a caption of these characters."""
-    names = [name for figure in figures for name in words().figures[figure]]
+    names = [name for figure in figures for name in load_words().figures[figure]]
     yield from (*names, *map(_pluralize, names))
-    for key, content in vars(words()).items():
+    for key, content in vars(load_words()).items():
         if key not in ("figures", "plurals"):
             yield from chain(*content.values()) if isinstance(content, Mapping) else content
     yield from (*_THEN, "a an the one it is")
 
 
-def plain_captions(figures: Iterable[str] = FIGURES) -> Iterator[str]:
+def list_canonical_captions(figures: Iterable[str] = CHARACTERS) -> Iterator[str]:
     """Yield the canonical caption for each action of each character."""
     for figure, action in _list_pairs(figures):
         acts = [Act(action)]
-        yield Writer().caption(figure, acts, home(figure, acts), night=False)
+        yield CaptionWriter().caption(figure, acts, get_default_scene(figure, acts), night=False)
 
 
-def caption_parts(figures: Iterable[str] = FIGURES) -> list[list[str]]:
+def list_caption_parts(figures: Iterable[str] = CHARACTERS) -> list[list[str]]:
     """Return the canonical phrases for `Vocabulary.parts`: action, direction, scene and night."""
-    action_text = [Writer().motion(figure, Act(action)) for figure, action in _list_pairs(figures)]
-    optional = [*words().directions.values()], [*words().scenes.values()], [words().night]
+    action_text = [
+        CaptionWriter().motion(figure, Act(action)) for figure, action in _list_pairs(figures)
+    ]
+    optional = (
+        [*load_words().directions.values()],
+        [*load_words().scenes.values()],
+        [load_words().night],
+    )
     return [action_text, *(["", *(wordings[0] for wordings in part)] for part in optional)]
 
 
 def verb_phrase(action: str) -> str:
     """Return an action's canonical verb phrase, such as "comes nearer"."""
-    return _conjugate(words().actions[action][0], "s")
+    return _conjugate(load_words().actions[action][0], "s")
 
 
 def _list_pairs(figures: Iterable[str]) -> Iterator[tuple[str, str]]:
     """Yield every (character, action) pair of these characters."""
-    yield from ((name, action) for name in figures for action in FIGURES[name].actions)
+    yield from ((name, action) for name in figures for action in CHARACTERS[name].actions)
 
 
-def synonyms() -> dict[str, str]:
+def build_synonyms() -> dict[str, str]:
     """Map synonyms to their canonical words, such as "puppy" to "dog" and "strolls" to "walks"."""
     canonical: dict[str, str] = {}
-    for names in words().figures.values():
+    for names in load_words().figures.values():
         canonical |= {name: names[0] for name in names[1:] if " " not in name}
     meanings: dict[str, set[str]] = {}
-    for verbs in words().actions.values():
+    for verbs in load_words().actions.values():
         canonical_verb = verbs[0].split()[len(verbs[0].split()) // 3]
         for form in chain(*(verb.split() for verb in verbs if verb.count(" ") == 2)):
             meanings.setdefault(form, set()).add(canonical_verb)
@@ -99,12 +105,12 @@ def synonyms() -> dict[str, str]:
     return canonical
 
 
-class Writer:
+class CaptionWriter:
     """Writes captions and motion prompts. The wording is random, or canonical without `rng`."""
 
     def __init__(self, rng: np.random.Generator | None = None) -> None:
         self._rng = rng
-        self._words = words()
+        self._words = load_words()
 
     def caption(self, figure: str, acts: Sequence[Act], scene: str, night: bool) -> str:
         """Write a caption such as "a dog walks in the park", or "a dog in the park" without acts.
@@ -157,7 +163,7 @@ class Writer:
         return f"{article} {name}".strip(), form
 
     def _write_action(self, figure: str, act: Act, form: str) -> str:
-        default_action = next(iter(FIGURES[figure].moves))
+        default_action = next(iter(CHARACTERS[figure].moves))
         name = "move" if act.action == default_action and self._chance(0.15) else act.action
         verb = self._choose(self._words.actions[name])
         text = _conjugate(verb, form)
@@ -175,7 +181,7 @@ class Writer:
 
     def _choose(self, wordings: Sequence[str]) -> str:
         """Choose a wording, with a bias toward the first one."""
-        if self._rng is None or self._rng.random() < PLAIN:
+        if self._rng is None or self._rng.random() < P_CANONICAL:
             return wordings[0]
         return wordings[int(self._rng.integers(len(wordings)))]
 
@@ -200,7 +206,7 @@ class Writer:
 def _pluralize(name: str) -> str:
     """Pluralize a character name, such as "old man" to "old men"."""
     head, _, noun = name.rpartition(" ")
-    return f"{head} {words().plurals.get(noun, f'{noun}s')}".strip()
+    return f"{head} {load_words().plurals.get(noun, f'{noun}s')}".strip()
 
 
 def _conjugate(verb: str, form: str) -> str:

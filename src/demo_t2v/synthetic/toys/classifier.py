@@ -14,35 +14,35 @@ from numpy.typing import NDArray
 from demo_t2v.synthetic.rendering import Track
 from demo_t2v.synthetic.toys.defects import Defects, find_defects
 from demo_t2v.synthetic.toys.renderer import (
-    FIGURES,
+    CHARACTERS,
     GRID,
     SPEEDS,
     Act,
     Direction,
-    first_cells,
-    perform,
+    compute_track,
+    get_loop_offsets,
 )
 from demo_t2v.synthetic.toys.sampling import travels
-from demo_t2v.synthetic.toys.tracker import FigureMatch, find_figure, read_place
+from demo_t2v.synthetic.toys.tracker import CharacterMatch, find_character, identify_scene
 
-MIN_SHARE: Final = 0.6
+MIN_EXPLAINED: Final = 0.6
 """Fraction of a frame's foreground that the character must explain to count as visible."""
 MIN_VISIBLE_FRAMES: Final = 0.8
 """Fraction of the frames in which the character must be visible."""
 TOLERANCE: Final = np.array([0.02, 0.02, 0.08])
 """One unit of deviation in x, y and log size."""
-SHARE_TOLERANCE: Final = 0.05
+EXPLAINED_TOLERANCE: Final = 0.05
 """Drop in explained fraction, caused by using an action's sprites, that adds 1 to the error."""
-OTHER_POSE: Final = 4.0
+POSE_PENALTY: Final = 4.0
 """Squared error of a frame in which the character faces the wrong way or has the wrong tilt."""
-ALIKE: Final = 0.5
+TIE_MARGIN: Final = 0.5
 """An action is also accepted if its deviation exceeds the lowest one by at most this margin."""
 _MIN_SEPARATION: Final = 1.5
 """Deviation between two ideal tracks above which their actions are reliably distinguished."""
 
 
 @dataclass(frozen=True)
-class SeenAct:
+class RecognizedAct:
     """The action recognized in one segment of a video."""
 
     act: Act
@@ -59,7 +59,7 @@ class ToyClassification:
 
     figure: str | None
     """The character, or None if no character is recognized."""
-    acts: Sequence[SeenAct]
+    acts: Sequence[RecognizedAct]
     """One entry per segment. Empty if no character is recognized."""
     scene: str
     night: bool
@@ -85,24 +85,28 @@ def classify_toys(
     Raises:
         EvaluationError: If the video has another shape or is smaller than 32x32.
     """
-    scene, name, night = read_place(frames)
-    match = find_figure(scene)
+    scene, name, night = identify_scene(frames)
+    match = find_character(scene)
     defects = find_defects(scene, match) if strict else None
-    if (match.share >= MIN_SHARE).mean() < MIN_VISIBLE_FRAMES:
+    if (match.share >= MIN_EXPLAINED).mean() < MIN_VISIBLE_FRAMES:
         return ToyClassification(None, [], name, night, match.share, match.track, defects)
     segments = pairwise((*starts, len(frames)))
     acts = [classify_act(match, start, end, strict=strict) for start, end in segments]
     return ToyClassification(match.figure, acts, name, night, match.share, match.track, defects)
 
 
-def classify_act(match: FigureMatch, start: int, end: int, *, strict: bool = False) -> SeenAct:
+def classify_act(
+    match: CharacterMatch, start: int, end: int, *, strict: bool = False
+) -> RecognizedAct:
     """Find the action that best matches a character's track in frames [start, end)."""
     track = match.track[start:end]
     deviations = _measure_deviations(match.figure, track, match.lost[start:end], strict)
     best = min(deviations, key=deviations.__getitem__)
-    limit = deviations[best] + ALIKE
+    limit = deviations[best] + TIE_MARGIN
     alike = frozenset(act.action for act, deviation in deviations.items() if deviation <= limit)
-    return SeenAct(replace(best, direction=_direction(track), start=start), deviations[best], alike)
+    return RecognizedAct(
+        replace(best, direction=_direction(track), start=start), deviations[best], alike
+    )
 
 
 def are_distinguishable(character: str, first: str, second: str) -> bool:
@@ -118,17 +122,17 @@ def are_distinguishable(character: str, first: str, second: str) -> bool:
 @cache
 def _distinct_actions(character: str, action: str) -> frozenset[str]:
     """Return the actions that differ clearly from an ideal 16-frame clip of `action`."""
-    track = perform(character, [Act(action)])
-    same_sprites = np.zeros((len(track), len(FIGURES[character].loops)))
+    track = compute_track(character, [Act(action)])
+    same_sprites = np.zeros((len(track), len(CHARACTERS[character].loops)))
     deviations = _measure_deviations(character, track, same_sprites, strict=True)
     similar = {act.action for act, deviation in deviations.items() if deviation < _MIN_SEPARATION}
-    return frozenset(FIGURES[character].actions) - similar
+    return frozenset(CHARACTERS[character].actions) - similar
 
 
 def _measure_deviations(
     character: str, track: Track, lost: NDArray[np.float64], strict: bool
 ) -> dict[Act, float]:
-    """Return the RMS distance from `track` to each action. `lost` is as in `FigureMatch`."""
+    """Return the RMS distance from `track` to each action. `lost` is as in `CharacterMatch`."""
     path = _normalize_path(track)
     deviations: dict[Act, float] = {}
     for act, template in _templates(character, len(track)):
@@ -140,9 +144,9 @@ def _measure_deviations(
             continue
         error = ((path - _normalize_path(template)) ** 2).sum(1)
         loops = _loop_indices(character)[template.cell]
-        error = error + lost[np.arange(len(lost)), loops] / SHARE_TOLERANCE
-        error = error + OTHER_POSE * (np.sign(track.width) != np.sign(template.width))
-        error = error + OTHER_POSE * (_is_tilted(track) != _is_tilted(template))
+        error = error + lost[np.arange(len(lost)), loops] / EXPLAINED_TOLERANCE
+        error = error + POSE_PENALTY * (np.sign(track.width) != np.sign(template.width))
+        error = error + POSE_PENALTY * (_is_tilted(track) != _is_tilted(template))
         deviations[act] = min(float(np.sqrt(error.mean())), deviations.get(act, np.inf))
     return deviations
 
@@ -161,9 +165,9 @@ def _normalize_path(track: Track) -> NDArray[np.float64]:
 @cache
 def _loop_indices(character: str) -> NDArray[np.int64]:
     """Map each sprite index to the character's animation loop, or to -1 for other characters."""
-    indices = np.full(sum(sum(figure.loops.values()) for figure in FIGURES.values()), -1)
-    for index, (loop, length) in enumerate(FIGURES[character].loops.items()):
-        first = first_cells()[character, loop]
+    indices = np.full(sum(sum(figure.loops.values()) for figure in CHARACTERS.values()), -1)
+    for index, (loop, length) in enumerate(CHARACTERS[character].loops.items()):
+        first = get_loop_offsets()[character, loop]
         indices[first : first + length] = index
     return indices
 
@@ -172,11 +176,11 @@ def _loop_indices(character: str) -> NDArray[np.int64]:
 def _templates(character: str, frames: int) -> Sequence[tuple[Act, Track]]:
     """Return the ideal track of each of a character's actions, in both directions at all speeds."""
     tracks = []
-    for action in FIGURES[character].actions:
+    for action in CHARACTERS[character].actions:
         for speed in SPEEDS:
             for direction in ("", "left", "right"):
                 act = Act(action, direction, speed)
-                track = perform(character, [act], frames)
+                track = compute_track(character, [act], frames)
                 tracks += [(act, track)] if direction else [(act, track), (act, _mirror(track))]
     return tracks
 

@@ -9,8 +9,8 @@ import numpy as np
 
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.synthetic.toys.decomposed import sample_decomposed_clip
-from demo_t2v.synthetic.toys.latents import small_pictures
-from demo_t2v.synthetic.toys.sampling import draw_clip
+from demo_t2v.synthetic.toys.latents import compute_latents
+from demo_t2v.synthetic.toys.sampling import sample_toy_clip
 
 
 @dataclass(frozen=True)
@@ -45,12 +45,12 @@ class ToyClips:
         if self.decomposed:
             sample = sample_decomposed_clip(rng, resolution, self.frames, figures)
         else:
-            sample = draw_clip(rng, resolution, self.frames, still=still, figures=figures)
+            sample = sample_toy_clip(rng, resolution, self.frames, still=still, figures=figures)
         clip = CaptionedClip(sample.frames, sample.caption, f"toys {index}", motions=sample.motions)
         if side is None:
             return clip
         if sample.distractor:
-            other = small_pictures(*sample.distractor, sample.night, self.resolution, side)
+            other = compute_latents(*sample.distractor, sample.night, self.resolution, side)
             clip = replace(clip, distractor=other)
         scene = sample.scene, sample.night, self.resolution
-        return replace(clip, latents=small_pictures(sample.truth, *scene, side))
+        return replace(clip, latents=compute_latents(sample.truth, *scene, side))

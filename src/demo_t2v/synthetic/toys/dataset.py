@@ -14,17 +14,19 @@ from demo_t2v.synthetic.dataset import Classification, FramePair, SyntheticDatas
 from demo_t2v.synthetic.toys import captions
 from demo_t2v.synthetic.toys.classifier import classify_toys
 from demo_t2v.synthetic.toys.clips import ToyClips
-from demo_t2v.synthetic.toys.latents import CHANNELS, small_pictures
-from demo_t2v.synthetic.toys.renderer import FIGURES
-from demo_t2v.synthetic.toys.sampling import ToyClip, draw_clip
+from demo_t2v.synthetic.toys.latents import CHANNELS, compute_latents
+from demo_t2v.synthetic.toys.renderer import CHARACTERS
+from demo_t2v.synthetic.toys.sampling import ToyClip, sample_toy_clip
 
 
 class Toys(SyntheticDataset):
     """24 animated characters that perform up to three consecutive actions in 12 scenes."""
 
     name = "toys"
-    characters = tuple(FIGURES)
-    actions = tuple(dict.fromkeys(action for spec in FIGURES.values() for action in spec.actions))
+    characters = tuple(CHARACTERS)
+    actions = tuple(
+        dict.fromkeys(action for spec in CHARACTERS.values() for action in spec.actions)
+    )
     latent_channels = CHANNELS
     has_detailed_scenes = True
 
@@ -37,13 +39,13 @@ class Toys(SyntheticDataset):
         still: bool = False,
         alone: bool = False,
     ) -> ToyClip:
-        return draw_clip(rng, resolution, frames, still=still, alone=alone)
+        return sample_toy_clip(rng, resolution, frames, still=still, alone=alone)
 
     def sample_frame_pair(
         self, rng: np.random.Generator, resolution: int, target_size: int
     ) -> FramePair:
-        clip = draw_clip(rng, resolution, still=True)
-        latents = small_pictures(clip.truth, clip.scene, clip.night, resolution, target_size)
+        clip = sample_toy_clip(rng, resolution, still=True)
+        latents = compute_latents(clip.truth, clip.scene, clip.night, resolution, target_size)
         center = clip.truth.x[0], clip.truth.y[0]
         return FramePair(clip.frames[0], latents[:, 0], clip.render_background(resolution), center)
 
@@ -53,20 +55,20 @@ class Toys(SyntheticDataset):
         return ToyClips(count, seed, resolution, frames, **options)
 
     def vocabulary(self, characters: Collection[str] = ()) -> Vocabulary:
-        names = [name for name in FIGURES if not characters or name in characters]
-        vocabulary = Vocabulary.of(captions.wordings(names))
+        names = [name for name in CHARACTERS if not characters or name in characters]
+        vocabulary = Vocabulary.of(captions.list_phrases(names))
         assert vocabulary is not None
         return replace(
             vocabulary,
-            prompts=[*captions.plain_captions(names)],
-            similar=captions.synonyms(),
+            prompts=[*captions.list_canonical_captions(names)],
+            similar=captions.build_synonyms(),
             note=f"This model knows {len(names)} animated characters. For arbitrary prompts, use "
             "--model Ryan-PR/DEMO, which needs a GPU and a download of several GB.",
-            parts=captions.caption_parts(names),
+            parts=captions.list_caption_parts(names),
         )
 
     def common_words(self) -> Collection[str]:
-        return {word for phrase in captions.wordings(()) for word in tokens(phrase)}
+        return {word for phrase in captions.list_phrases(()) for word in tokens(phrase)}
 
     def classify(self, frames: NDArray[np.uint8]) -> Classification:
         result = classify_toys(frames)

@@ -16,12 +16,18 @@ from typing import Final
 
 import numpy as np
 
-from demo_t2v.synthetic.toys.captions import Writer
-from demo_t2v.synthetic.toys.renderer import FIGURES, Act, home, perform, render
+from demo_t2v.synthetic.toys.captions import CaptionWriter
+from demo_t2v.synthetic.toys.renderer import (
+    CHARACTERS,
+    Act,
+    compute_track,
+    get_default_scene,
+    render,
+)
 from demo_t2v.synthetic.toys.sampling import (
     ToyClip,
-    draw_scene,
     sample_acts,
+    sample_scene,
     swap_subject,
     weight_characters,
 )
@@ -55,29 +61,31 @@ def sample_decomposed_clip(
     names = weight_characters(figures, people_weight=4)
     figure = names[rng.integers(len(names))]
     has_action = rng.random() >= P_NO_ACTION
-    default_act = Act(next(iter(FIGURES[figure].moves)))
+    default_act = Act(next(iter(CHARACTERS[figure].moves)))
     acts = sample_acts(figure, frames, rng, *_TIMING) if has_action else (default_act,)
 
-    scene = named_scene = draw_scene(figure, acts, rng)
+    scene = named_scene = sample_scene(figure, acts, rng)
     if rng.random() < P_OPEN_SCENE:
-        scene, named_scene = str(rng.choice(OPEN_SCENES[home(figure, acts)])), ""
+        scene, named_scene = str(rng.choice(OPEN_SCENES[get_default_scene(figure, acts)])), ""
     night = bool(rng.random() < P_NIGHT)
 
-    writer = Writer(rng)
+    writer = CaptionWriter(rng)
     unrelated_acts = sample_acts(figure, frames, rng, *_TIMING) if rng.random() < 0.75 else ()
     caption = writer.caption(figure, unrelated_acts, named_scene, night)
     starts = [act.start for act in acts]
     # "..., then ..." gives no frame number, so it always means the middle of the clip.
     p_caption = P_CAPTION if len(acts) == 1 else P_CAPTION / 2 * (starts[1:] == [frames // 2])
     if not has_action or rng.random() < p_caption:
-        motion_scene = named_scene if rng.random() < 0.8 else draw_scene(figure, acts, rng)
+        motion_scene = named_scene if rng.random() < 0.8 else sample_scene(figure, acts, rng)
         motions = [writer.caption(figure, acts if has_action else (), motion_scene, night)]
     else:
         motions = [writer.motion(*swap_subject(figure, act, names, rng)) for act in acts]
 
-    track = perform(figure, acts, frames)
-    other_scene = scene if named_scene else str(rng.choice(OPEN_SCENES[home(figure, acts)]))
-    other_track = perform(figure, sample_acts(figure, frames, rng, *_TIMING), frames)
+    track = compute_track(figure, acts, frames)
+    other_scene = (
+        scene if named_scene else str(rng.choice(OPEN_SCENES[get_default_scene(figure, acts)]))
+    )
+    other_track = compute_track(figure, sample_acts(figure, frames, rng, *_TIMING), frames)
     return ToyClip(
         frames=render(track, scene, night, resolution),
         caption=caption,

@@ -15,11 +15,11 @@ import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 from numpy.typing import NDArray
 
-from demo_t2v.synthetic.rendering import draw_figure
-from demo_t2v.synthetic.scene import SIDE, Floats, Scene, shrink
-from demo_t2v.synthetic.template_matching import frame_factors
-from demo_t2v.synthetic.toys.renderer import picture
-from demo_t2v.synthetic.toys.tracker import FigureMatch, match_character
+from demo_t2v.synthetic.rendering import render_pyramid
+from demo_t2v.synthetic.scene import SIDE, Floats, Scene, average_pool
+from demo_t2v.synthetic.template_matching import compute_frame_features
+from demo_t2v.synthetic.toys.renderer import load_sprite
+from demo_t2v.synthetic.toys.tracker import CharacterMatch, match_character
 
 MIN_OPACITY: Final = 0.7
 """A character with a lower estimated opacity counts as missing."""
@@ -54,8 +54,8 @@ class Defects:
         return bool(self.doubled or self.missing)
 
 
-def find_defects(scene: Scene, match: FigureMatch) -> Defects:
-    """Check each frame of `scene` against the character that `find_figure` matched in it."""
+def find_defects(scene: Scene, match: CharacterMatch) -> Defects:
+    """Check each frame of `scene` against the character that `find_character` matched in it."""
     poses, explained = _refine_at_edges(scene, match)
     sprites = _render(poses)  # (F, N, N, 4)
     alpha = sprites[..., 3]
@@ -78,7 +78,9 @@ def find_defects(scene: Scene, match: FigureMatch) -> Defects:
     return Defects(tuple(np.flatnonzero(doubled).tolist()), _find_missing(present, inside))
 
 
-def _refine_at_edges(scene: Scene, match: FigureMatch) -> tuple[list[_Pose], NDArray[np.float64]]:
+def _refine_at_edges(
+    scene: Scene, match: CharacterMatch
+) -> tuple[list[_Pose], NDArray[np.float64]]:
     """Return each frame's pose and score, searching farther outward for a cropped character.
 
     The tracker searches around the centroid of the visible pixels, which is biased inward.
@@ -88,7 +90,7 @@ def _refine_at_edges(scene: Scene, match: FigureMatch) -> tuple[list[_Pose], NDA
     indices = np.flatnonzero(outward.any(1) & (best < 0.9))
     if not len(indices):
         return poses, best
-    factors = frame_factors(scene, SIDE)[indices]
+    factors = compute_frame_features(scene, SIDE)[indices]
     for distance in (0, 4 / SIDE):
         centers = (scene.centres + distance * outward)[indices]
         retry = match_character(match.figure, factors, centers)
@@ -101,10 +103,10 @@ def _refine_at_edges(scene: Scene, match: FigureMatch) -> tuple[list[_Pose], NDA
 def _render(poses: list[_Pose]) -> Floats:
     """Render poses with premultiplied alpha: (F, SIDE, SIDE, 4) in [0, 1]."""
     sprites = [
-        draw_figure(picture(int(cell)), x, y, size, angle, 2 * SIDE, width)
+        render_pyramid(load_sprite(int(cell)), x, y, size, angle, 2 * SIDE, width)
         for cell, x, y, size, angle, width in poses
     ]
-    return shrink(np.asarray(np.stack(sprites) / 255, dtype=np.float32), SIDE)
+    return average_pool(np.asarray(np.stack(sprites) / 255, dtype=np.float32), SIDE)
 
 
 def _find_stray_pixels(scene: Scene, alpha: Floats) -> NDArray[np.bool_]:

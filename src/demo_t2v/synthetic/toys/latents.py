@@ -12,8 +12,8 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from demo_t2v.synthetic.rendering import Track, draw_figure
-from demo_t2v.synthetic.toys.renderer import background, picture
+from demo_t2v.synthetic.rendering import Track, render_pyramid
+from demo_t2v.synthetic.toys.renderer import load_sprite, render_scene
 
 CHANNELS: Final = 7
 """Latent channels: the character's RGB on gray, its opacity, and the scene's RGB."""
@@ -22,7 +22,7 @@ _SCENE_SCALE: Final = 1.5
 """Scale factors that bring each channel to about the magnitude of the diffusion noise."""
 
 
-def small_pictures(
+def compute_latents(
     track: Track, scene: str, night: bool, resolution: int, side: int
 ) -> NDArray[np.float32]:
     """Compute the latents (7, F, side, side) of a clip rendered at `resolution`."""
@@ -38,7 +38,9 @@ def _encode_character(
     pose: tuple[int, float, float, float, float, float], resolution: int, side: int
 ) -> NDArray[np.float32]:
     cell, x, y, size, angle, width = pose
-    sprite = draw_figure(picture(cell), x, y, size, angle, resolution, width).astype(np.float32)
+    sprite = render_pyramid(load_sprite(cell), x, y, size, angle, resolution, width).astype(
+        np.float32
+    )
     opacity = sprite[..., 3:] / 255
     colors = sprite[..., :3] / 127.5 - opacity  # in [-1, 1], where 0 is gray
     return (
@@ -49,7 +51,7 @@ def _encode_character(
 
 @cache
 def _encode_scene(scene: str, night: bool, resolution: int, side: int) -> NDArray[np.float32]:
-    return _average_pool(background(scene, night, resolution) / 127.5 - 1, side) * _SCENE_SCALE
+    return _average_pool(render_scene(scene, night, resolution) / 127.5 - 1, side) * _SCENE_SCALE
 
 
 def _average_pool(pixels: NDArray[np.float32], side: int) -> NDArray[np.float32]:

@@ -21,10 +21,10 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
-from demo_t2v.synthetic.rendering import Track, compose, draw_figure, pyramid
+from demo_t2v.synthetic.rendering import Track, build_pyramid, compose, render_pyramid
 
 ASSETS: Final = Path(__file__).parents[2] / "assets" / "toys"
-FIGURES_FILE: Final = ASSETS / "figures.webp"
+CHARACTERS_FILE: Final = ASSETS / "figures.webp"
 SCENES_FILE: Final = ASSETS / "scenes.webp"
 CELL: Final = 96
 """Size of a sprite in the sprite sheet, in pixels."""
@@ -32,7 +32,7 @@ COLUMNS: Final = 32
 PHASES: Final = 16
 """Number of sprites in one animation loop."""
 
-Place = Literal["ground", "air", "water"]
+Habitat = Literal["ground", "air", "water"]
 Direction = Literal["left", "right", ""]
 
 
@@ -54,10 +54,10 @@ class Move:
 
 
 @dataclass(frozen=True)
-class Figure:
-    """The actions of a character, in addition to the ones in `EVERYBODY`."""
+class Character:
+    """The actions of a character, in addition to the ones in `COMMON_ACTIONS`."""
 
-    place: Place
+    place: Habitat
     loops: Mapping[str, int]
     """Number of sprites in each animation loop."""
     moves: Mapping[str, Move]
@@ -68,16 +68,16 @@ class Figure:
     @property
     def actions(self) -> tuple[str, ...]:
         """All actions that the character can perform."""
-        return tuple(dict.fromkeys((*self.moves, *self.others, *EVERYBODY)))
+        return tuple(dict.fromkeys((*self.moves, *self.others, *COMMON_ACTIONS)))
 
 
-EVERYBODY: Final = ("stand", "turn", "nearer", "away")
-WHOLE: Final = (*EVERYBODY, "jump", "fall", "land", "rise", "float")
+COMMON_ACTIONS: Final = ("stand", "turn", "nearer", "away")
+RIGID_ACTIONS: Final = (*COMMON_ACTIONS, "jump", "fall", "land", "rise", "float")
 """Rigid actions, which look the same for every character. Training holds out some of their pairs.
 """
 
 
-def _person() -> Figure:
+def _person() -> Character:
     loops = dict.fromkeys(("walk", "run", "dance", "ride", "swim", "wave", "play"), PHASES)
     moves = {
         "walk": Move("walk", 1),
@@ -90,10 +90,10 @@ def _person() -> Figure:
         "sit": Move("sit", scale=0.8),
         "stand": Move("stand"),
     }
-    return Figure("ground", loops | {"sit": 1, "stand": 1}, moves, ("jump", "fall"))
+    return Character("ground", loops | {"sit": 1, "stand": 1}, moves, ("jump", "fall"))
 
 
-def _animal() -> Figure:
+def _animal() -> Character:
     moves = {
         "walk": Move("walk", 1),
         "run": Move("run", 2),
@@ -103,23 +103,23 @@ def _animal() -> Figure:
         "stand": Move("stand"),
     }
     others = ("jump", "dance", "fall")
-    return Figure("ground", {"walk": PHASES, "run": PHASES, "stand": 1}, moves, others)
+    return Character("ground", {"walk": PHASES, "run": PHASES, "stand": 1}, moves, others)
 
 
-def _biped() -> Figure:
+def _biped() -> Character:
     """Define a character that uses the same loop for walking and running."""
     moves = {"walk": Move("walk", 1), "run": Move("walk", 2), "stand": Move("stand")}
     others = ("jump", "dance", "fall")
-    return Figure("ground", {"walk": PHASES, "stand": 1}, moves, others)
+    return Character("ground", {"walk": PHASES, "stand": 1}, moves, others)
 
 
-def _single_move(place: Place, loop: str, step: int, *others: str, pace: int = 2) -> Figure:
+def _single_move(place: Habitat, loop: str, step: int, *others: str, pace: int = 2) -> Character:
     """Define a character with a single animation loop."""
-    return Figure(place, {loop: PHASES}, {loop: Move(loop, step, pace)}, others)
+    return Character(place, {loop: PHASES}, {loop: Move(loop, step, pace)}, others)
 
 
 _FLIGHT: Final = ("rise", "land", "float")
-FIGURES: Final[Mapping[str, Figure]] = {
+CHARACTERS: Final[Mapping[str, Character]] = {
     "man": _person(),
     "woman": _person(),
     "person": _person(),
@@ -127,7 +127,7 @@ FIGURES: Final[Mapping[str, Figure]] = {
     "dog": _animal(),
     "car": _single_move("ground", "drive", 2),
     "bird": _single_move("air", "fly", 1, *_FLIGHT),
-    "rabbit": Figure(
+    "rabbit": Character(
         "ground",
         {"hop": PHASES, "stand": 1},
         {
@@ -153,7 +153,7 @@ FIGURES: Final[Mapping[str, Figure]] = {
     "eagle": _single_move("air", "fly", 1, *_FLIGHT),
     "penguin": _biped(),
     "dinosaur": _biped(),
-    "rocket": Figure("air", {"fly": PHASES}, {"rise": Move("fly", pace=1)}, ("land", "float")),
+    "rocket": Character("air", {"fly": PHASES}, {"rise": Move("fly", pace=1)}, ("land", "float")),
 }
 SCENES: Final = (
     *("park", "city", "forest", "beach", "sky", "sea", "meadow", "snow", "mountains", "desert"),
@@ -199,36 +199,36 @@ class Act:
     start: int = 0
 
 
-def home(name: str, acts: Sequence[Act]) -> str:
+def get_default_scene(name: str, acts: Sequence[Act]) -> str:
     """Return the character's default scene, which is used if the caption names none."""
     swims = any(act.action == "swim" for act in acts)
-    return _DEFAULT_SCENES["swim" if swims else next(iter(FIGURES[name].moves))]
+    return _DEFAULT_SCENES["swim" if swims else next(iter(CHARACTERS[name].moves))]
 
 
 @cache
-def first_cells() -> Mapping[tuple[str, str], int]:
+def get_loop_offsets() -> Mapping[tuple[str, str], int]:
     """Map each (character, loop) pair to the index of its first sprite in the sheet."""
-    loops = [(name, loop) for name, figure in FIGURES.items() for loop in figure.loops]
-    counts = [FIGURES[name].loops[loop] for name, loop in loops]
+    loops = [(name, loop) for name, figure in CHARACTERS.items() for loop in figure.loops]
+    counts = [CHARACTERS[name].loops[loop] for name, loop in loops]
     return dict(zip(loops, accumulate(counts, initial=0), strict=False))
 
 
 @cache
 def _sheet() -> Image.Image:
-    with Image.open(FIGURES_FILE) as sheet:
+    with Image.open(CHARACTERS_FILE) as sheet:
         return sheet.convert("RGBA")
 
 
 @cache
-def picture(cell: int) -> tuple[Image.Image, ...]:
-    """Load a sprite as a mipmap pyramid for `draw_figure`."""
+def load_sprite(cell: int) -> tuple[Image.Image, ...]:
+    """Load a sprite as a mipmap pyramid for `render_pyramid`."""
     row, column = divmod(cell, COLUMNS)
     box = (column * CELL, row * CELL, (column + 1) * CELL, (row + 1) * CELL)
-    return pyramid(_sheet().crop(box))
+    return build_pyramid(_sheet().crop(box))
 
 
 @cache
-def background(scene: str, night: bool, resolution: int) -> NDArray[np.float32]:
+def render_scene(scene: str, night: bool, resolution: int) -> NDArray[np.float32]:
     """Render a scene as (H, W, 3) in [0, 255]. An empty name gives uniform gray."""
     if not scene:
         return np.full((resolution, resolution, 3), 127.5, np.float32)
@@ -240,7 +240,7 @@ def background(scene: str, night: bool, resolution: int) -> NDArray[np.float32]:
         return np.asarray(small).astype(np.float32)
 
 
-def perform(name: str, acts: Sequence[Act], frames: int = 16) -> Track:
+def compute_track(name: str, acts: Sequence[Act], frames: int = 16) -> Track:
     """Compute the track of a character performing `acts`, the first of which starts at frame 0.
 
     Without a direction, the character keeps its previous one, starting with right. Each caption
@@ -249,7 +249,7 @@ def perform(name: str, acts: Sequence[Act], frames: int = 16) -> Track:
 
     Raises KeyError if the character cannot perform one of the actions.
     """
-    figure = FIGURES[name]
+    figure = CHARACTERS[name]
     facing = 1
     x, lift = 0, 0
     growth = {"nearer": -10, "away": 6}.get(acts[0].action, 0)
@@ -263,7 +263,7 @@ def perform(name: str, acts: Sequence[Act], frames: int = 16) -> Track:
             raise KeyError(act.action)
         facing = {"left": -1, "right": 1, "": facing}[act.direction]
         speed = (0.5, 1.0, 2.0)[SPEEDS.index(act.speed)]
-        move, has_sprites = move_of(figure, act.action), act.action in figure.moves
+        move, has_sprites = get_move(figure, act.action), act.action in figure.moves
         step = move.step if has_sprites else int(bool(act.direction))
         rate = min(speed, 2 / max(1, step))  # running is already the top speed
         count, start_lift, start_x = figure.loops[move.loop], lift, x
@@ -283,7 +283,7 @@ def perform(name: str, acts: Sequence[Act], frames: int = 16) -> Track:
                 else _rigid_pose(act.action, steps)
             )
             phase = 0 if act.action in _AT_REST else move.pace * steps % count
-            cell = first_cells()[name, move.loop] + phase
+            cell = get_loop_offsets()[name, move.loop] + phase
             size = _SIZE * move.scale * 1.05**growth
             x = start_x + facing * step * steps
             height = lift + move.lift + pose.lift
@@ -332,7 +332,7 @@ def _rigid_pose(action: str, steps: int) -> Pose:
     return Pose()
 
 
-def move_of(figure: Figure, action: str) -> Move:
+def get_move(figure: Character, action: str) -> Move:
     """Return an action's sprites, or the best substitute if the action has none."""
     if action in figure.moves:
         return figure.moves[action]
@@ -342,7 +342,7 @@ def move_of(figure: Figure, action: str) -> Move:
     return default_move
 
 
-def _center_heights(figure: Figure, sizes: NDArray[np.float64]) -> NDArray[np.float64]:
+def _center_heights(figure: Character, sizes: NDArray[np.float64]) -> NDArray[np.float64]:
     """Return the y position of the character's center in each frame, before lift, in `GRID`."""
     if figure.place != "ground":
         return np.full(len(sizes), float(_CENTER_HEIGHTS[figure.place]))
@@ -355,7 +355,7 @@ def _center_heights(figure: Figure, sizes: NDArray[np.float64]) -> NDArray[np.fl
 def render(track: Track, scene: str, night: bool, resolution: int) -> NDArray[np.uint8]:
     """Render all frames of a clip: (F, H, W, 3)."""
     figures = [
-        draw_figure(picture(int(cell)), x, y, size, angle, resolution, width)
+        render_pyramid(load_sprite(int(cell)), x, y, size, angle, resolution, width)
         for cell, x, y, size, angle, width in track.poses()
     ]
-    return compose(background(scene, night, resolution), np.stack(figures))
+    return compose(render_scene(scene, night, resolution), np.stack(figures))

@@ -10,28 +10,28 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.synthetic.rendering import Track
-from demo_t2v.synthetic.toys.captions import Writer
+from demo_t2v.synthetic.toys.captions import CaptionWriter
 from demo_t2v.synthetic.toys.renderer import (
-    FIGURES,
+    CHARACTERS,
+    RIGID_ACTIONS,
     SCENES,
     SPEEDS,
-    WHOLE,
     Act,
+    Character,
     Direction,
-    Figure,
-    background,
-    home,
-    perform,
+    compute_track,
+    get_default_scene,
     render,
+    render_scene,
 )
 
 _P_ACT_COUNTS: Final = (0.7, 0.27, 0.03)
 """Probabilities that a clip has one, two or three acts."""
 _P_QUARTERS: Final = (0.15, 0.7, 0.15)
 """Probabilities that a later act starts after one, two or three quarters of the clip."""
-FIRST: Final = ("fall", "land")
-LAST: Final = ("rise", "nearer", "away")
-"""Actions that can only be the first act (`FIRST`) or the last act (`LAST`) of a clip."""
+FIRST_ONLY_ACTIONS: Final = ("fall", "land")
+LAST_ONLY_ACTIONS: Final = ("rise", "nearer", "away")
+"""Actions that can only be the first or the last act of a clip, respectively."""
 
 
 @dataclass(frozen=True)
@@ -52,21 +52,25 @@ class ToyClip:
 
     def render_background(self, resolution: int) -> NDArray[np.float32]:
         """Render the scene without the character: (H, W, 3) in [0, 255]."""
-        return background(self.scene, self.night, resolution)
+        return render_scene(self.scene, self.night, resolution)
 
 
-def held_out(figure: str, action: str) -> bool:
+def is_held_out_pair(figure: str, action: str) -> bool:
     """Return True for the (character, action) pairs that training never samples, about one in nine.
 
     Only actions that look the same for every character are held out. Actions with dedicated sprites
     are not, and neither are rising and landing, which users often ask for.
     """
-    if action not in WHOLE or action in FIGURES[figure].moves or action in ("rise", "land"):
+    if (
+        action not in RIGID_ACTIONS
+        or action in CHARACTERS[figure].moves
+        or action in ("rise", "land")
+    ):
         return False
-    return (list(FIGURES).index(figure) + 2 * WHOLE.index(action)) % 5 == 0
+    return (list(CHARACTERS).index(figure) + 2 * RIGID_ACTIONS.index(action)) % 5 == 0
 
 
-def draw_clip(
+def sample_toy_clip(
     rng: np.random.Generator,
     resolution: int = 128,
     frames: int = 16,
@@ -95,16 +99,16 @@ def draw_clip(
     # (below 0.25), the caption and separate motion prompts (below 0.5), or one shared caption.
     prompt_mode = 1.0 if alone else rng.random()
     if prompt_mode < 0.04:
-        acts = (Act(next(iter(FIGURES[figure].moves))),)
-    named_scene = draw_scene(figure, acts, rng) if rng.random() < 0.85 else ""
-    scene, night = named_scene or home(figure, acts), bool(rng.random() < 0.2)
-    track = perform(figure, acts, length)
+        acts = (Act(next(iter(CHARACTERS[figure].moves))),)
+    named_scene = sample_scene(figure, acts, rng) if rng.random() < 0.85 else ""
+    scene, night = named_scene or get_default_scene(figure, acts), bool(rng.random() < 0.2)
+    track = compute_track(figure, acts, length)
     if still:
         frame = int(rng.integers(length))
         track = track[frame : frame + 1]
         last = max(index for index, act in enumerate(acts) if act.start <= frame)
         acts = (replace(acts[last], start=0),)
-    writer = Writer(rng)
+    writer = CaptionWriter(rng)
     caption = writer.caption(figure, acts if prompt_mode > 0.25 else (), named_scene, night)
     motions = tuple(
         (act.start, writer.motion(*swap_subject(figure, act, names, rng))) for act in acts
@@ -123,8 +127,8 @@ def draw_clip(
 
 def weight_characters(characters: Sequence[str], people_weight: int) -> list[str]:
     """List `characters` (default: all), oversampling people because they have more poses."""
-    names = list(characters or FIGURES)
-    return names + (people_weight - 1) * [name for name in names if len(FIGURES[name].loops) > 4]
+    names = list(characters or CHARACTERS)
+    return names + (people_weight - 1) * [name for name in names if len(CHARACTERS[name].loops) > 4]
 
 
 def sample_acts(
@@ -154,10 +158,10 @@ def swap_subject(
     """
     other = names[rng.integers(len(names))]
     if rng.random() < 0.3:
-        if act.action in FIGURES[other].actions:
+        if act.action in CHARACTERS[other].actions:
             return other, act
-        if act.action == next(iter(FIGURES[figure].moves)):
-            return other, replace(act, action=next(iter(FIGURES[other].moves)))
+        if act.action == next(iter(CHARACTERS[figure].moves)):
+            return other, replace(act, action=next(iter(CHARACTERS[other].moves)))
     return figure, act
 
 
@@ -167,24 +171,26 @@ def _sample_act(name: str, start: int, is_last: bool, rng: np.random.Generator) 
     Only the first act may start in the sky, and only the last may end in the sky or at another
     size. Otherwise the model would have to learn every action at many heights and sizes.
     """
-    figure = FIGURES[name]
-    excluded = (FIRST if start else ()) + (() if is_last else LAST)
+    figure = CHARACTERS[name]
+    excluded = (FIRST_ONLY_ACTIONS if start else ()) + (() if is_last else LAST_ONLY_ACTIONS)
     allowed = [
-        action for action in figure.actions if not held_out(name, action) and action not in excluded
+        action
+        for action in figure.actions
+        if not is_held_out_pair(name, action) and action not in excluded
     ]
     # Oversample actions that change the size or width, and those with unique sprites.
     allowed += [action for action in ("nearer", "away", "turn") if action in allowed]
     allowed += 2 * [action for action in allowed if _has_unique_sprites(figure, action)]
     default_action = next(iter(figure.moves))
     action = default_action if rng.random() < 0.2 else allowed[rng.integers(len(allowed))]
-    direction = draw_direction(name, action, rng)
+    direction = sample_direction(name, action, rng)
     speed = ""
     if travels(name, action) and rng.random() < 0.3:
         speed = (SPEEDS[0], SPEEDS[2])[rng.integers(2)]
     return Act(action, direction, speed, start)
 
 
-def _has_unique_sprites(figure: Figure, action: str) -> bool:
+def _has_unique_sprites(figure: Character, action: str) -> bool:
     """Return True for a non-default action whose animation loop no other action uses."""
     loops = [move.loop for move in figure.moves.values()]
     loop = figure.moves[action].loop if action in figure.moves else loops[0]
@@ -193,11 +199,11 @@ def _has_unique_sprites(figure: Figure, action: str) -> bool:
 
 def travels(name: str, action: str) -> bool:
     """Return True if the action moves the character across the frame."""
-    moves = FIGURES[name].moves
+    moves = CHARACTERS[name].moves
     return action in moves and moves[action].step > 0
 
 
-def draw_direction(name: str, action: str, rng: np.random.Generator) -> Direction:
+def sample_direction(name: str, action: str, rng: np.random.Generator) -> Direction:
     """Sample a direction for 50% of the traveling actions and 30% of the jumps in place."""
     is_traveling = travels(name, action)
     if (is_traveling or action == "jump") and rng.random() < (0.5 if is_traveling else 0.3):
@@ -205,9 +211,9 @@ def draw_direction(name: str, action: str, rng: np.random.Generator) -> Directio
     return ""
 
 
-def draw_scene(name: str, acts: tuple[Act, ...], rng: np.random.Generator) -> str:
+def sample_scene(name: str, acts: tuple[Act, ...], rng: np.random.Generator) -> str:
     """Sample a scene, with a bias toward scenes that suit the character."""
-    place = FIGURES[name].place
+    place = CHARACTERS[name].place
     swims = place == "water" or any(act.action == "swim" for act in acts)
     if swims and rng.random() < 0.8:
         return "sea"

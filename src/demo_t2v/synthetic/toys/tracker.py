@@ -10,21 +10,21 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from demo_t2v.synthetic.rendering import Track, draw_figure
-from demo_t2v.synthetic.scene import SIDE, Floats, Scene, read_pixels, shrink
+from demo_t2v.synthetic.rendering import Track, render_pyramid
+from demo_t2v.synthetic.scene import SIDE, Floats, Scene, average_pool, read_pixels
 from demo_t2v.synthetic.template_matching import (
-    frame_factors,
+    compute_frame_features,
+    compute_sprite_features,
+    extract_windows,
     nearest_pixel,
-    picture_features,
-    windows_about,
 )
 from demo_t2v.synthetic.toys.renderer import (
-    FIGURES,
+    CHARACTERS,
     SCENES,
-    background,
-    first_cells,
-    move_of,
-    picture,
+    get_loop_offsets,
+    get_move,
+    load_sprite,
+    render_scene,
 )
 
 COARSE: Final = 16
@@ -47,7 +47,7 @@ Pose = tuple[int, float, float, float]
 
 
 @dataclass(frozen=True)
-class FigureMatch:
+class CharacterMatch:
     """The best match between one character and a video of F frames."""
 
     figure: str
@@ -58,7 +58,7 @@ class FigureMatch:
     """(F, L) drop in `share` if the match is restricted to each of the L animation loops."""
 
 
-def read_place(frames: NDArray[np.uint8]) -> tuple[Scene, str, bool]:
+def identify_scene(frames: NDArray[np.uint8]) -> tuple[Scene, str, bool]:
     """Identify the scene of a uint8 RGB video (F, H, W, 3).
 
     Returns:
@@ -75,12 +75,12 @@ def read_place(frames: NDArray[np.uint8]) -> tuple[Scene, str, bool]:
     return Scene(pixels, _backdrop(name, night), name), name, night
 
 
-def find_figure(scene: Scene) -> FigureMatch:
+def find_character(scene: Scene) -> CharacterMatch:
     """Find the character whose explained fraction, summed over all frames, is highest."""
-    windows = windows_about(frame_factors(scene, COARSE), scene.centres, REACH[COARSE])
-    coarse = {name: _score_poses(windows, name).max(2) for name in FIGURES}  # (F, V * V) each
+    windows = extract_windows(compute_frame_features(scene, COARSE), scene.centres, REACH[COARSE])
+    coarse = {name: _score_poses(windows, name).max(2) for name in CHARACTERS}  # (F, V * V) each
     ranking = sorted(coarse, key=lambda name: -np.clip(coarse[name].max(1), 0, None).sum())
-    factors = frame_factors(scene, SIDE)
+    factors = compute_frame_features(scene, SIDE)
     matches = []
     for name in ranking[:CANDIDATES]:
         centers = _shift_centers(scene.centres, coarse[name].argmax(1), COARSE)
@@ -88,22 +88,22 @@ def find_figure(scene: Scene) -> FigureMatch:
     return max(matches, key=lambda match: float(np.clip(match.share, 0, None).sum()))
 
 
-def match_character(name: str, factors: Floats, centers: NDArray[np.float64]) -> FigureMatch:
+def match_character(name: str, factors: Floats, centers: NDArray[np.float64]) -> CharacterMatch:
     """Find a character's best pose in each frame, near `centers` (F, 2) given as (y, x)."""
-    scores = _score_poses(windows_about(factors, centers, REACH[SIDE]), name)  # (F, V * V, P)
+    scores = _score_poses(extract_windows(factors, centers, REACH[SIDE]), name)  # (F, V * V, P)
     poses = _list_poses(name, SIDE)
     per_pose = scores.max(1)  # (F, P)
     best = per_pose.max(1).astype(np.float64)
     per_loop = [
         per_pose[:, [first <= cell < first + length for cell, *_ in poses]].max(1)
-        for loop, length in FIGURES[name].loops.items()
-        for first in [first_cells()[name, loop]]
+        for loop, length in CHARACTERS[name].loops.items()
+        for first in [get_loop_offsets()[name, loop]]
     ]
     shifts, indices = np.divmod(scores.reshape(len(factors), -1).argmax(1), len(poses))
     y, x = _shift_centers(centers, shifts, SIDE).T
     cells, sizes, angles, widths = map(np.array, zip(*(poses[i] for i in indices), strict=True))
     track = Track(x, y, sizes, angles, widths, cells)
-    return FigureMatch(name, track, best, best[:, None] - np.stack(per_loop, 1))
+    return CharacterMatch(name, track, best, best[:, None] - np.stack(per_loop, 1))
 
 
 def _shift_centers(
@@ -125,11 +125,11 @@ def _score_poses(windows: Floats, name: str) -> Floats:
 @cache
 def _list_poses(name: str, resolution: int) -> Sequence[Pose]:
     """List a character's poses. The coarse search uses only every second sprite of a loop."""
-    figure, step = FIGURES[name], 1 + (resolution == COARSE)
-    turning_loop = move_of(figure, "turn").loop
+    figure, step = CHARACTERS[name], 1 + (resolution == COARSE)
+    turning_loop = get_move(figure, "turn").loop
     poses = []
     for loop, length in figure.loops.items():
-        first = first_cells()[name, loop]
+        first = get_loop_offsets()[name, loop]
         widths = (*WIDTHS, *NARROW) if loop == turning_loop else WIDTHS
         tilts = {0.0} | {move.tilt for move in figure.moves.values() if move.loop == loop}
         poses += [
@@ -149,10 +149,10 @@ def _pose_features(name: str, resolution: int) -> tuple[tuple[slice, slice], Flo
     Features are zero outside the box, so cropping halves the cost without changing the scores.
     """
     sprites = [
-        draw_figure(picture(cell), 0.5, 0.5, size, angle, 2 * SIDE, width)
+        render_pyramid(load_sprite(cell), 0.5, 0.5, size, angle, 2 * SIDE, width)
         for cell, size, angle, width in _list_poses(name, resolution)
     ]
-    features = picture_features(np.stack(sprites), resolution)
+    features = compute_sprite_features(np.stack(sprites), resolution)
     features = features.reshape(len(sprites), resolution, resolution, -1)
     y, x = np.nonzero(features.any(0).any(-1))
     rows, columns = slice(y.min(), y.max() + 1), slice(x.min(), x.max() + 1)
@@ -162,4 +162,4 @@ def _pose_features(name: str, resolution: int) -> tuple[tuple[slice, slice], Flo
 @cache
 def _backdrop(scene: str, night: bool) -> Floats:
     """Render an empty scene: (SIDE, SIDE, 3) in [0, 1]."""
-    return np.asarray(shrink(background(scene, night, 2 * SIDE)[None], SIDE)[0] / 255)
+    return np.asarray(average_pool(render_scene(scene, night, 2 * SIDE)[None], SIDE)[0] / 255)

@@ -17,7 +17,7 @@ from pydantic import Field
 from demo_t2v.core.devices import trains_on_cpu
 from demo_t2v.core.launch import is_launched, rank
 from demo_t2v.loaders.model_folder import AUTOENCODER, BUILT_IN, TEXT_ENCODER, check_component
-from demo_t2v.model_zoo.readers import HUB_ID, is_published
+from demo_t2v.model_zoo.readers import HUB_ID, is_official
 from demo_t2v.training.config.base import TrainConfig
 from demo_t2v.training.config.datasets import (
     AnyDataset,
@@ -38,10 +38,10 @@ from demo_t2v.training.config.encoders import (
     AutoencoderTrainConfig,
     ClipTrainConfig,
     DecoderTrainConfig,
-    LargerAutoencoderTrainConfig,
     MotionEncoderTrainConfig,
     MotionWordTrainConfig,
     SyntheticTrainConfig,
+    VaeDistillationTrainConfig,
 )
 
 __all__ = [
@@ -56,7 +56,6 @@ __all__ = [
     "Distillation",
     "FileDataset",
     "FolderDataset",
-    "LargerAutoencoderTrainConfig",
     "Lora",
     "MotionEncoderTrainConfig",
     "MotionWordTrainConfig",
@@ -67,6 +66,7 @@ __all__ = [
     "SyntheticTrainConfig",
     "ToysDataset",
     "TrainConfig",
+    "VaeDistillationTrainConfig",
     "VideoDataset",
     "WebvidDataset",
     "find_models",
@@ -83,7 +83,7 @@ _COMPONENTS: Final[Mapping[str, Sequence[str]]] = {
 
 AnyTrainConfig = Annotated[
     AutoencoderTrainConfig
-    | LargerAutoencoderTrainConfig
+    | VaeDistillationTrainConfig
     | DecoderTrainConfig
     | ClipTrainConfig
     | MotionEncoderTrainConfig
@@ -125,16 +125,16 @@ def _resolve_folder(name: str, kinds: Sequence[str]) -> Path:
     """Resolve a name to the folder of a model, or of a single component of one of `kinds`."""
     path = Path(name)
     # As in `from_pretrained`, a local model folder takes precedence over a built-in model.
-    if is_published(name) or (name in BUILT_IN and not any(path.rglob("config.json"))):
+    if is_official(name) or (name in BUILT_IN and not any(path.rglob("config.json"))):
         from demo_t2v.model_zoo.resolve import resolve
 
         return resolve(name, to_train=True).folder
     if path.exists() or not HUB_ID.fullmatch(name):
         return path  # `check_config` reports any missing files
     from demo_t2v.model_zoo.hub_download import download
-    from demo_t2v.model_zoo.model import check_kind
+    from demo_t2v.model_zoo.model import check_pipeline_class
 
-    checks = {"model_index.json": partial(check_kind, name, demo_only=True)}
+    checks = {"model_index.json": partial(check_pipeline_class, name, demo_only=True)}
     if kinds:
         checks["config.json"] = partial(check_component, name, kinds=kinds)
     return download(name, checks)

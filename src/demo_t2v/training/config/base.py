@@ -8,7 +8,7 @@ from typing import Annotated, Literal, Self
 from pydantic import BeforeValidator, Field
 
 from demo_t2v.config import Aliases, StrictConfig
-from demo_t2v.config.yaml_text import AnyKeys, ExpandedPath, OptionalPath, none_if_off
+from demo_t2v.config.field_types import ExpandedPath, OptionalPath, UntypedMapping, none_if_off
 
 
 class TrainConfig(StrictConfig):
@@ -84,7 +84,7 @@ class TrainConfig(StrictConfig):
     """Height and width of the frames in pixels."""
     num_frames: Annotated[int, Field(ge=1), Aliases("max_frames")] = 16
     """Number of frames per clip."""
-    model: AnyKeys = Field(default_factory=dict)
+    model: UntypedMapping = Field(default_factory=dict)
     """Architecture options, passed to the model's constructor."""
 
     def over(self, num_steps: int) -> Self:

@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, Discriminator, Field, Tag
 
 from demo_t2v.config import StrictConfig
-from demo_t2v.config.yaml_text import AnyKeys, ExpandedPath
+from demo_t2v.config.field_types import ExpandedPath, UntypedMapping
 from demo_t2v.synthetic.dataset import get_dataset
 
 
@@ -147,7 +147,7 @@ class CustomDataset(VideoDataset):
     source: Annotated[str, Field(alias="class"), AfterValidator(_check_class_path)]
     """Import path in the form `package.module:Name`. The class is called with `sampling` and the
     keyword arguments in `args`."""
-    args: AnyKeys = Field(default_factory=dict)
+    args: UntypedMapping = Field(default_factory=dict)
 
 
 AnyDataset = Annotated[

@@ -7,8 +7,8 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo
 
 from demo_t2v.config import Aliases, StrictConfig
+from demo_t2v.config.field_types import ExpandedPath, OptionalPath
 from demo_t2v.config.values import Interval
-from demo_t2v.config.yaml_text import ExpandedPath, OptionalPath
 from demo_t2v.models.lora_targets import LoraTarget
 from demo_t2v.training.config.base import TrainConfig
 from demo_t2v.training.config.datasets import AnyDataset, OneOrMoreDatasets

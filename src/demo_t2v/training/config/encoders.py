@@ -7,8 +7,8 @@ from typing import Annotated, Final, Literal
 
 from pydantic import AfterValidator, Field, ValidationInfo
 
-from demo_t2v.config.yaml_text import ExpandedPath, OptionalPath
-from demo_t2v.synthetic import World
+from demo_t2v.config.field_types import ExpandedPath, OptionalPath
+from demo_t2v.synthetic import DatasetName
 from demo_t2v.training.config.base import TrainConfig
 
 TASK_ALIASES: Final = {"student": "vae_distillation", "decoder": "vae_decoder_finetune"}
@@ -22,7 +22,7 @@ def _canonical_task(name: str) -> str:
 class SyntheticTrainConfig(TrainConfig):
     """Options for tasks that train on synthetic clips rendered on the fly."""
 
-    world: World = "sprites"
+    world: DatasetName = "sprites"
     """Synthetic dataset: `sprites` (moving objects) or `toys` (animated characters)."""
 
 
@@ -50,7 +50,7 @@ def _check_teacher(teacher: Path | None, info: ValidationInfo) -> Path | None:
     return teacher
 
 
-class LargerAutoencoderTrainConfig(SyntheticTrainConfig):
+class VaeDistillationTrainConfig(SyntheticTrainConfig):
     """Trains a VAE to match a given latent space.
 
     For `sprites`, the latents come from a teacher VAE trained at a lower resolution. For `toys`,

@@ -24,7 +24,7 @@ from demo_t2v.training.config import (
 )
 from demo_t2v.training.data.features import side_multiple
 from demo_t2v.training.data.sources import epoch_seed, open_source
-from demo_t2v.training.data.videos import open_stream, splits
+from demo_t2v.training.data.videos import open_stream, splits_long_videos
 
 CHUNK: Final = 500
 """Number of videos per cache chunk. For shards, each tar file is one chunk."""
@@ -168,7 +168,7 @@ def clip_descriptions(config: DenoiserTrainConfig, chunks: Chunks) -> tuple[str,
         legacy.append(settings | {"captions": table})
     current = {key: value for key, value in settings.items() if key not in _LOCATION_KEYS}
     if isinstance(dataset, FileDataset):
-        current["split_videos"] = splits(dataset)
+        current["split_videos"] = splits_long_videos(dataset)
     shape = [config.resolution, config.num_frames]
     return tuple(json.dumps([variant, *shape], sort_keys=True) for variant in (current, *legacy))
 

@@ -26,11 +26,11 @@ from demo_t2v.core.atomic_io import atomic_write, make_folder
 from demo_t2v.core.launch import local_rank
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.errors import ClipError
-from demo_t2v.data.folder import first_few
+from demo_t2v.data.folder import format_examples
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.data.chunks import CAPTIONS, PATHS, clip_descriptions, open_chunks
 from demo_t2v.training.data.features import FeatureExtractor, required_features
-from demo_t2v.training.data.overview import look_at_videos
+from demo_t2v.training.data.overview import log_video_summary
 from demo_t2v.training.data.video_versions import VideoVersions
 from demo_t2v.training.data.videos import log_bad_videos
 from demo_t2v.training.networks import check_config
@@ -161,12 +161,12 @@ class _Cache:
         """Compute and write all missing features."""
         make_folder(self.folder)
         if self.incomplete:  # a complete cache does not need the videos
-            look_at_videos(self.chunks, self._base)
+            log_video_summary(self.chunks, self._base)
         if self.changed:
             _log.warning(
                 "%s: Re-encoding the chunks affected by changes to: %s",
                 self.folder,
-                first_few(list(self.changed)),
+                format_examples(list(self.changed)),
             )
         for number in random.sample(self.incomplete, len(self.incomplete)):
             if missing := self.missing(number):  # another process may have encoded the chunk by now

@@ -91,7 +91,7 @@ class FeatureExtractor:
 def required_features(config: DenoiserTrainConfig) -> list[Feature]:
     """List the features that a config needs, raising ConfigError if a required model is missing."""
     if _uses_rendered_latents(config):
-        video = DRAWN_LATENTS
+        video = RENDERED_LATENTS
     else:
         video = FRAMES if config.encode_in_step else latents_feature(config)
     features = [video, tokens_feature(config)]
@@ -173,7 +173,7 @@ def _get_rendered_latents(clip: CaptionedClip) -> Tensor:
     return torch.from_numpy(clip.latents)
 
 
-DRAWN_LATENTS: Final = Feature(
+RENDERED_LATENTS: Final = Feature(
     "latents", "small pictures", lambda: _get_rendered_latents, uses_device=False
 )
 

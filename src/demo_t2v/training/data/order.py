@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 
-class Place(NamedTuple):
+class ClipIndex(NamedTuple):
     """Identifies the clip that a sample comes from."""
 
     dataset: int
@@ -65,7 +65,7 @@ class ClipOrder:
         """True if the clips have more than one shape."""
         return len(self._buckets) > 1
 
-    def __call__(self, number: int) -> Place:
+    def __call__(self, number: int) -> ClipIndex:
         """Return the clip for sample `number`."""
         step, position = divmod(number, self._batch_size)
         bucket, batch = self._batches(step)
@@ -93,14 +93,14 @@ class _ShuffledClips:
         self._dataset, self._clips = dataset, clips
         self._epoch, self._order = -1, np.empty(0, dtype=np.int64)
 
-    def __call__(self, sample: int) -> Place:
+    def __call__(self, sample: int) -> ClipIndex:
         """Return the clip for the n-th sample taken from this group."""
         epoch, position = divmod(sample, len(self._clips))
         if epoch != self._epoch:
             others = [self._number] if self._number else []
             rng = np.random.default_rng([self._seed, epoch, *others])
             self._epoch, self._order = epoch, rng.permutation(len(self._clips))
-        return Place(self._dataset, epoch, self._clips[int(self._order[position])])
+        return ClipIndex(self._dataset, epoch, self._clips[int(self._order[position])])
 
 
 class _Interleaver:

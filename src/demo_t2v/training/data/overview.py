@@ -13,9 +13,9 @@ from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.launch import rank
 from demo_t2v.data.clips.buckets import VideoMetadata
 from demo_t2v.data.clips.source import ClipSource
-from demo_t2v.data.clips.video_clips import MEASURED, VideoClips
-from demo_t2v.data.file_types import kind_by_ending
-from demo_t2v.data.folder import first_few
+from demo_t2v.data.clips.video_clips import MAX_INSPECTED_VIDEOS, VideoClips
+from demo_t2v.data.file_types import media_type_from_extension
+from demo_t2v.data.folder import format_examples
 from demo_t2v.training.data.chunks import Chunks, SourceChunks
 
 _log = logging.getLogger(__name__)
@@ -25,7 +25,7 @@ _FILE_NAME_PATTERN: Final = re.compile(r"[\w()-]*[\d_][\w()-]*")
 """Matches a single word that contains a digit or an underscore, such as `IMG_0042`."""
 
 
-def look_at_videos(
+def log_video_summary(
     source: ClipSource | Chunks, base: Path | None, samples: int | None = None
 ) -> None:
     """Log a summary of the videos on disk and warn about suspicious videos and captions.
@@ -66,7 +66,7 @@ def _describe(files: Sequence[VideoMetadata], clips: int, rows: int) -> str:
         parts.append(f"{len(videos):,} video{'s' * (len(videos) > 1)} of {length} s ({named})")
     if images:
         parts.append(f"{images:,} image{'s' * (images > 1)}")
-    among = f"{rows:,} rows, including " if rows > MEASURED else ""
+    among = f"{rows:,} rows, including " if rows > MAX_INSPECTED_VIDEOS else ""
     return among + " and ".join(parts) + f", in {clips:,} clips" * (clips > len(files))
 
 
@@ -79,9 +79,11 @@ def _shape(video: VideoMetadata) -> str:
 def _check_captions(captions: Sequence[str], vocabulary: Vocabulary | None) -> Iterator[str]:
     """Yield warnings about captions that look like file names and about unknown words."""
     names = [
-        text for text in captions if kind_by_ending(text) or _FILE_NAME_PATTERN.fullmatch(text)
+        text
+        for text in captions
+        if media_type_from_extension(text) or _FILE_NAME_PATTERN.fullmatch(text)
     ]
-    examples = first_few([*dict.fromkeys(names)])
+    examples = format_examples([*dict.fromkeys(names)])
     if names:
         looks = "caption looks like a file name"
         looks = looks if len(names) == 1 else "captions look like file names"
@@ -91,5 +93,5 @@ def _check_captions(captions: Sequence[str], vocabulary: Vocabulary | None) -> I
     )
     if unknown:
         count = f"{len(unknown):,} word{'s' * (len(unknown) > 1)}"
-        words = first_few([word for word, _ in unknown.most_common()])
+        words = format_examples([word for word, _ in unknown.most_common()])
         yield f"The captions contain {count} that the model was not trained on: {words}"

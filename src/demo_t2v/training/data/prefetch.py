@@ -18,7 +18,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from demo_t2v.config import ConfigError
-from demo_t2v.core.launch import ENDING_SIGNALS
+from demo_t2v.core.launch import SHUTDOWN_SIGNALS
 from demo_t2v.training.distributed.base import Engine
 from demo_t2v.training.task import Task
 
@@ -142,5 +142,5 @@ def _init_worker(_: int) -> None:
     uses SIGTERM to stop workers that do not exit in time.
     """
     os.setpgid(0, 0)
-    for kind in ENDING_SIGNALS:
+    for kind in SHUTDOWN_SIGNALS:
         signal.signal(kind, signal.SIG_DFL)

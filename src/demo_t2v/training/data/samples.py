@@ -32,7 +32,7 @@ from demo_t2v.training.data.features import (
     required_features,
 )
 from demo_t2v.training.data.order import ClipOrder
-from demo_t2v.training.data.overview import look_at_videos
+from demo_t2v.training.data.overview import log_video_summary
 from demo_t2v.training.data.sources import epoch_seed, open_source
 from demo_t2v.training.data.videos import log_bad_videos, open_stream, open_videos, split_videos
 
@@ -313,7 +313,7 @@ def _compute(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> ClipSa
     if isinstance(dataset, FolderDataset | WebvidDataset):
         videos = open_videos(config, dataset)
         log_bad_videos(videos.bad)
-        look_at_videos(videos, config.base, config.num_steps * config.batch_size)
+        log_video_summary(videos, config.base, config.num_steps * config.batch_size)
         clips = split_videos(videos)
         sample = compute_samples(clips, extractor, dataset.data_seed)
         return ClipSamples(clips.shapes(), sample, clips.of_same_video)

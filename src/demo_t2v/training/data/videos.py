@@ -45,12 +45,12 @@ def open_videos(config: DenoiserTrainConfig, dataset: FolderDataset | WebvidData
         repeat_frames=dataset.repeat_frames,
         multiple=side_multiple(config) if dataset.aspect_ratio_buckets else 0,
         lengths=dataset.frame_buckets,
-        split=splits(dataset),
+        split=splits_long_videos(dataset),
         **columns,
     )
 
 
-def splits(dataset: FileDataset) -> bool:
+def splits_long_videos(dataset: FileDataset) -> bool:
     """Return True if long videos in this dataset are split into several clips."""
     by_default = isinstance(dataset, FolderDataset)
     return by_default if dataset.split_videos is None else dataset.split_videos

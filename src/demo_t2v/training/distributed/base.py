@@ -26,13 +26,13 @@ from demo_t2v.training.distributed.model_weights import (
     full_tensor,
     load_weights,
     match_layout,
-    materialise,
+    materialize,
     named_weights,
     repeated_blocks,
     to_device,
     trained_parameters,
 )
-from demo_t2v.training.optimizers import make_average, make_optimizer, rate_factor
+from demo_t2v.training.optimizers import compute_lr_multiplier, make_ema, make_optimizer
 from demo_t2v.training.task import Task
 
 if TYPE_CHECKING:
@@ -103,11 +103,11 @@ class Engine:
         )
         self.base_rates = [group["lr"] for group in self.optimizer.param_groups]
         self.parameters = dict(trained_parameters(self.task.model))
-        self.average = make_average(self.parameters, self.config)
+        self.average = make_ema(self.parameters, self.config)
 
     def set_learning_rates(self, step: int) -> dict[str, float]:
         """Set the learning rates for `step` and return them by name."""
-        factor = rate_factor(self.config, step)
+        factor = compute_lr_multiplier(self.config, step)
         for group, rate in zip(self.optimizer.param_groups, self.base_rates, strict=True):
             group["lr"] = rate * factor
         return self.learning_rates()
@@ -312,7 +312,7 @@ class ShardedEngine(Engine):
                 module.__class__ = type(module).__bases__[1]  # restore the original class
                 module._forward_pre_hooks.clear()
                 module._forward_hooks.clear()
-        materialise(self.task.model)
+        materialize(self.task.model)
 
 
 def micro_batch_size(config: TrainConfig, world: int) -> int:

@@ -15,18 +15,18 @@ from torch import Tensor
 from torch.distributed import get_default_backend_for_device
 
 from demo_t2v.config import ConfigError
-from demo_t2v.core.build_tools import warn_of_locks
+from demo_t2v.core.build_tools import warn_about_build_locks
 from demo_t2v.core.devices import process_device
 from demo_t2v.core.launch import local_rank, set_default_environment, world_size
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.distributed.base import COLLECTIVE_TIMEOUT, Engine
 from demo_t2v.training.distributed.deepspeed_config import Schedule, complete_settings
 from demo_t2v.training.distributed.model_weights import (
-    materialise,
+    materialize,
     named_weights,
     trained_parameters,
 )
-from demo_t2v.training.optimizers import make_average, make_optimizer
+from demo_t2v.training.optimizers import make_ema, make_optimizer
 from demo_t2v.training.requirements import compiles_adam
 from demo_t2v.training.task import Task
 
@@ -57,7 +57,7 @@ def make_deepspeed_engine(task: Task, config: TrainConfig) -> Engine:
         raise ConfigError("ema_decay is not supported with ZeRO stage 3. Set ema_decay: null.")
     set_default_environment()
     if local_rank() == 0:
-        warn_of_locks()
+        warn_about_build_locks()
     os.environ.pop("ACCELERATE_USE_CPU", None)  # this variable disables DeepSpeed
     count = profiler._attn_flops_compute
     # diffusers passes attention arguments by keyword, which DeepSpeed's FLOPs profiler does not
@@ -112,7 +112,7 @@ class DeepSpeedEngine(Engine):
             for name, weight in named_weights(self.task.model)
             if self.rounds and self.main and name not in self.parameters
         }
-        self.average = make_average(self.parameters, self.config)  # before DeepSpeed casts them
+        self.average = make_ema(self.parameters, self.config)  # before DeepSpeed casts them
         groups = self.task.parameter_groups()
         optimizer = make_optimizer(self.task.model, groups, self.config)
         self.base_rates = [group["lr"] for group in optimizer.param_groups]
@@ -203,4 +203,4 @@ class DeepSpeedEngine(Engine):
 
     def _unwrap(self) -> None:
         self.module.destroy()
-        materialise(self.task.model)
+        materialize(self.task.model)

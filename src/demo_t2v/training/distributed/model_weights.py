@@ -78,7 +78,7 @@ def match_layout(weight: Tensor, tensor: Tensor) -> Tensor:
     return torch.empty_like(weight, dtype=tensor.dtype, requires_grad=False).copy_(tensor)
 
 
-def materialise(model: nn.Module) -> None:
+def materialize(model: nn.Module) -> None:
     """Replace every parameter with an uninitialized float32 CPU parameter of the same shape."""
     plain: dict[int, nn.Parameter] = {}
     for module in model.modules():

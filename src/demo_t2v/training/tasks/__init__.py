@@ -10,8 +10,8 @@ from demo_t2v.training.config import (
     ClipTrainConfig,
     DecoderTrainConfig,
     DenoiserTrainConfig,
-    LargerAutoencoderTrainConfig,
     MotionEncoderTrainConfig,
+    VaeDistillationTrainConfig,
 )
 from demo_t2v.training.networks import check_config
 from demo_t2v.training.task import Task
@@ -20,8 +20,8 @@ from demo_t2v.training.tasks.clip import ClipTask
 from demo_t2v.training.tasks.decoder import DecoderTask
 from demo_t2v.training.tasks.denoiser import DenoiserTask
 from demo_t2v.training.tasks.distillation import DistillationTask
-from demo_t2v.training.tasks.larger_autoencoder import LargerAutoencoderTask
 from demo_t2v.training.tasks.motion_encoder import MotionEncoderTask
+from demo_t2v.training.tasks.vae_distillation import VaeDistillationTask
 
 __all__ = ["make_task"]
 
@@ -37,8 +37,8 @@ def make_task(config: AnyTrainConfig) -> Task:
     match config:
         case AutoencoderTrainConfig():
             return AutoencoderTask(config)
-        case LargerAutoencoderTrainConfig():
-            return LargerAutoencoderTask(config)
+        case VaeDistillationTrainConfig():
+            return VaeDistillationTask(config)
         case DecoderTrainConfig():
             return DecoderTask(config)
         case ClipTrainConfig():

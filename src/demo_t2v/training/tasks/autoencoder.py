@@ -12,15 +12,17 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from demo_t2v.models.autoencoder import to_pixels
-from demo_t2v.synthetic import World
-from demo_t2v.synthetic.dataset import DrawnClip, get_dataset
+from demo_t2v.synthetic import DatasetName
+from demo_t2v.synthetic.dataset import SyntheticClip, get_dataset
 from demo_t2v.training.config import AutoencoderTrainConfig, TrainConfig
 from demo_t2v.training.data.samples import sample_seed
 from demo_t2v.training.networks import build, check_crop
 from demo_t2v.training.task import SimpleTask
 
 
-def draw_stills(world: World, seed: int, numbers: range, resolution: int) -> list[DrawnClip]:
+def draw_stills(
+    world: DatasetName, seed: int, numbers: range, resolution: int
+) -> list[SyntheticClip]:
     """Render one single-frame clip per sample index, determined by `seed` and the index."""
     dataset = get_dataset(world)
     return [
@@ -29,13 +31,13 @@ def draw_stills(world: World, seed: int, numbers: range, resolution: int) -> lis
     ]
 
 
-def clip_pixels(clips: list[DrawnClip]) -> Tensor:
+def clip_pixels(clips: list[SyntheticClip]) -> Tensor:
     """Concatenate the frames of all clips into a tensor (B*F, 3, H, W) in [-1, 1]."""
     return to_pixels(torch.from_numpy(np.concatenate([clip.frames for clip in clips])))
 
 
-def crop_to_things(
-    pixels: Tensor, clips: list[DrawnClip], side: int, seeds: Iterable[int]
+def crop_around_objects(
+    pixels: Tensor, clips: list[SyntheticClip], side: int, seeds: Iterable[int]
 ) -> Tensor:
     """Crop a square (B, 3, side, side) around the object in each frame, with random jitter."""
     resolution = pixels.shape[-1]
@@ -95,7 +97,7 @@ class AutoencoderTask(SimpleTask):
         cropped = self.config.crop_steps * self.config.batch_size
         if self.config.crop and numbers.start < cropped:
             seeds = (sample_seed(self.config.seed, number) for number in numbers)
-            pixels = crop_to_things(pixels, clips, self.config.crop, seeds)
+            pixels = crop_around_objects(pixels, clips, self.config.crop, seeds)
         return pixels.contiguous(memory_format=self.layout)
 
     def loss(self, batch: Tensor) -> tuple[Tensor, dict[str, float]]:

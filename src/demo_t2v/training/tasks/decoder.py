@@ -19,7 +19,7 @@ from demo_t2v.training.data.samples import sample_seed
 from demo_t2v.training.networks import check_crop
 from demo_t2v.training.task import SimpleTask
 from demo_t2v.training.tasks.autoencoder import memory_layout, psnr
-from demo_t2v.training.tasks.larger_autoencoder import things_in, weighted_mean
+from demo_t2v.training.tasks.vae_distillation import compute_foreground_masks, weighted_mean
 
 INTERVAL: Final = 4
 """Decode only every fourth frame, because consecutive frames are similar."""
@@ -109,7 +109,7 @@ class DecoderTask(SimpleTask):
         reconstruction = self.model.decode(latents.contiguous(memory_format=self.layout)).sample
         frames = batch.frames[:, selected]
         scenes = batch.scenes[:, None].expand_as(frames)
-        foreground = things_in(frames.flatten(0, 1), scenes.flatten(0, 1))
+        foreground = compute_foreground_masks(frames.flatten(0, 1), scenes.flatten(0, 1))
         pixels = to_pixels(frames.flatten(0, 1))
         error = F.smooth_l1_loss(reconstruction, pixels, beta=SMALL_ERROR, reduction="none")
         weights = 1 + (self.config.thing_weight - 1) * foreground

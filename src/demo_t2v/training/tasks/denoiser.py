@@ -33,14 +33,14 @@ from demo_t2v.training.distributed.model_weights import store_frozen_weights
 from demo_t2v.training.networks import check_fit
 from demo_t2v.training.pretrained_adapter import add_adapter
 from demo_t2v.training.tasks.pretrained import (
+    build_vocabulary,
+    get_unconditional_prompt,
     load_autoencoder,
     load_encoder,
     load_motion_encoder,
     make_denoiser,
     make_noise_scheduler,
-    null_text,
     sampling_defaults,
-    seen_words,
 )
 
 HELD_OUT_LEVELS: Final = (0.125, 0.375, 0.625, 0.875)
@@ -67,7 +67,7 @@ class DenoiserTask:
         content.requires_grad_(False).eval()  # type: ignore[no-untyped-call]
         self.condition = TextConditioner(tokenizer, content, motion)
         self._freeze()
-        self.negative_prompt = null_text(config)
+        self.negative_prompt = get_unconditional_prompt(config)
         self.null_ids = self.condition.tokens([self.negative_prompt])  # (1, L)
         with torch.no_grad():  # (1, L, D), constant because the encoder is frozen
             self.null_states = penultimate_states(content, self.null_ids)
@@ -316,7 +316,7 @@ class DenoiserTask:
         """Save the pipeline for `from_pretrained`, or the LoRA for `load_lora_weights`."""
         if self.config.lora is None:
             pipeline = self.pipeline()
-            pipeline.vocabulary = seen_words(self.config)
+            pipeline.vocabulary = build_vocabulary(self.config)
             pipeline.save_pretrained(folder)
         else:
             self.pipeline().save_lora_weights(folder)

@@ -14,7 +14,7 @@ from transformers import CLIPTextConfig, CLIPTextModel
 from demo_t2v.config import ConfigError
 from demo_t2v.loaders.model_folder import component_folder
 from demo_t2v.models.text import TextConditioner, penultimate_states
-from demo_t2v.synthetic.dataset import DrawnClip, get_dataset
+from demo_t2v.synthetic.dataset import SyntheticClip, get_dataset
 from demo_t2v.training.config import MotionEncoderTrainConfig
 from demo_t2v.training.data.features import load_tokenizer
 from demo_t2v.training.networks import build
@@ -90,7 +90,7 @@ class MotionEncoderTask(SimpleTask):
         self.condition.tokenizer.save_pretrained(folder / "tokenizer")
 
 
-def _scenes(clips: list[DrawnClip], side: int) -> Tensor:
+def _scenes(clips: list[SyntheticClip], side: int) -> Tensor:
     """Render the backgrounds of `toys` clips, flattened to (B, 3*H*W) in [-1, 1]."""
     scenes = [clip.render_background(side) for clip in clips]
     pixels = torch.from_numpy(np.stack(scenes)).permute(0, 3, 1, 2) / 127.5 - 1

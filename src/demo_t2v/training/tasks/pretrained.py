@@ -105,7 +105,7 @@ def make_denoiser(config: DenoiserTrainConfig, latents: Sequence[int]) -> DemoUN
         ) from None
 
 
-def null_text(config: DenoiserTrainConfig) -> str:
+def get_unconditional_prompt(config: DenoiserTrainConfig) -> str:
     """Return the unconditional prompt: `negative_prompt` if set, otherwise the base model's.
 
     Raises ConfigError if a LoRA config tries to change it.
@@ -152,7 +152,7 @@ def make_noise_scheduler(config: DenoiserTrainConfig) -> DDPMScheduler:
     return DDPMScheduler(**noise | overrides)
 
 
-def seen_words(config: DenoiserTrainConfig) -> Vocabulary | None:
+def build_vocabulary(config: DenoiserTrainConfig) -> Vocabulary | None:
     """Return the trained model's vocabulary, based on the base model and the training captions.
 
     Returns None if the base model has an open vocabulary, or if the captions come from shards or a

@@ -62,7 +62,7 @@ def expand_path(value: Any) -> Any:
 
 
 _VARIABLE: Final = re.compile(r"\$([A-Za-z_]\w*|\{[A-Za-z_]\w*\})", re.ASCII)
-AnyKeys = dict[str, Annotated[Any, BeforeValidator(resolve_scalars)]]
+UntypedMapping = dict[str, Annotated[Any, BeforeValidator(resolve_scalars)]]
 ExpandedPath = Annotated[Path, BeforeValidator(expand_path)]
 OptionalPath = Annotated[ExpandedPath | None, BeforeValidator(none_if_off)]
 PathOrName = Annotated[str, BeforeValidator(expand_path)]

@@ -21,16 +21,16 @@ from demo_t2v.config import ConfigError
 from demo_t2v.loaders.model_folder import component_folder, load_network
 from demo_t2v.models.autoencoder import to_pixels
 from demo_t2v.synthetic.dataset import FramePair, get_dataset
-from demo_t2v.training.config import LargerAutoencoderTrainConfig
+from demo_t2v.training.config import VaeDistillationTrainConfig
 from demo_t2v.training.networks import build, check_crop
 from demo_t2v.training.task import SimpleTask
 from demo_t2v.training.tasks.autoencoder import memory_layout, psnr, windows
 
-THING_CONTRAST: Final = 0.08
+FOREGROUND_THRESHOLD: Final = 0.08
 """Pixels that differ from the background by more than this, on a scale of 0 to 1, are
 foreground."""
 LOGVAR_WEIGHT: Final = 0.01
-CERTAIN: Final = -6.0
+RENDERED_LOGVAR: Final = -6.0
 """Target log-variance for rendered latents."""
 
 
@@ -48,14 +48,14 @@ class FramePairs:
     """Top-left corner (y, x) of each crop in latent coordinates, shape (B, 2)."""
 
 
-class LargerAutoencoderTask(SimpleTask):
+class VaeDistillationTask(SimpleTask):
     """Trains the decoder or the encoder of a VAE against fixed target latents.
 
     The decoder's inputs are slightly noised, because generated latents are imperfect. The encoder
     learns to predict the means and log-variances of the target latents.
     """
 
-    def __init__(self, config: LargerAutoencoderTrainConfig) -> None:
+    def __init__(self, config: VaeDistillationTrainConfig) -> None:
         self.config = config
         self.teacher = _load(config.teacher) if config.teacher else None
         self.dataset = get_dataset(config.world)
@@ -156,7 +156,7 @@ class LargerAutoencoderTask(SimpleTask):
     def _latents(self, taught: Tensor) -> tuple[Tensor, Tensor]:
         """Return the target latents (B, C, h, w) and their log-variances."""
         if self.teacher is None:
-            return taught, torch.full_like(taught, CERTAIN)
+            return taught, torch.full_like(taught, RENDERED_LOGVAR)
         with torch.no_grad():
             posterior = self.teacher.to(taught.device).encode(taught).latent_dist
         return posterior.mean, posterior.logvar
@@ -202,13 +202,15 @@ def _pixels(images: list[Any]) -> Tensor:
 def _compute_masks(pairs: list[FramePair]) -> Tensor:
     """Compute the foreground masks (B, 1, H, W)."""
     frames = torch.from_numpy(np.stack([pair.frame for pair in pairs]))
-    return things_in(frames, torch.from_numpy(np.stack([pair.background for pair in pairs])))
+    return compute_foreground_masks(
+        frames, torch.from_numpy(np.stack([pair.background for pair in pairs]))
+    )
 
 
-def things_in(frames: Tensor, backgrounds: Tensor) -> Tensor:
+def compute_foreground_masks(frames: Tensor, backgrounds: Tensor) -> Tensor:
     """Compute foreground masks (N, 1, H, W) from frames (N, H, W, 3) in [0, 255]."""
     differences = (frames - backgrounds).abs().amax(-1)
-    return (differences > THING_CONTRAST * 255).float()[:, None]
+    return (differences > FOREGROUND_THRESHOLD * 255).float()[:, None]
 
 
 def weighted_mean(errors: Tensor, weights: Tensor) -> Tensor:

@@ -11,7 +11,7 @@ from traceback import clear_frames
 from types import FrameType
 from typing import Any, Self
 
-from demo_t2v.core.launch import ENDING_SIGNALS
+from demo_t2v.core.launch import SHUTDOWN_SIGNALS
 from demo_t2v.training.checkpointing import Checkpoints, Resume, TrainState
 from demo_t2v.training.distributed.base import Engine
 
@@ -19,7 +19,7 @@ from demo_t2v.training.distributed.base import Engine
 class ShutdownHandler:
     """Context manager that tracks reasons to stop: a signal, an error or a closed log consumer.
 
-    It handles `ENDING_SIGNALS`. A second SIGINT goes to the previous handler. Further SIGTERMs are
+    It handles `SHUTDOWN_SIGNALS`. A second SIGINT goes to the old handler. Further SIGTERMs are
     ignored, even during shutdown, because launchers forward the signal to processes that have
     already received it.
     """
@@ -42,7 +42,7 @@ class ShutdownHandler:
 
     def __enter__(self) -> Self:
         if threading.current_thread() is threading.main_thread():
-            for kind in ENDING_SIGNALS:
+            for kind in SHUTDOWN_SIGNALS:
                 if signal.getsignal(kind) is not signal.SIG_IGN:
                     self._previous[kind] = signal.signal(kind, self._handle)
         return self
@@ -92,10 +92,10 @@ class ShutdownHandler:
 
         Call this once per step, so that a signal stops the run after the step in which it arrives.
         """
-        flags = [float(kind in self._received) for kind in ENDING_SIGNALS]
+        flags = [float(kind in self._received) for kind in SHUTDOWN_SIGNALS]
         means = self._engine.mean(*figures.values(), *flags, float(self.error is not None))
         *signals, failed = means[len(figures) :]
-        for kind, fraction in zip(ENDING_SIGNALS, signals, strict=True):
+        for kind, fraction in zip(SHUTDOWN_SIGNALS, signals, strict=True):
             if fraction > 0:
                 self.signal = kind
         self.failed = failed > 0
@@ -103,7 +103,7 @@ class ShutdownHandler:
         return dict(zip(figures, means, strict=False))
 
 
-def find_reason(
+def explain_stop(
     ending: ShutdownHandler,
     state: TrainState,
     checkpoints: Checkpoints,

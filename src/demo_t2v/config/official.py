@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from demo_t2v.config.yaml_text import ConfigError
+from demo_t2v.config.field_types import ConfigError
 from demo_t2v.core.launch import world_size
 from demo_t2v.core.text_files import read_json
 
@@ -105,12 +105,12 @@ _CUSTOM_DATASET_MODULE: Final = "tools.datasets.video_datasets"
 """The module that defines the custom dataset classes named by `train_dataset.type`."""
 
 
-def is_release(tree: Tree) -> bool:
+def is_official_config(tree: Tree) -> bool:
     """Return whether a config is in the official format."""
     return bool(_BLOCKS & tree.keys())
 
 
-def is_release_key(dotted: str, fields: Collection[str]) -> bool:
+def is_official_key(dotted: str, fields: Collection[str]) -> bool:
     """Return whether a dotted key belongs to the official format and is not in `fields`."""
     head, _, rest = dotted.partition(".")
     if head in _DATASETS:
@@ -277,7 +277,7 @@ def _pop_weight_files(flat: dict[str, Any], key: str) -> list[str]:
     """
     keys = ("Pretrain.resume_checkpoint", "auto_encoder.pretrained", "embedder.pretrained")
     denoiser, autoencoder, clip = (flat.pop(key, "") for key in keys)
-    denoiser = checked_paths(flat.pop(key, "")) or denoiser
+    denoiser = check_weight_paths(flat.pop(key, "")) or denoiser
     visual = flat.pop("clip_visual.pretrained", clip)
     motion = flat.pop("motion_encoder.pretrained", "")
     if visual != clip:
@@ -292,7 +292,7 @@ def _pop_weight_files(flat: dict[str, Any], key: str) -> list[str]:
     return [denoiser, autoencoder, clip]
 
 
-def checked_paths(names: str) -> str:
+def check_weight_paths(names: str) -> str:
     """Return a `pretrained` value unchanged, or raise ConfigError if a custom path is missing.
 
     The default paths are not checked, because the official files may also be in a clone of their

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig
-from demo_t2v.core.atomic_io import digest, reason
+from demo_t2v.core.atomic_io import describe_os_error, digest
 from demo_t2v.core.launch import rank
 from demo_t2v.core.messages import log_once, quoted
 from demo_t2v.data.errors import VideoError
@@ -27,7 +27,7 @@ _CROP_WARNING_THRESHOLD: Final = 0.005
 """Warn if cropping removes at least this fraction of an image's width or height."""
 
 
-def with_pictures(
+def attach_image_metadata(
     jobs: Sequence[Job], model: ModelInfo, config: InferenceConfig, complete: ResolvedConfig
 ) -> Sequence[Job]:
     """Return the jobs with their image hashes and video sizes filled in.
@@ -66,7 +66,7 @@ def with_pictures(
     return found
 
 
-def read_pictures(jobs: Sequence[Job], height: int, width: int) -> list[Image]:
+def load_input_images(jobs: Sequence[Job], height: int, width: int) -> list[Image]:
     """Load each job's image, resized and center-cropped. Raises ConfigError on failure."""
     from PIL import Image, ImageOps
 
@@ -83,7 +83,7 @@ def _load_image(file: str) -> Image:
     try:
         return read_picture(Path(file))
     except OSError as error:
-        problem = f"cannot be read ({reason(error, Path(file))})"
+        problem = f"cannot be read ({describe_os_error(error, Path(file))})"
     except VideoError as error:
         problem = str(error)
     raise ConfigError(
@@ -97,7 +97,7 @@ def _video_size(
     """Return the video's (height, width) for an image whose width / height is `aspect`."""
     height, width = config.height, config.width
     if height is None and width is None:
-        return fitted_size(aspect, complete.height * complete.width, step)
+        return fit_size_to_aspect(aspect, complete.height * complete.width, step)
     if height is None:
         height = _round_to_multiple(complete.width / aspect, step)
     elif width is None:
@@ -105,7 +105,7 @@ def _video_size(
     return height, width or step
 
 
-def fitted_size(aspect: float, pixels: int, step: int) -> tuple[int, int]:
+def fit_size_to_aspect(aspect: float, pixels: int, step: int) -> tuple[int, int]:
     """Return (height, width) in multiples of `step`, approximating the given area and aspect."""
     height = sqrt(pixels / aspect)
     return _round_to_multiple(height, step), _round_to_multiple(height * aspect, step)

@@ -17,7 +17,7 @@ FLOW_SHIFT = "flow_shift"
 """The setting whose absence identifies a manifest record as old."""
 
 
-def is_earlier(folder: OutputFolder, config: InferenceConfig) -> bool:
+def uses_legacy_defaults(folder: OutputFolder, config: InferenceConfig) -> bool:
     """Return True if the folder has old videos from this model and `flow_shift` is not set."""
     if config.flow_shift is not None:
         return False
@@ -28,7 +28,7 @@ def is_earlier(folder: OutputFolder, config: InferenceConfig) -> bool:
     )
 
 
-def with_earlier_defaults(
+def apply_legacy_defaults(
     complete: ResolvedConfig, model: ModelInfo, config: InferenceConfig
 ) -> ResolvedConfig:
     """Return `complete` with the old defaults for the options that `config` leaves unset."""

@@ -6,12 +6,12 @@ from typing import Any, get_args
 
 from pydantic_core import ErrorDetails
 
-from demo_t2v.config.schema import fields_of, key_names, models_of
-from demo_t2v.config.yaml_text import UnquotedScalar
+from demo_t2v.config.field_types import UnquotedScalar
+from demo_t2v.config.schema import get_models, iter_fields, key_names
 from demo_t2v.core.messages import quoted, suggest
 
 
-def key_of(problem: ErrorDetails, tree: Any) -> str:
+def find_error_key(problem: ErrorDetails, tree: Any) -> str:
     """Return the dotted key in `tree` that a validation error refers to.
 
     Pydantic's error location also contains union tags, which must be skipped. A tag can have the
@@ -49,12 +49,12 @@ def describe(problem: ErrorDetails, key: str, kind: Any) -> str:
 
 def _suggest(key: str, tag: str | int, kind: Any) -> str:
     """Suggest a similar key or list the valid keys, using the union member that `tag` selects."""
-    models = models_of(kind)
+    models = get_models(kind)
     tagged = [
         model
         for model in models
         if any(tag in get_args(field.annotation) for field in model.model_fields.values())
     ]
-    fields = dict(pair for model in tagged or models for pair in fields_of(model))
-    keys = [name for name, field in fields.items() if not models_of(field.annotation)]
+    fields = dict(pair for model in tagged or models for pair in iter_fields(model))
+    keys = [name for name, field in fields.items() if not get_models(field.annotation)]
     return suggest(key, keys, [name for model in tagged or models for name in key_names(model)])
