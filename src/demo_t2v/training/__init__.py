@@ -4,7 +4,7 @@
 - `requirements`, `networks`: checks of installed packages and of config values.
 - `tasks`: the model, batches, loss and export of each stage. `task` defines the interface.
 - `data`: the denoiser's data pipeline.
-- `trainer`: the training loop, supported by `checkpointing`, `ending`, `logging` and `run_lock`.
+- `trainer`: the training loop, which uses `checkpointing`, `shutdown`, `logging` and `run_lock`.
 - `distributed`: single-process, DDP, FSDP2 and DeepSpeed engines.
 - `optimizers`, `muon`: optimizers, learning rate schedules and EMA.
 - `motion_words`: learning a motion token from clips.

@@ -47,7 +47,7 @@ def write_lora_config(
     Args:
         clips: Folder of videos and captions.
         name: Name of the run. Defaults to the folder name.
-        model: Base model. Defaults to the model of an existing run, otherwise to `tiny`.
+        model: Base model. Defaults to the existing run's model, or to `tiny` for a new run.
         overrides: `key=value` overrides to store in a new file.
 
     Returns:
@@ -75,7 +75,7 @@ def write_lora_config(
                 "another --name or delete the file."
             )
         return file
-    defaults = _build_defaults(clips, name, model or _default_model())
+    defaults = _build_defaults(clips, name, model or _get_default_model())
     steps = load(AnyTrainConfig, None, overrides, defaults).num_steps
     defaults |= {"warmup_steps": steps // 10, "preview_interval": max(1, steps // 2)}
     defaults["keep_every"] = CHECKPOINT_INTERVAL * max(
@@ -92,7 +92,7 @@ def write_lora_config(
     return file
 
 
-def _default_model() -> str:
+def _get_default_model() -> str:
     """Return the default model's name, or its path if a local model folder shadows the name."""
     return DEFAULT_MODEL if built_in_folder(DEFAULT_MODEL) else str(BUILT_IN[DEFAULT_MODEL])
 
@@ -113,7 +113,7 @@ def _derive_name(clips: Path) -> str:
 
 
 def _matches_clips(config: AnyTrainConfig, clips: Path) -> bool:
-    """Return True if `clips` is the run's folder or appears to contain a video from its cache.
+    """Return True if `clips` is the run's clip folder or seems to contain a cached video.
 
     Only paths and sizes are compared here. The feature cache compares file contents later.
     """

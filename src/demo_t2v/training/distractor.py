@@ -1,9 +1,9 @@
-"""Distractor noise, which teaches the model to remove ghosts from its own samples.
+"""Distractor noise, which teaches the model to remove ghosting from its own samples.
 
 If a prompt allows several videos, the first denoising steps predict a blend of them. Ordinary
-training never shows the model such a blend, so a small model keeps it: two scenes overlap, or the
-character appears twice. Here the noisy input contains a minority share of another clip, while the
-target remains the original clip.
+training never shows the model such a blend, so a small model fails to resolve the blend: two scenes
+overlap, or the character appears twice. Distractor noise mixes another clip into the noisy input
+with a lower weight than the original clip, which remains the target.
 """
 
 from __future__ import annotations

@@ -35,59 +35,59 @@ class RunLogger:
 
     def __init__(self, task: Task, config: AnyTrainConfig) -> None:
         self._config, self._step = config, 0
-        self._boards: list[LoggingBackend] = []
+        self._backends: list[LoggingBackend] = []
         self._samples = (
             SampleVideos(task, config) if isinstance(config, DenoiserTrainConfig) else None
         )
 
     def __enter__(self) -> Self:
         if self._config.tensorboard is not None:
-            self._boards.append(TensorBoard(self._config))
+            self._backends.append(TensorBoard(self._config))
         if self._config.wandb is not None:
-            self._boards.append(WeightsAndBiases(self._config))
+            self._backends.append(WeightsAndBiases(self._config))
         return self
 
     def __exit__(self, error: object, *_: object) -> None:
         if self._samples and error is None and self._step == self._config.num_steps:
-            self._show(self._samples.finish())
-        self._on_boards(lambda board: board.close())
+            self._log_previews(self._samples.finish())
+        self._call_backends(lambda backend: backend.close())
 
     def begin(self, step: int) -> None:
         """Generate the initial previews of a new run. `step` is the number of completed steps."""
         if self._samples:
-            self._show(self._samples.begin(step))
+            self._log_previews(self._samples.begin(step))
 
     def log(self, line: Mapping[str, float]) -> None:
         """Log the metrics in a record and generate any previews that are due."""
         self._step = step = int(line["step"])
         figures = {f"train/{name}": value for name, value in line.items() if name != "step"}
-        self._on_boards(lambda board: board.add(step, figures))
+        self._call_backends(lambda backend: backend.add(step, figures))
         if self._samples:
-            self._show(self._samples.after(step))
+            self._log_previews(self._samples.after(step))
 
     def seconds_left(self) -> float:
         """Estimate the time in seconds that the remaining previews will take."""
         return self._samples.seconds_left() if self._samples else 0.0
 
-    def _show(self, samples: Iterable[tuple[int, Preview]]) -> None:
+    def _log_previews(self, samples: Iterable[tuple[int, Preview]]) -> None:
         try:
             for step, video in samples:
-                self._show_video(step, video)
+                self._log_preview(step, video)
         except Exception as error:
-            _log.warning("Skipping this round of previews: %s", _first_line(error))
+            _log.warning("Skipping this round of previews: %s", _summarize_error(error))
 
-    def _show_video(self, step: int, video: Preview) -> None:
-        self._on_boards(lambda board: board.show(step, video))
+    def _log_preview(self, step: int, video: Preview) -> None:
+        self._call_backends(lambda backend: backend.show(step, video))
 
-    def _on_boards(self, action: Callable[[LoggingBackend], None]) -> None:
+    def _call_backends(self, action: Callable[[LoggingBackend], None]) -> None:
         """Apply `action` to each logging backend, and disable any backend that fails."""
-        for board in [*self._boards]:
+        for backend in [*self._backends]:
             try:
-                action(board)
+                action(backend)
             except Exception as error:
-                self._boards.remove(board)
+                self._backends.remove(backend)
                 file = self._config.log_dir / "metrics.jsonl"
-                name, reason = type(board).__name__, _first_line(error)
+                name, reason = type(backend).__name__, _summarize_error(error)
                 _log.warning(
                     "%s logging failed and was disabled, but metrics are still written to %s: %s",
                     name,
@@ -96,7 +96,7 @@ class RunLogger:
                 )
 
 
-def _first_line(error: Exception) -> str:
+def _summarize_error(error: Exception) -> str:
     return str(error).strip().partition("\n")[0] or type(error).__name__
 
 
@@ -118,7 +118,7 @@ class TensorBoard:
 
     def __init__(self, config: AnyTrainConfig) -> None:
         hint = f"Run `{install_command('train')}` or set tensorboard: null."
-        self._module = _import("torch.utils.tensorboard", hint)
+        self._module = _import_backend("torch.utils.tensorboard", hint)
         self._config = config
         self._writer: SummaryWriter | None = None
 
@@ -147,7 +147,9 @@ class WeightsAndBiases:
     """Logs to Weights & Biases. Raises ConfigError if the package is not installed."""
 
     def __init__(self, config: AnyTrainConfig) -> None:
-        self._module = _import("wandb", "Run `pip install wandb` or remove the wandb option.")
+        self._module = _import_backend(
+            "wandb", "Run `pip install wandb` or remove the wandb option."
+        )
         self._config, self._step = config, 0
         self._run: Any = None
 
@@ -172,7 +174,7 @@ class WeightsAndBiases:
             self._run.finish()
 
 
-def _import(module: str, hint: str) -> Any:
+def _import_backend(module: str, hint: str) -> Any:
     try:
         return import_module(module)
     except ImportError:
@@ -181,7 +183,7 @@ def _import(module: str, hint: str) -> Any:
 
 
 def _get_deepspeed_log_dir(config: AnyTrainConfig) -> Path | None:
-    """Return the TensorBoard folder from the DeepSpeed JSON, where DeepSpeed also logs metrics."""
+    """Return the TensorBoard folder that DeepSpeed logs to, or None if that logging is disabled."""
     settings = read_json(config.deepspeed_config) if config.deepspeed_config is not None else {}
     section = settings.get("tensorboard", {})
     if not section.get("enabled"):

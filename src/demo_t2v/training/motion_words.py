@@ -73,7 +73,7 @@ class MotionWordTask(SimpleTask):
         unconditional_prompt = pipeline.config.negative_prompt
         states, _ = pipeline.encode_prompt(config.content or unconditional_prompt)
         self.content = states.content  # (1, L, D)
-        self.model = WordVectors(_initial_vectors(pipeline, config))
+        self.model = WordVectors(_init_embeddings(pipeline, config))
         self.encode = TextConditioner(
             pipeline.tokenizer,
             pipeline.content_encoder,
@@ -126,11 +126,10 @@ class MotionWordTask(SimpleTask):
         word.save(folder / WEIGHT_NAME)
 
 
-def _initial_vectors(pipeline: DemoPipeline, config: MotionWordTrainConfig) -> Tensor:
-    """Initialize (K, D) embeddings from the content prompt's tokens, padded with the mean
-    embedding.
+def _init_embeddings(pipeline: DemoPipeline, config: MotionWordTrainConfig) -> Tensor:
+    """Initialize embeddings (K, D) from the content prompt, padding with the mean embedding.
 
-    The motion encoder thus starts from a familiar text that describes no motion.
+    The motion encoder thus starts from in-distribution text that describes no motion.
     """
     embeddings = pipeline.motion_encoder.embeddings.token_embedding.weight.detach().float().cpu()
     ids = pipeline.tokenizer(config.content or "", add_special_tokens=False).input_ids
@@ -187,7 +186,7 @@ def learn_motion_word(
     pipeline = model.load(process_device(), "float32")
     if not trains_on_cpu():
         pipeline.unet.enable_gradient_checkpointing()
-    run = config.log_dir / _run_name(config, model, clips)
+    run = config.log_dir / _compute_run_name(config, model, clips)
     config = config.model_copy(update={"log_dir": run})
     yield from train(MotionWordTask(config, pipeline, _encode_clips(pipeline, clips)), config)
     MotionToken.read(run / "final" / WEIGHT_NAME).save(out)
@@ -202,13 +201,13 @@ def has_interrupted_run(
         return False
     frames, side = model.defaults.frames, model.defaults.side
     clips = [read_whole_clip(source, frames, side) for source in sources]
-    return (config.log_dir / _run_name(config, model, clips)).is_dir()
+    return (config.log_dir / _compute_run_name(config, model, clips)).is_dir()
 
 
-def _run_name(
+def _compute_run_name(
     config: MotionWordTrainConfig, model: ModelInfo, clips: Sequence[NDArray[np.uint8]]
 ) -> str:
-    """Hash everything that affects the result."""
+    """Name a run by hashing the settings, the model and the clips."""
     settings = config.model_dump_json(exclude={"log_dir"})
     combined = hashlib.sha256(f"{model.fingerprint} {settings}".encode())
     for clip in clips:

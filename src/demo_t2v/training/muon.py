@@ -2,7 +2,7 @@
 
 Muon replaces the momentum with the nearest semi-orthogonal matrix, so that rare directions of a
 layer are learned as quickly as common ones (Jordan et al. 2024, kellerjordan.github.io/posts/muon).
-Updates are scaled to match the RMS of AdamW's, so AdamW learning rates carry over (arXiv
+Updates are scaled to match the RMS of AdamW updates, so AdamW learning rates carry over (arXiv
 2502.16982, eq. 4). PyTorch's own Muon is not used because it does not support convolutions and
 always computes in bfloat16, which is slow on CPUs without bfloat16 instructions.
 """
@@ -53,16 +53,18 @@ class Muon(torch.optim.Optimizer):
         for group in self.param_groups:
             weights = [weight for weight in group["params"] if weight.grad is not None]
             if weights:
-                compute = self._muon if group["matrices"] else self._adamw
+                compute = (
+                    self._compute_muon_updates if group["matrices"] else self._compute_adamw_updates
+                )
                 updates = compute(weights, [weight.grad for weight in weights], group)
                 torch._foreach_mul_(weights, 1 - group["lr"] * group["weight_decay"])
                 torch._foreach_add_(weights, updates, alpha=-group["lr"])
         return loss
 
-    def _muon(
+    def _compute_muon_updates(
         self, weights: list[Tensor], grads: list[Tensor], group: dict[str, Any]
     ) -> list[Tensor]:
-        momenta = self._states("momentum", weights)
+        momenta = self._get_state_tensors("momentum", weights)
         torch._foreach_lerp_(momenta, grads, 1 - group["momentum"])
         nesterov = torch._foreach_lerp(grads, momenta, group["momentum"])
         matrices = [grad.flatten(1) for grad in nesterov]
@@ -74,29 +76,30 @@ class Muon(torch.optim.Optimizer):
             updates |= zip(same_shape, orthogonal.mul_(_RMS * max(shape) ** 0.5), strict=True)
         return [updates[number].reshape(grad.shape) for number, grad in enumerate(grads)]
 
-    def _adamw(
+    def _compute_adamw_updates(
         self, weights: list[Tensor], grads: list[Tensor], group: dict[str, Any]
     ) -> list[Tensor]:
         first, second = group["betas"]
-        means, squares = self._states("mean", weights), self._states("square", weights)
-        steps = [float(self._step(weight).add_(1)) for weight in weights]
+        means = self._get_state_tensors("mean", weights)
+        squares = self._get_state_tensors("square", weights)
+        steps = [float(self._get_step_counter(weight).add_(1)) for weight in weights]
         torch._foreach_lerp_(means, grads, 1 - first)
         torch._foreach_lerp_(squares, torch._foreach_mul(grads, grads), 1 - second)
         updates = torch._foreach_div(means, [1 - first**step for step in steps])
-        sizes = torch._foreach_div(squares, [1 - second**step for step in steps])
-        torch._foreach_sqrt_(sizes)
-        torch._foreach_add_(sizes, group["eps"])
-        torch._foreach_div_(updates, sizes)
+        denominators = torch._foreach_div(squares, [1 - second**step for step in steps])
+        torch._foreach_sqrt_(denominators)
+        torch._foreach_add_(denominators, group["eps"])
+        torch._foreach_div_(updates, denominators)
         return list(updates)
 
-    def _states(self, key: str, weights: list[Tensor]) -> list[Tensor]:
+    def _get_state_tensors(self, key: str, weights: list[Tensor]) -> list[Tensor]:
         """Return the state tensor `key` of each weight, initializing it to zero."""
         for weight in weights:
             if key not in self.state[weight]:
                 self.state[weight][key] = torch.zeros_like(weight)
         return [self.state[weight][key] for weight in weights]
 
-    def _step(self, weight: Tensor) -> Tensor:
+    def _get_step_counter(self, weight: Tensor) -> Tensor:
         """Return a weight's step counter, which is stored on the CPU."""
         count: Tensor = self.state[weight].setdefault("step", torch.zeros(()))
         return count
@@ -108,36 +111,36 @@ def orthogonalize(matrices: Tensor) -> Tensor:
     tall = x.shape[1] > x.shape[2]
     x = x.mT if tall else x
     if x.dtype == torch.float32:
-        x = _factor(x @ x.mT) @ x
+        x = _compute_combined_multiplier(x @ x.mT) @ x
     else:
         for _ in range(ITERATIONS):
-            x = torch.baddbmm(x, _polynomial(x @ x.mT), x, beta=_QUINTIC[0])
+            x = torch.baddbmm(x, _compute_higher_order_terms(x @ x.mT), x, beta=_QUINTIC[0])
     orthogonal: Tensor = x.mT if tall else x
     return orthogonal
 
 
-def _polynomial(squares: Tensor) -> Tensor:
+def _compute_higher_order_terms(squares: Tensor) -> Tensor:
     """Compute b S + c S^2 for symmetric matrices S (K, N, N)."""
     _, b, c = _QUINTIC
     return torch.baddbmm(squares, squares, squares, beta=b, alpha=c)
 
 
-def _factor(squares: Tensor) -> Tensor:
+def _compute_combined_multiplier(squares: Tensor) -> Tensor:
     """Compute the product (K, N, N) of all iterations' polynomials, given X X^T.
 
     The polynomials commute, so only small matrices are multiplied, which cuts the work for
     convolutions to a third. This shortcut is not accurate enough in bfloat16.
     """
-    step = factor = _multiplier(squares)
+    step = factor = _compute_step_multiplier(squares)
     for _ in range(ITERATIONS - 1):
         squares = step @ squares @ step
-        step = _multiplier(squares)
+        step = _compute_step_multiplier(squares)
         factor = step @ factor
     return factor
 
 
-def _multiplier(squares: Tensor) -> Tensor:
-    """Compute the polynomial (K, N, N) that one iteration multiplies X by, given X X^T."""
-    step = _polynomial(squares)
+def _compute_step_multiplier(squares: Tensor) -> Tensor:
+    """Given X X^T, compute the matrix (K, N, N) that multiplies X in one iteration."""
+    step = _compute_higher_order_terms(squares)
     step.diagonal(dim1=1, dim2=2).add_(_QUINTIC[0])
     return step

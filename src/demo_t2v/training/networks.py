@@ -37,8 +37,8 @@ Network = TypeVar("Network")
 def check_config(config: AnyTrainConfig) -> None:
     """Raise UserError if a model folder is incomplete or the options are incompatible.
 
-    Folders are checked here because diffusers and transformers would look for a missing one on the
-    Hub.
+    Folders are checked here because diffusers and transformers would search the Hub for a missing
+    folder.
     """
     match config:
         case VaeDistillationTrainConfig():
@@ -109,7 +109,7 @@ def _check_temporal_layers(config: DenoiserTrainConfig) -> None:
 
 
 def _check_lora_base(config: DenoiserTrainConfig) -> None:
-    """Raise UserError if the base lacks the adapted layers or `lora.pretrained` is invalid."""
+    """Raise UserError if the base model lacks requested layers or `lora.pretrained` is invalid."""
     if config.lora is None or config.base is None:
         return
     if config.lora.pretrained is not None:
@@ -177,7 +177,7 @@ def check_crop(crop: int | None, factor: int, resolution: int) -> None:
 
 
 def _check_distillation(config: DenoiserTrainConfig, distillation: Distillation) -> None:
-    """Raise ConfigError if the base is incomplete or an option conflicts with distillation."""
+    """Raise ConfigError if the teacher is incomplete or an option conflicts with distillation."""
     _require_files("base", config.base, "model_index.json", "content_encoder/config.json")
     for key in ("text_motion_weight", "regularization_weight"):
         if getattr(config, key) and has_motion_branch(config):
@@ -200,7 +200,7 @@ def _check_distillation(config: DenoiserTrainConfig, distillation: Distillation)
     if distillation.p_other_motion and single_clip and has_motion_branch(config):
         raise ConfigError(
             "distillation.p_other_motion requires at least two clips per micro-batch. Increase "
-            "batch_size or set it to 0."
+            "batch_size or set distillation.p_other_motion to 0."
         )
     low, high = distillation.motion_strength
     if low > high:

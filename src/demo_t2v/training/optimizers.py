@@ -19,8 +19,8 @@ def compute_lr_multiplier(config: TrainConfig, step: int) -> float:
 
     All schedules warm up over `warmup_steps`. After that, `cosine` decays to zero, and `constant`
     decays to zero over the last `decay_steps`. `one_cycle` follows PyTorch's OneCycleLR, rising
-    from 1/25 and falling to 1/250,000 along cosine curves. With `lr_floor`, it instead rises
-    linearly from the floor and returns to it.
+    from 1/25 and falling to 1/250,000 along cosine curves. If `lr_floor` is set, `one_cycle`
+    instead rises linearly from the floor to the peak and falls back to the floor.
     """
     warm, floor = config.warmup_steps, config.lr_floor
     if config.lr_schedule == "one_cycle" and floor is not None:
@@ -29,8 +29,8 @@ def compute_lr_multiplier(config: TrainConfig, step: int) -> float:
     if config.lr_schedule == "one_cycle":
         first, peak, last = 0, max(0, warm - 1), max(1, config.num_steps - 1)
         if step <= peak:
-            return _cosine(1 / 25, 1.0, (step - first) / max(1, peak - first))
-        return _cosine(1.0, 1 / 250_000, (step - peak) / max(1, last - peak))
+            return _interpolate_cosine(1 / 25, 1.0, (step - first) / max(1, peak - first))
+        return _interpolate_cosine(1.0, 1 / 250_000, (step - peak) / max(1, last - peak))
     if step < warm:
         return step / max(1, warm)
     if config.lr_schedule == "constant":
@@ -40,7 +40,7 @@ def compute_lr_multiplier(config: TrainConfig, step: int) -> float:
     return max(0.0, 0.5 * (1.0 + math.cos(math.pi * progress)))
 
 
-def _cosine(start: float, end: float, fraction: float) -> float:
+def _interpolate_cosine(start: float, end: float, fraction: float) -> float:
     return end + (start - end) / 2 * (1 + math.cos(math.pi * fraction))
 
 
@@ -49,16 +49,16 @@ def make_optimizer(
 ) -> torch.optim.Optimizer:
     """Create AdamW, 8-bit AdamW (arXiv 2110.02861) or Muon, as configured.
 
-    Muon falls back to AdamW for embeddings, norms and biases. In bf16 training it also
+    Muon falls back to AdamW for embeddings, norms and biases. In bf16 training, Muon also
     orthogonalizes in bf16.
     """
     if config.optimizer != "muon":
-        kind: Any = torch.optim.AdamW
+        optimizer_class: Any = torch.optim.AdamW
         if config.optimizer == "adamw8bit":
             import bitsandbytes
 
-            kind = bitsandbytes.optim.AdamW8bit
-        optimizer: torch.optim.Optimizer = kind(
+            optimizer_class = bitsandbytes.optim.AdamW8bit
+        optimizer: torch.optim.Optimizer = optimizer_class(
             groups,
             lr=config.lr,
             weight_decay=config.weight_decay,

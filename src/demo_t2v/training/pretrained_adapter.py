@@ -1,4 +1,4 @@
-"""Add a trainable LoRA to the models, optionally initialized from an existing one."""
+"""Add a trainable LoRA to the models, optionally initialized from an existing LoRA."""
 
 from __future__ import annotations
 

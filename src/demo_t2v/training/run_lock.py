@@ -18,7 +18,7 @@ from demo_t2v.core.launch import rank
 def lock_run(log_dir: Path) -> Iterator[None]:
     """Lock `log_dir`, raising ConfigError if another run holds the lock.
 
-    The lock is held by rank 0, is reentrant, and is released however the process exits.
+    The lock is held by rank 0, is reentrant, and is released no matter how the process exits.
     """
     try:
         import fcntl
@@ -42,7 +42,7 @@ def lock_run(log_dir: Path) -> Iterator[None]:
                         f"Another training run is using {log_dir}. Wait for it to finish or use a "
                         "different log_dir."
                     ) from None
-            if _is_open(file, stream):
+            if _is_same_file(file, stream):
                 try:
                     yield
                 finally:
@@ -54,7 +54,7 @@ def lock_run(log_dir: Path) -> Iterator[None]:
                 return
 
 
-def _is_open(file: Path, stream: TextIO) -> bool:
+def _is_same_file(file: Path, stream: TextIO) -> bool:
     """Return True if `stream` still refers to `file`, which a finishing run may have deleted."""
     try:
         return os.path.samestat(file.stat(), os.fstat(stream.fileno()))

@@ -32,7 +32,7 @@ from demo_t2v.training.task import Task
 from demo_t2v.training.tasks import make_task
 
 PREVIEW_FPS: Final = 8
-_NAME_LENGTH: Final = 60
+_MAX_SLUG_LENGTH: Final = 60
 
 
 @dataclass(frozen=True)
@@ -58,9 +58,9 @@ class SampleVideos:
     def __init__(self, task: Task, config: DenoiserTrainConfig) -> None:
         self._task, self._config = task, config
         self._sharded = config.deepspeed_config is not None or (config.fsdp and world_size() > 1)
-        self._reached: int | None = None
+        self._checked_step: int | None = None
         """The step up to which all due previews have been generated, or None if not yet known."""
-        self._shown = -1
+        self._last_preview_step = -1
         """Step of the most recent previews."""
         self._seconds = 0.0
         """Time in seconds that the most recent previews took."""
@@ -70,7 +70,7 @@ class SampleVideos:
 
         Previews of later steps from an earlier run are moved to the `old` subfolder.
         """
-        self._reached = step
+        self._checked_step = step
         for file in (self._config.log_dir / "samples").glob("*-*.mp4"):
             file_step = file.name.partition("-")[0]
             if file_step.isdecimal() and (not step or int(file_step) > step):
@@ -81,7 +81,8 @@ class SampleVideos:
 
     def after(self, step: int) -> Iterator[tuple[int, Preview]]:
         """Yield `(step, preview)` for the previews that became due since the last call."""
-        interval, before, self._reached = self._config.preview_interval, self._reached, step
+        interval, before = self._config.preview_interval, self._checked_step
+        self._checked_step = step
         if before is None:
             before = max(0, step - self._config.log_interval)
         if step // interval > before // interval and step < self._config.num_steps:
@@ -95,7 +96,7 @@ class SampleVideos:
         """Estimate the time for the remaining previews from the duration of the last round."""
         config = self._config
         interval = max(config.preview_interval, config.log_interval)
-        rounds = 1 + (config.num_steps - 1) // interval - (self._reached or 0) // interval
+        rounds = 1 + (config.num_steps - 1) // interval - (self._checked_step or 0) // interval
         return rounds * self._seconds
 
     def _generate(self, step: int) -> Iterator[tuple[int, Preview]]:
@@ -105,14 +106,14 @@ class SampleVideos:
         start, task = time.monotonic(), self._task
         if self._sharded:
             step, task = self._build_unsharded_task(step)
-        if step == self._shown:
+        if step == self._last_preview_step:
             return
-        self._shown, network = step, task.model
+        self._last_preview_step, network = step, task.model
         was_training = network.training
         network.to("cpu" if trains_on_cpu() else process_device()).eval()
         try:
-            for preview in self._run(task):
-                self._write(preview, step)
+            for preview in self._run_pipeline(task):
+                self._save_preview(preview, step)
                 yield step, preview
         finally:
             network.train(was_training)
@@ -145,23 +146,25 @@ class SampleVideos:
             step = 0
         return step, task
 
-    def _run(self, task: Task) -> Iterator[Preview]:
+    def _run_pipeline(self, task: Task) -> Iterator[Preview]:
         pipeline: DemoPipeline = task.pipeline()  # type: ignore[attr-defined]
         pipeline.set_progress_bar_config(disable=True)
         precision = PRECISIONS[self._config.mixed_precision]
         with torch.autocast(pipeline.device.type, precision, enabled=precision is not None):
             yield from make_previews(pipeline, self._config.preview_prompts, self._config.seed)
 
-    def _write(self, preview: Preview, step: int) -> None:
-        prompt, _, kind = preview.name.rpartition("/")
+    def _save_preview(self, preview: Preview, step: int) -> None:
+        prompt, _, variant = preview.name.rpartition("/")
         folder = self._config.log_dir / "samples"
         make_folder(folder)
-        with atomic_write(folder / f"{step:08}-{slug(prompt, _NAME_LENGTH)}-{kind}.mp4") as partial:
+        with atomic_write(
+            folder / f"{step:08}-{slug(prompt, _MAX_SLUG_LENGTH)}-{variant}.mp4"
+        ) as partial:
             write_video(preview.frames, partial, PREVIEW_FPS, "mp4")
 
 
 def make_previews(pipeline: DemoPipeline, prompts: Sequence[str], seed: int) -> Iterator[Preview]:
-    """Yield a preview of each prompt with the motion branch on, if there is one, and off.
+    """Yield previews of each prompt with the motion branch enabled (if present) and disabled.
 
     Prompt n always uses the seed `seed + n`.
     """
@@ -175,10 +178,10 @@ def make_previews(pipeline: DemoPipeline, prompts: Sequence[str], seed: int) -> 
                 motion_strength=strength,
                 generator=torch.Generator().manual_seed(seed + number),
             ).frames[0]  # type: ignore[assignment]
-            yield _measure(f"{prompt}/{name}", video)
+            yield _measure_motion(f"{prompt}/{name}", video)
 
 
-def _measure(name: str, video: NDArray[np.float32]) -> Preview:
+def _measure_motion(name: str, video: NDArray[np.float32]) -> Preview:
     """Measure the flow and flicker of a video (F, H, W, 3) in [0, 1]. Both are 0 for one frame."""
     frames = np.rint(video * 255).clip(0, 255).astype(np.uint8)
     if len(video) < 2:

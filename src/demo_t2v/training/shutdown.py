@@ -19,9 +19,9 @@ from demo_t2v.training.distributed.base import Engine
 class ShutdownHandler:
     """Context manager that tracks reasons to stop: a signal, an error or a closed log consumer.
 
-    It handles `SHUTDOWN_SIGNALS`. A second SIGINT goes to the old handler. Further SIGTERMs are
-    ignored, even during shutdown, because launchers forward the signal to processes that have
-    already received it.
+    The handler catches `SHUTDOWN_SIGNALS`. A second SIGINT goes to the previously installed
+    handler. Further SIGTERMs are ignored, even during shutdown, because launchers forward the
+    signal to processes that have already received it.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -42,20 +42,20 @@ class ShutdownHandler:
 
     def __enter__(self) -> Self:
         if threading.current_thread() is threading.main_thread():
-            for kind in SHUTDOWN_SIGNALS:
-                if signal.getsignal(kind) is not signal.SIG_IGN:
-                    self._previous[kind] = signal.signal(kind, self._handle)
+            for signum in SHUTDOWN_SIGNALS:
+                if signal.getsignal(signum) is not signal.SIG_IGN:
+                    self._previous[signum] = signal.signal(signum, self._handle_signal)
         return self
 
     def __exit__(self, *_: object) -> None:
-        for kind, handler in self._previous.items():
-            ending = kind == signal.SIGTERM and kind in self._received
-            signal.signal(kind, signal.SIG_IGN if ending else handler)
+        for signum, handler in self._previous.items():
+            ending = signum == signal.SIGTERM and signum in self._received
+            signal.signal(signum, signal.SIG_IGN if ending else handler)
 
-    def _handle(self, kind: int, _: FrameType | None) -> None:
-        self._received.add(kind)
-        if kind == signal.SIGINT:
-            signal.signal(kind, self._previous[kind])
+    def _handle_signal(self, signum: int, _: FrameType | None) -> None:
+        self._received.add(signum)
+        if signum == signal.SIGINT:
+            signal.signal(signum, self._previous[signum])
 
     def micro_batches(self, step: Iterator[tuple[Any, bool]]) -> Iterator[tuple[Any, bool]]:
         """Yield `(micro_batch, is_last)` for one step, deferring data errors.
@@ -78,8 +78,8 @@ class ShutdownHandler:
     def fail(self, error: Exception) -> None:
         """Record an error so that the last completed step can still be saved.
 
-        With several ranks the error is re-raised instead, because the others are blocked waiting
-        for this rank and cannot save anything.
+        With several ranks the error is re-raised instead, because the other ranks are blocked
+        waiting for this rank and cannot save anything.
         """
         if self._engine.world > 1:
             raise error
@@ -87,17 +87,17 @@ class ShutdownHandler:
         clear_frames(error.__traceback__)  # the frames keep the step's tensors alive
         self._engine.zero_grad()
 
-    def agree(self, figures: Mapping[str, float]) -> dict[str, float]:
+    def sync_ranks(self, figures: Mapping[str, float]) -> dict[str, float]:
         """Average the step's metrics across ranks and exchange stop flags (collective).
 
         Call this once per step, so that a signal stops the run after the step in which it arrives.
         """
-        flags = [float(kind in self._received) for kind in SHUTDOWN_SIGNALS]
+        flags = [float(signum in self._received) for signum in SHUTDOWN_SIGNALS]
         means = self._engine.mean(*figures.values(), *flags, float(self.error is not None))
         *signals, failed = means[len(figures) :]
-        for kind, fraction in zip(SHUTDOWN_SIGNALS, signals, strict=True):
+        for signum, fraction in zip(SHUTDOWN_SIGNALS, signals, strict=True):
             if fraction > 0:
-                self.signal = kind
+                self.signal = signum
         self.failed = failed > 0
         self.agreed = self.failed or self.signal > 0
         return dict(zip(figures, means, strict=False))
@@ -116,7 +116,7 @@ def explain_stop(
     """
     config = checkpoints.config
 
-    def resume_hint() -> str:
+    def format_resume_hint() -> str:
         latest = checkpoints.find("auto")
         if latest is None:
             return "run the same command to start over"
@@ -127,9 +127,9 @@ def explain_stop(
     stopped = f"Training stopped after step {state.step}"
     if ending.signal:
         name = signal.Signals(ending.signal).name
-        return f"{name}: {stopped}. You can {resume_hint()}.", 128 + ending.signal
+        return f"{name}: {stopped}. You can {format_resume_hint()}.", 128 + ending.signal
     if ending.failed:
-        return f"{stopped} because another process failed. You can {resume_hint()}.", 1
+        return f"{stopped} because another process failed. You can {format_resume_hint()}.", 1
     problem = f"The loss is not finite after step {state.step}"
     if state.bad:
         first = state.step - state.bad + 1
@@ -137,11 +137,14 @@ def explain_stop(
         problem += " (max_bad_steps)" * (state.bad >= config.max_bad_steps)
     if checkpoints.is_ruined:
         losses = _compare_losses(config.log_dir / "metrics.jsonl", checkpoints.find("auto"))
-        return f"{problem}. Set lr below {config.lr:g} and {resume_hint()}{losses}.", 1
+        return f"{problem}. Set lr below {config.lr:g} and {format_resume_hint()}{losses}.", 1
     if state.bad and not trained:
         return f"{problem}. Either the clips or the initial weights are corrupt.", 1
     if state.step < config.num_steps:
-        return f"{problem}. The loss is finite on other clips, so you can {resume_hint()}.", 1
+        return (
+            f"{problem}. The loss is finite on other clips, so you can {format_resume_hint()}.",
+            1,
+        )
     if 2 * state.all_skipped > state.step:
         return (
             f"{state.all_skipped} of {state.step} steps were skipped because the loss or gradient "
@@ -152,7 +155,7 @@ def explain_stop(
 
 
 def _compare_losses(metrics: Path, checkpoint: Path | None) -> str:
-    """Compare the checkpoint's loss with the initial loss, since divergence may predate it."""
+    """Format the checkpoint's loss next to the initial loss, to reveal earlier divergence."""
     if checkpoint is None or not metrics.exists():
         return ""
     lines = map(json.loads, metrics.read_text(encoding="utf-8").splitlines())

@@ -12,8 +12,8 @@ if TYPE_CHECKING:
 
 
 class Task(Protocol):
-    """Bundles a model with its data, loss and export. Samples are indexed from 0 at the start of a
-    run.
+    """Defines a model and how to build its batches, compute its loss and export it. Samples are
+    indexed from 0 at the start of a run.
     """
 
     @property
@@ -27,8 +27,8 @@ class Task(Protocol):
     def parameter_groups(self) -> list[dict[str, Any]]:
         """Return the optimizer's parameter groups.
 
-        A group's `lr` defaults to the config's. Its optional `rate` key is the name under which the
-        learning rate is logged (default: `lr`).
+        A group's `lr` defaults to `config.lr`. A group's optional `rate` key is the name under
+        which the learning rate is logged (default: `lr`).
         """
 
     def batch(self, numbers: range) -> Any:

@@ -3,8 +3,8 @@
 The RNGs are reseeded from (seed, step) at every step, and samples are addressed by index, so an
 interrupted run resumes bit-exactly.
 
-When a run stops for any reason, its last step is saved. The exception is divergence, in which case
-the previous checkpoint remains the latest and nothing is exported.
+When a run stops for any reason, its last completed step is saved unless the weights have diverged.
+After divergence, the previous checkpoint remains the latest and nothing is exported.
 """
 
 from __future__ import annotations
@@ -127,16 +127,16 @@ def _train(
                 and state.bad < config.max_bad_steps
                 and not shutdown.agreed
             ):
-                torch.manual_seed(_step_seed(engine, state.step))
+                torch.manual_seed(_derive_step_seed(engine, state.step))
                 rates = engine.set_learning_rates(state.step)
                 batch, metrics = _compute_gradients(engine, shutdown.micro_batches(batches.step()))
-                metrics = shutdown.agree(metrics)
+                metrics = shutdown.sync_ranks(metrics)
                 if shutdown.failed:
                     break
                 data = None  # if the update fails midway, the weights must not be saved
                 norm = engine.step(metrics["loss"])
                 if norm is not None:
-                    engine.update_average()
+                    engine.update_ema()
                     metrics |= {"grad_norm": norm} | rates
                     probe = probe or ProbeBatch(batch, engine.check(batch))
                 _count_step(state, None if norm is None else metrics, config.batch_size)
@@ -177,7 +177,7 @@ def _train(
 
 @contextmanager
 def averaged_weights(engine: Engine) -> Iterator[None]:
-    """Swap in the EMA weights, which are the ones exported to `final/`, for the enclosed block.
+    """Temporarily swap in the EMA weights, so that the model matches the export in `final/`.
 
     No tensors are copied. With FSDP or DeepSpeed, the model is left unchanged.
     """
@@ -195,7 +195,7 @@ def _swap_weights(engine: Engine) -> None:
             current.data, average.data = average.data, current.data
 
 
-def _step_seed(engine: Engine, step: int) -> int:
+def _derive_step_seed(engine: Engine, step: int) -> int:
     """Return this rank's RNG seed for one step, which controls dropout and similar randomness."""
     seed = (engine.config.seed * 1_000_003 + step) * engine.world + engine.rank
     return seed % 2**64  # PyTorch seeds are limited to 64 bits
@@ -245,7 +245,7 @@ def _export(task: Task, final: Path) -> None:
     """Export the trained model to `final` atomically.
 
     Other files in the folder, such as a model card, are kept. A LoRA file with identical weights is
-    not rewritten, because video manifests identify it by its hash.
+    not rewritten, because video manifests identify the file by its hash.
     """
     with temporary_path(final) as partial:
         task.export(partial)

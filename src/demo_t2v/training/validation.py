@@ -1,7 +1,7 @@
 """Compute the validation loss on held-out clips.
 
-Noise and timesteps are fixed, so the loss depends only on the weights. If it rises while the
-training loss falls, the model is overfitting.
+Noise and timesteps are fixed, so the loss depends only on the weights. If the validation loss rises
+while the training loss falls, the model is overfitting.
 """
 
 from __future__ import annotations

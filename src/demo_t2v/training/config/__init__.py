@@ -79,7 +79,7 @@ _COMPONENTS: Final[Mapping[str, Sequence[str]]] = {
     "clip": TEXT_ENCODER,
     "text": TEXT_ENCODER,
 }
-"""Keys that need only one component of a model. They also accept a single-component repository."""
+"""Config keys that refer to one model component and also accept a single-component repository."""
 
 AnyTrainConfig = Annotated[
     AutoencoderTrainConfig
@@ -95,7 +95,7 @@ AnyTrainConfig = Annotated[
 def find_models(config: AnyTrainConfig) -> AnyTrainConfig:
     """Return a copy of the config with model names resolved to folders, as `--model` does.
 
-    If `resolution` is not set, it is taken from `base`.
+    If `resolution` is not set, it defaults to the resolution of the `base` model.
 
     Raises:
         ModelError: If a model cannot be found.
@@ -122,7 +122,7 @@ def find_models(config: AnyTrainConfig) -> AnyTrainConfig:
 
 
 def _resolve_folder(name: str, kinds: Sequence[str]) -> Path:
-    """Resolve a name to the folder of a model, or of a single component of one of `kinds`."""
+    """Resolve a name to a model folder, or to a component folder whose type is in `kinds`."""
     path = Path(name)
     # As in `from_pretrained`, a local model folder takes precedence over a built-in model.
     if is_official(name) or (name in BUILT_IN and not any(path.rglob("config.json"))):

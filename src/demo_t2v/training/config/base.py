@@ -60,9 +60,9 @@ class TrainConfig(StrictConfig):
     grad_clip: Annotated[float, Field(gt=0)] = 1.0
     """Maximum gradient norm for clipping."""
     ema_decay: Annotated[float, Field(ge=0, lt=1)] | None = 0.999
-    """EMA decay. The EMA weights are the ones exported. None disables EMA."""
+    """EMA decay rate. The exported model uses the EMA weights. Set to None to disable EMA."""
     log_interval: Annotated[int, Field(ge=1)] = 50
-    """Log every this many steps, and after the last step."""
+    """Number of steps between log records. The last step is always logged."""
     save_ckp_interval: Annotated[int, Field(ge=1)] = 500
     """Number of steps between checkpoints."""
     keep_last: Annotated[int, Field(ge=1)] = 3
@@ -79,7 +79,7 @@ class TrainConfig(StrictConfig):
     """Number of CPU threads. If None, use PyTorch's default."""
     num_workers: Annotated[int, Field(ge=0)] = 0
     """Number of data loader workers per training process. With 0, batches are loaded in a
-    background thread. This setting does not affect the samples."""
+    background thread. This setting does not change which samples are loaded."""
     resolution: Annotated[int, Field(ge=8)] = 64
     """Height and width of the frames in pixels."""
     num_frames: Annotated[int, Field(ge=1), Aliases("max_frames")] = 16

@@ -12,7 +12,7 @@ from demo_t2v.config.field_types import ExpandedPath, UntypedMapping
 from demo_t2v.synthetic.dataset import get_dataset
 
 
-def _check_names(emphasis: dict[str, int]) -> dict[str, int]:
+def _check_emphasis_names(emphasis: dict[str, int]) -> dict[str, int]:
     sprites = get_dataset("sprites")
     known = *sprites.characters, *sprites.actions
     for name in emphasis:
@@ -21,7 +21,7 @@ def _check_names(emphasis: dict[str, int]) -> dict[str, int]:
     return emphasis
 
 
-def _check_figures(names: tuple[str, ...]) -> tuple[str, ...]:
+def _check_character_names(names: tuple[str, ...]) -> tuple[str, ...]:
     known = get_dataset("toys").characters
     for name in names:
         if name not in known:
@@ -30,11 +30,11 @@ def _check_figures(names: tuple[str, ...]) -> tuple[str, ...]:
 
 
 class Dataset(StrictConfig):
-    """A source of captioned clips."""
+    """Options common to every dataset of captioned clips."""
 
     data_seed: int = Field(0, ge=0)
-    """Seed that selects where each clip starts in its video. For shards it also sets the order. The
-    top-level `seed` controls weights, noise and sample order."""
+    """Seed that selects where each clip starts in its video. For shards, this seed also sets the
+    clip order. The top-level `seed` controls weights, noise and sample order."""
     weight: Annotated[float, Field(gt=0)] = 1.0
     """Relative sampling weight when several datasets are mixed."""
 
@@ -45,10 +45,10 @@ class SpritesDataset(Dataset):
     type: Literal["sprites"]
     clips: Annotated[int, Field(ge=1)] = 16_000
     """Number of distinct clips."""
-    emphasis: Annotated[dict[str, Annotated[int, Field(ge=1)]], AfterValidator(_check_names)] = (
-        Field(default_factory=dict)
-    )
-    """Relative sampling frequency of objects and motions, by name. Unlisted ones default to 1."""
+    emphasis: Annotated[
+        dict[str, Annotated[int, Field(ge=1)]], AfterValidator(_check_emphasis_names)
+    ] = Field(default_factory=dict)
+    """Relative sampling frequency of objects and motions, by name. The default for each is 1."""
     poses: Annotated[float, Field(ge=0, le=1)] = 0.0
     """Fraction of clips that show a static object at a random angle."""
 
@@ -59,18 +59,19 @@ class ToysDataset(Dataset):
     type: Literal["toys"]
     clips: Annotated[int, Field(ge=1)] = 16_000
     """Number of distinct clips."""
-    figures: Annotated[tuple[str, ...], AfterValidator(_check_figures)] = ()
+    figures: Annotated[tuple[str, ...], AfterValidator(_check_character_names)] = ()
     """Characters to include. If empty, all are used."""
     small_pictures: bool = False
     """Render the latents directly instead of encoding frames. These latents are the low-resolution
     images that the VAE of the `toys` recipe is trained on."""
     decomposed: bool = False
-    """Captions name a random action or none, so that only the motion prompt describes the motion
-    (use with `p_motion_phrase: 1`). A scene that the prompts leave open is sampled."""
+    """Give each caption a random action or no action, so that only the motion prompt describes the
+    actual motion. Use with `p_motion_phrase: 1`. If the prompts do not specify a scene, the scene
+    is chosen at random."""
 
 
 class VideoDataset(Dataset):
-    """Clips sampled from videos."""
+    """Options for datasets that sample clips from videos."""
 
     sample_fps: Annotated[float, Field(gt=0)] = 3.0
     """Frame rate at which clips are sampled from the videos."""
@@ -80,21 +81,21 @@ class VideoDataset(Dataset):
 
 
 class StoredDataset(VideoDataset):
-    """Captioned videos on disk, some of which may be unusable."""
+    """Options for datasets of captioned videos on disk, some of which may be unusable."""
 
     max_bad_share: Annotated[float, Field(ge=0, le=1)] = 0.1
     """Fail if more than this fraction of the videos is unusable. Missing files are not counted."""
 
 
 class FileDataset(StoredDataset):
-    """Video and image files. An image is treated as a single-frame clip."""
+    """Options for datasets of video and image files. An image is treated as a single-frame clip."""
 
     aspect_ratio_buckets: bool = False
-    """Group videos by aspect ratio instead of cropping them to a square. Clips have at most the
-    area of the square, and each batch contains a single size."""
+    """Group videos by aspect ratio instead of cropping them to a square. A frame has at most as
+    many pixels as the square crop, and all clips in a batch have the same size."""
     frame_buckets: tuple[Annotated[int, Field(ge=1)], ...] = ()
-    """Clip lengths to use in addition to `num_frames`. Each video uses the longest one it can fill
-    at `sample_fps`, and each batch contains a single length."""
+    """Clip lengths to use in addition to `num_frames`. Each video uses the longest length for which
+    it has enough frames at `sample_fps`, and all clips in a batch have the same length."""
     split_videos: bool | None = None
     """Split videos longer than two clips so that each epoch covers the whole video. If false,
     sample one clip per video. Defaults to true for `folder` and false for `webvid`."""

@@ -43,11 +43,11 @@ class Distillation(StrictConfig):
     guidance_scale: Annotated[float, Field(ge=0)] | None = None
     """Guidance scale of the teacher. If None, use the teacher's default."""
     p_real: Annotated[float, Field(ge=0, le=1)] = 0.5
-    """Probability of using the noised real clip as the input at every step. Otherwise the input
-    follows the distilled model's own trajectory from pure noise (mixed trajectory distillation,
-    arXiv 2406.06890)."""
+    """Probability of using the noised real clip as the input at every step. For the remaining
+    samples, the input follows the distilled model's own trajectory from pure noise (mixed
+    trajectory distillation, arXiv 2406.06890)."""
     p_other_motion: Annotated[float, Field(ge=0, le=1)] = 0.1
-    """Probability of replacing the motion prompt with that of another clip."""
+    """Probability of replacing the motion prompt with another clip's motion prompt."""
     p_motion_strength: Annotated[float, Field(ge=0, le=1)] = 0.3
     """Probability that a batch uses a random motion strength instead of 1."""
     motion_strength: tuple[Annotated[float, Field(ge=0)], Annotated[float, Field(ge=0)]] = (
@@ -107,7 +107,7 @@ def _check_distillation(
 
 
 class DenoiserTrainConfig(TrainConfig):
-    """Trains the UNet (stages 3 to 5).
+    """Config for training the UNet (stages 3 to 5).
 
     Each stage starts from the previous one: an image denoiser (`temporal: false` in `model`), the
     base video model (`motion: false`), and finally DEMO.
@@ -116,8 +116,8 @@ class DenoiserTrainConfig(TrainConfig):
     task: Literal["denoiser"]
     base: OptionalPath = None
     """Pretrained model to start from. If None, the UNet is initialized randomly. `base`,
-    `autoencoder` and `clip` accept the same values as `--model`, and the last two also accept a
-    single component."""
+    `autoencoder` and `clip` accept the same values as `--model`. `autoencoder` and `clip` also
+    accept a single model component."""
     autoencoder: NetworksOfBase = Field(None, validate_default=True)
     """Model that provides the VAE (`vae`). Defaults to `base`."""
     clip: NetworksOfBase = Field(None, validate_default=True)
@@ -125,13 +125,13 @@ class DenoiserTrainConfig(TrainConfig):
     Defaults to `base`."""
     pretrained_motion_encoder: OptionalPath = None
     """Folder whose `motion_encoder` initializes the motion encoder. Defaults to the motion encoder
-    of `base` if there is one, otherwise to the content encoder."""
+    of `base`, or to the content encoder if `base` has no motion encoder."""
     train_dataset: OneOrMoreDatasets
     """Training data: one dataset or a list of datasets."""
     latents: OptionalPath = None
-    """Folder for the feature cache, with one subfolder per dataset if there are several. Cached
-    clips are the same in every epoch. If None, clips are encoded on the fly and resampled from the
-    videos every epoch."""
+    """Folder for the feature cache, with one subfolder per dataset when several datasets are mixed.
+    Cached clips are the same in every epoch. If None, clips are encoded on the fly and resampled
+    from the videos every epoch."""
     encode_in_step: bool = False
     """Encode each micro-batch with the VAE inside the training step instead of clip by clip in the
     data loader. Use this on a GPU, which data loader workers cannot access."""
@@ -139,9 +139,10 @@ class DenoiserTrainConfig(TrainConfig):
     """Also cache the content embeddings. This needs much more disk space but removes the content
     encoder from the training step."""
     stills: bool = False
-    """Train on one random frame per clip. This produces an image denoiser to start from, as Stable
-    Diffusion was for ModelScopeT2V. With `frame_embedding` in `model`, the UNet also receives the
-    frame index and learns what a clip shows at each point in time."""
+    """Train on one random frame per clip. This produces an image denoiser that can initialize a
+    video model, just as Stable Diffusion initialized ModelScopeT2V. With `frame_embedding` in
+    `model`, the UNet also receives the frame index and learns what a clip shows at each point in
+    time."""
     frame_interval: Annotated[int, Field(ge=2)] | None = None
     """Train on every n-th frame, starting at a random offset. More clips then fit into a step, and
     a UNet with `frame_embedding` learns trajectories faster. If None, use all frames."""
@@ -154,7 +155,7 @@ class DenoiserTrainConfig(TrainConfig):
     timestep_shift: Annotated[float, Field(ge=1)] = 1.0
     """Values above 1 sample high-noise timesteps more often (arXiv 2403.03206, eq. 23). These
     timesteps determine the motion, and a UNet pretrained on still frames has already learned the
-    others."""
+    low-noise timesteps."""
     negative_prompt: str | None = None
     """The unconditional prompt. It replaces dropped prompts for CFG training and becomes the saved
     pipeline's default negative prompt. Defaults to the value in `base`, or to the empty string
@@ -163,7 +164,7 @@ class DenoiserTrainConfig(TrainConfig):
     """Probability of replacing the content prompt with the unconditional prompt."""
     p_zero_motion: Annotated[float, Field(ge=0, le=1)] | None = None
     """Probability of dropping the motion prompt, independently of the content prompt. The official
-    training uses 0. If None, both prompts are dropped together."""
+    training code uses 0. If None, both prompts are dropped together."""
     p_zero_both: Annotated[float, Field(ge=0, le=1)] = 0.0
     """Additional probability of dropping both prompts."""
     p_zero_content: Annotated[
@@ -173,9 +174,9 @@ class DenoiserTrainConfig(TrainConfig):
     `p_zero_content` and `p_zero_motion` (default 0) are the probabilities of dropping each prompt
     in the remaining samples."""
     p_motion_phrase: Annotated[float, Field(ge=0, le=1)] = 0.0
-    """Probability that the motion prompt describes only the action and omits the background. This
-    is one phrase per clip for `sprites` and a per-frame timeline for `toys`. Requires synthetic
-    datasets."""
+    """Probability that the motion prompt describes only the action and omits the background. The
+    motion prompt is then one phrase per clip for `sprites` and a per-frame timeline for `toys`.
+    Requires synthetic datasets."""
     p_motion_off: Annotated[float, Field(ge=0, le=1)] = 0.0
     """Probability that a sample skips the motion transformers. This keeps the model usable with
     `motion_strength=0` when the whole UNet is fine-tuned. Requires a motion branch and is not
@@ -211,8 +212,8 @@ class DenoiserTrainConfig(TrainConfig):
     frame."""
     video_motion_space: Literal["x0", "eps"] | None = None
     """Space in which the video-motion loss is computed: clean latents (`x0`) as in the paper, or
-    noise (`eps`) as in the official code. Defaults to `eps` for epsilon-prediction models, whose
-    errors are amplified hundreds of times in `x0`, and to `x0` otherwise."""
+    noise (`eps`) as in the official code. Defaults to `x0`, except for epsilon-prediction models,
+    which use `eps` because their errors are amplified hundreds of times in `x0`."""
     flow: Literal["lucas_kanade", "raft"] = "lucas_kanade"
     """Optical flow estimator: Lucas-Kanade, which needs no weights, or RAFT-small."""
     raft_weights: OptionalPath = None
@@ -263,8 +264,8 @@ class DenoiserTrainConfig(TrainConfig):
         return self.p_zero_content, self.p_zero_motion or 0.0, self.p_zero
 
     def dropped_prompts(self) -> tuple[float, float, float]:
-        """Return the fractions of samples that lose only the content prompt, only the motion
-        prompt, or both.
+        """Return the fractions of samples in which only the content prompt, only the motion prompt,
+        or both prompts are dropped.
         """
         content, motion, both = self.drop_probabilities()
         if motion is None:
@@ -278,7 +279,7 @@ class DenoiserTrainConfig(TrainConfig):
 
 
 def generate_command(config: DenoiserTrainConfig) -> list[str]:
-    """Build the command line that generates a video with the result of a training run."""
+    """Build the command line that generates a video with the trained model or LoRA."""
     prompt = config.preview_prompts[0] if config.preview_prompts else "PROMPT"
     final = str(config.log_dir / "final")
     if config.lora is None or config.distillation is not None:

@@ -36,7 +36,7 @@ PATHS: Final = "paths"
 
 @dataclass(frozen=True)
 class SourceChunks:
-    """A dataset split into chunks of `CHUNK` videos, each with all of its clips.
+    """A dataset split into chunks of `CHUNK` videos. All clips of a video are in one chunk.
 
     For an endless (synthetic) source the last chunk is filled completely, so that a run with more
     clips can reuse the cache.
@@ -60,9 +60,9 @@ class SourceChunks:
         return -(-len(self.source) // CHUNK)
 
     def clips(self, number: int, split: bool = True) -> Iterator[CaptionedClip]:
-        """Yield the first-epoch clips of a chunk, replacing unusable videos with others.
+        """Yield a chunk's clips for the first epoch, substituting other videos for unusable ones.
 
-        If `split` is False, long videos also yield only one clip.
+        If `split` is False, every video yields one clip regardless of its length.
         """
         first, last = number * CHUNK, (number + 1) * CHUNK
         seed = epoch_seed(self.seed, 0)
@@ -127,11 +127,11 @@ def open_chunks(config: DenoiserTrainConfig) -> Chunks:
     return SourceChunks(open_source(config, dataset), dataset.data_seed, endless)
 
 
-_ALWAYS_DESCRIBED: Final = {
+_ALWAYS_INCLUDED_KEYS: Final = {
     *("type", "data_seed", "emphasis", "sample_fps", "folder", "source", "args"),
     *("video_dir", "path_column", "caption_column"),
 }
-"""Dataset keys that are included in the description even when they have their default values."""
+"""Dataset keys that are part of the cache key even when they have their default values."""
 _LOCATION_KEYS: Final = {"folder", "video_dir", "path_column", "caption_column"}
 """Dataset keys that specify the location of the data rather than its content."""
 
@@ -147,7 +147,7 @@ def clip_descriptions(config: DenoiserTrainConfig, chunks: Chunks) -> tuple[str,
     settings: dict[str, Any] = dataset.model_dump(mode="json", exclude=excluded)
     changed = dataset.model_dump(mode="json", exclude=excluded, exclude_defaults=True)
     settings = {
-        key: settings[key] for key in settings if key in _ALWAYS_DESCRIBED or key in changed
+        key: settings[key] for key in settings if key in _ALWAYS_INCLUDED_KEYS or key in changed
     }
     if isinstance(dataset, FileDataset) and dataset.aspect_ratio_buckets:
         settings["multiple"] = side_multiple(config)

@@ -51,7 +51,9 @@ class FeatureCache:
 
     def __init__(self, folder: Path, names: list[str], chunks: int, total: int | None) -> None:
         self._folder, self._names = folder, names
-        shapes = [_shapes(feature_file(folder, number, "latents")) for number in range(chunks)]
+        shapes = [
+            _read_latent_shapes(feature_file(folder, number, "latents")) for number in range(chunks)
+        ]
         self._ends = list(accumulate(map(len, shapes)))
         self.shapes = [*chain(*shapes)][:total]
         self._total = len(self.shapes)
@@ -66,15 +68,15 @@ class FeatureCache:
     def __getitem__(self, index: int) -> tuple[str, dict[str, Tensor]]:
         """Return a clip's caption and its features by name, in their stored dtypes."""
         chunk, row = self._locate(index)
-        features = {name: self._rows(chunk, name)[row][:] for name in self._names}
+        features = {name: self._load_rows(chunk, name)[row][:] for name in self._names}
         return self._captions[chunk][row], features
 
     def of_same_video(self, index: int) -> list[int]:
-        """Return the indices of all clips from the same video. Older caches have one clip per
-        video.
+        """Return the indices of all clips from the same video as clip `index`. Older caches store
+        only one clip per video.
         """
         chunk, row = self._locate(index)
-        metadata = _metadata(feature_file(self._folder, chunk, "tokens"))
+        metadata = _read_metadata(feature_file(self._folder, chunk, "tokens"))
         names = json.loads(metadata.get("videos_of_clips", "[]"))
         if not names:
             return [index]
@@ -87,13 +89,13 @@ class FeatureCache:
         chunk = bisect.bisect_right(self._ends, index)
         return chunk, index - (self._ends[chunk - 1] if chunk else 0)
 
-    def _rows(self, chunk: int, name: str) -> Sequence[Any]:
+    def _load_rows(self, chunk: int, name: str) -> Sequence[Any]:
         """Return the lazily loaded rows of one feature in one chunk."""
         if (chunk, name) not in self._slices:
             if len(self._slices) == _OPEN_FILES:
                 del self._slices[next(iter(self._slices))]  # evict the oldest entry
             with safe_open(feature_file(self._folder, chunk, name), framework="pt") as stored:
-                names = _tensors(stored, name)
+                names = _list_tensor_names(stored, name)
                 slices = [stored.get_slice(item) for item in names]
                 self._slices[chunk, name] = slices[0] if names == [name] else slices
                 if name == "tokens":
@@ -101,10 +103,10 @@ class FeatureCache:
         return self._slices[chunk, name]
 
 
-class _Cache:
+class _CacheWriter:
     """Tracks and writes the cache files that a run needs in its `latents` folder.
 
-    Files of videos that have since changed count as missing, unless `any_videos` is set. Raises
+    A cache file counts as missing if its videos have changed, unless `any_videos` is set. Raises
     ConfigError if the folder was built from different clips or models.
     """
 
@@ -125,8 +127,7 @@ class _Cache:
             name: [_hash(f"{item} {feature.depends_on}") for item in clips]
             for name, feature in self.extractor.features.items()
         }
-        """For each feature, the hash of its inputs followed by the hashes that older versions
-        wrote."""
+        """For each feature, the current hash of its inputs, followed by the legacy hashes."""
         self._videos = VideoVersions(self.chunks)
         self.changed: dict[str, None] = {}
         """Ordered set of the added or replaced videos. May also contain `captions` or `paths`."""
@@ -138,15 +139,15 @@ class _Cache:
         missing = []
         for name in self.made_by:
             file = feature_file(self.folder, number, name)
-            changed = self._changes(file, name, versions) if file.exists() else []
+            changed = self._list_changes(file, name, versions) if file.exists() else []
             if changed or not file.exists():
                 missing.append(name)
             self.changed |= dict.fromkeys(changed)
         return missing
 
-    def _changes(self, file: Path, name: str, versions: Mapping[str, list[int]]) -> list[str]:
-        """List what changed since `file` was written. Raise ConfigError if it is for other data."""
-        metadata, changes = _metadata(file), None
+    def _list_changes(self, file: Path, name: str, versions: Mapping[str, list[int]]) -> list[str]:
+        """List the changes since `file` was written. Raise ConfigError if it caches other data."""
+        metadata, changes = _read_metadata(file), None
         if metadata.get("made_by") in self.made_by[name]:
             of_caption = self.extractor.features[name].of_caption
             changes = self._videos.changes(versions, metadata, of_caption)
@@ -173,8 +174,9 @@ class _Cache:
                 self.encode(number, missing, on_clip)
 
     def encode(self, number: int, names: list[str], on_clip: OnClip | None) -> None:
-        """Compute and write features of one chunk; each file is written atomically."""
-        source_metadata, version = self._videos.metadata(number), self._version(number, names)
+        """Compute the features `names` for one chunk and write each file atomically."""
+        source_metadata = self._videos.metadata(number)
+        version = self._find_hash_index(number, names)
         captions: list[str] = []
         videos: list[str] = []
         features: list[dict[str, Tensor]] = []
@@ -200,22 +202,23 @@ class _Cache:
             with atomic_write(file) as partial:
                 save_file(named, partial, metadata=metadata)
 
-    def _version(self, number: int, names: list[str]) -> int:
-        """Return the index in `made_by` used by the chunk's existing files (0 if current or none).
+    def _find_hash_index(self, number: int, names: list[str]) -> int:
+        """Return the index in `made_by` of the hash stored in the chunk's existing files.
 
-        Older caches have one clip per video, so features that are added to them must match.
+        The index is 0 if the hash is current or the chunk has no files. Older caches store one clip
+        per video, so features added to such a cache must use the same clips.
         """
         for name in self.made_by.keys() - {*names}:
-            made_by = _metadata(feature_file(self.folder, number, name))["made_by"]
+            made_by = _read_metadata(feature_file(self.folder, number, name))["made_by"]
             return self.made_by[name].index(made_by)
         return 0
 
     def _check_captions(self, file: Path, captions: list[str]) -> None:
-        """Raise ConfigError if `file` was computed from different clips than the current ones.
+        """Raise ConfigError if the dataset's clips differ from the clips cached in `file`.
 
-        This can happen because a missing video is replaced by another one until it appears.
+        This can happen because a missing video is temporarily replaced by another video.
         """
-        if json.loads(_metadata(file)["captions"]) != captions:
+        if json.loads(_read_metadata(file)["captions"]) != captions:
             raise ConfigError(
                 f"{file} no longer matches the dataset because videos were added or removed. "
                 f"Delete {self.folder} or set latents to another folder."
@@ -226,14 +229,14 @@ class _Cache:
 
 
 def prepare(config: AnyTrainConfig, on_clip: OnClip | None = None) -> None:
-    """Fill in the feature caches of a denoiser config. Does nothing for other tasks.
+    """Compute any missing cached features for a denoiser config. Other tasks are ignored.
 
     On each machine, local rank 0 encodes while the other ranks wait. Raises the same errors as
     `encode_clips`.
     """
     if not isinstance(config, DenoiserTrainConfig) or config.latents is None:
         return
-    for cache in [_Cache(item) for item in config.for_each_dataset()]:
+    for cache in [_CacheWriter(item) for item in config.for_each_dataset()]:
         if local_rank() == 0:
             if cache.chunks.bad is not None:
                 log_bad_videos(cache.chunks.bad)
@@ -258,14 +261,14 @@ def encode_clips(config: DenoiserTrainConfig, on_clip: OnClip | None = None) -> 
         ConfigError: If the cache was built from different clips or models.
         ClipError: If too many clips are unusable.
     """
-    cache = _Cache(config)
+    cache = _CacheWriter(config)
     cache.complete(on_clip)
     return cache.open()
 
 
 def open_cache(config: DenoiserTrainConfig) -> FeatureCache:
     """Open the cache of the config's single dataset, raising ConfigError if it is incomplete."""
-    cache = _Cache(config, any_videos=True)
+    cache = _CacheWriter(config, any_videos=True)
     for number in cache.incomplete:
         file = feature_file(cache.folder, number, cache.missing(number)[0])
         raise ConfigError(f"{file} is missing. Encode the clips with `demo-t2v data encode`.")
@@ -273,9 +276,9 @@ def open_cache(config: DenoiserTrainConfig) -> FeatureCache:
 
 
 def cached_videos(folder: Path) -> dict[str, int]:
-    """Return the size in bytes of each video in the cache's first chunk, if there is a cache."""
+    """Return the size in bytes of each video in the first cached chunk, or {} without a cache."""
     files = sorted(folder.glob(feature_file(Path(), 0, "*").name))
-    videos = json.loads(_metadata(files[0]).get("videos", "{}")) if files else {}
+    videos = json.loads(_read_metadata(files[0]).get("videos", "{}")) if files else {}
     return {video: stats[0] for video, stats in videos.items() if video not in (CAPTIONS, PATHS)}
 
 
@@ -288,7 +291,7 @@ def _hash(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-def _metadata(file: Path) -> dict[str, str]:
+def _read_metadata(file: Path) -> dict[str, str]:
     try:
         with safe_open(file, framework="pt") as stored:
             return stored.metadata() or {}
@@ -298,16 +301,16 @@ def _metadata(file: Path) -> dict[str, str]:
         ) from None
 
 
-def _tensors(stored: Any, name: str) -> list[str]:
+def _list_tensor_names(stored: Any, name: str) -> list[str]:
     """Return the tensor names in a file: one stacked tensor, or one per clip if shapes differ."""
     names = stored.keys()
     return [name] if name in names else [f"{name}.{row}" for row in range(len(names))]
 
 
-def _shapes(file: Path) -> list[tuple[int, ...]]:
+def _read_latent_shapes(file: Path) -> list[tuple[int, ...]]:
     """Read the latent shape of each clip in a file."""
     with safe_open(file, framework="pt") as stored:
-        names = _tensors(stored, "latents")
+        names = _list_tensor_names(stored, "latents")
         shapes = [tuple(stored.get_slice(name).get_shape()) for name in names]
     if names != ["latents"]:
         return shapes

@@ -38,8 +38,8 @@ from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.networks import denoiser_multiple, has_motion_branch
 
 FLOW_SIDE: Final = 32
-"""Maximum flow resolution in pixels. The text-motion loss only compares it with small attention
-maps."""
+"""Maximum flow resolution in pixels. The text-motion loss only compares the flow with small
+attention maps."""
 
 Compute = Callable[[CaptionedClip], Tensor]
 _DTYPES: Final = {torch.int64: torch.int32, torch.uint8: torch.uint8}
@@ -149,7 +149,7 @@ FRAMES: Final = Feature(
 
 
 def _uses_rendered_latents(config: DenoiserTrainConfig) -> bool:
-    """Return True if the datasets render their own latents, after checking that they are usable."""
+    """Return True if the datasets render their own latents. Raise ConfigError if unsupported."""
     rendered = {dataset.type == "toys" and dataset.small_pictures for dataset in config.datasets}
     if rendered == {False}:
         return False
@@ -179,7 +179,7 @@ RENDERED_LATENTS: Final = Feature(
 
 
 def distractor_feature(config: DenoiserTrainConfig) -> Feature:
-    """Define the distractor feature: the latents (C, F, h, w) of another clip with this caption."""
+    """Define the distractor feature: latents (C, F, h, w) of another clip with the same caption."""
     for dataset in config.datasets:
         if not (dataset.type == "toys" and dataset.decomposed and dataset.small_pictures):
             raise ConfigError(
@@ -214,7 +214,7 @@ def motions_feature(config: DenoiserTrainConfig) -> Feature:
     def load() -> Compute:
         tokens = text.load()
 
-        def tokens_of_frames(clip: CaptionedClip) -> Tensor:
+        def tokenize_motion_prompts(clip: CaptionedClip) -> Tensor:
             # In a mix of datasets, some clips have no timeline.
             motions = clip.motions or ((0, motion_phrase_or_caption(clip.caption)),)
             starts = torch.tensor([start for start, _ in motions])
@@ -222,7 +222,7 @@ def motions_feature(config: DenoiserTrainConfig) -> Feature:
             rows = torch.stack([tokens(replace(clip, caption=text)) for _, text in motions])
             return rows[(frames[:, None] >= starts).sum(dim=1) - 1]
 
-        return tokens_of_frames
+        return tokenize_motion_prompts
 
     return Feature("motions", text.depends_on, load, uses_device=False)
 
@@ -236,13 +236,13 @@ def motion_phrase_or_caption(caption: str) -> str:
 def load_tokenizer(folder: Path) -> CLIPTokenizer:
     """Load a tokenizer with the class it was saved as, either OpenCLIP's or CLIP's.
 
-    Raises ConfigError or ModelError if one of its files is missing.
+    Raises ConfigError or ModelError if a tokenizer file is missing.
     """
     check_tokenizer(folder)
     # AutoTokenizer cannot load OpenCLIPTokenizer and requires a tokenizer_config.json.
     saved = read_json(folder / "tokenizer_config.json").get("tokenizer_class")
-    kind = OpenCLIPTokenizer if saved == OpenCLIPTokenizer.__name__ else CLIPTokenizer
-    tokenizer: CLIPTokenizer = kind.from_pretrained(folder)
+    tokenizer_class = OpenCLIPTokenizer if saved == OpenCLIPTokenizer.__name__ else CLIPTokenizer
+    tokenizer: CLIPTokenizer = tokenizer_class.from_pretrained(folder)
     return tokenizer
 
 
@@ -354,6 +354,8 @@ def network_hash(folder: Path) -> str:
 def _normalize_config(file: Path) -> bytes:
     content: Any = json.loads(file.read_text(encoding="utf-8"))
     if isinstance(content, dict):
-        origins = ("_", "name_or_path", "transformers_version")
-        content = {key: value for key, value in content.items() if not key.startswith(origins)}
+        ignored_prefixes = ("_", "name_or_path", "transformers_version")
+        content = {
+            key: value for key, value in content.items() if not key.startswith(ignored_prefixes)
+        }
     return json.dumps(content, sort_keys=True).encode()

@@ -17,7 +17,7 @@ class ClipIndex(NamedTuple):
 
     dataset: int
     epoch: int
-    """Number of times this clip was sampled before."""
+    """Number of times this clip has already been sampled."""
     clip: int
 
 
@@ -75,10 +75,10 @@ class ClipOrder:
 
 def _group_by_shape(shapes: Sequence[Hashable | None]) -> dict[Hashable, Sequence[int]]:
     """Group clip indices by shape."""
-    kinds = dict.fromkeys(shapes)
-    if None not in kinds and len(kinds) == 1:
+    unique_shapes = dict.fromkeys(shapes)
+    if None not in unique_shapes and len(unique_shapes) == 1:
         return {shapes[0]: range(len(shapes))}
-    groups: dict[Hashable, list[int]] = {shape: [] for shape in kinds if shape is not None}
+    groups: dict[Hashable, list[int]] = {shape: [] for shape in unique_shapes if shape is not None}
     for clip, shape in enumerate(shapes):
         if shape is not None:
             groups[shape].append(clip)
@@ -107,7 +107,8 @@ class _Interleaver:
     """Interleaves groups in random order at given frequencies.
 
     `frequencies` is the mean number of turns per round for each group and may be fractional. Every
-    group gets a turn in the first round and is at most one turn ahead at the end of any round.
+    group gets a turn in the first round and is at most one turn ahead of its expected count at the
+    end of any round.
     """
 
     def __init__(self, seed: int, number: int, frequencies: Sequence[Fraction]) -> None:
@@ -115,17 +116,17 @@ class _Interleaver:
         self._start = 0
         self._groups: NDArray[np.int64] = np.empty(0, dtype=np.int64)
         """The group for each turn of the current round, which starts at turn `_start`."""
-        self._earlier = self._groups
-        """For each of those turns, the number of turns that its group had before."""
+        self._prior_turns = self._groups
+        """For each turn of the current round, the number of earlier turns of the same group."""
 
     def __call__(self, turn: int) -> tuple[int, int]:
-        """Return the group for `turn` and the number of turns that group had before."""
+        """Return the group that takes `turn` and the number of its earlier turns."""
         if len(self._frequencies) == 1:
             return 0, turn
         if not 0 <= turn - self._start < len(self._groups):
             self._begin_round(turn)
         position = turn - self._start
-        return int(self._groups[position]), int(self._earlier[position])
+        return int(self._groups[position]), int(self._prior_turns[position])
 
     def _begin_round(self, turn: int) -> None:
         max_rounds = int(turn / sum(self._frequencies)) + 1
@@ -137,9 +138,9 @@ class _Interleaver:
         rng = np.random.default_rng([self._seed, number, self._number, 1])
         self._start = sum(taken)
         self._groups = rng.permutation(np.repeat(np.arange(len(counts)), counts))
-        self._earlier = np.empty_like(self._groups)
+        self._prior_turns = np.empty_like(self._groups)
         for group, count in enumerate(counts):
-            self._earlier[self._groups == group] = taken[group] + np.arange(count)
+            self._prior_turns[self._groups == group] = taken[group] + np.arange(count)
 
     def _count_turns(self, rounds: int) -> list[int]:
         """Return the number of turns each group has had after `rounds` rounds."""

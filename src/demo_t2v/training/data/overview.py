@@ -32,7 +32,7 @@ def log_video_summary(
 
     Args:
         source: The dataset. Nothing is logged unless it reads video files.
-        base: Folder of the base model. Captions are checked against its vocabulary, if it has one.
+        base: Folder of the base model. Captions are checked against its vocabulary, if any.
         samples: Number of clips that the run will sample. Defaults to one per video.
 
     Raises:
@@ -50,18 +50,21 @@ def log_video_summary(
         captions, files = zip(*usable, strict=True)
         vocabulary = Vocabulary.read(base) if base else None
         clips = sum(map(source.pieces_of, files))
-        for line in (_describe(files, clips, len(source)), *_check_captions(captions, vocabulary)):
+        for line in (
+            _summarize_files(files, clips, len(source)),
+            *_check_captions(captions, vocabulary),
+        ):
             _log.warning("%s: %s", source.bad.where, line)
 
 
-def _describe(files: Sequence[VideoMetadata], clips: int, rows: int) -> str:
+def _summarize_files(files: Sequence[VideoMetadata], clips: int, rows: int) -> str:
     """Summarize the number of videos, images and clips, and the video durations and shapes."""
     videos = [file for file in files if file.rate]
     images, parts = len(files) - len(videos), []
     if videos:
         seconds = sorted(float(file.frames / file.rate) for file in videos)
         length = " to ".join(dict.fromkeys(f"{value:.1f}" for value in (seconds[0], seconds[-1])))
-        shapes = Counter(map(_shape, videos)).most_common()
+        shapes = Counter(map(_classify_aspect_ratio, videos)).most_common()
         named = ", ".join(f"{count:,} {shape}" for shape, count in shapes)
         parts.append(f"{len(videos):,} video{'s' * (len(videos) > 1)} of {length} s ({named})")
     if images:
@@ -70,7 +73,7 @@ def _describe(files: Sequence[VideoMetadata], clips: int, rows: int) -> str:
     return among + " and ".join(parts) + f", in {clips:,} clips" * (clips > len(files))
 
 
-def _shape(video: VideoMetadata) -> str:
+def _classify_aspect_ratio(video: VideoMetadata) -> str:
     if video.aspect > _MAX_SQUARE_ASPECT:
         return "wide"
     return "portrait" if video.aspect < 1 / _MAX_SQUARE_ASPECT else "square"

@@ -27,7 +27,7 @@ _DATA_ERRORS: Final = (ValueError, OSError)
 
 
 class Prefetcher:
-    """Provides this rank's micro-batches from a given step on, prefetching one ahead.
+    """Provides this rank's micro-batches, starting at a given step and prefetching one batch.
 
     Use as a context manager. Exiting waits for the micro-batch in progress. A data error is raised
     only when the affected micro-batch is requested.
@@ -35,10 +35,12 @@ class Prefetcher:
 
     def __init__(self, engine: Engine, step: int, position: int) -> None:
         self._task, workers = engine.task, engine.config.num_workers
-        numbers = (numbers for numbers, _ in _micro_batches(engine, step, position))
-        self._is_last_flags = (last for _, last in _micro_batches(engine, step, position))
+        numbers = (numbers for numbers, _ in _iter_micro_batches(engine, step, position))
+        self._is_last_flags = (last for _, last in _iter_micro_batches(engine, step, position))
         self._batches = (
-            _load(self._task, numbers, workers) if workers else map(self._task.batch, numbers)
+            _load_with_workers(self._task, numbers, workers)
+            if workers
+            else map(self._task.batch, numbers)
         )
         self._pool = ThreadPoolExecutor(1, thread_name_prefix="data")
         self._mid_step = False
@@ -58,13 +60,13 @@ class Prefetcher:
     def step(self) -> Iterator[tuple[Any, bool]]:
         """Yield `(micro_batch, is_last)` for the next step, after draining any aborted step."""
         while self._mid_step:
-            self._take()
+            self._pop_batch()
         self._mid_step = True
         while self._mid_step:
-            batch = self._take()
+            batch = self._pop_batch()
             yield batch, not self._mid_step
 
-    def _take(self) -> Any:
+    def _pop_batch(self) -> Any:
         start = time.monotonic()
         batch, last, data_state = self._next.result()
         self.waited += time.monotonic() - start
@@ -83,14 +85,14 @@ class Prefetcher:
         return batch, last, self._task.samples.state_dict() if self._task.samples else {}
 
 
-def _micro_batches(engine: Engine, step: int, position: int) -> Iterator[tuple[range, bool]]:
-    """Yield `Engine.micro_batches` for every step from `step` on."""
+def _iter_micro_batches(engine: Engine, step: int, position: int) -> Iterator[tuple[range, bool]]:
+    """Yield the output of `Engine.micro_batches` for `step` and all later steps."""
     for start in range(engine.config.num_steps - step):
         yield from engine.micro_batches(position + start * engine.config.batch_size)
 
 
 @dataclass(frozen=True)
-class _Batches:
+class _TaskDataset:
     """Adapts a task to the DataLoader interface, indexed by ranges of sample indices."""
 
     task: Task
@@ -102,7 +104,7 @@ class _Batches:
             return error
 
 
-def _load(task: Task, numbers: Iterator[range], workers: int) -> Iterator[Any]:
+def _load_with_workers(task: Task, numbers: Iterator[range], workers: int) -> Iterator[Any]:
     """Load the given micro-batches in order, using forked worker processes."""
     if not hasattr(os, "fork"):
         raise ConfigError(
@@ -111,7 +113,7 @@ def _load(task: Task, numbers: Iterator[range], workers: int) -> Iterator[Any]:
         )
     os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")  # silences the fork warning
     loader: DataLoader[Any] = DataLoader(
-        _Batches(task),  # type: ignore[arg-type]
+        _TaskDataset(task),  # type: ignore[arg-type]
         batch_size=None,
         sampler=numbers,
         num_workers=workers,
@@ -142,5 +144,5 @@ def _init_worker(_: int) -> None:
     uses SIGTERM to stop workers that do not exit in time.
     """
     os.setpgid(0, 0)
-    for kind in SHUTDOWN_SIGNALS:
-        signal.signal(kind, signal.SIG_DFL)
+    for signum in SHUTDOWN_SIGNALS:
+        signal.signal(signum, signal.SIG_DFL)

@@ -67,7 +67,7 @@ class Sample:
     places: Tensor | None = None
     """Index (F,) of each frame in the original clip, or None if the clip is complete."""
     distractor: Tensor | None = None
-    """Latents (C, F, h, w) of another clip with this caption, or None without `p_distractor`."""
+    """Latents (C, F, h, w) of another clip with the same caption. None if `p_distractor` is 0."""
 
     @classmethod
     def of(cls, caption: str, features: Mapping[str, Tensor]) -> Sample:
@@ -78,7 +78,7 @@ class Sample:
         motions = features["motions"].long() if "motions" in features else None
         return cls(caption=caption, tokens=tokens, frames=frames, motions=motions, **floats)
 
-    def at(self, places: Tensor) -> Sample:
+    def select_frames(self, places: Tensor) -> Sample:
         """Select the frames at indices `places` (F,) and drop the flow, which no longer applies."""
         return replace(
             self,
@@ -157,7 +157,7 @@ class OrderedSamples:
 
 
 class StreamedSamples:
-    """Reads one rank's part of a shard stream. `world` is the number of processes.
+    """Reads one rank's portion of a shard stream. `world` is the number of processes.
 
     Samples should be requested in increasing order: rank, rank + world, rank + 2 * world, and so
     on. Unless a state was loaded, samples before the first requested one are read and discarded.
@@ -169,7 +169,7 @@ class StreamedSamples:
         self._stream, self._extractor, self._world = stream, extractor, world
         self._initial_state = {"given": 0, "stream": stream.state_dict()}
         self._num_consumed = 0
-        self._clips = self._all_clips()
+        self._clips = self._iter_clips()
 
     def sample(self, number: int) -> Sample:
         """Return sample `number`."""
@@ -186,11 +186,11 @@ class StreamedSamples:
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Resume from a saved position."""
-        self._clips = self._all_clips()
+        self._clips = self._iter_clips()
         self._num_consumed = state_dict["given"]
         self._stream.load_state_dict(state_dict["stream"])
 
-    def _all_clips(self) -> Iterator[CaptionedClip]:
+    def _iter_clips(self) -> Iterator[CaptionedClip]:
         """Yield the rest of the current epoch and then all following epochs."""
         empty_epochs = 0
         while empty_epochs < 2:  # the remainder of the first epoch may be empty
@@ -205,7 +205,7 @@ class StreamedSamples:
 def stream_samples(
     config: DenoiserTrainConfig, dataset: ShardsDataset, extractor: FeatureExtractor
 ) -> StreamedSamples:
-    """Open this rank's sample stream. Raises ConfigError or ClipError if that is not possible."""
+    """Open this rank's sample stream. Raises ConfigError or ClipError for invalid inputs."""
     world = world_size()
     if config.batch_size % world:
         raise ConfigError(
@@ -224,15 +224,16 @@ def open_samples(config: DenoiserTrainConfig) -> SampleSource:
     unsupported options and ClipError for unusable data.
     """
     if config.latents is not None:
-        datasets = [_read_cached(dataset_config) for dataset_config in config.for_each_dataset()]
+        datasets = [_open_cached(dataset_config) for dataset_config in config.for_each_dataset()]
     else:
         extractor = FeatureExtractor(required_features(config))
-        _check_computed(config, extractor)
+        _check_uncached_options(config, extractor)
         first = config.datasets[0]
         if isinstance(first, ShardsDataset):
             return stream_samples(config, first, extractor)
         datasets = [
-            _compute(dataset_config, extractor) for dataset_config in config.for_each_dataset()
+            _open_uncached(dataset_config, extractor)
+            for dataset_config in config.for_each_dataset()
         ]
     shapes, held_out = hold_out(
         [dataset.shapes for dataset in datasets],
@@ -242,7 +243,9 @@ def open_samples(config: DenoiserTrainConfig) -> SampleSource:
     weights = [dataset.weight for dataset in config.datasets]
     order = ClipOrder(config.seed, config.batch_size, shapes, weights)
     if order.in_buckets and rank() == 0:
-        _log.warning("Clips per bucket (width x height x frames): %s", _describe(shapes))
+        _log.warning(
+            "Clips per bucket (width x height x frames): %s", _format_bucket_counts(shapes)
+        )
     return OrderedSamples(datasets, order, held_out)
 
 
@@ -283,7 +286,7 @@ def hold_out(
     return rest, held_out
 
 
-def _describe(shapes: Iterable[Iterable[Shape | None]]) -> str:
+def _format_bucket_counts(shapes: Iterable[Iterable[Shape | None]]) -> str:
     """Format the number of clips per shape, most frequent first."""
     counts = Counter(shape for shape in chain(*shapes) if shape is not None)
     return ", ".join(
@@ -292,7 +295,7 @@ def _describe(shapes: Iterable[Iterable[Shape | None]]) -> str:
     )
 
 
-def _read_cached(config: DenoiserTrainConfig) -> ClipSamples:
+def _open_cached(config: DenoiserTrainConfig) -> ClipSamples:
     """Open the cached samples of the config's single dataset, which are the same every epoch."""
     cache, pixels = open_cache(config), latent_pixels(config)
     shapes = {  # share one object per shape, as there may be millions of clips
@@ -306,7 +309,7 @@ def _read_cached(config: DenoiserTrainConfig) -> ClipSamples:
     )
 
 
-def _compute(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> ClipSamples:
+def _open_uncached(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> ClipSamples:
     """Open the config's single dataset with features computed on the fly."""
     (dataset,) = config.datasets
     assert not isinstance(dataset, ShardsDataset)
@@ -333,7 +336,7 @@ def compute_samples(
     return lambda epoch, clip: extract(extractor, source.clip(clip, epoch_seed(data_seed, epoch)))
 
 
-def _check_computed(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> None:
+def _check_uncached_options(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> None:
     """Raise ConfigError for options that do not work without a feature cache."""
     streams = any(isinstance(dataset, ShardsDataset) for dataset in config.datasets)
     if streams and config.validation_clips:

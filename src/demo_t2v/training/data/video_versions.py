@@ -16,8 +16,9 @@ from demo_t2v.training.data.chunks import CAPTIONS, PATHS, Chunks, SourceChunks
 class VideoVersions:
     """Compares a dataset's videos and captions with the metadata of a cache file.
 
-    Videos are identified by content, so moving or copying them does not invalidate the cache. Size
-    and mtime are enough if the folder is unchanged. Otherwise the SHA-256 digests are compared.
+    Videos are identified by content, so moving or copying them does not invalidate the cache. A
+    video in the same folder with the same size and mtime counts as unchanged. If the folder or the
+    mtime differs, the SHA-256 digests are compared.
     """
 
     def __init__(self, chunks: Chunks) -> None:
@@ -59,7 +60,7 @@ class VideoVersions:
         changed = [
             video
             for video, stats in current.items()
-            if not self._is_same(video, stats, stored.get(video), same_folder)
+            if not self._is_unchanged(video, stats, stored.get(video), same_folder)
         ]
         shared = stored.keys() & current.keys() - ({} if same_folder else {*changed})
         if current and not shared and stored.keys() - {CAPTIONS, PATHS}:
@@ -71,7 +72,7 @@ class VideoVersions:
                 changed.append(PATHS)
         return changed
 
-    def _is_same(
+    def _is_unchanged(
         self,
         video: str,
         stats: Sequence[int],

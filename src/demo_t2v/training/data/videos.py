@@ -22,8 +22,8 @@ from demo_t2v.training.config import (
 from demo_t2v.training.data.features import side_multiple
 
 MAX_SPLIT_VIDEOS: Final = 2000
-"""Long videos are split only in datasets up to this size, because each video must be probed
-first."""
+"""Long videos are split only in datasets up to this size, because splitting requires probing every
+video first."""
 _log = logging.getLogger(__name__)
 
 

@@ -67,7 +67,7 @@ class LossModule(nn.Module):
 
 
 class Engine:
-    """Runs training steps in one process, or in several with a full model replica each (DDP).
+    """Runs training steps in a single process or with DDP (one full model replica per process).
 
     Call `wrap` after loading the weights and before any other method. Methods marked as collective
     must be called on all ranks.
@@ -128,7 +128,7 @@ class Engine:
 
     @contextmanager
     def micro_batch(self, last: bool) -> Iterator[None]:
-        """Enclose one forward and backward pass. Gradients are synced only if `last` is True."""
+        """Wrap one forward and backward pass. Gradients are synced only if `last` is True."""
         with nullcontext() if last else self.accelerator.no_sync(self.module):
             yield
 
@@ -161,7 +161,7 @@ class Engine:
         self.zero_grad()
         return norm if math.isfinite(norm) else None
 
-    def update_average(self) -> None:
+    def update_ema(self) -> None:
         """Update the EMA weights, if EMA is enabled (collective)."""
         if self.average is not None:
             self.average.step(list(self.parameters.values()))
@@ -171,7 +171,7 @@ class Engine:
         self.optimizer.zero_grad(set_to_none=True)
 
     def check(self, batch: Any) -> float:
-        """Return the loss on `batch`, or NaN if its gradient is not finite (collective)."""
+        """Return the loss on `batch`, or NaN if the gradients are not finite (collective)."""
         with self.micro_batch(last=True):
             loss, _ = self.loss(batch)
             loss.backward()  # type: ignore[no-untyped-call]
@@ -201,7 +201,7 @@ class Engine:
         """Gather the full weights by name on rank 0. Other ranks get an empty dict (collective)."""
         return self._gather(named_weights(self.task.model, frozen))
 
-    def average_weights(self) -> dict[str, Tensor]:
+    def gather_ema_weights(self) -> dict[str, Tensor]:
         """Gather the EMA weights on rank 0, or return an empty dict without EMA (collective)."""
         if self.average is None:
             return {}
@@ -245,8 +245,8 @@ class Engine:
             is_int = not value.ndim and not value.is_floating_point()
             self.optimizer.state[weight][key] = int(value) if is_int else value
 
-    def load_average(self, tensors: Mapping[str, Tensor], steps: int) -> None:
-        """Load the output of `average_weights`, saved after `steps` EMA updates."""
+    def load_ema(self, tensors: Mapping[str, Tensor], steps: int) -> None:
+        """Load the output of `gather_ema_weights`, saved after `steps` EMA updates."""
         if self.average is not None:
             self.average.optimization_step = steps
             shadows = zip(self.parameters, self.average.shadow_params, strict=True)
@@ -258,7 +258,7 @@ class Engine:
 
         The engine cannot be used for training afterwards.
         """
-        final = self.weights() | self.average_weights()
+        final = self.weights() | self.gather_ema_weights()
         self._unwrap()
         if self.main:
             load_weights(self.task.model, final)
@@ -316,7 +316,7 @@ class ShardedEngine(Engine):
 
 
 def micro_batch_size(config: TrainConfig, world: int) -> int:
-    """Return the per-process micro-batch size, raising ConfigError if it is not an integer."""
+    """Return the micro-batch size. Raises ConfigError if the batch cannot be split evenly."""
     size, rest = divmod(config.batch_size, world * config.gradient_accumulation)
     if rest:
         raise ConfigError(

@@ -155,7 +155,7 @@ class DeepSpeedEngine(Engine):
         norm = float(self.module.get_global_grad_norm())
         return norm if self.module.was_step_applied() and math.isfinite(norm) else None
 
-    def update_average(self) -> None:
+    def update_ema(self) -> None:
         if self.average is not None:
             weights: list[Tensor] = list(self.parameters.values())
             # EMAModel copies tensors without requires_grad instead of averaging them.

@@ -23,7 +23,7 @@ C = TypeVar("C", bound=TrainConfig)
 Schedule = Callable[[int], tuple[float, tuple[float, float]]]
 """Maps a zero-based step to a learning rate multiplier and the AdamW betas."""
 
-_ADAM: Final = {"lr": 1e-3, "betas": [0.9, 0.999], "eps": 1e-8, "weight_decay": 0.0}
+_ADAM_DEFAULTS: Final = {"lr": 1e-3, "betas": [0.9, 0.999], "eps": 1e-8, "weight_decay": 0.0}
 """Defaults of DeepSpeed's Adam."""
 _FIXED_OPTIONS: Final = {"bias_correction": True, "amsgrad": False, "eps_inside_sqrt": False}
 """DeepSpeed Adam options that are only supported with these values."""
@@ -35,7 +35,7 @@ _PERFORMANCE_OPTIONS: Final = (
     "set_grad_none",
 )
 """DeepSpeed Adam options that affect speed but not the result."""
-_SCHEDULE: Final = ("lr_schedule", "warmup_steps", "lr_floor")
+_SCHEDULE_KEYS: Final = ("lr_schedule", "warmup_steps", "lr_floor")
 """YAML keys that are overridden by a scheduler in the JSON."""
 _BATCH_KEYS: Final = (
     "train_batch_size",
@@ -54,8 +54,8 @@ def apply_deepspeed_config(config: C, world: int) -> C:
     if config.deepspeed_config is None:
         return config
     file, explicit = config.deepspeed_config, config.model_dump(by_alias=True, exclude_unset=True)
-    settings = _read(file)
-    overrides = _overrides(file, settings, config, world)
+    settings = _read_settings(file)
+    overrides = _collect_overrides(file, settings, config, world)
     try:
         merged = type(config).model_validate(explicit | overrides)
     except ValidationError as error:
@@ -72,7 +72,7 @@ def apply_deepspeed_config(config: C, world: int) -> C:
         keeps_warmup = (params or {}).get("warmup_num_steps") == "auto"
         changes += [
             f"{kind} instead of {key} {getattr(config, key)}"
-            for key in _SCHEDULE
+            for key in _SCHEDULE_KEYS
             if key in config.model_fields_set and not (keeps_warmup and key == "warmup_steps")
         ]
     if rank() == 0 and changes:
@@ -86,12 +86,12 @@ def complete_settings(config: TrainConfig, world: int) -> tuple[dict[str, Any], 
     """Return the full DeepSpeed settings for `world` processes and the JSON's scheduler, if any.
 
     Raises ConfigError if the JSON contradicts `config`. Call `apply_deepspeed_config` first to
-    avoid this.
+    resolve any conflicts.
     """
     file = config.deepspeed_config
     assert file is not None
-    settings = _read(file)
-    for key, value in _overrides(file, settings, config, world).items():
+    settings = _read_settings(file)
+    for key, value in _collect_overrides(file, settings, config, world).items():
         configured = getattr(config, key)
         if value != (list(configured) if isinstance(configured, tuple) else configured):
             raise ConfigError(
@@ -99,9 +99,9 @@ def complete_settings(config: TrainConfig, world: int) -> tuple[dict[str, Any], 
             )
     schedule = None
     if "scheduler" in settings:
-        schedule = _schedule(file, settings.pop("scheduler"), config)
+        schedule = _build_schedule(file, settings.pop("scheduler"), config)
     settings.pop("optimizer", None)
-    settings = _without_auto(settings)
+    settings = _drop_auto_values(settings)
     settings |= {
         "train_batch_size": config.batch_size,
         "train_micro_batch_size_per_gpu": micro_batch_size(config, world),
@@ -114,12 +114,12 @@ def complete_settings(config: TrainConfig, world: int) -> tuple[dict[str, Any], 
     return settings, schedule
 
 
-def _without_auto(settings: dict[str, Any]) -> dict[str, Any]:
+def _drop_auto_values(settings: dict[str, Any]) -> dict[str, Any]:
     """Drop "auto" values in favor of DeepSpeed's defaults. An "auto" device becomes "none"."""
     resolved: dict[str, Any] = {}
     for key, value in settings.items():
         if isinstance(value, dict):
-            resolved[key] = _without_auto(value)
+            resolved[key] = _drop_auto_values(value)
         elif value != "auto":
             resolved[key] = value
         elif key == "device":
@@ -127,7 +127,7 @@ def _without_auto(settings: dict[str, Any]) -> dict[str, Any]:
     return resolved
 
 
-def _read(file: Path) -> dict[str, Any]:
+def _read_settings(file: Path) -> dict[str, Any]:
     settings = read_json(file)
     zero = settings.get("zero_optimization") if isinstance(settings, dict) else None
     if not isinstance(zero, dict) or zero.get("stage") not in (1, 2, 3):
@@ -140,7 +140,7 @@ def _read(file: Path) -> dict[str, Any]:
     return sections
 
 
-def _overrides(
+def _collect_overrides(
     file: Path, settings: dict[str, Any], config: TrainConfig, world: int
 ) -> dict[str, Any]:
     """Translate the JSON's values to training config keys, skipping those set to "auto"."""
@@ -165,13 +165,13 @@ def _overrides(
         overrides["batch_size"] = size
     if settings.get("gradient_clipping", "auto") != "auto":
         overrides["grad_clip"] = settings["gradient_clipping"]
-    overrides |= _precision(settings)
+    overrides |= _parse_precision(settings)
     if "optimizer" in settings:
-        overrides |= _optimizer(file, settings["optimizer"])
+        overrides |= _parse_optimizer(file, settings["optimizer"])
     return overrides
 
 
-def _precision(settings: dict[str, Any]) -> dict[str, str]:
+def _parse_precision(settings: dict[str, Any]) -> dict[str, str]:
     enabled = {kind: settings.get(kind, {}).get("enabled", "auto") for kind in ("bf16", "fp16")}
     if enabled["fp16"] is True:
         return {"mixed_precision": "no" if trains_on_cpu() else "fp16"}
@@ -184,27 +184,27 @@ def _wants_fp16(settings: dict[str, Any]) -> bool:
     return settings.get("fp16", {}).get("enabled") is True
 
 
-def _optimizer(file: Path, section: dict[str, Any]) -> dict[str, Any]:
+def _parse_optimizer(file: Path, section: dict[str, Any]) -> dict[str, Any]:
     """Read the AdamW settings, raising ConfigError for other optimizers and unknown options."""
     kind, params = section.get("type"), section.get("params", {})
     if str(kind).lower() not in ("adam", "adamw"):
         raise ConfigError(f"{file}: optimizer.type must be Adam or AdamW, not {kind!r}.")
     required = _FIXED_OPTIONS | ({"adam_w_mode": True} if params.get("weight_decay") else {})
     for key, value in params.items():
-        if key not in (*_ADAM, *_FIXED_OPTIONS, *_PERFORMANCE_OPTIONS, "adam_w_mode"):
+        if key not in (*_ADAM_DEFAULTS, *_FIXED_OPTIONS, *_PERFORMANCE_OPTIONS, "adam_w_mode"):
             raise ConfigError(
                 f"{file}: optimizer.params.{key} is not supported. Supported options: "
-                f"{', '.join(_ADAM)}."
+                f"{', '.join(_ADAM_DEFAULTS)}."
             )
         if value not in ("auto", required.get(key, value)):
             expected = str(required[key]).lower()
             raise ConfigError(f"{file}: optimizer.params.{key} must be {expected}.")
-    known = _ADAM | {key: value for key, value in params.items() if key in _ADAM}
+    known = _ADAM_DEFAULTS | {key: value for key, value in params.items() if key in _ADAM_DEFAULTS}
     explicit = {key: value for key, value in known.items() if value != "auto"}
     return explicit | {"optimizer": "adamw"}
 
 
-def _schedule(file: Path, section: dict[str, Any], config: TrainConfig) -> Schedule:
+def _build_schedule(file: Path, section: dict[str, Any], config: TrainConfig) -> Schedule:
     """Wrap a DeepSpeed scheduler as a function of the step."""
     from deepspeed.runtime import lr_schedules
 
@@ -218,7 +218,7 @@ def _schedule(file: Path, section: dict[str, Any], config: TrainConfig) -> Sched
         "total_num_steps": config.num_steps,
     }
     explicit = section.get("params", {})
-    params = _without_auto(
+    params = _drop_auto_values(
         explicit | {key: automatic[key] for key in automatic if explicit.get(key) == "auto"}
     )
     optimizer = torch.optim.AdamW([torch.zeros(1)], lr=config.lr, betas=config.betas)

@@ -28,11 +28,11 @@ def named_weights(model: nn.Module, frozen: bool = True) -> Iterator[tuple[str, 
 def store_frozen_weights(layers: Iterable[nn.Module], precision: torch.dtype | None) -> None:
     """Cast frozen linear and convolution weights to the autocast dtype.
 
-    This halves their memory without changing the results. Does nothing if `precision` is None.
+    This halves their memory use without changing the results. Does nothing if `precision` is None.
     """
-    kinds = (nn.Linear, nn.Conv2d, nn.Conv3d)
+    layer_types = (nn.Linear, nn.Conv2d, nn.Conv3d)
     for module in (module for layer in layers for module in layer.modules()):
-        for weight in module.parameters(recurse=False) if isinstance(module, kinds) else ():
+        for weight in module.parameters(recurse=False) if isinstance(module, layer_types) else ():
             if precision is not None and not weight.requires_grad:
                 weight.data = weight.data.to(precision)
 
@@ -80,15 +80,15 @@ def match_layout(weight: Tensor, tensor: Tensor) -> Tensor:
 
 def materialize(model: nn.Module) -> None:
     """Replace every parameter with an uninitialized float32 CPU parameter of the same shape."""
-    plain: dict[int, nn.Parameter] = {}
+    replacements: dict[int, nn.Parameter] = {}
     for module in model.modules():
         for name, weight in module._parameters.items():
             if weight is None:
                 continue
-            if id(weight) not in plain:
+            if id(weight) not in replacements:
                 shape = getattr(weight, "ds_shape", weight.shape)  # `shape` is empty under ZeRO-3
-                plain[id(weight)] = nn.Parameter(torch.empty(shape), weight.requires_grad)
-            module._parameters[name] = plain[id(weight)]
+                replacements[id(weight)] = nn.Parameter(torch.empty(shape), weight.requires_grad)
+            module._parameters[name] = replacements[id(weight)]
 
 
 def to_device(batch: Any, device: torch.device) -> Any:

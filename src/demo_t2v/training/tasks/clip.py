@@ -23,10 +23,11 @@ from demo_t2v.training.tasks.pretrained import load_encoder
 
 
 class ClipTask(SimpleTask):
-    """Stage 2: trains CLIP on still frames. Like the original CLIP, it learns little about verbs.
+    """Stage 2: trains CLIP on still frames. As in the original CLIP, verbs are barely learned.
 
-    If `text` provides a pretrained text encoder, only the image encoder is trained. It is aligned
-    with the text encoder's [eot] states (arXiv 2111.07991), as the regularization loss requires.
+    If `text` provides a pretrained text encoder, only the image encoder is trained. The image
+    embeddings are aligned with the text encoder's [eot] hidden states (arXiv 2111.07991), as the
+    regularization loss requires.
     """
 
     def __init__(self, config: ClipTrainConfig, tokenizer: CLIPTokenizer, model: CLIPModel) -> None:

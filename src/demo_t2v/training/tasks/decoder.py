@@ -30,7 +30,7 @@ character's outline do not drown out background detail."""
 
 @dataclass(frozen=True)
 class NoisyClips:
-    """A batch of B clips and the point at which denoising starts."""
+    """A batch of B clips, with their noise and the sampler step at which denoising starts."""
 
     frames: Tensor
     """Target frames, uint8 (B, F, H, W, 3)."""
@@ -98,9 +98,7 @@ class DecoderTask(SimpleTask):
         )
 
     def loss(self, batch: NoisyClips) -> tuple[Tensor, dict[str, float]]:
-        """Compute the reconstruction loss on a subset of frames, upweighting the character's
-        pixels.
-        """
+        """Compute the reconstruction loss on a subset of frames, upweighting character pixels."""
         selected = slice(batch.first_frame, None, INTERVAL)
         denoised = (
             self._denoised(batch)[:, :, selected].transpose(1, 2).flatten(0, 1)

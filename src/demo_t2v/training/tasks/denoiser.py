@@ -105,7 +105,7 @@ class DenoiserTask:
             )
 
     def _make_objective(self) -> Objective:
-        """Build the objective of eq. 10, or only the diffusion loss without a motion branch."""
+        """Build the objective (eq. 10). Without a motion branch, it is just the diffusion loss."""
         config = self.config
         if self.condition.motion_encoder is None:
             return Objective(self.noise_scheduler, min_snr_gamma=config.min_snr_gamma)
@@ -131,10 +131,10 @@ class DenoiserTask:
     def batch(self, numbers: range) -> DenoiserBatch:
         """Build the batch for the given sample indices.
 
-        Each sample is seeded by its index, so it is identical in any batch and on any rank.
+        Each sample is seeded by its index and is therefore the same in any batch and on any rank.
         """
         return self._make_batch(
-            self._draw(self.samples.sample(number), number) for number in numbers
+            self._sample_noise(self.samples.sample(number), number) for number in numbers
         )
 
     @property
@@ -146,17 +146,17 @@ class DenoiserTask:
         """Build a deterministic batch of one validation clip at each of `HELD_OUT_LEVELS`."""
         sample, draws = self.samples.held_out[number], []
         for index, level in enumerate(HELD_OUT_LEVELS, start=number * len(HELD_OUT_LEVELS)):
-            frames, noise, _ = self._draw(sample, index, distract=False)
+            frames, noise, _ = self._sample_noise(sample, index, distract=False)
             draws.append((frames, noise, torch.tensor([1, 1, 1, level, 1, 1])))  # no dropout
         return self._make_batch(draws)
 
     def _make_batch(self, draws: Iterable[tuple[Sample, Tensor, Tensor]]) -> DenoiserBatch:
-        """Collate the results of `_draw` into a batch."""
+        """Collate the results of `_sample_noise` into a batch."""
         samples, noise, uniforms = zip(*draws, strict=True)
         latents, uniform = _stack(sample.latents for sample in samples), torch.stack(uniforms)
         no_content, no_motion = self._dropped_prompts(uniform)
         ids, content = torch.stack([s.tokens for s in samples]), _stack(s.content for s in samples)
-        motion_ids = self._motion_ids(samples, uniform[:, 4] < self.config.p_motion_phrase)
+        motion_ids = self._select_motion_ids(samples, uniform[:, 4] < self.config.p_motion_phrase)
         motion_on = uniform[:, 5] >= self.config.p_motion_off
         if content is not None:
             content = torch.where(no_content[:, None, None], self.null_states, content)
@@ -177,7 +177,7 @@ class DenoiserTask:
             places=_stack(sample.places for sample in samples),
         )
 
-    def _motion_ids(self, samples: Sequence[Sample], phrases: Tensor) -> Tensor:
+    def _select_motion_ids(self, samples: Sequence[Sample], phrases: Tensor) -> Tensor:
         """Return motion token ids: the motion phrase where `phrases` is True, else the caption.
 
         The shape is (B, F, L) if any sample has per-frame motion prompts, and (B, L) otherwise.
@@ -207,7 +207,7 @@ class DenoiserTask:
         states = penultimate_states(self.condition.motion_encoder, texts)
         return states[rows.view(ids.shape[:2])]
 
-    def _draw(
+    def _sample_noise(
         self, sample: Sample, number: int, distract: bool = True
     ) -> tuple[Sample, Tensor, Tensor]:
         """Return the sample with its noise (C, F, h, w) and six uniform random numbers in [0, 1).
@@ -215,11 +215,11 @@ class DenoiserTask:
         With `stills` or `frame_interval`, the returned sample contains only the selected frames.
         """
         rng = torch.Generator().manual_seed(sample_seed(self.config.seed, number))
-        channels, length, *sides = self._latent_shape(sample)
+        channels, length, *sides = self._get_latent_shape(sample)
         if interval := length if self.config.stills else self.config.frame_interval:
             length //= interval
             first = torch.randint(interval, (), generator=rng)
-            sample = sample.at(first + interval * torch.arange(length))
+            sample = sample.select_frames(first + interval * torch.arange(length))
         noise = torch.randn(channels, length, *sides, generator=rng)
         offset = torch.randn(channels, length, generator=rng)
         noise = offset_noise(noise, offset, self.config.noise_strength)
@@ -231,7 +231,7 @@ class DenoiserTask:
             noise = noise + distractor_noise(sample.latents, sample.distractor, alpha_bar, rng)
         return sample, noise, uniform
 
-    def _latent_shape(self, sample: Sample) -> Sequence[int]:
+    def _get_latent_shape(self, sample: Sample) -> Sequence[int]:
         """Return the latent shape (C, F, h, w) of a sample, even if it is not encoded yet."""
         if sample.latents is not None:
             return sample.latents.shape

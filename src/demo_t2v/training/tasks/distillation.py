@@ -1,4 +1,4 @@
-"""Distill a model into one that needs only a few steps and no CFG."""
+"""Distill a model into a few-step model that needs no CFG."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ class DistillationTask(DenoiserTask):
     either the noised real clip or the student's own trajectory from pure noise, which teaches the
     student to correct its own errors (backward simulation, arXiv 2405.14867, sec. 4.5). Appearance
     is distilled from the teacher, while motion is also learned from real clips at noise levels
-    where it is still visible. MCM (arXiv 2406.06890) separates the two in a similar way.
+    where the motion is still visible. MCM (arXiv 2406.06890) separates appearance and motion in a
+    similar way.
 
     Only the UNet is trained. The student shares the teacher's encoders.
     """
@@ -82,13 +83,15 @@ class DistillationTask(DenoiserTask):
         """Average the distillation and motion losses over the student's steps.
 
         For samples that start from the real clip, the motion loss compares the predicted clean
-        latents with the clip's (DEMO, eq. 7 to 9). It is weighted by alpha_bar because many motions
-        are plausible at high noise, where a squared error would teach their mean.
+        latents with the clip's latents (DEMO, eq. 7 to 9). This loss is weighted by alpha_bar
+        because many motions are plausible at high noise, where a squared error would teach their
+        mean.
         """
         batch = self.with_latents(batch)
-        other, real, strength = self._draw_conditions(len(batch.latents), batch.latents.device)
-        states = self._states(batch, other)
-        teacher_fn, student_fn = self._teacher(states, strength), self._student(states, strength)
+        other, real, strength = self._sample_conditions(len(batch.latents), batch.latents.device)
+        states = self._encode_prompts(batch, other)
+        teacher_fn = self._make_teacher_denoiser(states, strength)
+        student_fn = self._make_student_denoiser(states, strength)
         latents, weight = batch.noise, self.config.video_motion_weight
         distillation_losses, motion_losses = [], []
         for step, timestep in enumerate(self.scheduler.timesteps):
@@ -116,7 +119,7 @@ class DistillationTask(DenoiserTask):
         motion_loss = torch.stack(motion_losses).mean() if motion_losses else loss.new_zeros(())
         return loss + weight * motion_loss, metrics | {"video_motion": motion_loss.item()}
 
-    def _draw_conditions(self, count: int, device: torch.device) -> tuple[Tensor, Tensor, float]:
+    def _sample_conditions(self, count: int, device: torch.device) -> tuple[Tensor, Tensor, float]:
         """Sample masks (B,) for swapped motion prompts and real latents, and a motion strength."""
         options = self.options
         uniform = torch.rand(count + 1, 2)
@@ -128,14 +131,14 @@ class DistillationTask(DenoiserTask):
         return other.to(device), real.to(device), strength
 
     @torch.no_grad()
-    def _states(self, batch: DenoiserBatch, other: Tensor) -> TextStates:
+    def _encode_prompts(self, batch: DenoiserBatch, other: Tensor) -> TextStates:
         """Encode the prompts, using another clip's motion prompt where `other` is True."""
         ids = batch.motion_ids
         swapped = other.view(-1, *[1] * (ids.ndim - 1))
         ids = torch.where(swapped, ids.roll(1, dims=0), ids)
         return self.text_states(batch, ids)
 
-    def _student(self, states: TextStates, strength: float) -> Denoiser:
+    def _make_student_denoiser(self, states: TextStates, strength: float) -> Denoiser:
         """Return the student's denoising function, which uses no guidance."""
 
         def predict(latents: Tensor, timestep: Tensor) -> Tensor:
@@ -147,7 +150,7 @@ class DistillationTask(DenoiserTask):
 
         return predict
 
-    def _teacher(self, states: TextStates, strength: float) -> Denoiser:
+    def _make_teacher_denoiser(self, states: TextStates, strength: float) -> Denoiser:
         """Return the teacher's denoising function, which uses guidance."""
         device = states.content.device
         self.teacher.to(device)  # the engine only moves trainable models

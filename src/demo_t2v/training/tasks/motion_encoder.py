@@ -30,11 +30,11 @@ HIDDEN: Final = 256
 class MotionEncoderTask(SimpleTask):
     """Pretrains the motion encoder to predict every pixel of a clip from its caption.
 
-    The optimal prediction is the mean of all clips with that caption. It shows where the object is
-    in each frame, so the [eot] state has to distinguish motions, which still frames cannot teach.
-    Backgrounds would dominate the loss, so `toys` characters are rendered on gray and the scene is
-    predicted as a separate image. If there is no pretrained CLIP, this encoder initializes both of
-    DEMO's text encoders.
+    The optimal prediction is the mean of all clips with that caption. This mean shows where the
+    object is in each frame, so the [eot] hidden state must distinguish between motions, which
+    cannot be learned from still frames. Backgrounds would dominate the loss, so `toys` characters
+    are rendered on gray and the scene is predicted as a separate image. If there is no pretrained
+    CLIP, this encoder initializes both of DEMO's text encoders.
     """
 
     def __init__(self, config: MotionEncoderTrainConfig) -> None:
@@ -48,7 +48,7 @@ class MotionEncoderTask(SimpleTask):
             tokenizer = load_tokenizer(component_folder(config.clip, "tokenizer"))
             encoder = load_encoder(component_folder(config.clip, "content_encoder"))
             sizes = {**encoder.config.to_dict(), **config.model}
-        encoder = build(_text_encoder, sizes)
+        encoder = build(_build_text_encoder, sizes)
         # Only the penultimate layer's output is used.
         encoder.encoder.layers[-1].requires_grad_(False)
         self.condition = TextConditioner(tokenizer, encoder, None)
@@ -67,11 +67,11 @@ class MotionEncoderTask(SimpleTask):
         rngs = [np.random.default_rng([self.config.seed, number]) for number in numbers]
         clips = [self.dataset.sample_clip(rng, side, frames, alone=True) for rng in rngs]
         ids = self.condition.tokens([clip.caption for clip in clips])
-        # Attention is causal, so padding can go.
+        # Attention is causal, so trailing padding can be dropped.
         longest = int(self.condition.eot_index(ids).max()) + 1
         pixels = clip_pixels(clips).reshape(len(clips), -1)
         if self.dataset.has_detailed_scenes:
-            pixels = torch.cat([pixels, _scenes(clips, side)], dim=1)
+            pixels = torch.cat([pixels, _render_backgrounds(clips, side)], dim=1)
         return ids[:, :longest], pixels
 
     def loss(self, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, dict[str, float]]:
@@ -82,7 +82,7 @@ class MotionEncoderTask(SimpleTask):
         return F.mse_loss(self.model["head"](states).float(), pixels), {}
 
     def export(self, folder: Path) -> None:
-        """Save the encoder. If it was built from scratch, save it as a `clip` for later stages."""
+        """Save the encoder. If it was trained from scratch, later stages can load it as `clip`."""
         if self.config.clip is not None:
             self.encoder.save_pretrained(folder / "motion_encoder")
             return
@@ -90,12 +90,12 @@ class MotionEncoderTask(SimpleTask):
         self.condition.tokenizer.save_pretrained(folder / "tokenizer")
 
 
-def _scenes(clips: list[SyntheticClip], side: int) -> Tensor:
+def _render_backgrounds(clips: list[SyntheticClip], side: int) -> Tensor:
     """Render the backgrounds of `toys` clips, flattened to (B, 3*H*W) in [-1, 1]."""
     scenes = [clip.render_background(side) for clip in clips]
     pixels = torch.from_numpy(np.stack(scenes)).permute(0, 3, 1, 2) / 127.5 - 1
     return pixels.reshape(len(clips), -1)
 
 
-def _text_encoder(**sizes: Any) -> CLIPTextModel:
+def _build_text_encoder(**sizes: Any) -> CLIPTextModel:
     return CLIPTextModel(CLIPTextConfig(**sizes))

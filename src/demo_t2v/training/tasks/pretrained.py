@@ -61,8 +61,8 @@ def load_autoencoder(config: DenoiserTrainConfig) -> AutoencoderKL:
 def load_motion_encoder(config: DenoiserTrainConfig) -> CLIPTextModel:
     """Load the initial motion encoder, raising ConfigError if its folder is missing.
 
-    The source is `pretrained_motion_encoder` if set, then the base model's motion encoder if it has
-    one, and otherwise a copy of the content encoder.
+    The first available source is used: `pretrained_motion_encoder`, the base model's motion
+    encoder, or a copy of the content encoder.
     """
     if config.pretrained_motion_encoder is not None:
         folder = config.pretrained_motion_encoder / "motion_encoder"
@@ -106,9 +106,9 @@ def make_denoiser(config: DenoiserTrainConfig, latents: Sequence[int]) -> DemoUN
 
 
 def get_unconditional_prompt(config: DenoiserTrainConfig) -> str:
-    """Return the unconditional prompt: `negative_prompt` if set, otherwise the base model's.
+    """Return the unconditional prompt, which is `negative_prompt` or the base model's default.
 
-    Raises ConfigError if a LoRA config tries to change it.
+    Raises ConfigError if a LoRA config overrides the base model's unconditional prompt.
     """
     base_text = ""
     if config.base and (config.base / "model_index.json").is_file():

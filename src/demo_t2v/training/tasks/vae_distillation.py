@@ -57,12 +57,12 @@ class VaeDistillationTask(SimpleTask):
 
     def __init__(self, config: VaeDistillationTrainConfig) -> None:
         self.config = config
-        self.teacher = _load(config.teacher) if config.teacher else None
+        self.teacher = _load_vae(config.teacher) if config.teacher else None
         self.dataset = get_dataset(config.world)
         channels = (self.teacher.config if self.teacher else self.dataset).latent_channels
         assert channels is not None
         if config.base is not None:
-            self.model = _load(config.base)
+            self.model = _load_vae(config.base)
         else:
             fixed = {"sample_size": config.resolution, "latent_channels": channels}
             self.model = build(AutoencoderKL, {**fixed, **config.model})
@@ -71,7 +71,7 @@ class VaeDistillationTask(SimpleTask):
             self.teacher.requires_grad_(False).eval()
             scale = self.teacher.config.scaling_factor
             if config.base is None:
-                _copy_matching(self.teacher, self.model)
+                _copy_matching_weights(self.teacher, self.model)
         self.model.register_to_config(scaling_factor=scale)
         self.factor: int = 2 ** (len(self.model.config.block_out_channels) - 1)
         self._check_sizes(channels)
@@ -117,17 +117,24 @@ class VaeDistillationTask(SimpleTask):
         pairs = [self.dataset.sample_frame_pair(rng, resolution, self._target_size) for rng in rngs]
         side = crop or resolution
         corners = torch.tensor(
-            [self._corner(pair, rng, side) for pair, rng in zip(pairs, rngs, strict=True)]
+            [
+                self._sample_crop_corner(pair, rng, side)
+                for pair, rng in zip(pairs, rngs, strict=True)
+            ]
         )
         taught = [pair.taught for pair in pairs]
         return FramePairs(
-            taught=_pixels(taught) if self.teacher else torch.from_numpy(np.stack(taught)),
-            large=windows(_pixels([pair.frame for pair in pairs]), corners * self.factor, side),
+            taught=_stack_images(taught) if self.teacher else torch.from_numpy(np.stack(taught)),
+            large=windows(
+                _stack_images([pair.frame for pair in pairs]), corners * self.factor, side
+            ),
             things=windows(_compute_masks(pairs), corners * self.factor, side),
             corners=corners,
         )
 
-    def _corner(self, pair: FramePair, rng: np.random.Generator, side: int) -> list[int]:
+    def _sample_crop_corner(
+        self, pair: FramePair, rng: np.random.Generator, side: int
+    ) -> list[int]:
         """Sample the latent-space corner (y, x) of a `side`-pixel crop around the object."""
         latents, window = self.config.resolution // self.factor, side // self.factor
         center = np.array(pair.place[::-1]) * latents
@@ -137,7 +144,7 @@ class VaeDistillationTask(SimpleTask):
 
     def loss(self, batch: FramePairs) -> tuple[Tensor, dict[str, float]]:
         """Compute the encoder's latent loss or the decoder's reconstruction loss."""
-        mean, logvar = self._latents(batch.taught)
+        mean, logvar = self._compute_target_latents(batch.taught)
         if self.config.train == "encoder":
             large = batch.large.contiguous(memory_format=self.layout)
             posterior = self.model.encode(large).latent_dist
@@ -146,14 +153,14 @@ class VaeDistillationTask(SimpleTask):
             logvar_error = F.mse_loss(posterior.logvar, logvar)
             metrics = {"latent_error": error.item(), "logvar_error": logvar_error.item()}
             return error + LOGVAR_WEIGHT * logvar_error, metrics
-        reconstruction = self.model.decode(self._noisy(mean, batch)).sample
+        reconstruction = self.model.decode(self._add_noise_and_crop(mean, batch)).sample
         error = (reconstruction - batch.large).float().square()
         weights = 1 + (self.config.thing_weight - 1) * batch.things
         return weighted_mean(error, weights), {
             "thing_psnr": psnr(weighted_mean(error, batch.things))
         }
 
-    def _latents(self, taught: Tensor) -> tuple[Tensor, Tensor]:
+    def _compute_target_latents(self, taught: Tensor) -> tuple[Tensor, Tensor]:
         """Return the target latents (B, C, h, w) and their log-variances."""
         if self.teacher is None:
             return taught, torch.full_like(taught, RENDERED_LOGVAR)
@@ -161,7 +168,7 @@ class VaeDistillationTask(SimpleTask):
             posterior = self.teacher.to(taught.device).encode(taught).latent_dist
         return posterior.mean, posterior.logvar
 
-    def _noisy(self, latents: Tensor, batch: FramePairs) -> Tensor:
+    def _add_noise_and_crop(self, latents: Tensor, batch: FramePairs) -> Tensor:
         """Add noise of a random strength per sample to latents (B, C, h, w), then crop them."""
         deviation = self.config.latent_noise / self.model.config.scaling_factor
         strength = deviation * torch.rand(len(latents), 1, 1, 1, device=latents.device)
@@ -175,14 +182,14 @@ class VaeDistillationTask(SimpleTask):
         self.model.save_pretrained(folder / "vae")
 
 
-def _load(folder: Path) -> AutoencoderKL:
+def _load_vae(folder: Path) -> AutoencoderKL:
     vae: AutoencoderKL = load_network(
         AutoencoderKL, component_folder(folder, "vae"), dtype=torch.float32
     )
     return vae
 
 
-def _copy_matching(source: AutoencoderKL, target: AutoencoderKL) -> None:
+def _copy_matching_weights(source: AutoencoderKL, target: AutoencoderKL) -> None:
     """Copy every tensor from `source` whose name and shape match a tensor in `target`."""
     target_state = target.state_dict()
     matching = {
@@ -193,7 +200,7 @@ def _copy_matching(source: AutoencoderKL, target: AutoencoderKL) -> None:
     target.load_state_dict(matching, strict=False)
 
 
-def _pixels(images: list[Any]) -> Tensor:
+def _stack_images(images: list[Any]) -> Tensor:
     """Stack uint8 images (H, W, 3) into a tensor (B, 3, H, W) in [-1, 1]."""
     pixels = to_pixels(torch.from_numpy(np.stack(images)))
     return pixels.contiguous(memory_format=torch.channels_last)
