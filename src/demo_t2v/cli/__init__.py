@@ -1,7 +1,7 @@
 """The `demo-t2v` command-line interface.
 
 The exit code is 2 for invalid input, 1 for other failures, 130 after Ctrl-C, and 143 if SIGTERM
-stops a training run. In each case a one-line message is printed to stderr.
+stops a training run. In each case, a one-line message is printed to stderr.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class LazyCommands(Mapping[str, Any]):
     def __getitem__(self, name: str) -> Any:
         if name not in self.names:
             raise KeyError(name)
-        return _command(name)
+        return _load_command(name)
 
     def __iter__(self) -> Iterator[str]:
         return iter(self.names)
@@ -53,7 +53,7 @@ class LazyCommands(Mapping[str, Any]):
 
 
 @cache
-def _command(name: str) -> Any:
+def _load_command(name: str) -> Any:
     """Import a command's module and build the Typer command or group.
 
     The module must define a function or a `Typer` app with the command's name. It may also define
@@ -89,7 +89,7 @@ sys.modules[__name__].__class__ = _Package
 
 
 class RootCommandGroup(TyperGroup):
-    """The root command group. Reports any error as one line on stderr and sets the exit code."""
+    """The root command group, which prints errors as one line and sets the exit code."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options | {"commands": LazyCommands()})
@@ -107,7 +107,7 @@ class RootCommandGroup(TyperGroup):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Expand `~` in option values, then parse the arguments."""
-        _customize(self, ctx)
+        _customize_command(self, ctx)
         remaining: list[str] = super().parse_args(ctx, [_expand_home(arg) for arg in args])
         return remaining
 
@@ -115,12 +115,12 @@ class RootCommandGroup(TyperGroup):
         """Return the named command, or None if it does not exist."""
         command = super().get_command(ctx, name)
         if command is not None:
-            for subcommand in _walk(command):
-                _customize(subcommand, ctx)
+            for subcommand in _walk_commands(command):
+                _customize_command(subcommand, ctx)
         return command
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """Resolve the subcommand, with a helpful error if a prompt was passed in its place."""
+        """Resolve the subcommand, suggesting `generate` if a prompt was passed as the command."""
         if " " in args[0] and not ctx.resilient_parsing:  # skipped in shell completion
             ctx.fail(
                 f"{quoted(args[0])} is not a command. To generate a video, use `demo-t2v "
@@ -129,14 +129,14 @@ class RootCommandGroup(TyperGroup):
         return super().resolve_command(ctx, args)
 
 
-def _walk(command: Any) -> Iterator[Any]:
+def _walk_commands(command: Any) -> Iterator[Any]:
     """Yield a command and all of its subcommands, recursively."""
     yield command
     for subcommand in getattr(command, "commands", {}).values():
-        yield from _walk(subcommand)
+        yield from _walk_commands(subcommand)
 
 
-def _customize(command: Any, ctx: Any) -> None:
+def _customize_command(command: Any, ctx: Any) -> None:
     """Install the help formatter, add `-o` for `--out`, and hide the `<bool>` after switches."""
     command.format_help = partial(format_help, command)
     for parameter in command.get_params(ctx):
@@ -198,8 +198,8 @@ def main() -> None:
     try:
         with context:
             app(prog_name="demo-t2v")
-    except SystemExit as end:
-        exit_process(int(end.code or 0))
+    except SystemExit as system_exit:
+        exit_process(int(system_exit.code or 0))
 
 
 def escape_unencodable_output() -> None:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 _MOTION_KEYS: Final = ("motion", "motion_prompt")
 """Options that the grid sets for each video."""
 _HIDDEN_KEYS: Final = {"height", "width", "format", *_MOTION_KEYS}
-"""Generation options that the grid sets or ignores, and that therefore have no flag."""
+"""Generation options that have no flag because the grid sets or ignores them."""
 
 
 @add_config_options(
@@ -116,7 +116,7 @@ def disentanglement(
 
 
 def _load_variant(variant: str, options: Mapping[str, Any]) -> InferenceConfig:
-    """Load a variant's config, whose overrides take precedence over the flags."""
+    """Load a variant's config. The variant's overrides take precedence over the flags."""
     try:
         overrides = shlex.split(variant)
         config: InferenceConfig = load(InferenceConfig, None, overrides, options)

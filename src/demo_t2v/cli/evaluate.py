@@ -46,7 +46,8 @@ evaluate.add_typer(vbench, name="vbench")
 def _make_score_command(default_model: str, fallback: DatasetName | None) -> Callable[..., None]:
     """Build `evaluate synthetic` or `evaluate sprites`, which differ only in their defaults.
 
-    `fallback` is used if the model's dataset cannot be inferred. None makes that an error.
+    If the model's dataset cannot be inferred, the command uses `fallback`, or fails if `fallback`
+    is None.
     """
 
     def score(
@@ -242,7 +243,7 @@ def videos(
     metrics, not_computed = make_metrics(networks, with_real=bool(real_files))
     compared = [metric for metric in metrics if metric.needs_real]
     with progress("files", len(files) + len(real_files)) as bar:
-        # The length of the real videos only matters for metrics that use them.
+        # The length of the real videos only matters for metrics that need real videos.
         check_videos(compared, real_files, sampling if compared else None, bar.advance)
         check_videos(metrics, files, sampling, bar.advance)
     with progress("videos", len(files) + len(real_files)) as bar:

@@ -40,7 +40,7 @@ def _rewrite_lines(read: int, events: int) -> None:
     with os.fdopen(read, encoding="utf-8", errors="replace") as lines:
         for line in lines:
             text = line.strip()
-            if not _is_object(text):
+            if not _is_json_object(text):
                 event = "error" if text.startswith(ERROR_PREFIX) else "message"
                 message = text.removeprefix(ERROR_PREFIX)
                 text = json.dumps({"event": event, "text": message}) if message else ""
@@ -49,7 +49,7 @@ def _rewrite_lines(read: int, events: int) -> None:
                     os.write(events, f"{text}\n".encode())
 
 
-def _is_object(text: str) -> bool:
+def _is_json_object(text: str) -> bool:
     try:
         return isinstance(json.loads(text), dict)
     except ValueError:

@@ -62,12 +62,12 @@ def explain(
     file = Path(source)
     is_file = os.path.exists(source)  # noqa: PTH110 - a prompt may be too long for Path.exists
     video = file if is_file or kind(file) == "video" else None
-    text = _prompt(source, video, prompt)
-    given: InferenceConfig = load(InferenceConfig, None, (), collect_explicit_options(options))
-    if "model" not in given.model_fields_set:
-        given, text, against = _route(given, text, against, video)
-    model = resolve(given.model, demo_only=True)
-    config = model.complete(given)
+    text = _resolve_prompt(source, video, prompt)
+    requested: InferenceConfig = load(InferenceConfig, None, (), collect_explicit_options(options))
+    if "model" not in requested.model_fields_set:
+        requested, text, against = _choose_model_and_prompts(requested, text, against, video)
+    model = resolve(requested.model, demo_only=True)
+    config = model.complete(requested)
     jobs = make_jobs([("1", text)], 1, config.seed, config)
     job = express_speed_in_words(jobs, model, config)[0].effective
     check_speed([job], model)
@@ -82,21 +82,21 @@ def explain(
     runner = Runner.load(model, config)
     if frames is None:
         with progress("steps", 2 * config.num_inference_steps) as bar:
-            picture = explanation.explain_prompt(runner, job, against, bar.advance)
+            result = explanation.explain_prompt(runner, job, against, bar.advance)
     else:
-        picture = explanation.explain_video(runner, frames, job, against)
+        result = explanation.explain_video(runner, frames, job, against)
     second = config.negative_prompt if against is None else against
     motion = "; ".join(config.motion or ()) or config.motion_prompt
     title = f"{text}, with the motion prompt: {motion}" if motion else text
     with atomic_write(out) as partial:
-        explanation.draw_explanation(picture, title, second or "").save(partial, "PNG")
+        explanation.draw_explanation(result, title, second or "").save(partial, "PNG")
     typer.echo(out)
 
 
-def _route(
+def _choose_model_and_prompts(
     config: InferenceConfig, prompt: str, against: str | None, video: Path | None
 ) -> tuple[InferenceConfig, str, str | None]:
-    """Choose the built-in model, and return the config, prompt and `against` that it can show."""
+    """Choose a built-in model and return the config, prompt and `against` adapted to it."""
     motion = motion_text(config.motion, config.motion_prompt)
     model = (
         choose_base_model(config)
@@ -113,10 +113,12 @@ def _route(
     return config.model_copy(update=changes), first.prompt, second.motion
 
 
-def _prompt(source: str, video: Path | None, prompt: str | None) -> str:
-    """Return the prompt. Raises UserError if it is missing or given twice."""
+def _resolve_prompt(source: str, video: Path | None, prompt: str | None) -> str:
+    """Return the prompt. Raises UserError if no prompt or two prompts were given."""
     if video is None and prompt is not None:
-        raise UserError("The prompt was given both as an argument and with --prompt. Remove one.")
+        raise UserError(
+            "The prompt was given both as an argument and with --prompt. Pass it only once."
+        )
     if video is None:
         return check_prompt(source)
     if prompt is None:

@@ -10,13 +10,13 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import flag, inference_options
 from demo_t2v.config.schema import key_names
 
-_OTHER_PROGRAMS: Final = {
+_THIRD_PARTY_FLAGS: Final = {
     "cfg-scale": "guidance",
     "output": "out",
     "output-dir": "out",
     "sampler": "scheduler",
 }
-"""Flags that are common in other tools, mapped to the equivalent flags here."""
+"""Flags that are common in other tools, mapped to their `demo-t2v` equivalents."""
 
 
 def normalize_flag(name: str) -> str:
@@ -25,11 +25,11 @@ def normalize_flag(name: str) -> str:
     For example, both `num_frames` and `max-frames` become `frames`. Names have no leading dashes.
     """
     dashed = name.replace("_", "-")
-    return _flags().get(dashed, dashed)
+    return _build_flag_aliases().get(dashed, dashed)
 
 
 @cache
-def _flags() -> Mapping[str, str]:
+def _build_flag_aliases() -> Mapping[str, str]:
     """Map alternative flag names to canonical ones."""
     options = inference_options()
     flags = {
@@ -37,4 +37,4 @@ def _flags() -> Mapping[str, str]:
         for name, keys in key_names(InferenceConfig).items()
         if len(keys) == 1 and keys[0] in options
     }
-    return flags | _OTHER_PROGRAMS
+    return flags | _THIRD_PARTY_FLAGS

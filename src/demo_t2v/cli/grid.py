@@ -22,7 +22,7 @@ from demo_t2v.inference.grid import Grid, check_grid, read_grid, save_sheet
 from demo_t2v.inference.routing import prepare_workload
 from demo_t2v.inference.workload import Workload
 
-_REPLACED: Final = {
+_REPLACED_OPTIONS: Final = {
     "infer_dataset.csv_path",
     "infer_dataset.repeat_times",
     "motion",
@@ -31,7 +31,7 @@ _REPLACED: Final = {
 """Options of `generate` that the grid's rows and columns replace."""
 
 
-@add_config_options(*(key for key in inference_options() if key not in _REPLACED))
+@add_config_options(*(key for key in inference_options() if key not in _REPLACED_OPTIONS))
 def grid(
     content: Annotated[
         list[str],

@@ -1,7 +1,7 @@
 """Formatting of `--help`.
 
 Typer's Rich tables truncate long option names and leave little room for descriptions in an
-80-column terminal. This two-column layout wraps text instead and never cuts a word.
+80-column terminal. This two-column layout wraps text instead and never splits a word.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ def format_help(command: Any, ctx: Any, formatter: Any) -> None:
     blocks = [_wrap(usage, width, "Usage: ", " " * len("Usage: "))]
     description = inspect.cleandoc(command.help or "")
     blocks += [_wrap(paragraph, width) for paragraph in description.split("\n\n") if paragraph]
-    groups = parameter_groups(command, ctx) | {"Commands": list(_command_rows(command, ctx))}
+    groups = parameter_groups(command, ctx) | {"Commands": list(_iter_command_rows(command, ctx))}
     blocks += [
-        [_heading(f"{title}:"), *_format_rows(rows, width)]
+        [_format_heading(f"{title}:"), *_format_rows(rows, width)]
         for title, rows in groups.items()
         if rows
     ]
@@ -50,7 +50,7 @@ def format_help(command: Any, ctx: Any, formatter: Any) -> None:
 
 def usage_pieces(command: Any, ctx: Any) -> list[str]:
     """Return the parts of the usage line that follow the command name."""
-    arguments = [_argument_name(p) for p in command.get_params(ctx) if _is_argument(p)]
+    arguments = [_format_argument_name(p) for p in command.get_params(ctx) if _is_argument(p)]
     subcommand = ["COMMAND [ARGS]..."] if hasattr(command, "commands") else []
     return ["[OPTIONS]", *arguments, *subcommand]
 
@@ -58,22 +58,24 @@ def usage_pieces(command: Any, ctx: Any) -> list[str]:
 def parameter_groups(command: Any, ctx: Any) -> dict[str, list[Row]]:
     """Return the visible arguments and options of a command by group title, in display order."""
     parameters = command.get_params(ctx)
-    has_common = any(_group_title(parameter) == COMMON_OPTIONS for parameter in parameters)
+    has_common = any(_get_group_title(parameter) == COMMON_OPTIONS for parameter in parameters)
     ungrouped = "General options" if has_common else "Options"
     groups: dict[str, list[Row]] = {"Arguments": [], COMMON_OPTIONS: [], ungrouped: []}
     for parameter in parameters:
         if (record := parameter.get_help_record(ctx)) is None:
             continue
         name = _TYPE_NAME.sub(lambda m: _METAVARS.get(m[1], m[1].upper()), record[0]).strip()
-        description = _restyle(record[1])
+        description = _reformat_description(record[1])
         if not _is_argument(parameter):
-            groups.setdefault(_group_title(parameter) or ungrouped, []).append((name, description))
+            groups.setdefault(_get_group_title(parameter) or ungrouped, []).append(
+                (name, description)
+            )
         elif description:
-            groups["Arguments"].append((_argument_name(parameter), description))
+            groups["Arguments"].append((_format_argument_name(parameter), description))
     return groups
 
 
-def _group_title(parameter: Any) -> str | None:
+def _get_group_title(parameter: Any) -> str | None:
     return getattr(parameter, "rich_help_panel", None)
 
 
@@ -81,21 +83,21 @@ def _is_argument(parameter: Any) -> bool:
     return bool(parameter.param_type_name == "argument")
 
 
-def _argument_name(argument: Any) -> str:
-    """Format an argument as `NAME`, `[NAME]` or `NAME...`, unless its metavar already does."""
+def _format_argument_name(argument: Any) -> str:
+    """Format an argument as `NAME`, `[NAME]` or `NAME...`, keeping any markers in its metavar."""
     name: str = argument.metavar or argument.name.upper()
     if not argument.required and "[" not in name:
         name = f"[{name}]"
     return f"{name}..." if argument.nargs != 1 and "..." not in name else name
 
 
-def _restyle(description: str) -> str:
+def _reformat_description(description: str) -> str:
     """Rewrite Typer's `Text.  [default: (x)]` as `Text (default: x).` to match schema options."""
     description = _TYPER_SUFFIX.sub(r" (\1).", description).replace("x>=", "minimum: ")
     return " ".join(re.sub(r"default: \((.*?)\)(?=[;)])", r"default: \1", description).split())
 
 
-def _command_rows(group: Any, ctx: Any) -> Iterator[Row]:
+def _iter_command_rows(group: Any, ctx: Any) -> Iterator[Row]:
     """Yield each visible subcommand with the first paragraph of its help."""
     for name in getattr(group, "commands", ()):
         command = group.get_command(ctx, name)
@@ -119,10 +121,10 @@ def _format_rows(rows: Sequence[Row], width: int) -> Iterator[str]:
 
 
 def _format_epilog(epilog: str, width: int) -> Iterator[str]:
-    """Yield headings and examples. Long commands wrap between options, so they can be pasted."""
+    """Yield headings and examples. Long commands wrap so that they can still be pasted."""
     for line in filter(None, map(str.strip, epilog.splitlines())):
         if line.endswith(":"):
-            yield _heading(line)
+            yield _format_heading(line)
         elif not line.startswith("demo-t2v "):
             yield from _wrap(line, width, "  ", "  ")
         elif len(line) + 2 <= width:
@@ -137,7 +139,7 @@ def _format_epilog(epilog: str, width: int) -> Iterator[str]:
             yield current
 
 
-def _heading(text: str) -> str:
+def _format_heading(text: str) -> str:
     return typer.style(text, bold=True)  # `typer.echo` strips the style outside a terminal
 
 

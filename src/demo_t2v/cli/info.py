@@ -1,4 +1,4 @@
-"""`demo-t2v info`: a model's components, the device, and memory estimates."""
+"""`demo-t2v info`: show a model's components, the device and memory estimates."""
 
 from __future__ import annotations
 
@@ -35,15 +35,15 @@ def info(
     )
     resolve_device(config.device, config.dtype)  # reject an unavailable device before downloading
     model = resolve(config.model, device=config.device, dtype=config.dtype)
-    report = _report(model, config)
+    report = _build_report(model, config)
     if as_json:
         typer.echo(json.dumps(report))
     else:
-        _print(report)
+        _print_report(report)
 
 
-def _report(model: ModelInfo, config: InferenceConfig) -> dict[str, Any]:
-    """Build the report as JSON values. Sizes are in bytes."""
+def _build_report(model: ModelInfo, config: InferenceConfig) -> dict[str, Any]:
+    """Build a JSON-serializable report. Sizes are in bytes."""
     vocabulary = Vocabulary.read(model.components)
     networks = read_networks(model.folder)
     request = requested(model, model.complete(config), config.batch_size)
@@ -74,12 +74,13 @@ def _report(model: ModelInfo, config: InferenceConfig) -> dict[str, Any]:
             "width": request.width,
         },
         "plans": [
-            {"plan": str(plan), "peak": need, "fits": need <= memory} for plan, need in peaks
+            {"plan": str(plan), "peak": peak_bytes, "fits": peak_bytes <= memory}
+            for plan, peak_bytes in peaks
         ],
     }
 
 
-def _print(report: Mapping[str, Any]) -> None:
+def _print_report(report: Mapping[str, Any]) -> None:
     video, device = report["video"], report["device"]
     networks = Table("component", "class", title=f"{report['model']}, {report['dtype']}")
     networks.add_column("parameters (M)", justify="right")

@@ -74,7 +74,7 @@ def learn_motion(
         settings["log_dir"] = cache() / "motion-words"
         config: MotionWordTrainConfig = load(MotionWordTrainConfig, None, (), settings)
         if "model" not in base.model_fields_set:
-            base, config = _route(base, config, clips)
+            base, config = _choose_model_and_content(base, config, clips)
         model = resolve(base.model, demo_only=True)
         from demo_t2v.training.motion_words import learn_motion_word
 
@@ -88,10 +88,10 @@ def learn_motion(
         print(file, file=report)
 
 
-def _route(
+def _choose_model_and_content(
     base: InferenceConfig, config: MotionWordTrainConfig, clips: list[Path]
 ) -> tuple[InferenceConfig, MotionWordTrainConfig]:
-    """Choose the built-in model by the content prompt, or else by the origin of the clips."""
+    """Choose a built-in model based on the content prompt, or on what generated the clips."""
     from demo_t2v.training.motion_words import has_interrupted_run  # imports torch
 
     # Before version 0.6, every run without --model used `sprites`.
@@ -102,7 +102,7 @@ def _route(
         content = substitute_prompt(model.name, config.content, f"<{config.name}>")
         config = config.model_copy(update={"content": content.prompt})
         if content.message:
-            log_once(f"Using {quoted(content.prompt)} as --content, the nearest known prompt.")
+            log_once(f"Using {quoted(content.prompt)} (the closest known prompt) as --content.")
     else:
         model = find_video_model(clips[0]) or ModelChoice(DEFAULT_MODEL)
     if model.reason:

@@ -30,7 +30,7 @@ AsJson = Annotated[
 ]
 Command = Callable[..., None]
 Schema = Mapping[str, tuple[FieldInfo, Option]]
-"""The options of a schema by dotted key."""
+"""The options of a schema, indexed by dotted key."""
 _MAX_UNGROUPED: Final = 12
 """A command with at most this many schema options lists them without group titles."""
 
@@ -46,8 +46,8 @@ def add_config_options(
     Args:
         *keys: Dotted keys of the options to add. If no options are named, all of them are added and
             the help lists the common ones first.
-        more: Options from another schema, listed before those of `InferenceConfig`.
-        **defaults: Additional options whose default differs from the schema's.
+        more: Options from another schema, listed before the `InferenceConfig` options.
+        **defaults: Additional options to add, with defaults that override the schema's defaults.
     """
 
     def decorate(command: Command) -> Command:
@@ -56,10 +56,10 @@ def add_config_options(
         selected = {*extra, *keys, *defaults} or known.keys()
         sections: dict[str, str | None] = {}
         if len(selected) > _MAX_UNGROUPED:
-            sections = _sections(common_first=not (keys or extra or defaults))
+            sections = _assign_help_groups(common_first=not (keys or extra or defaults))
             sections |= dict.fromkeys(extra, None)
         flags = {
-            key: _parameter(key, *option, defaults.get(key), sections.get(key))
+            key: _make_parameter(key, *option, defaults.get(key), sections.get(key))
             for key, option in known.items()
             if key in selected
         }
@@ -77,12 +77,12 @@ def add_config_options(
 def collect_explicit_options(
     options: Mapping[str, Any], more: Schema | None = None
 ) -> dict[str, Any]:
-    """Return the flags that the user set, by dotted key, in the form that `load` accepts.
+    """Return the flags that the user set, as the mapping of dotted keys that `load` accepts.
 
     `more` must be the schema that was passed to `add_config_options`.
     """
     known = {**inference_options(), **(more or {})}
-    keys = {_name(key, option): key for key, (_, option) in known.items()}
+    keys = {_get_parameter_name(key, option): key for key, (_, option) in known.items()}
     return {
         keys[name]: UnquotedScalar(value) if value in ("none", "off") else value  # same as in YAML
         for name, value in options.items()
@@ -95,7 +95,7 @@ def drop_none(**options: Any) -> dict[str, Any]:
     return {name: value for name, value in options.items() if value is not None}
 
 
-def _sections(common_first: bool) -> dict[str, str | None]:
+def _assign_help_groups(common_first: bool) -> dict[str, str | None]:
     """Map each option of `InferenceConfig` to the title of its `--help` group."""
     sections: dict[str, str | None] = {}
     heading = None
@@ -105,11 +105,11 @@ def _sections(common_first: bool) -> dict[str, str | None]:
     return sections
 
 
-def _parameter(
+def _make_parameter(
     key: str, field: FieldInfo, option: Option, default: Any, section: str | None
 ) -> inspect.Parameter:
-    """Build the signature parameter for an option. Its value is `default` if the flag is unset."""
-    scalar = _without_none(field.annotation)
+    """Build the signature parameter for an option, using `default` if the flag is not passed."""
+    scalar = _unwrap_optional(field.annotation)
     metavar = option.metavar
     if get_origin(scalar) is Literal:
         metavar = "|".join(get_args(scalar))
@@ -122,7 +122,7 @@ def _parameter(
     description = option.help
     if shown is not None and shown is not False and "(default" not in description:
         description = f"{description.removesuffix('.')} (default: {shown})."
-    name = _name(key, option)
+    name = _get_parameter_name(key, option)
     typer_option = typer.Option(
         f"--{name.replace('_', '-')}",
         metavar=metavar,
@@ -138,12 +138,12 @@ def _parameter(
     )
 
 
-def _name(key: str, option: Option) -> str:
+def _get_parameter_name(key: str, option: Option) -> str:
     """Return the parameter name for an option, such as `frames` for `num_frames`."""
     return (option.flag or key).replace("-", "_")
 
 
-def _without_none(annotation: Any) -> Any:
+def _unwrap_optional(annotation: Any) -> Any:
     """Strip `None` and `Annotated` constraints from a type annotation."""
     if get_origin(annotation) in (Union, UnionType):
         (annotation,) = (kind for kind in get_args(annotation) if kind is not NoneType)

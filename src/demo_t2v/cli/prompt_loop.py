@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from demo_t2v.inference.runner import Runner
 
 _NOT_CARRIED_OVER: Final = ("overwrite", "as_json", "quiet")
-_ALREADY_IN_NAMES: Final = ("seed", "format")
+_OPTIONS_IN_FILE_NAMES: Final = ("seed", "format")
 _INDIRECT_OPTIONS: Final = (
     "model",
     "image",
@@ -39,7 +39,7 @@ _FLAG: Final = re.compile("[-\u2013\u2014]+[a-z]")
 
 
 def ask_for_prompts(context: Any, settings: InferenceConfig, overwrite: bool) -> None:
-    """Generate a video for each line that the user enters, until an empty line.
+    """Generate a video for each line that the user enters, stopping at an empty line.
 
     Options of `generate` may follow a prompt and carry over to later prompts. A line with only
     options repeats the last prompt. `context` is the command's Typer context.
@@ -48,23 +48,23 @@ def ask_for_prompts(context: Any, settings: InferenceConfig, overwrite: bool) ->
         import_module("readline")
     typer.echo("Enter a prompt, optionally followed by options, such as: a dog runs --seed 3")
     typer.echo("Options carry over to later prompts. Enter an empty line to quit.")
-    libraries = Thread(target=import_module, args=("demo_t2v.inference.runner",), daemon=True)
-    libraries.start()  # import torch while the user types
-    first, code = settings, 0
+    import_thread = Thread(target=import_module, args=("demo_t2v.inference.runner",), daemon=True)
+    import_thread.start()  # import torch while the user types
+    initial, code = settings, 0
     loaded: dict[str, Runner] = {}
     try:
         while line := input("> ").strip():
             with progress("starting", None):
-                libraries.join()
+                import_thread.join()
             with suppress(SystemExit, typer.Exit), one_line_errors(), limit_repeated_warnings():
                 changed = _parse_line(context, line, settings)
                 if changed.prompt is not None or changed.infer_dataset.csv_path is not None:
-                    _generate(changed, overwrite or "--overwrite" in line.split(), loaded, first)
+                    _generate(changed, overwrite or "--overwrite" in line.split(), loaded, initial)
                 settings = changed  # not reached if the line failed
     except (EOFError, KeyboardInterrupt) as end:
         typer.echo()
         code = 130 if isinstance(end, KeyboardInterrupt) else 0
-    if libraries.is_alive():  # interpreter shutdown can crash an import in progress
+    if import_thread.is_alive():  # interpreter shutdown can crash an import in progress
         sys.stdout.flush()
         os._exit(code)
     raise typer.Exit(code)
@@ -72,7 +72,7 @@ def ask_for_prompts(context: Any, settings: InferenceConfig, overwrite: bool) ->
 
 def _parse_line(context: Any, line: str, settings: InferenceConfig) -> InferenceConfig:
     """Apply the prompt and options in `line` to the previous settings."""
-    text, words = _split(line)
+    text, words = _split_prompt_and_options(line)
     options = context.command.make_context(context.info_name, words, context.parent).params
     words, prompt, config, *_ = map(options.pop, ("words", "prompt", "config", *_NOT_CARRIED_OVER))
     words = [*filter(None, [text]), *(words or [])]
@@ -84,14 +84,14 @@ def _parse_line(context: Any, line: str, settings: InferenceConfig) -> Inference
 
 
 def _generate(
-    settings: InferenceConfig, overwrite: bool, loaded: dict[str, Runner], first: InferenceConfig
+    settings: InferenceConfig, overwrite: bool, loaded: dict[str, Runner], initial: InferenceConfig
 ) -> None:
     """Generate the videos, labeling their files with the options that differ from `first`."""
     label = "-".join(
         f"{flag(key).removeprefix('--')}-{getattr(settings, key)}"
         for key, (_, option) in inference_options().items()
-        if (option.shapes_video or key in _INDIRECT_OPTIONS) and key not in _ALREADY_IN_NAMES
-        if getattr(settings, key) != getattr(first, key)
+        if (option.shapes_video or key in _INDIRECT_OPTIONS) and key not in _OPTIONS_IN_FILE_NAMES
+        if getattr(settings, key) != getattr(initial, key)
     )
     try:
         work = make_videos(settings, overwrite, loaded=loaded, label=label)
@@ -102,7 +102,7 @@ def _generate(
         typer.echo(work.folder.shown(work.folder.file(job)))
 
 
-def _split(line: str) -> tuple[str, list[str]]:
+def _split_prompt_and_options(line: str) -> tuple[str, list[str]]:
     """Split a line into the prompt, which needs no quotes, and the option arguments after it."""
     for word in re.finditer(r"\S+", line):
         is_key_and_value = is_override(word[0]) and is_key(

@@ -38,8 +38,8 @@ def report_progress(
 ) -> Iterator[Observer]:
     """Show progress while the block generates videos, then print a report.
 
-    `finish` is called on rank 0 once all videos exist. It writes any additional files and returns
-    their paths, keyed by their name in the report. The command exits with code 1 if any video
+    `finish` is called on rank 0 once all videos exist. The callback writes any additional files and
+    returns a mapping from report keys to file paths. The command exits with code 1 if any video
     failed.
     """
     began = time.monotonic()
@@ -58,7 +58,7 @@ def report_progress(
                 files = {} if summary.failed else finish()
             finally:  # report the videos even if `finish` fails
                 seconds = None if quiet else time.monotonic() - began
-                _report(work.config, summary, files, as_json, seconds)
+                _print_report(work.config, summary, files, as_json, seconds)
     if work.coordinator.is_main and summary.problem:
         raise Stopped(summary.problem)
 
@@ -75,14 +75,14 @@ def show_progress(work: Workload, as_json: bool = False, quiet: bool = False) ->
     videos, steps = len(work.missing), work.config.num_inference_steps
     title = f"{videos} video{'s' * (videos != 1)}"
     total = videos * (steps + 1)  # one extra step for decoding and saving
-    # Reserve stdout for the report, since libraries also print to it.
+    # Reserve stdout for the report, and send library output to stderr.
     with redirect_stdout(sys.stderr), progress(title, total, quiet) as bar:
         bar.update(0, "loading the model" if videos else "")
-        yield _Display(bar, as_json, videos, steps)
+        yield _ProgressObserver(bar, as_json, videos, steps)
 
 
 @dataclass
-class _Display:
+class _ProgressObserver:
     """An observer that updates the progress bar, or emits events if `--json` is set."""
 
     bar: ProgressBar
@@ -107,26 +107,28 @@ class _Display:
             left = (self.videos - counts.steps / self.steps) / rate * 60 if rate else None
             totals = {"made": counts.made, "failed": counts.failed, "videos": self.videos}
             rounded = None if left is None else round(max(left, 0), 1)
-            _event("progress", totals | {"per_minute": round(rate, 2), "seconds_left": rounded})
+            _emit_event(
+                "progress", totals | {"per_minute": round(rate, 2), "seconds_left": rounded}
+            )
 
     def made(self, entry: Mapping[str, Any]) -> None:
         if self.as_json:
-            _event("made", entry)
+            _emit_event("made", entry)
 
     def failed(self, failure: Mapping[str, Any]) -> None:
         if self.as_json:
-            _event("failed", failure)
+            _emit_event("failed", failure)
         else:
             self.bar.print_line(f"{describe(failure)}: {failure['reason']}")
 
 
-def _event(name: str, fields: Mapping[str, Any]) -> None:
+def _emit_event(name: str, fields: Mapping[str, Any]) -> None:
     # Use a single write: two threads emit events, and `print` writes the newline separately.
     sys.stderr.write(json.dumps({"event": name, **fields}) + "\n")
     sys.stderr.flush()
 
 
-def _report(
+def _print_report(
     config: InferenceConfig,
     summary: Summary,
     files: Mapping[str, str],
@@ -143,12 +145,12 @@ def _report(
         typer.echo(file)
     if not summary.failed and seconds is not None:
         skipped = f", {summary.skipped} already existed" if summary.skipped else ""
-        stats = f"{config.model}, {seconds:.0f} s{_peak_memory(config)}"
+        stats = f"{config.model}, {seconds:.0f} s{_format_peak_memory(config)}"
         details = f" ({stats})" if summary.videos else ""
         typer.echo(f"{len(summary.videos)} generated{skipped}{details}", err=True)
 
 
-def _peak_memory(config: InferenceConfig) -> str:
+def _format_peak_memory(config: InferenceConfig) -> str:
     """Format the peak memory usage for the summary line, or return "" if it is unknown."""
     if config.engine == "ray":  # the videos were generated in other processes
         return ""

@@ -57,7 +57,7 @@ def sensitivity(
     if out is not None:
         check_writable(out)
     models = list(model or ([] if clip else [DEFAULT_MODEL]))
-    name = words or _default_words(models)
+    name = words or _choose_word_lists(models)
     lists = read_word_lists(name)
 
     from demo_t2v.evaluation.charts import bar_chart
@@ -84,18 +84,18 @@ def sensitivity(
         title = "Cosine distance between [eot] embeddings by part of speech"
         with atomic_write(plot) as partial:
             bar_chart(parts, series, title).save(partial, "PNG", optimize=True)
-    print_tables(_table(name, by_encoder))
+    print_tables(_make_table(name, by_encoder))
 
 
-def _default_words(models: Sequence[str]) -> str:
-    """Return the word lists for the first built-in model's dataset, or else `english`."""
+def _choose_word_lists(models: Sequence[str]) -> str:
+    """Return the dataset name of the first built-in model, falling back to `english`."""
     from demo_t2v.synthetic.dataset import find_model_dataset  # keeps numpy out of --help
 
     datasets = (find_model_dataset(BUILT_IN[model]) for model in models if model in BUILT_IN)
     return next((dataset.name for dataset in datasets if dataset), "english")
 
 
-def _table(words: str, by_encoder: Mapping[str, Sequence[Sensitivity]]) -> Table:
+def _make_table(words: str, by_encoder: Mapping[str, Sequence[Sensitivity]]) -> Table:
     table = Table("encoder", "part of speech", "1 - cosine", "relative L2")
     table.title = f"Sensitivity with 95% confidence intervals (words: {words})"
     for encoder, sensitivities in by_encoder.items():

@@ -53,7 +53,7 @@ class ProgressBar:
         self.bar.update(self.task, completed=count, note=printable(note))
 
     def print_line(self, line: str) -> None:
-        """Print a line, above the bar if it is shown."""
+        """Print a line of text. If the bar is visible, the text appears above the bar."""
         line = printable(line)
         if self.bar.disable:
             typer.echo(line, err=True)
@@ -80,11 +80,11 @@ def print_tables(*tables: RenderableType) -> None:
     """Print tables to stdout without interpreting square brackets as Rich markup."""
     console = Console(highlight=False, markup=False)
     for table in tables:
-        console.print(_Printable(table), crop=False)
+        console.print(_EscapedTable(table), crop=False)
 
 
 @dataclass
-class _Printable:
+class _EscapedTable:
     """A wrapper that escapes control characters when rendering a table."""
 
     table: RenderableType
@@ -108,19 +108,19 @@ class _WarningHandler(logging.Handler):
         self.shown: set[str] = set()
 
     def emit(self, record: logging.LogRecord) -> None:
-        kind, always = (record.pathname, record.lineno), hasattr(record, "each")
+        location, always = (record.pathname, record.lineno), hasattr(record, "each")
         line = printable(self.format(record))
         if line in self.shown and not always:
             return
-        self.counts[kind] += 1
-        if self.counts[kind] <= _MAX_SIMILAR_WARNINGS or always:
+        self.counts[location] += 1
+        if self.counts[location] <= _MAX_SIMILAR_WARNINGS or always:
             self.shown.add(line)
             print(line, file=sys.stderr)  # typer.echo garbles progress bars
         else:
-            self.hidden[kind] = self.hidden.get(kind, (0, ""))[0] + 1, line
+            self.hidden[location] = self.hidden.get(location, (0, ""))[0] + 1, line
 
     def flush(self) -> None:
-        """Print the number of suppressed warnings from each source line, and the last one."""
+        """Print the count and the most recent of the warnings suppressed per source line."""
         for count, line in self.hidden.values():
             typer.echo(
                 f"Suppressed {count:,} similar warning{'s' * (count != 1)}. The last was: {line}",
@@ -170,8 +170,8 @@ def _redirect_to_null(fd: int) -> None:
 def protect_standard_streams() -> None:
     """Keep the process running if a standard stream is closed or the reader of stderr exits.
 
-    Closed streams are reopened on the null device. Otherwise the next opened file would reuse the
-    descriptor and receive the stream's output.
+    Closed streams are reopened on the null device, so that the next file to be opened does not
+    reuse the descriptor and receive the stream's output.
     """
     for fd, name in enumerate(("stdin", "stdout", "stderr")):
         if getattr(sys, name) is None:
@@ -213,19 +213,19 @@ def one_line_errors() -> Iterator[None]:
     except KeyboardInterrupt:
         line, code = "stopped", 130
     except _UsageError as error:
-        line, code = _describe_usage(error), 2
+        line, code = _describe_usage_error(error), 2
     except Stopped as end:
         line, code = str(end), end.code
     except Exception as error:
         if sys.flags.dev_mode:
             raise
-        line, code = _describe(as_device_error(error) or error)
+        line, code = _describe_error(as_device_error(error) or error)
     if line:
         typer.echo(f"{ERROR_PREFIX}{printable(line)}", err=True)
     sys.exit(code)
 
 
-def _describe(error: Exception) -> tuple[str, int]:
+def _describe_error(error: Exception) -> tuple[str, int]:
     """Return a one-line message and the exit code for an exception."""
     message = " ".join(str(error).split())
     if isinstance(error, UserError):
@@ -240,12 +240,12 @@ def _describe(error: Exception) -> tuple[str, int]:
     return f"{type(error).__name__}: {message}", 1
 
 
-def _describe_usage(error: Any) -> str:
+def _describe_usage_error(error: Any) -> str:
     """Return a usage error as one line, or "" if the help was printed instead."""
     if type(error).__name__ == "NoArgsIsHelpError":  # not exported by Typer
         typer.echo(error.message)
         return ""
-    hint = _usage_hint(error)
+    hint = _suggest_usage_fix(error)
     message = " ".join((error.message if hint else error.format_message()).split())
     message = message.replace(": Value error, ", ": ").removesuffix(".")  # pydantic's prefix
     if not message or error.ctx is None:  # a missing option value has no context
@@ -254,7 +254,7 @@ def _describe_usage(error: Any) -> str:
     return f"{message}{hint} (see {command} --help)"
 
 
-def _usage_hint(error: Any) -> str:
+def _suggest_usage_fix(error: Any) -> str:
     """Suggest a fix for usage errors that Typer has no hint for."""
     if "unexpected extra argument" in error.message:
         return "; put quotes around arguments that contain spaces"

@@ -71,7 +71,7 @@ def train(
     Run the same command again to resume from the latest checkpoint.
     """
     with reserve_stdout() as report, ExitStack() as stack:
-        # Building the training schemas is slow, so keep them out of the other commands.
+        # Building the training schemas is slow, so import them only for this command.
         from demo_t2v.training.config import (
             AnyTrainConfig,
             DenoiserTrainConfig,

@@ -44,7 +44,7 @@ def read_settings(
     options: Mapping[str, Any],
 ) -> InferenceConfig:
     """Apply command-line arguments on top of a config file or the previous prompt's settings."""
-    text, overrides = _split(words, prompt)
+    text, overrides = _split_prompt_and_overrides(words, prompt)
     flags = collect_explicit_options(options) | ({} if text is None else {"prompt": text})
     settings: InferenceConfig = load(InferenceConfig, earlier, overrides, flags)
     return settings
@@ -64,7 +64,7 @@ def make_videos(
     name.
     """
     with progress("reading the prompts", None, quiet):  # prompt files can have 100,000 rows
-        jobs = _jobs(settings)
+        jobs = _build_jobs(settings)
         if label:
             jobs = [replace(job, id=f"{job.id}-{label}") for job in jobs]
         work = prepare_workload(settings, jobs, overwrite, loaded)
@@ -81,7 +81,9 @@ def is_override(word: str) -> bool:
     return len(word.split()) == 1 or is_key(key, InferenceConfig)
 
 
-def _split(words: list[str], prompt: str | None) -> tuple[str | None, list[str]]:
+def _split_prompt_and_overrides(
+    words: list[str], prompt: str | None
+) -> tuple[str | None, list[str]]:
     """Split arguments into the prompt, if any, and overrides. `prompt` comes from `--prompt`."""
     overrides = [word for word in words if is_override(word)]
     prompts = [word.removeprefix("prompt=") for word in words if word not in overrides]
@@ -121,7 +123,7 @@ def _reject_file_name(text: str) -> None:
         )
 
 
-def _jobs(config: InferenceConfig) -> list[Job]:
+def _build_jobs(config: InferenceConfig) -> list[Job]:
     text, source = config.prompt, config.infer_dataset
     if text is not None:
         if source.csv_path is not None:
@@ -137,6 +139,6 @@ def _jobs(config: InferenceConfig) -> list[Job]:
         prompts = read_prompts(source.csv_path)
     else:
         raise UserError(
-            "No prompt given. Pass one in quotes, or use --prompts FILE.csv or --config FILE."
+            "No prompt given. Pass a quoted prompt, or use --prompts FILE.csv or --config FILE."
         )
     return make_jobs(prompts, source.repeat_times, config.seed, config)

@@ -65,8 +65,8 @@ def web(
 
         for source in config.motion_word:
             find_motion_token_file(source)
-    # This folder holds all visitor files and is deleted on exit. Set it before importing Gradio,
-    # which otherwise uses a shared temporary folder that another user may own.
+    # This folder holds all visitor files and is deleted on exit. Configure it before importing
+    # Gradio, whose default is a shared temporary folder that another user may own.
     with tempfile.TemporaryDirectory(prefix="demo-t2v-web-") as folder:
         os.environ["GRADIO_TEMP_DIR"] = folder
         try:

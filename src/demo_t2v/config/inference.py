@@ -1,7 +1,7 @@
-"""The inference options, each declared once.
+"""The single definition of all inference options.
 
 The CLI flags, the web UI form, the YAML keys and the reference table are all derived from
-`InferenceConfig`. Field names follow diffusers; the names used by the official code are aliases.
+`InferenceConfig`. Field names follow diffusers, and the official code's names are aliases.
 """
 
 from __future__ import annotations
@@ -451,7 +451,7 @@ class ResolvedConfig(InferenceConfig):
 
 
 def schema_options(schema: type[BaseModel]) -> dict[str, tuple[FieldInfo, Option]]:
-    """Return the options of a schema by dotted key, in declaration order."""
+    """Return the options of a schema, indexed by dotted key, in declaration order."""
     return {
         key: (field, option)
         for key, field in iter_fields(schema)
@@ -461,7 +461,7 @@ def schema_options(schema: type[BaseModel]) -> dict[str, tuple[FieldInfo, Option
 
 
 def inference_options() -> dict[str, tuple[FieldInfo, Option]]:
-    """Return the options of `InferenceConfig` by dotted key, in declaration order."""
+    """Return the options of `InferenceConfig`, indexed by dotted key, in declaration order."""
     return schema_options(InferenceConfig)
 
 

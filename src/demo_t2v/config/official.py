@@ -24,7 +24,7 @@ _USED_WITHOUT_DEEPSPEED: Final = {
 }
 """Optimizer keys in a DeepSpeed config that also apply when training without DeepSpeed."""
 _TASKS: Final = {"inference_t2v_deepspeed": "generate", "train_t2v_deepspeed": "train"}
-_BLOCKS: Final = {
+_OFFICIAL_SECTIONS: Final = {
     *("TASK_TYPE", "Pretrain", "embedder", "motion_encoder", "clip_visual", "auto_encoder"),
     *("UNet", "Diffusion"),
 }
@@ -85,7 +85,7 @@ _IGNORED: Final = {
 }
 """Keys that exist in both projects but have no effect in the official training code.
 
-The exception is `num_workers`, which has a different meaning there.
+The exception is `num_workers`, which the official code uses with a different meaning.
 """
 _OTHER_KEYS: Final = {
     *("ENABLE", "alpha", "batch_size", "batch_sizes", "chunk_size", "ddim_timesteps"),
@@ -107,7 +107,7 @@ _CUSTOM_DATASET_MODULE: Final = "tools.datasets.video_datasets"
 
 def is_official_config(tree: Tree) -> bool:
     """Return whether a config is in the official format."""
-    return bool(_BLOCKS & tree.keys())
+    return bool(_OFFICIAL_SECTIONS & tree.keys())
 
 
 def is_official_key(dotted: str, fields: Collection[str]) -> bool:
@@ -115,7 +115,7 @@ def is_official_key(dotted: str, fields: Collection[str]) -> bool:
     head, _, rest = dotted.partition(".")
     if head in _DATASETS:
         return rest in ("video_folder", "sample_n_frames", "resolution", "is_image", "type")
-    return head not in fields and (head in _BLOCKS | _OTHER_KEYS or dotted in _FIXED)
+    return head not in fields and (head in _OFFICIAL_SECTIONS | _OTHER_KEYS or dotted in _FIXED)
 
 
 def translate(
@@ -160,7 +160,7 @@ def translate(
     )
     rest = {key: value for key, value in flat.items() if key not in _IMPLIED}
     shared = {key: value for key, value in rest.items() if key in fields}
-    heads = {*_BLOCKS, *_OTHER_KEYS, *_DATASETS} - shared.keys()
+    heads = {*_OFFICIAL_SECTIONS, *_OTHER_KEYS, *_DATASETS} - shared.keys()
     unused += [key for key in rest if key.partition(".")[0] in heads]
     unknown = {key: value for key, value in rest.items() if key not in unused}
     notes = [f"Ignoring keys that have no equivalent here: {', '.join(unused)}"] if unused else []
@@ -176,7 +176,7 @@ def _translate_inference(flat: dict[str, Any], given: Collection[str]) -> dict[s
     translated: dict[str, Any] = {"guidance_scale": flat.pop("guidance_scale", 3.0)}
     if flat.pop("Pretrain.from_modelscope", False):
         raise ConfigError(
-            "Pretrain.from_modelscope: true is only valid for training. Set it to false."
+            "Pretrain.from_modelscope: true is only valid for training. Set the key to false."
         )
     files = _pop_weight_files(flat, "model")
     if "model" not in given:
@@ -293,7 +293,7 @@ def _pop_weight_files(flat: dict[str, Any], key: str) -> list[str]:
 
 
 def check_weight_paths(names: str) -> str:
-    """Return a `pretrained` value unchanged, or raise ConfigError if a custom path is missing.
+    """Return a `pretrained` value unchanged, or raise ConfigError for a nonexistent custom path.
 
     The default paths are not checked, because the official files may also be in a clone of their
     repository or in the Hub cache. Values that do not look like paths may be model names.

@@ -92,7 +92,7 @@ class StrictConfig(BaseModel):
 
     @model_validator(mode="before")
     @classmethod
-    def _with_canonical_keys(cls, data: Any) -> Any:
+    def _normalize_input(cls, data: Any) -> Any:
         if not isinstance(data, dict):
             return data
         tree = expand_dotted_keys(canonical_keys(data, cls)[0])
@@ -113,7 +113,7 @@ def canonical_keys(
     The flag of a nested field becomes a dotted key, which `expand_dotted_keys` can expand.
 
     Args:
-        tree: Config values by key.
+        tree: A mapping from config keys to values.
         kind: A `StrictConfig` subclass or a union of subclasses.
         source: Origin of the values, used as the prefix of error messages.
 
@@ -177,7 +177,7 @@ def expand_dotted_keys(tree: dict[str, Any], source: str = "") -> dict[str, Any]
         if isinstance(tree.get(parent), dict) and last in tree[parent]:
             where = f"{source}: " if source else ""
             raise ConfigError(
-                f"{where}{key} is set twice, once under its flag name. Remove one of the two."
+                f"{where}{key} is set twice, once under its flag name. Remove the duplicate."
             )
         assign(tree, key, value)
     return tree

@@ -38,7 +38,7 @@ def describe(problem: ErrorDetails, key: str, kind: Any) -> str:
     message, value = problem["msg"].removeprefix("Value error, "), problem["input"]
     message = message.replace("a valid tuple", "a list such as [a, b]")
     if problem["type"] == "extra_forbidden":
-        return f"unknown key {key}; {_suggest(key, problem['loc'][0], kind)}"
+        return f"unknown key {key}; {_suggest_key(key, problem['loc'][0], kind)}"
     if problem["type"] == "union_tag_not_found":
         message = "Field required"
     elif problem["type"] != "value_error" and not isinstance(value, dict):
@@ -47,7 +47,7 @@ def describe(problem: ErrorDetails, key: str, kind: Any) -> str:
     return f"{key}: {message}" if key else message
 
 
-def _suggest(key: str, tag: str | int, kind: Any) -> str:
+def _suggest_key(key: str, tag: str | int, kind: Any) -> str:
     """Suggest a similar key or list the valid keys, using the union member that `tag` selects."""
     models = get_models(kind)
     tagged = [

@@ -19,13 +19,16 @@ _SIZE: Final = re.compile(r"(\d{1,18}(?:\.\d+)?)\s*([KMGT])(?:(i?)B)?", re.ASCII
 _TIME: Final = r"\s*(?:frames?\s*)?\d[\d.,\s\u2013s-]*:(?!\d)"
 _TIMELINE: Final = re.compile(_TIME, re.IGNORECASE)
 _NEXT_ENTRY: Final = re.compile(rf";(?={_TIME}|\s*$)", re.IGNORECASE)
-"""A semicolon that ends a `FRAME: PROMPT` entry, followed by another entry or by nothing."""
+"""A semicolon that ends a `FRAME: PROMPT` entry, before the next entry or the end of the text."""
 MAX_MOTION_PROMPT_LENGTH: Final = 100_000
 """Maximum length in characters of a motion prompt or timeline."""
 
 
 def parse_size(text: Any) -> Any:
-    """Convert a size such as 8GB (8 * 10^9) or 7.5GiB (7.5 * 2^30) to bytes. Integers are bytes."""
+    """Convert a size such as 8GB (8 * 10^9) or 7.5GiB (7.5 * 2^30) to bytes.
+
+    A plain integer is interpreted as a number of bytes.
+    """
     if isinstance(text, UnquotedScalar) and re.fullmatch(r"\d{1,18}", text, re.ASCII):
         return int(text)
     if isinstance(text, int) and not isinstance(text, bool):
@@ -68,8 +71,8 @@ def split_motion_entries(value: Any) -> Any:
     """Normalize the value of the `motion` option to a list of strings.
 
     Timelines are split into `FRAME: PROMPT` entries. A mapping is converted to such entries too,
-    unless one of its prompts contains a separator character. The result must stay stable: it is
-    stored in manifests, and a video is regenerated if the stored value differs.
+    unless one of its prompts contains a separator character. The output format must not change,
+    because the result is stored in manifests and a video is regenerated if the value differs.
     """
     if isinstance(value, str):
         texts = _NEXT_ENTRY.split(value) if _TIMELINE.match(value) else [value]

@@ -1,7 +1,7 @@
 """A YAML parser that leaves unquoted scalars as strings.
 
 YAML 1.1 reads `no` as a boolean and `2026-11-28` as a date. This parser defers the conversion so
-that the type of the config field can decide.
+that each value can be converted according to the type of its config field.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _MAX_VALUES: Final = 1_000_000
 _TAB: Final = re.compile(r"(?<=\S)( *\t)+")
 """Tabs that follow other text on a line, which PyYAML rejects."""
 _IN_CURLY_QUOTES: Final = re.compile("[\u201c\u201e]([^\u201c-\u201e]*)[\u201c\u201d]")
-_UNQUOTED: Final = re.compile(r"""\s*(- )?[\w-]+:\s+(["'@%*&!`].|.*:\s)""")
+_NEEDS_QUOTES: Final = re.compile(r"""\s*(- )?[\w-]+:\s+(["'@%*&!`].|.*:\s)""")
 """A line whose value contains YAML syntax characters and therefore needs quotes."""
 
 
@@ -41,7 +41,7 @@ class _Loader(yaml.SafeLoader):
             raise yaml.MarkedYAMLError(problem=problem, problem_mark=node.start_mark)
         return node
 
-    def text(self, node: yaml.ScalarNode) -> str:
+    def construct_text(self, node: yaml.ScalarNode) -> str:
         value: str = self.construct_scalar(node)
         if inner := _IN_CURLY_QUOTES.fullmatch(value):  # inserted by word processors
             return inner[1]
@@ -73,7 +73,7 @@ def _count_values(node: yaml.Node, counted: dict[int, int]) -> int:
     return counted[id(node)]
 
 
-_Loader.add_constructor("tag:yaml.org,2002:str", _Loader.text)
+_Loader.add_constructor("tag:yaml.org,2002:str", _Loader.construct_text)
 _Loader.add_implicit_resolver("tag:yaml.org,2002:null", re.compile("None$"), ["N"])
 
 
@@ -86,13 +86,13 @@ def parse(text: str, source: str) -> Any:
         mark: Any = error.problem_mark
         problem = str(error.problem)
         if type(error) is not yaml.MarkedYAMLError:  # raised by PyYAML rather than by `_Loader`
-            problem = f"Invalid YAML.{_hint(text, mark, problem)}"
+            problem = f"Invalid YAML.{_suggest_fix(text, mark, problem)}"
         raise ConfigError(f"{source}, line {mark.line + 1}: {problem}") from None
     except Exception:  # a mismatched tag such as `!!int abc` can raise anything
         raise ConfigError(f"{source}: Invalid YAML.") from None
 
 
-def _hint(text: str, mark: yaml.Mark, problem: str) -> str:
+def _suggest_fix(text: str, mark: yaml.Mark, problem: str) -> str:
     """Suggest a fix for common mistakes, such as tab indentation or quoted Windows paths."""
     line = "".join(text.splitlines()[mark.line : mark.line + 1])
     if line[: mark.column + 1].endswith("\t"):
@@ -101,4 +101,4 @@ def _hint(text: str, mark: yaml.Mark, problem: str) -> str:
         return " Use single quotes or no quotes for a value that contains backslashes."
     if ":\xa0" in text:
         return " Use a regular space after each colon, not a non-breaking space."
-    return " Put the whole value in quotes." if _UNQUOTED.match(line) else ""
+    return " Put the whole value in quotes." if _NEEDS_QUOTES.match(line) else ""

@@ -30,7 +30,7 @@ _SPEED_PHRASE: Final = re.compile(
 
 
 def warn_about_size(model: ModelInfo, config: ResolvedConfig) -> None:
-    """Warn if a built-in model is asked for a resolution or length that it was not trained on."""
+    """Warn if the requested resolution or length differs from a built-in model's training data."""
     name = identify_folder(model.folder)
     if name not in BUILT_IN:
         return
@@ -43,11 +43,11 @@ def warn_about_size(model: ModelInfo, config: ResolvedConfig) -> None:
     if config.num_frames > frames:
         log_once(
             f"{name} was trained on {frames} frames. In longer videos the motion restarts or "
-            f"stalls, and the character may fade; a timeline with one motion per {frames} frames "
-            "works best."
+            f"stalls, and the character may fade. For best results, use a timeline with one motion "
+            f"per {frames} frames."
         )
     elif config.num_frames < frames:
-        log_once(f"{name} was trained on {frames} frames. Shorter videos may cut the motion off.")
+        log_once(f"{name} was trained on {frames} frames. Shorter videos may end mid-motion.")
 
 
 def express_speed_in_words(
@@ -58,7 +58,7 @@ def express_speed_in_words(
     Jobs for any other model are returned unchanged.
 
     Raises:
-        SpeedError: If the speed is malformed, or no motion of a job travels across the frame.
+        SpeedError: If the speed is malformed, or a job has no action that travels across the frame.
     """
     if all(job.speed is None for job in jobs) or model.speed_calibration is not None:
         return jobs
@@ -77,11 +77,11 @@ def express_speed_in_words(
         def add_adverb(text: str) -> str:
             plain = _SPEED_PHRASE.sub("", text).strip()
             # Iterate in reverse so that insertions do not shift the remaining offsets.
-            for each in reversed(parse_prompt(plain).motions or [Motion()]):
-                action = grammar.nearest_motion(character, each).action
-                if usual := grammar.characters[character][action]:
-                    adverb = _nearest_adverb(speed, usual, name, config)
-                    end = each.end or len(plain)
+            for parsed_motion in reversed(parse_prompt(plain).motions or [Motion()]):
+                action = grammar.nearest_motion(character, parsed_motion).action
+                if base_speed := grammar.characters[character][action]:
+                    adverb = _find_nearest_adverb(speed, base_speed, name, config)
+                    end = parsed_motion.end or len(plain)
                     plain = f"{plain[:end]} {adverb}".rstrip() + plain[end:]
                     adjusted.append(action)
             return plain
@@ -108,19 +108,19 @@ def express_speed_in_words(
     ]
 
 
-def _nearest_adverb(speed: str, usual: int, model: str, config: ResolvedConfig) -> str:
-    """Return the adverb closest to `speed` for an action that moves `usual` pixels per frame."""
+def _find_nearest_adverb(speed: str, base_speed: int, model: str, config: ResolvedConfig) -> str:
+    """Return the adverb closest to `speed`, given the action's base speed in pixels per frame."""
     number, unit = (
         (2.0 ** NAMED_SPEEDS[speed], "x") if speed in NAMED_SPEEDS else parse_speed(speed)
     )
     side = min(config.height, config.width)
-    wanted = number * {"px": 1, "sides/s": side / config.fps, "x": usual}[unit]
+    target_speed = number * {"px": 1, "sides/s": side / config.fps, "x": base_speed}[unit]
     pixels = {
-        adverb: min(usual * factor, _MAX_PIXELS_PER_FRAME)
+        adverb: min(base_speed * factor, _MAX_PIXELS_PER_FRAME)
         for adverb, factor in _SPEED_FACTORS.items()
     }
-    adverb = min(pixels, key=lambda key: abs(math.log(pixels[key] / max(wanted, 1e-3))))
-    if not math.isclose(pixels[adverb], wanted):
+    adverb = min(pixels, key=lambda key: abs(math.log(pixels[key] / max(target_speed, 1e-3))))
+    if not math.isclose(pixels[adverb], target_speed):
         trained = ", ".join(f"{value:g}px" for value in sorted(set(pixels.values())))
         log_once(
             f"Using {pixels[adverb]:g}px per frame for --speed {speed}, the closest of the speeds "

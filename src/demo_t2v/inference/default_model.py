@@ -1,7 +1,7 @@
-"""Choose the built-in model for a prompt, and the nearest prompt that this model can show.
+"""Choose a built-in model for a prompt, and find the closest prompt that the model supports.
 
-Both decisions apply only when the user names no model. They depend on the text alone and do not
-import torch. `inference.routing` applies them to the jobs of a command.
+Both decisions apply only when the user does not specify a model. They depend only on the text and
+do not import torch. `inference.routing` applies them to the jobs of a command.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from demo_t2v.loaders.base_model import built_in_base
 from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, built_in_folder
 
 SECOND_MODEL: Final = "sprites"
-"""The model for subjects, motions and options that the default model lacks."""
+"""The fallback for subjects, motions and options that the default model does not support."""
 _DEFAULT_FRAMES: Final = 16
 _MAX_PROMPT_SHOWN: Final = 80
 
@@ -39,17 +39,17 @@ class ModelChoice:
 
     name: str
     reason: str = ""
-    """A sentence for the user; empty for the default model."""
+    """The explanation shown to the user. Empty for the default model."""
 
 
 @dataclass(frozen=True)
 class Substitute:
-    """The prompts to generate in place of the typed ones."""
+    """The prompts to use instead of the prompts that the user entered."""
 
     prompt: str
     motion: str | None
     message: str = ""
-    """What was replaced and why; empty if the prompts are unchanged."""
+    """A message that explains what was replaced and why. Empty if the prompts are unchanged."""
 
 
 def choose_model(
@@ -57,13 +57,14 @@ def choose_model(
 ) -> ModelChoice:
     """Choose the built-in model for a prompt.
 
-    A LoRA or motion token selects its base model. Otherwise the subject decides. If both models
-    have the subject, the default model is used unless only `sprites` has the motion or option.
+    If `config` has a LoRA or motion token, its base model is used. Without either, the choice
+    depends on the prompt's subject. If both models support the subject, the default model is used
+    unless only `sprites` supports the requested motion or option.
 
     Args:
         prompt: The content prompt.
-        motion: A motion prompt or timeline, or several that the same model must show.
-        config: The other options. Its `model` is ignored.
+        motion: A motion prompt or timeline, or a sequence of them that one model must all support.
+        config: The generation settings. The `model` field is ignored.
 
     Returns:
         The model and the reason for choosing it.
@@ -88,7 +89,7 @@ def choose_model(
     wanted = [each for part in segments or [content] for each in part.motions]
     if second.can_show(subject, wanted):
         timelines = [timeline for timeline in motions if isinstance(timeline, Timeline)]
-        in_order = all(default.can_sequence(_motions_of(timeline)) for timeline in timelines)
+        in_order = all(default.can_sequence(_extract_motions(timeline)) for timeline in timelines)
         if not default.can_show(subject, wanted) or not in_order:
             return _use_second_model(f"cannot show this motion for the {subject}")
         if config.speed is not None and config.speed not in NAMED_SPEEDS:
@@ -103,13 +104,13 @@ def choose_base_model(config: InferenceConfig) -> ModelChoice | None:
     report the mismatch.
     """
     if config.lora is not None:
-        kind, base = "LoRA", built_in_base(Path(config.lora))
+        weights_type, base = "LoRA", built_in_base(Path(config.lora))
         if base is None:  # possibly a Hub repository
             from demo_t2v.loaders.lora_files import find_lora_file  # imports torch
 
             base = built_in_base(find_lora_file(config.lora))
     elif config.motion_word:
-        kind, base = "motion token", built_in_base(Path(config.motion_word[0]))
+        weights_type, base = "motion token", built_in_base(Path(config.motion_word[0]))
         if base is None:
             from demo_t2v.loaders.motion_token_files import find_motion_token_file  # imports torch
 
@@ -118,32 +119,35 @@ def choose_base_model(config: InferenceConfig) -> ModelChoice | None:
         return None
     if base in (None, DEFAULT_MODEL):
         return ModelChoice(DEFAULT_MODEL)
-    return ModelChoice(str(base), f"Using {base} because the {kind} was trained on it.")
+    return ModelChoice(
+        str(base), f"Using {base} because it is the base model of the {weights_type}."
+    )
 
 
 def substitute_prompt(
     model: str, prompt: str, motion: str | None = None, config: InferenceConfig | None = None
 ) -> Substitute:
-    """Find the nearest prompts that a built-in model was trained on.
+    """Find the closest prompts that a built-in model was trained on.
 
     Args:
-        model: The name of a built-in model. For any other model the prompts are unchanged.
+        model: The name of a built-in model. For any other model, the prompts are unchanged.
         prompt: The content prompt.
-        motion: A motion prompt or timeline. An invalid one is left for the pipeline to report.
-        config: The other options. With a LoRA, which may add words, the prompts are unchanged.
+        motion: A motion prompt or timeline. Syntax errors are reported later by the pipeline.
+        config: The generation settings. If a LoRA is set, the prompts are unchanged, because the
+            LoRA may have learned new words.
 
     Returns:
-        The prompts to generate, and a message if they differ from the given ones.
+        The prompts to use, and a message if they differ from the original prompts.
     """
     config = config or InferenceConfig()
     parsed = None if motion is None else _read_motion(motion, prompt, config)
     if model not in BUILT_IN or config.lora is not None or (motion and parsed is None):
         return Substitute(prompt, motion)
-    result = _rewriter(model).rewrite(prompt, parsed)
+    result = _get_rewriter(model).rewrite(prompt, parsed)
     if not result.changed:
         return Substitute(prompt, motion)
     changes = [
-        f"{label}{_shorten(new)} instead of {_shorten(old)}"
+        f"{label}{_quote_truncated(new)} instead of {_quote_truncated(old)}"
         for label, old, new in (("", prompt, result.prompt), ("the motion ", motion, result.motion))
         if old and new and old != new
     ]
@@ -157,7 +161,7 @@ def built_in_argument(name: str) -> str:
 
 
 def select_default_model(config: InferenceConfig, jobs: Sequence[Job] = ()) -> InferenceConfig:
-    """Return `config` with the model for the first job, unless the user named a model."""
+    """Return `config` with a model chosen for the first job, unless the user specified a model."""
     if "model" in config.model_fields_set:
         return config
     choice = choose_model(*((jobs[0].prompt, jobs[0].motion) if jobs else ("", None)), config)
@@ -176,16 +180,16 @@ def _read_motion(text: str, prompt: str, config: InferenceConfig) -> MotionPromp
         return None
 
 
-def _motions_of(timeline: Timeline) -> list[Motion]:
+def _extract_motions(timeline: Timeline) -> list[Motion]:
     return [motion for text in segment_texts(timeline) for motion in parse_prompt(text).motions]
 
 
 @cache
-def _rewriter(model: str) -> PromptRewriter:
+def _get_rewriter(model: str) -> PromptRewriter:
     vocabulary = Vocabulary.read(BUILT_IN[model.removesuffix("-fast")])
     assert vocabulary is not None
     return PromptRewriter(model, get_grammar(model), vocabulary)
 
 
-def _shorten(text: str) -> str:
+def _quote_truncated(text: str) -> str:
     return quoted(text if len(text) <= _MAX_PROMPT_SHOWN else f"{text[:_MAX_PROMPT_SHOWN]}...")

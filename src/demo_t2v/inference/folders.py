@@ -12,7 +12,10 @@ from demo_t2v.inference.outputs import OutputFolder
 def open_folder(
     location: str, model: str, settings: Mapping[str, Any], model_hash: str
 ) -> OutputFolder:
-    """Open the folder at a path or at a URL such as `s3://bucket/videos`. Raises UserError."""
+    """Open the folder at a local path or at a URL such as `s3://bucket/videos`.
+
+    Raises UserError if the URL's protocol is not available.
+    """
     if "://" not in location:
         return OutputFolder(Path(location), model, settings, model_hash)
     from demo_t2v.inference.storage import RemoteFolder  # imports fsspec

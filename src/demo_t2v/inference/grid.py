@@ -36,23 +36,23 @@ from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.prompt_files import read_prompts
 
 MAX_SIDE: Final = 32
-"""Maximum number of rows, and of columns."""
+"""Maximum number of rows or columns in a grid."""
 SHEET: Final = "grid"
 """File name of the contact sheet, without the seed and the extension."""
 
 
 @dataclass(frozen=True)
 class Grid:
-    """The content prompts and motion prompts of a grid, each with an id.
+    """The content prompts and motion prompts of a grid, each with an ID.
 
     Raises:
         UserError: If there are more than `MAX_SIDE` rows or columns.
     """
 
     columns: Sequence[tuple[str, ...]]
-    """Pairs of id and content prompt."""
+    """Pairs of ID and content prompt."""
     rows: Sequence[tuple[str, str]]
-    """Pairs of id and motion prompt or timeline."""
+    """Pairs of ID and motion prompt or timeline."""
 
     def __post_init__(self) -> None:
         if max(len(self.rows), len(self.columns)) > MAX_SIDE:
@@ -64,7 +64,7 @@ class Grid:
     def jobs(self, seed: int, config: InferenceConfig | None = None) -> list[Job]:
         """Return the jobs row by row.
 
-        Each column uses the seed that `make_jobs` derives from its id.
+        Each column uses the seed that `make_jobs` derives from the column's ID.
         """
         columns = make_jobs(self.columns, 1, seed, config)
         return [
@@ -78,14 +78,15 @@ def read_grid(contents: Sequence[str], motions: Sequence[str]) -> Grid:
     """Build a grid from two lists, each holding either prompts or the path of one prompt file.
 
     Files are read with `read_prompts`. The rows use a file's `motion` column, falling back to
-    `prompt` for empty cells. Raises UserError.
+    `prompt` for empty cells. Raises UserError if a prompt or file is invalid, or the grid is too
+    large.
     """
-    columns = [row.without_motion for row in _read(contents, "content")]
-    rows = [(name, motion[-1]) for name, *motion in _read(motions, "motion")]
+    columns = [row.without_motion for row in _read_rows(contents, "content")]
+    rows = [(name, motion[-1]) for name, *motion in _read_rows(motions, "motion")]
     return Grid(columns, rows)
 
 
-def _read(values: Sequence[str], option: str) -> list[PromptRow]:
+def _read_rows(values: Sequence[str], option: str) -> list[PromptRow]:
     """Read a prompt file, or number the given prompts.
 
     A value with a leading space is always a prompt, even if it looks like a file name.
@@ -106,11 +107,11 @@ def _read(values: Sequence[str], option: str) -> list[PromptRow]:
 
 
 def sheet_file(folder: OutputFolder, jobs: Sequence[Job]) -> Path:
-    """Return the path of the contact sheet. The name includes the seed if the video names do."""
-    kind, end = folder.settings["format"], f"-seed-{folder.settings.get('seed')}"
-    has_seed = folder.file(jobs[0]).name.removesuffix(f".{kind}").endswith(end)
-    name = SHEET + end * has_seed
-    return folder.path / (name if kind == "png" else f"{name}.{kind}")
+    """Return the path of the contact sheet. Its name includes the seed if the video names do."""
+    video_format, seed_suffix = folder.settings["format"], f"-seed-{folder.settings.get('seed')}"
+    has_seed = folder.file(jobs[0]).name.removesuffix(f".{video_format}").endswith(seed_suffix)
+    name = SHEET + seed_suffix * has_seed
+    return folder.path / (name if video_format == "png" else f"{name}.{video_format}")
 
 
 def save_sheet(
@@ -119,10 +120,11 @@ def save_sheet(
     write: Callable[[OutputFolder, Sequence[Job]], Path],
     overwrite: bool = False,
 ) -> Path:
-    """Write a grid's contact sheet without replacing that of another grid, unless `overwrite`.
+    """Write a grid's contact sheet, keeping any existing sheet unless `overwrite` is set.
 
     `write` must save the sheet to `sheet_file`, as `video_grid.write_sheet` does. If a different
-    sheet already has that name, a hash is appended to the new name. Raises OSError.
+    sheet already has that name, a hash is appended to the new name. Raises OSError if writing
+    fails.
     """
     file = sheet_file(folder, jobs)
     with temporary_path(file, unique_suffix()) as scratch:
@@ -144,7 +146,7 @@ def is_sheet(name: str) -> bool:
 
 
 def check_grid(config: InferenceConfig) -> None:
-    """Raise ConfigError for options that a grid does not support, and warn about ignored ones."""
+    """Raise ConfigError for options that a grid does not support. Warn about ignored options."""
     if config.motion or config.motion_prompt is not None:
         raise ConfigError(
             "A grid takes its motion prompts from --motion. Remove the `motion` or "
@@ -152,10 +154,10 @@ def check_grid(config: InferenceConfig) -> None:
         )
     if "://" in config.out:
         raise ConfigError(f"A grid needs a local output folder, but got {config.out}.")
-    given = {
+    unsupported = {
         "prompt": config.prompt is not None,
         "prompts": config.infer_dataset.csv_path is not None,
         "repeat": config.infer_dataset.repeat_times > 1,
     }
-    if ignored := ", ".join(key for key, is_given in given.items() if is_given):
+    if ignored := ", ".join(key for key, is_given in unsupported.items() if is_given):
         log_once(f"Ignoring {ignored}: a grid has one video for each --content and --motion.")

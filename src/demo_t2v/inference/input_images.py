@@ -49,16 +49,18 @@ def attach_image_metadata(
     cropped: dict[str, str] = {}
 
     @cache
-    def describe(image: str) -> dict[str, Any]:
+    def read_metadata(image: str) -> dict[str, Any]:
         width, height = _load_image(image).size
-        size = _video_size(width / height, model.side_step, config, complete)
+        size = _compute_video_size(width / height, model.side_step, config, complete)
         ratio = width * size[0] / (height * size[1])  # > 1 if the image is too wide
-        if (lost := 1 - min(ratio, 1 / ratio)) >= _CROP_WARNING_THRESHOLD:
-            side = "width" if ratio > 1 else "height"
-            cropped[image] = f"Cropping {lost:.0%} of its {side} to fit a {size[1]}x{size[0]} video"
+        if (fraction := 1 - min(ratio, 1 / ratio)) >= _CROP_WARNING_THRESHOLD:
+            dimension = "width" if ratio > 1 else "height"
+            cropped[image] = (
+                f"Cropping {fraction:.0%} of its {dimension} to fit a {size[1]}x{size[0]} video"
+            )
         return {"image_hash": digest(Path(image))[:16], "size": size}
 
-    found = [replace(job, **describe(job.image)) if job.image else job for job in jobs]
+    found = [replace(job, **read_metadata(job.image)) if job.image else job for job in jobs]
     if cropped and rank() == 0:
         (image, line), more = next(iter(cropped.items())), len(cropped) - 1
         suffix = f" ({more} other images were also cropped)" if more else ""
@@ -91,7 +93,7 @@ def _load_image(file: str) -> Image:
     )
 
 
-def _video_size(
+def _compute_video_size(
     aspect: float, step: int, config: InferenceConfig, complete: ResolvedConfig
 ) -> tuple[int, int]:
     """Return the video's (height, width) for an image whose width / height is `aspect`."""
@@ -106,7 +108,7 @@ def _video_size(
 
 
 def fit_size_to_aspect(aspect: float, pixels: int, step: int) -> tuple[int, int]:
-    """Return (height, width) in multiples of `step`, approximating the given area and aspect."""
+    """Return (height, width) in multiples of `step`, close to the given area and aspect ratio."""
     height = sqrt(pixels / aspect)
     return _round_to_multiple(height, step), _round_to_multiple(height * aspect, step)
 

@@ -1,4 +1,4 @@
-"""Jobs, each describing one video with its own seed, and their results."""
+"""Generation jobs and their results. Each job describes one video and has its own seed."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 STDIN_PATH: Final = Path("-")
 FILES: Final = (*sorted(TABLES), ".md", ".txt")
-"""Extensions of prompt files. A value that ends in one of them is not treated as a prompt."""
+"""Extensions of prompt files. An argument with such an extension is not treated as a prompt."""
 
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 """Matches a lone UTF-16 surrogate, which cannot be encoded."""
@@ -40,19 +40,19 @@ class Job:
     """One video to generate.
 
     Attributes:
-        id: The id of the prompt, which starts the file name.
+        id: The ID of the prompt, used as the prefix of the file name.
         prompt: The content prompt as the user typed it.
-        repeat: The index of this sample among those of the prompt, starting at 0.
+        repeat: The zero-based index of this sample among the samples for the same prompt.
         seed: The seed of this sample.
         motion: The motion prompt or timeline as one string, or None to use `prompt`.
         negative_prompt: The negative prompt, or None for the model's default.
         row_seed: The seed given in the prompt file, from which `seed` was derived.
         speed: The requested speed, such as `1.4x`.
         image: The path of the conditioning image for image-to-video.
-        image_hash: The hash of that image.
+        image_hash: The hash of the conditioning image.
         size: Height and width in pixels, or None for the configured size.
-        substitute: The content prompt that the model gets instead of `prompt`, if any.
-        substitute_motion: The motion prompt that the model gets instead of `motion`, if any.
+        substitute: The content prompt passed to the model instead of `prompt`, if any.
+        substitute_motion: The motion prompt passed to the model instead of `motion`, if any.
     """
 
     id: str
@@ -70,7 +70,7 @@ class Job:
     substitute_motion: str | None = None
 
     def with_substitute(self, prompt: str, motion: str | None) -> Self:
-        """Return a job that is generated from these prompts but named after the typed ones."""
+        """Return a copy that uses the given prompts for generation but keeps its file name."""
         return replace(
             self,
             substitute=None if prompt == self.prompt else prompt,
@@ -79,7 +79,7 @@ class Job:
 
     @property
     def effective(self) -> Self:
-        """The job as the model sees it, with the substitutes in place of the typed prompts."""
+        """A copy of the job with the original prompts replaced by their substitutes, if any."""
         if self.substitute is None and self.substitute_motion is None:
             return self
         prompt, motion = self.substitute or self.prompt, self.substitute_motion or self.motion
@@ -101,7 +101,7 @@ class Job:
 class Video:
     """A generated video with RGB frames of shape (F, H, W, 3).
 
-    `seconds` is the time for its batch divided by the batch size.
+    `seconds` is the generation time of the batch divided by the batch size.
     """
 
     job: Job
@@ -111,7 +111,7 @@ class Video:
 
 @dataclass(frozen=True)
 class Failure:
-    """A job that failed, and the error."""
+    """A failed job and the exception that it raised."""
 
     job: Job
     error: Exception
@@ -124,7 +124,7 @@ class Failure:
 
 
 def describe(job: Mapping[str, Any]) -> str:
-    """Format a job's id, repeat and the start of its prompt for a message."""
+    """Format a job's ID, repeat index and truncated prompt for use in a message."""
     return f"id {quoted(job['id'])}, repeat {job['repeat']} ({quoted(job['prompt'][:60])})"
 
 
@@ -134,7 +134,10 @@ def split_batches(items: Sequence[Item], size: int) -> list[Sequence[Item]]:
 
 
 def batch_by_size(jobs: Sequence[Job], size: int) -> list[Sequence[Job]]:
-    """Split jobs into batches of at most `size` that agree in resolution and use of an image."""
+    """Split jobs into batches of at most `size` jobs that have the same resolution.
+
+    Jobs with an input image are never batched with jobs that have no input image.
+    """
     groups = groupby(jobs, lambda job: (job.size, job.image is None))
     return [batch for _, group in groups for batch in split_batches([*group], size)]
 
@@ -183,7 +186,7 @@ def check_text(text: str, where: str, longest: int = MAX_PROMPT_LENGTH) -> None:
 
 
 def video_seed(seed: int, name: str, repeat: int) -> int:
-    """Derive the seed of one sample, in [0, 2^48), from these arguments alone."""
+    """Derive the seed of one sample, in [0, 2^48), deterministically from the arguments."""
     digest = hashlib.sha256(f"{seed}/{repeat}/{name}".encode("utf-8", "surrogatepass")).digest()
     return int.from_bytes(digest[:6], "big")
 
@@ -199,9 +202,9 @@ def make_jobs(
     Args:
         prompts: (id, prompt) or (id, prompt, motion) tuples, or `PromptRow`s.
         repeat: The number of videos per prompt.
-        seed: The seed from which each job's seed is derived, unless its row has one.
-        config: Supplies the speed, and the motion prompt, negative prompt and image for rows that
-            have none.
+        seed: The base seed from which job seeds are derived. A row's own seed takes precedence.
+        config: Supplies the speed, as well as defaults for each row's motion prompt, negative
+            prompt and image.
 
     Returns:
         `repeat` jobs for each prompt, in order.

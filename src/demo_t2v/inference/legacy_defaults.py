@@ -1,4 +1,4 @@
-"""Resume an output folder with the defaults that it was started with.
+"""Resume generation in an existing output folder with the defaults of an older version.
 
 Before the `flow_shift` option existed, Wan and LTX-Video used an empty negative prompt and the flow
 shift of the model's scheduler. Some models also had different default steps and guidance scales.
@@ -14,11 +14,11 @@ from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.model_zoo.model import ModelInfo
 
 FLOW_SHIFT = "flow_shift"
-"""The setting whose absence identifies a manifest record as old."""
+"""The setting whose absence marks a manifest record as written by an older version."""
 
 
 def uses_legacy_defaults(folder: OutputFolder, config: InferenceConfig) -> bool:
-    """Return True if the folder has old videos from this model and `flow_shift` is not set."""
+    """Return True if the folder has legacy videos from this model and `flow_shift` is not set."""
     if config.flow_shift is not None:
         return False
     return any(
@@ -33,12 +33,12 @@ def apply_legacy_defaults(
 ) -> ResolvedConfig:
     """Return `complete` with the old defaults for the options that `config` leaves unset."""
     steps = 40 if model.index.get("boundary_ratio") else 50
-    earlier = {
+    legacy = {
         "num_inference_steps": round(complete.num_inference_steps * steps / model.defaults.steps),
         "guidance_scale": diffusers_defaults(model.index).guidance,
         "negative_prompt": "",
     }
-    changes = {key: value for key, value in earlier.items() if getattr(config, key) is None}
+    changes = {key: value for key, value in legacy.items() if getattr(config, key) is None}
     log_once(
         f"{config.out} was started with older defaults, so its flow shift and negative prompt are "
         "kept. Use a new --out folder to get the official defaults."

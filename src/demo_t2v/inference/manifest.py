@@ -1,6 +1,7 @@
 """The manifest of an output folder: a JSON Lines file with one record per finished video.
 
-If a file has several records, the last one applies. Lines truncated by a crash are ignored.
+If a file has several records, the last record takes precedence. Lines truncated by a crash are
+ignored.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ _FILE: Final = re.compile(rb'"file": ?"([^"\\]+)"')  # quotes inside strings are
 
 
 class Manifest:
-    """Reads manifest records on demand, keeping only their offsets in memory."""
+    """A reader that loads manifest records on demand and keeps only their offsets in memory."""
 
     def __init__(self, stream: BinaryIO) -> None:
         self._stream = stream
@@ -37,7 +38,7 @@ class Manifest:
         """Return the last complete record for `file`, or None."""
         for position in reversed(self._positions.get(file.encode(), ())):
             self._stream.seek(position)
-            entry = _parse(self._stream.readline())
+            entry = _parse_record(self._stream.readline())
             if entry is not None and entry["file"] == file:
                 return entry
         return None
@@ -49,7 +50,10 @@ class Manifest:
 
 @contextmanager
 def open_manifest(folder: Path) -> Iterator[Manifest]:
-    """Open the manifest of a folder. A missing manifest reads as empty. Raises OSError."""
+    """Open the manifest of a folder, treating a missing manifest as empty.
+
+    Raises OSError if the manifest cannot be read.
+    """
     try:
         stream: BinaryIO = (folder / MANIFEST).open("rb")
     except (FileNotFoundError, NotADirectoryError):
@@ -59,16 +63,19 @@ def open_manifest(folder: Path) -> Iterator[Manifest]:
 
 
 def read_manifest(folder: Path) -> dict[str, dict[str, Any]]:
-    """Return the last record for each file in `folder`, keyed by file name. Raises OSError."""
+    """Return the last record for each file in `folder`, keyed by file name.
+
+    Raises OSError if the manifest cannot be read.
+    """
     try:
         stream = (folder / MANIFEST).open("rb")
     except (FileNotFoundError, NotADirectoryError):
         return {}
     with stream:
-        return {entry["file"]: entry for entry in map(_parse, stream) if entry is not None}
+        return {entry["file"]: entry for entry in map(_parse_record, stream) if entry is not None}
 
 
-def _parse(line: bytes) -> dict[str, Any] | None:
+def _parse_record(line: bytes) -> dict[str, Any] | None:
     """Parse one line, or return None if it is not a complete record."""
     try:
         entry = json.loads(line)
@@ -85,10 +92,10 @@ def get_record_settings(entry: Mapping[str, Any]) -> Mapping[str, Any]:
     settings = entry.get("settings")
     if not isinstance(settings, dict):  # old records mix settings with job fields such as seed
         settings = {key: value for key, value in entry.items() if key != "seed"}
-    return _by_canonical_names(json.dumps(settings))
+    return _canonicalize_settings(json.dumps(settings))
 
 
 @lru_cache(maxsize=32)  # all videos of a run share their settings
-def _by_canonical_names(settings: str) -> Mapping[str, Any]:
+def _canonicalize_settings(settings: str) -> Mapping[str, Any]:
     defaults = video_settings(InferenceConfig())
     return defaults | canonical_keys(json.loads(settings), InferenceConfig)[0]

@@ -1,4 +1,4 @@
-"""A command whose videos come from several models and share one output folder."""
+"""Workloads that generate videos with several models into one output folder."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class MixedWorkload(Workload):
-    """Runs one `Workload` per model sequentially and combines their results.
+    """A workload that runs one `Workload` per model in sequence and combines the results.
 
     `jobs` and `missing` cover all parts, and `config.model` lists their models. The other inherited
-    fields are those of the first part.
+    fields are copied from the first part.
     """
 
     parts: Sequence[Workload] = ()
@@ -32,7 +32,7 @@ class MixedWorkload(Workload):
         overwrite: bool = False,
         loaded: dict[str, Runner] | None = None,
     ) -> Workload:
-        """Prepare each `(model, job)` pair. A single model results in a plain `Workload`."""
+        """Prepare a workload for `(model, job)` pairs, or a plain `Workload` for one model."""
         groups: dict[str, list[Job]] = {}
         for model, job in assignments:
             groups.setdefault(model, []).append(job)
@@ -45,7 +45,11 @@ class MixedWorkload(Workload):
         coordinator = Coordinator.join()
         parts = {
             model: Workload.prepare(
-                configs[model], jobs, overwrite, loaded, _with_own_counters(coordinator, model)
+                configs[model],
+                jobs,
+                overwrite,
+                loaded,
+                _make_scoped_coordinator(coordinator, model),
             )
             for model, jobs in groups.items()
         }
@@ -73,7 +77,7 @@ class MixedWorkload(Workload):
                 cumulative = _CumulativeObserver(observer, finished, scale)
                 part.run(cumulative)
                 if part.missing:
-                    finished = cumulative.total(part.coordinator.counts())
+                    finished = cumulative.accumulate(part.coordinator.counts())
         finally:
             self._collect_names()
 
@@ -88,14 +92,14 @@ class MixedWorkload(Workload):
 
 @dataclass(frozen=True)
 class _CumulativeObserver:
-    """Reports cumulative progress across the current part and all finished parts."""
+    """An observer that reports the combined progress of the current and all finished parts."""
 
     observer: Observer
     finished: Counts
     step_scale: float
-    """Rescales this part's steps to the first part's step count, which the progress bar uses."""
+    """Ratio of the first part's step count, which the progress bar uses, to this part's count."""
 
-    def total(self, counts: Counts) -> Counts:
+    def accumulate(self, counts: Counts) -> Counts:
         return Counts(
             self.finished.steps + round(counts.steps * self.step_scale),
             self.finished.made + counts.made,
@@ -103,7 +107,7 @@ class _CumulativeObserver:
         )
 
     def progress(self, counts: Counts) -> None:
-        self.observer.progress(self.total(counts))
+        self.observer.progress(self.accumulate(counts))
 
     def message(self, line: str) -> None:
         self.observer.message(line)
@@ -115,7 +119,7 @@ class _CumulativeObserver:
         self.observer.failed(failure)
 
 
-def _with_own_counters(coordinator: Coordinator, prefix: str) -> Coordinator:
+def _make_scoped_coordinator(coordinator: Coordinator, prefix: str) -> Coordinator:
     """Return a coordinator for the same processes with a separate key space in their store."""
     if coordinator.shared is None:
         return Coordinator()

@@ -1,4 +1,4 @@
-"""A Modular Diffusers block for DEMO, so that components can be loaded, shared and offloaded."""
+"""A Modular Diffusers block that lets DEMO components be loaded, shared and offloaded."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class DemoBlocks(ModularPipelineBlocks):  # type: ignore[misc]
         return [OutputParam("videos")]
 
     def __call__(self, components: Any, state: Any) -> tuple[Any, Any]:
-        """Generate videos from the inputs in `state` and store them in `state`."""
+        """Generate videos from the inputs in `state`, and add the videos to `state`."""
         block = self.get_block_state(state)
         defaults = {name: components.config[name] for name in CALL_DEFAULTS}
         pipeline = DemoPipeline(**components.components, **defaults)

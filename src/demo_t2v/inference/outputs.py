@@ -7,13 +7,13 @@ A video is finished if its file matches the hash in its latest record, and the r
 requested prompt, seed, model and settings. Finished videos are skipped. Corrupt files are
 regenerated, as are files without a record, which a crash can leave behind.
 
-If a name is taken by a video with a different seed, the new name includes the seed. If it is taken
-by a different prompt (`a frog` and `A frog!` have the same slug), the new name includes a hash. If
-it is taken by a video from a different model or different settings, that is an error unless
-`overwrite` is set.
+If a name is taken by a video with a different seed, the new name includes the seed. If the existing
+video has a different prompt (`a frog` and `A frog!` have the same slug), the new name includes a
+hash. If the existing video was generated with a different model or different settings, an error is
+raised unless `overwrite` is set.
 
-Several commands can write to one folder concurrently. The first video to finish gets a contested
-name, and later ones get their seed or a hash appended.
+Several commands can write to one folder concurrently. If their file names collide, the first video
+to finish keeps the name, and later videos get their seed or a hash appended.
 """
 
 from __future__ import annotations
@@ -68,20 +68,20 @@ def file_name(job: Job, format: str) -> str:  # noqa: A002
 
     For the png format, this is the name of a folder of frames.
     """
-    return _stem(job) + _ending(format)
+    return _make_stem(job) + _get_extension(format)
 
 
-def _stem(job: Job) -> str:
+def _make_stem(job: Job) -> str:
     return f"{slug(job.id, _ID_LENGTH)}-{slug(job.prompt, _SLUG_LENGTH)}-{job.repeat}"
 
 
-def _ending(format: str) -> str:  # noqa: A002
+def _get_extension(format: str) -> str:  # noqa: A002
     return "" if format == "png" else f".{format}"
 
 
 @dataclass(frozen=True)
 class OutputFolder:
-    """A folder of videos, as seen by one model with one set of settings.
+    """An output folder together with the model and settings used to generate its videos.
 
     Attributes:
         path: The local folder.
@@ -98,7 +98,7 @@ class OutputFolder:
     names: dict[Job, str] = field(default_factory=dict)
     """File names of the jobs that do not use their default name."""
     new: dict[Job, bool] = field(default_factory=dict)
-    """Jobs with no recorded video, mapped to whether an unrecorded file had their name."""
+    """Maps each job with no recorded video to whether a file with the job's name already exists."""
 
     def with_settings(self, **settings: Any) -> Self:
         """Return a view of the same folder with these settings changed."""
@@ -142,7 +142,7 @@ class OutputFolder:
                     )
                 taken[name] = job
                 self.new.pop(job, None)
-                if overwrite or not self._finished(job, self.path / name, entry):
+                if overwrite or not self._is_finished(job, self.path / name, entry):
                     missing.append(job)
                     if entry is None or name not in files:
                         self.new[job] = name in files
@@ -160,11 +160,12 @@ class OutputFolder:
         numbered = {(job.prompt, job.repeat) for job in missing if job.id.isdecimal()}
         if not numbered:
             return
-        asked = {(job.id, job.prompt) for job in jobs}
+        requested_rows = {(job.id, job.prompt) for job in jobs}
         moved = {
             (entry.get("prompt"), entry.get("repeat"))
             for entry in manifest.entries()
-            if str(entry.get("id")).isdecimal() and (entry["id"], entry.get("prompt")) not in asked
+            if str(entry.get("id")).isdecimal()
+            and (entry["id"], entry.get("prompt")) not in requested_rows
         } & numbered
         if moved:
             _log.warning(
@@ -175,25 +176,25 @@ class OutputFolder:
                 len(moved),
             )
 
-    def _names(self, job: Job) -> tuple[str, str, str, str, str]:
+    def _list_candidate_names(self, job: Job) -> tuple[str, str, str, str, str]:
         """Return the candidate file names for a job.
 
-        In order: the default name, then with the seed, with a hash of id and prompt, with both, and
-        with a hash of everything that affects the video.
+        The first candidate is the default name. The others append, in order: the seed, a hash of
+        the ID and prompt, both of these, and a hash of everything that affects the video.
         """
-        stem, end = _stem(job), _ending(self.settings["format"])
+        stem, extension = _make_stem(job), _get_extension(self.settings["format"])
         hashed = f"{stem}-{short_hash(f'{job.id}/{job.prompt}')[:8]}"
         seed = self.settings.get("seed", job.seed) if job.row_seed is None else job.row_seed
-        with_seed = f"-seed-{seed}{end}"
+        with_seed = f"-seed-{seed}{extension}"
         # The dtype is excluded because it is `auto` until the model is loaded.
         fields = {**self.settings, "dtype": None, "job": job.entry, "model": self.model_hash}
         unique = short_hash(json.dumps(fields, sort_keys=True))
         return (
-            stem + end,
+            stem + extension,
             stem + with_seed,
-            hashed + end,
+            hashed + extension,
             hashed + with_seed,
-            f"{stem}-{unique}{end}",
+            f"{stem}-{unique}{extension}",
         )
 
     def _find_name(
@@ -201,14 +202,14 @@ class OutputFolder:
     ) -> tuple[str, Mapping[str, Any] | None]:
         """Choose the job's file name, and return it with its manifest record, if any.
 
-        A name already recorded for the job is preferred over a free one. `taken` holds the names
-        assigned to other jobs.
+        A name already recorded for the job is preferred over an unused name. `taken` holds the
+        names assigned to other jobs.
         """
-        names = self._names(job)
+        names = self._list_candidate_names(job)
         entries = {name: manifest.entry(name) for name in names}
-        usual, with_seed, *hashed, _ = names
-        if (entry := entries[usual]) and not _has_seed(entry, job):
-            usual = with_seed
+        default_name, with_seed, *hashed, _ = names
+        if (entry := entries[default_name]) and not _has_seed(entry, job):
+            default_name = with_seed
 
         def belongs_to_job(name: str) -> bool:
             entry = entries[name]
@@ -219,13 +220,15 @@ class OutputFolder:
 
         recorded = [name for name in names if belongs_to_job(name)]
         if len(recorded) > 1:  # concurrent commands used different settings
-            recorded.sort(key=lambda name: self._difference(job, entries[name] or {}) is not None)
-        choices = chain(recorded, filter(is_free, (usual, *hashed)))
-        name = next((name for name in choices if name not in taken), usual)
+            recorded.sort(
+                key=lambda name: self._find_mismatch(job, entries[name] or {}) is not None
+            )
+        choices = chain(recorded, filter(is_free, (default_name, *hashed)))
+        name = next((name for name in choices if name not in taken), default_name)
         self._set_name(job, name)
         return name, entries[name]
 
-    def take_names(self, jobs: Iterable[Job], made: Iterable[Mapping[str, Any]]) -> None:
+    def update_names(self, jobs: Iterable[Job], made: Iterable[Mapping[str, Any]]) -> None:
         """Update `names` from the records of videos that other processes wrote."""
         files = {(entry["id"], entry["prompt"], entry["repeat"]): entry["file"] for entry in made}
         for job in jobs:
@@ -237,10 +240,10 @@ class OutputFolder:
         if name != file_name(job, self.settings["format"]):
             self.names[job] = name
 
-    def _finished(self, job: Job, file: Path, entry: Mapping[str, Any] | None) -> bool:
+    def _is_finished(self, job: Job, file: Path, entry: Mapping[str, Any] | None) -> bool:
         if entry is None or not self._exists(file):
             return False
-        if difference := self._difference(job, entry):
+        if difference := self._find_mismatch(job, entry):
             key, made, value = difference
             raise UserError(
                 f"{self.shown(file)} already exists and was generated with {key} "
@@ -249,7 +252,7 @@ class OutputFolder:
             )
         return self._digest(file) == entry.get("sha256")
 
-    def _difference(self, job: Job, entry: Mapping[str, Any]) -> tuple[str, Any, Any] | None:
+    def _find_mismatch(self, job: Job, entry: Mapping[str, Any]) -> tuple[str, Any, Any] | None:
         """Return the first mismatch between a record and the request as (key, old, new)."""
         fields = {"prompt": job.prompt, "seed": job.seed}
         fields |= {"model": self.model, "model_hash": self.model_hash}
@@ -257,10 +260,13 @@ class OutputFolder:
         for requested, made in (
             (fields, entry),
             (self.settings, settings),
-            (_texts(job.entry, self.settings), _texts(entry, settings)),
+            (
+                _collect_conditioning(job.entry, self.settings),
+                _collect_conditioning(entry, settings),
+            ),
         ):
             for key, value in requested.items():
-                exempt = (key, value) == ("dtype", "auto") or _same_files(key, requested, made)
+                exempt = (key, value) == ("dtype", "auto") or _has_same_hash(key, requested, made)
                 if made.get(key) != value and not exempt:
                     return key, made.get(key), value
         return None
@@ -270,7 +276,7 @@ class OutputFolder:
         return str(file)
 
     def _fetch_manifest(self) -> None:
-        """Copy the manifest to `path`. Nothing needs to be done for a local folder."""
+        """Copy the manifest to `path`. This is a no-op for a local folder."""
 
     def _files(self) -> set[str]:
         """List the file names in the folder."""
@@ -283,7 +289,10 @@ class OutputFolder:
         return digest(file, FRAME_PATTERN)
 
     def prepare(self) -> None:
-        """Create the folder and check the video format before generating. Raises UserError."""
+        """Create the folder and check the video format before generating.
+
+        Raises UserError if the format is unsupported or the folder is not writable.
+        """
         from demo_t2v.data.video.writing import check_format  # imports PyAV
 
         check_format(
@@ -339,7 +348,7 @@ class OutputFolder:
         try:
             with temporary_path(file, unique_suffix()) as partial:
                 write_video(frames, partial, self.settings["fps"], self.settings["format"])
-                file, sha256 = self._keep(job, partial)
+                file, sha256 = self._finalize_video(job, partial)
         except OSError as error:  # report the final location, not the temporary file
             raise OSError(error.errno, error.strerror or str(error), self.shown(file)) from error
         settings = dict(self.settings)
@@ -355,19 +364,19 @@ class OutputFolder:
             "settings_hash": short_hash(json.dumps(settings, sort_keys=True)),
         }
 
-    def _keep(self, job: Job, partial: Path) -> tuple[Path, str]:
+    def _finalize_video(self, job: Job, partial: Path) -> tuple[Path, str]:
         """Move a complete video to its final name, and return the path and hash."""
         file, sha256 = self.file(job), digest(partial)
         had_file = self.new.pop(job, None)
         if had_file:  # left by a killed command, unless its record has appeared since
-            had_file = self._entry(file) is None
+            had_file = self._read_record(file) is None
         if had_file is False:
-            _, with_seed, _, with_both, unique = self._names(job)
+            _, with_seed, _, with_both, unique = self._list_candidate_names(job)
             for name in (file.name, with_seed, with_both):
                 file = self.path / name
                 if self._move_to_new(partial, file):
                     break
-                if known := self._same_video(job, file, sha256):
+                if known := self._get_hash_if_same_video(job, file, sha256):
                     sha256 = known
                     break
             else:
@@ -378,14 +387,14 @@ class OutputFolder:
             self._move(partial, file)
         return file, sha256
 
-    def _entry(self, file: Path) -> Mapping[str, Any] | None:
+    def _read_record(self, file: Path) -> Mapping[str, Any] | None:
         """Return the current manifest record for a file."""
         self._fetch_manifest()
         with open_manifest(self.path) as manifest:
             return manifest.entry(file.name)
 
-    def _same_video(self, job: Job, file: Path, sha256: str) -> str:
-        """Return the hash of `file` if another process wrote it for the same job, else "".
+    def _get_hash_if_same_video(self, job: Job, file: Path, sha256: str) -> str:
+        """Return the hash of `file` if another process wrote it for the same job, or "" if not.
 
         The record may appear shortly after the file. A killed process leaves no record, in which
         case the contents are compared.
@@ -394,11 +403,11 @@ class OutputFolder:
         with suppress(FileNotFoundError):
             found = self._digest(file)
             for _ in range(20):
-                if (entry := self._entry(file)) is not None or found != sha256:
+                if (entry := self._read_record(file)) is not None or found != sha256:
                     break
                 time.sleep(0.05)
             made = found == sha256 if entry is None else entry.get("sha256") == found
-            if made and (entry is None or self._difference(job, entry) is None):
+            if made and (entry is None or self._find_mismatch(job, entry) is None):
                 return found
         return ""
 
@@ -413,15 +422,15 @@ class OutputFolder:
         return rename_to_new(partial, file)
 
     def record(self, entry: Mapping[str, Any]) -> None:
-        """Append a record to the manifest. Raises OSError."""
+        """Append a record to the manifest. Raises OSError if writing fails."""
         line = json.dumps(entry, ensure_ascii=False).encode("utf-8", "backslashreplace")
         append_line(self.path / MANIFEST, line)
 
     def finish(self) -> None:
-        """Make sure that the manifest is stored next to the videos. Raises OSError."""
+        """Ensure that the manifest is stored with the videos. Raises OSError if writing fails."""
 
 
-def _texts(entry: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
+def _collect_conditioning(entry: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
     """Collect a video's prompts and image from its record, falling back to its settings."""
     motion = motion_text(settings.get("motion"), settings.get("motion_prompt"))
     return {
@@ -438,7 +447,7 @@ def _has_seed(entry: Mapping[str, Any], job: Job) -> bool:
     return entry.get("seed") in (None, job.seed)
 
 
-def _same_files(key: str, requested: Mapping[str, Any], made: Mapping[str, Any]) -> bool:
+def _has_same_hash(key: str, requested: Mapping[str, Any], made: Mapping[str, Any]) -> bool:
     """Return True if two names, such as `mine` and `mine/`, refer to the same model or LoRA."""
     known = requested.get(f"{key}_hash")
     return bool(known) and made.get(f"{key}_hash") == known

@@ -25,7 +25,7 @@ from demo_t2v.model_zoo.model import model_of
 
 
 def prepare(pipeline: Any, config: ResolvedConfig) -> None:
-    """Apply the options that hold for all videos of a run. Raises UserError."""
+    """Apply the options shared by all videos in a run. Raises UserError for invalid options."""
     set_sampler(pipeline, config)
     if spec_for_pipeline(pipeline).has_motion_encoder:
         networks = [pipeline.unet]
@@ -83,7 +83,7 @@ def check_prompts(pipeline: Any, jobs: Iterable[Job], config: ResolvedConfig) ->
 
 
 def step_tensors(pipeline: Any) -> list[str]:
-    """Return the tensor names for the step callback: `latents`, plus `clean` for DEMO."""
+    """Return the names of the step callback's tensors: `latents`, plus `clean` for DEMO."""
     return [name for name in ("latents", "clean") if name in pipeline._callback_tensor_inputs]
 
 

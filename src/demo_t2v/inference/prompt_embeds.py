@@ -39,7 +39,7 @@ def encode_prompts(
             arguments["negative_prompt"] = None
         states, negatives = pipeline.encode_prompt(**arguments, num_frames=config.num_frames)
         for row, job in enumerate(batch):
-            select = partial(_row, row)
+            select = partial(_copy_row_to_cpu, row)
             embeds[job.texts] = states.map(select), negatives and negatives.map(select)
     return embeds
 
@@ -50,7 +50,7 @@ def prompt_arguments(
     embeds: Mapping[Texts, PromptEmbeds],
     calibration: SpeedCalibration | None,
 ) -> dict[str, Any]:
-    """Return the pipeline's prompt arguments for `jobs`, using `embeds` if it is not empty."""
+    """Return the pipeline's prompt arguments for `jobs`, preferring precomputed `embeds`."""
     if embeds:
         positive, negative = zip(*(embeds[job.texts] for job in jobs), strict=True)
         join = type(positive[0]).join
@@ -59,7 +59,7 @@ def prompt_arguments(
             "prompt_embeds": reduce(join, positive),
             "negative_prompt_embeds": reduce(join, negatives) if negatives else None,
         }
-    motions = [_motion_prompt(job, config, calibration) for job in jobs]
+    motions = [_build_motion_prompt(job, config, calibration) for job in jobs]
     motion_prompts = [
         _as_literal(job.prompt if motion is None else motion)
         for job, motion in zip(jobs, motions, strict=True)
@@ -83,10 +83,10 @@ def check_motion(
 ) -> None:
     """Raise UserError if the model cannot use a job's motion prompt, motion token or speed."""
     latents = (config.num_frames - 1) // frames_per_latent + 1
-    words = _word_names(config.motion_word or ())
+    words = _read_token_names(config.motion_word or ())
     for job in {job.texts: job for job in jobs}.values():
         try:
-            motion = _motion_prompt(job, config, calibration)
+            motion = _build_motion_prompt(job, config, calibration)
             check_motion_tokens([job.prompt], [] if motion is None else [motion], words)
             if isinstance(motion, Timeline):
                 motion.latent_weights(latents, frames_per_latent, config.motion_crossfade)
@@ -96,7 +96,7 @@ def check_motion(
             raise type(error)(f"id {quoted(job.id)}: {error}") from None
 
 
-def _word_names(sources: Sequence[str]) -> list[str]:
+def _read_token_names(sources: Sequence[str]) -> list[str]:
     """Return the names of the motion tokens in `sources`, raising an error for invalid files."""
     if not sources:
         return []
@@ -107,7 +107,7 @@ def _word_names(sources: Sequence[str]) -> list[str]:
     return [MotionToken.read(source).name for source in sources]
 
 
-def _motion_prompt(
+def _build_motion_prompt(
     job: Job, config: ResolvedConfig, calibration: SpeedCalibration | None
 ) -> MotionPrompt | None:
     """Parse a job's motion prompt or timeline and apply the requested speed."""
@@ -130,6 +130,6 @@ def _as_literal(prompt: MotionPrompt) -> Blend | Timeline:
     return Blend((prompt,), (1.0,)) if isinstance(prompt, str) else prompt
 
 
-def _row(row: int, states: Tensor) -> Tensor:
+def _copy_row_to_cpu(row: int, states: Tensor) -> Tensor:
     """Copy one prompt's embeddings (1, L, D) from a batch (B, L, D) to the CPU."""
     return states[row : row + 1].cpu().clone()

@@ -42,13 +42,13 @@ _log = logging.getLogger(__name__)
 
 
 def read_prompts(file: Path) -> list[PromptRow]:
-    """Read a prompt file in CSV or a similar text format, or a spreadsheet, JSON or Parquet file.
+    """Read prompts from a CSV or similar text file, a spreadsheet, or a JSON or Parquet file.
 
     A table needs a header with a `prompt` column and may have any of the other `COLUMNS`. If
     `prompt` is the last column, commas in prompts do not need quoting. A `.txt` file without a
     header contains one prompt per line.
 
-    `motion` holds a motion prompt or a timeline in any syntax of `conditioning.motion_text`.
+    `motion` holds a motion prompt or a timeline in any `conditioning.motion_text` syntax.
     `seed`, `negative_prompt` and `image` apply to all videos of their row, and `image` paths are
     relative to the file's folder. A missing ID defaults to the row number, counting from 1 below
     the header. Duplicate IDs get a numeric suffix and trigger a warning.
@@ -69,10 +69,12 @@ def read_prompts(file: Path) -> list[PromptRow]:
         listed=file.suffix.lower() in (".txt", ".md"),
         name_unused=True,
     )
-    rows = [(row, _cell_texts(row.cells, row.where)) for row in table.rows(_open(file))]
+    rows = [
+        (row, _convert_cells(row.cells, row.where)) for row in table.rows(_read_into_buffer(file))
+    ]
     if not rows:
         raise UserError(f"{_display_name(file)} contains no prompts.")
-    ids = _unique_ids([(row, texts[1]) for row, texts in rows], _display_name(file))
+    ids = _assign_unique_ids([(row, texts[1]) for row, texts in rows], _display_name(file))
     prompts = []
     for (row, (prompt, _, motion, seed, negative, image)), name in zip(rows, ids, strict=True):
         where = row.where
@@ -94,7 +96,7 @@ def _resolve_image(folder: Path, name: str) -> str:
     return str(found if found.exists() else path)
 
 
-def _open(file: Path) -> io.BytesIO:
+def _read_into_buffer(file: Path) -> io.BytesIO:
     if file == STDIN_PATH and world_size() > 1:
         raise UserError(
             "Prompts cannot be read from standard input with multiple processes. Use a file."
@@ -111,8 +113,8 @@ def _display_name(file: Path) -> str:
     return "standard input" if file == STDIN_PATH else str(file)
 
 
-def _unique_ids(rows: Sequence[tuple[Row, str]], file: str) -> list[str]:
-    """Return a unique ID for each row. A second `cat` becomes `cat-2`, or the next free number."""
+def _assign_unique_ids(rows: Sequence[tuple[Row, str]], file: str) -> list[str]:
+    """Return a unique ID for each row. Duplicates get the next free suffix, as in `cat-2`."""
     names = [name for _, name in rows]
     if all(re.fullmatch(r"(\d+\.0+)?", name) for name in names):  # a column of floats
         names = [name.partition(".")[0] for name in names]
@@ -149,7 +151,7 @@ def _parse_seed(text: str, where: str) -> int | None:
     return seed
 
 
-def _cell_texts(cells: Sequence[Any], where: str) -> list[str]:
+def _convert_cells(cells: Sequence[Any], where: str) -> list[str]:
     """Convert a row's cells to stripped strings. Only IDs and seeds may be numbers or dates."""
     texts = []
     for column, cell in zip(COLUMNS, cells, strict=True):

@@ -1,7 +1,7 @@
-"""Assign each job of a command to a built-in model when the user names none.
+"""Assign each job of a command to a built-in model when the user does not specify a model.
 
-`inference.default_model` decides for a single prompt. This module adds what the output folder
-already contains, groups the jobs by model, and reports the decisions on stderr.
+`inference.default_model` chooses the model for a single prompt. This module also takes existing
+videos in the output folder into account, groups the jobs by model, and logs the choices to stderr.
 """
 
 from __future__ import annotations
@@ -34,20 +34,22 @@ if TYPE_CHECKING:
     from demo_t2v.inference.runner import Runner
 
 _MAX_MESSAGES: Final = 20
-"""Number of substitutions that are described individually."""
-_NAMES: Final = {name: name for name in BUILT_IN} | {str(BUILT_IN[DEFAULT_MODEL]): DEFAULT_MODEL}
-"""Built-in models by the `model` field of a manifest record."""
+"""Maximum number of prompt substitutions that are logged individually."""
+_BUILT_IN_NAMES: Final = {name: name for name in BUILT_IN} | {
+    str(BUILT_IN[DEFAULT_MODEL]): DEFAULT_MODEL
+}
+"""Maps the `model` field of a manifest record to the name of a built-in model."""
 _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
 class Route:
-    """A job with its substitute prompts filled in, and the model that generates it."""
+    """A job with its substitute prompts filled in, and the model assigned to the job."""
 
     job: Job
     model: ModelChoice
     message: str = ""
-    """Describes the substitution, if there is one."""
+    """A description of the prompt substitution, if any."""
 
 
 def prepare_workload(
@@ -57,9 +59,10 @@ def prepare_workload(
     loaded: dict[str, Runner] | None = None,
     share_model: bool = False,
 ) -> Workload:
-    """Prepare the jobs like `Workload.prepare`, choosing models and prompts if no model is named.
+    """Prepare the jobs like `Workload.prepare`, choosing models and prompts if `model` is unset.
 
-    With `share_model`, jobs with the same content prompt use one model, as a grid column must.
+    With `share_model`, jobs with the same content prompt use the same model, as required for a
+    grid column.
     """
     if "model" in config.model_fields_set:
         return Workload.prepare(config, jobs, overwrite, loaded)
@@ -67,8 +70,8 @@ def prepare_workload(
     routes = route_jobs(config, jobs, records, overwrite, share_model)
     assignments = [(built_in_argument(route.model.name), route.job) for route in routes]
     work = MixedWorkload.prepare_models(config, assignments, overwrite, loaded)
-    missing = {_identity(job.entry) for job in work.missing}
-    report_routes([route for route in routes if _identity(route.job.entry) in missing])
+    missing = {_make_video_key(job.entry) for job in work.missing}
+    report_routes([route for route in routes if _make_video_key(route.job.entry) in missing])
     return work
 
 
@@ -81,11 +84,11 @@ def route_jobs(
 ) -> list[Route]:
     """Choose the model and prompts of each job, given the `records` of the output manifest.
 
-    A prompt that is in the manifest keeps its model. A video that is in the manifest also keeps its
-    substitute, or its lack of one, so that an interrupted run resumes unchanged.
+    A prompt that is already in the manifest uses the recorded model. A video that is already in the
+    manifest also uses exactly the recorded prompts, so that an interrupted run resumes unchanged.
     """
-    records = [record for record in records if str(record.get("model")) in _NAMES]
-    by_video = {_identity(record): record for record in records}
+    records = [record for record in records if str(record.get("model")) in _BUILT_IN_NAMES]
+    by_video = {_make_video_key(record): record for record in records}
     by_prompt = {str(record.get("prompt")): record for record in records}
     by_texts = {
         (str(record.get("prompt")), str(record.get("motion"))): record for record in records
@@ -99,7 +102,7 @@ def route_jobs(
     def choose(prompt: str, motion: str | None) -> ModelChoice:
         record = None if share_model else by_texts.get((prompt, str(motion)))
         if record := record or by_prompt.get(prompt):
-            return _recorded_model(record)
+            return _get_recorded_model(record)
         return choose_model(prompt, [*shared_motions[prompt]] if share_model else motion, config)
 
     @cache
@@ -108,8 +111,8 @@ def route_jobs(
 
     routes = []
     for job in jobs:
-        record = by_video.get(_identity(job.entry))
-        model = base or (_recorded_model(record) if record else choose(job.prompt, job.motion))
+        record = by_video.get(_make_video_key(job.entry))
+        model = base or (_get_recorded_model(record) if record else choose(job.prompt, job.motion))
         if record and not overwrite:
             prompt, motion = record.get("substitute"), record.get("substitute_motion")
             new = Substitute(str(prompt or job.prompt), str(motion) if motion else job.motion)
@@ -120,7 +123,7 @@ def route_jobs(
 
 
 def report_routes(routes: Sequence[Route]) -> None:
-    """Tell the user which prompts are replaced and which do not use the default model."""
+    """Log the prompt substitutions and any use of a model other than the default."""
     if rank() != 0:
         return
     prompts = {route.job.prompt for route in routes}
@@ -154,7 +157,7 @@ def find_video_model(file: Path) -> ModelChoice | None:
     """Return the built-in model that generated a video, according to the manifest next to it."""
     with open_manifest(file.parent) as manifest:
         record = manifest.entry(file.name) or {}
-    name = _NAMES.get(str(record.get("model")))
+    name = _BUILT_IN_NAMES.get(str(record.get("model")))
     if name is None:
         return None
     return ModelChoice(name, f"Using {name} because it generated {file}." * (name != DEFAULT_MODEL))
@@ -164,14 +167,14 @@ def _read_records(out: str) -> Iterable[Mapping[str, Any]]:
     return open_folder(out, model="", settings={}, model_hash="").entries()
 
 
-def _recorded_model(record: Mapping[str, Any]) -> ModelChoice:
-    name = _NAMES[record["model"]]
+def _get_recorded_model(record: Mapping[str, Any]) -> ModelChoice:
+    name = _BUILT_IN_NAMES[record["model"]]
     if name == DEFAULT_MODEL:
         return ModelChoice(name)
     reason = f"Using {name} because the output folder already has a {name} video of this prompt."
     return ModelChoice(name, reason)
 
 
-def _identity(record: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return the fields that identify a video, whatever its model and substitute."""
+def _make_video_key(record: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the fields that identify a video, regardless of its model and substitute prompts."""
     return tuple(str(record.get(key)) for key in ("id", "prompt", "repeat", "seed", "motion"))

@@ -62,10 +62,10 @@ class CancelledError(Exception):
 
 # These errors end the run, unless `can_retry_smaller` indicates that a smaller batch may succeed.
 _FATAL: Final = (OSError, CancelledError, getattr(torch, "AcceleratorError", OSError))
-_NO_MEMORY: Final = ("allocate memory", "out of memory")
-_NO_LAUNCH: Final = "invalid configuration argument"
+_OUT_OF_MEMORY_MESSAGES: Final = ("allocate memory", "out of memory")
+_KERNEL_LAUNCH_ERROR: Final = "invalid configuration argument"
 """CUDA's error message for a kernel launch with too many blocks."""
-_OVERFLOW: Final = "The model produced NaN or infinite values. Try --dtype float32."
+_NON_FINITE_MESSAGE: Final = "The model produced NaN or infinite values. Try --dtype float32."
 
 
 @dataclass(frozen=True)
@@ -87,7 +87,7 @@ OnStep = Callable[[Step], None]
 OnProgress = Callable[[int], None]
 """Called with the number of requested steps completed, summed over the videos in the batch.
 
-The number is negative when a failed batch retracts its steps.
+The number is negative when the steps of a failed batch are subtracted from the total.
 """
 
 
@@ -113,15 +113,15 @@ class Runner:
 
     pipeline: DemoPipeline
     config: ResolvedConfig
-    """The settings. Unset options of an `InferenceConfig` are filled with the model's defaults."""
+    """The generation settings. Unset options are filled in with the model's defaults."""
     prompt_embeds: Mapping[Texts, PromptEmbeds] = field(default_factory=dict)
     """Precomputed embeddings keyed by `Job.texts`, for a pipeline without text encoders."""
     max_pending: int = PENDING
-    """Maximum number of batches waiting to be decoded. With 0, decoding and denoising alternate."""
+    """Maximum number of batches waiting to be decoded. If 0, decoding and denoising alternate."""
     lockstep: bool = False
     """True if all processes must call the model together, which disables retries."""
     pictures: dict[str, str] = field(default_factory=dict)
-    """Local paths of conditioning images, keyed by `Job.image`, if the two differ."""
+    """Local paths of conditioning images, keyed by `Job.image`, for images that were copied."""
 
     def __post_init__(self) -> None:
         self.config = model_of(self.pipeline).complete(self.config)
@@ -195,7 +195,7 @@ class Runner:
     def videos(self, jobs: Sequence[Job], on_step: OnStep | None = None) -> Iterator[Video]:
         """Generate videos lazily, one batch at a time.
 
-        The error of a failed job is raised.
+        If a job fails, its exception is raised.
 
         Args:
             jobs: The jobs to run.
@@ -217,9 +217,10 @@ class Runner:
         """Generate all batches, overlapping denoising with decoding.
 
         Args:
-            batches: The batches. Each one is fetched just before it starts.
-            finish: Called in a worker thread with each video or failure. Its exceptions are
-                re-raised here, at the latest when its result is collected.
+            batches: The batches to generate. Each batch is fetched just before it is denoised.
+            finish: Called in a worker thread with each video or failure. Exceptions from this
+                callback are re-raised in the calling thread, at the latest when the result is
+                collected.
             on_progress: Called with the number of newly completed steps.
             on_step: Called after each denoising step.
 
@@ -238,9 +239,9 @@ class Runner:
                     try:
                         done = self.denoise(jobs, on_progress, on_step)
                     except Exception as error:
-                        if self.lockstep or _ends_run(error):
+                        if self.lockstep or _is_fatal(error):
                             raise
-                        done = Failure(jobs[0], _without_tensors(error))
+                        done = Failure(jobs[0], _detach_traceback(error))
                     if isinstance(done, Failure) and len(jobs) > 1:
                         half = (len(jobs) + 1) // 2
                         attempts.extendleft(reversed(split_batches(jobs, half)))
@@ -325,9 +326,9 @@ class Runner:
         try:
             videos = self.decode(done.latents)
         except Exception as error:
-            if _ends_run(error):
+            if _is_fatal(error):
                 raise
-            error = _without_tensors(error)
+            error = _detach_traceback(error)
             return [finish(Failure(job, error)) for job in done.jobs]
         seconds = (done.seconds + time.monotonic() - started) / len(done.jobs)
         return [
@@ -362,7 +363,9 @@ class Runner:
             size //= 2
         videos: list[Any] = split_batches(frames, len(frames) // len(latents))
         return [
-            ArithmeticError(_OVERFLOW) if any(frame is None for frame in video) else np.stack(video)
+            ArithmeticError(_NON_FINITE_MESSAGE)
+            if any(frame is None for frame in video)
+            else np.stack(video)
             for video in videos
         ]
 
@@ -389,20 +392,21 @@ class Runner:
 def to_bytes(video: NDArray[np.float32]) -> NDArray[np.uint8]:
     """Convert values in [0, 1] to uint8. Raises ArithmeticError for non-finite values."""
     if not np.isfinite(video).all():
-        raise ArithmeticError(_OVERFLOW)
+        raise ArithmeticError(_NON_FINITE_MESSAGE)
     return (video * 255.0).round().clip(0, 255).astype(np.uint8)
 
 
 def is_out_of_memory(error: Exception) -> bool:
     """Return True if `error` is a host or device out-of-memory error."""
     return isinstance(error, (MemoryError, torch.OutOfMemoryError)) or (
-        isinstance(error, RuntimeError) and any(words in str(error) for words in _NO_MEMORY)
+        isinstance(error, RuntimeError)
+        and any(words in str(error) for words in _OUT_OF_MEMORY_MESSAGES)
     )
 
 
 def can_retry_smaller(error: Exception) -> bool:
     """Return True if a smaller batch may succeed and the device is still usable."""
-    if not is_out_of_memory(error) and _NO_LAUNCH not in str(error):
+    if not is_out_of_memory(error) and _KERNEL_LAUNCH_ERROR not in str(error):
         return False
     try:  # some errors leave the device unusable
         if torch.accelerator.is_available():
@@ -412,14 +416,14 @@ def can_retry_smaller(error: Exception) -> bool:
     return True
 
 
-def _ends_run(error: Exception) -> bool:
+def _is_fatal(error: Exception) -> bool:
     """Return True if every later batch would fail as well."""
     return as_device_error(error) is not None or (
         isinstance(error, _FATAL) and not can_retry_smaller(error)
     )
 
 
-def _without_tensors(error: Exception) -> Exception:
+def _detach_traceback(error: Exception) -> Exception:
     """Move the traceback into a note, because its frames keep the batch's tensors alive."""
     error.add_note("".join(traceback.format_tb(error.__traceback__)).rstrip())
     return error.with_traceback(None)

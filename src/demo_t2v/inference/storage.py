@@ -35,18 +35,19 @@ class _UploadState:
 
 @dataclass(frozen=True)
 class RemoteFolder(OutputFolder):
-    """The remote folder `root` on the file system `files`, staged in the local folder `path`.
+    """An output folder at `root` on the remote file system `files`, staged locally in `path`.
 
     Videos are written to `path` and then uploaded. Buckets do not support appending, so the
-    manifest is kept in `path` and uploaded in full once a minute and by `finish`. For that reason,
-    only one process per command may call `record`. Records written by other commands are preserved.
+    manifest is kept in `path` and uploaded in full once a minute and when `finish` is called. For
+    that reason, only one process per command may call `record`. Records written by other commands
+    are preserved.
     """
 
     url: str = ""
     root: str = ""
     files: Any = None
     local: Any = None
-    """The `TemporaryDirectory` behind `path`, deleted together with this object."""
+    """The `TemporaryDirectory` that owns `path`, deleted together with this object."""
     sent: _UploadState = field(default_factory=_UploadState)
 
     @classmethod
@@ -75,7 +76,8 @@ class RemoteFolder(OutputFolder):
         """Merge the remote manifest into the local one, with local-only records last."""
         manifest = self.path / MANIFEST
         self.files.invalidate_cache()  # other commands may have changed the bucket
-        for remote in (self._remote(manifest), self._partial(manifest)):  # left by a crash
+        # A crash can leave the manifest under its temporary name.
+        for remote in (self._get_remote_path(manifest), self._get_temporary_path(manifest)):
             if self.files.exists(remote):
                 remote_lines = self.files.cat_file(remote).splitlines()
                 local_lines = manifest.read_bytes().splitlines() if manifest.exists() else []
@@ -97,7 +99,7 @@ class RemoteFolder(OutputFolder):
         if self.sent.complete:
             return
         manifest = self.path / MANIFEST
-        lock = self._remote(manifest.with_name(f".{MANIFEST}.lock"))
+        lock = self._get_remote_path(manifest.with_name(f".{MANIFEST}.lock"))
         with file_lock(
             lambda token: self._create_exclusive(lock, token),
             lambda: self.files.cat_file(lock),
@@ -116,24 +118,24 @@ class RemoteFolder(OutputFolder):
             return set()
 
     def _exists(self, file: Path) -> bool:
-        return bool(self.files.exists(self._remote(file)))
+        return bool(self.files.exists(self._get_remote_path(file)))
 
     def _digest(self, file: Path) -> str:
         with tempfile.TemporaryDirectory() as scratch:
             copy = Path(scratch) / file.name
-            remote = self._remote(file)
+            remote = self._get_remote_path(file)
             self.files.get(remote, str(copy), recursive=self.files.isdir(remote))
             return digest(copy, FRAME_PATTERN)
 
     def _move(self, source: Path, file: Path) -> None:
         """Upload a file or folder. A file is uploaded under a temporary name and then renamed."""
-        remote = self._remote(file)
+        remote = self._get_remote_path(file)
         if source.is_dir():
             for frame in self.files.glob(f"{remote}/{FRAME_PATTERN}"):
                 self.files.rm_file(frame)
             self.files.put(f"{source}/", remote, recursive=True)
             return
-        copy = self._partial(file)
+        copy = self._get_temporary_path(file)
         self.files.put_file(str(source), copy)
         with suppress(OSError):
             self.files.mv(copy, remote)
@@ -142,7 +144,7 @@ class RemoteFolder(OutputFolder):
             self.files.mv(copy, remote)
 
     def _move_to_new(self, source: Path, file: Path) -> bool:
-        name = self._remote(file)
+        name = self._get_remote_path(file)
         if source.is_dir():
             self.files.makedirs(name, exist_ok=True)
             name += f"/{min(source.iterdir()).name}"
@@ -154,7 +156,7 @@ class RemoteFolder(OutputFolder):
         return True
 
     def _create_exclusive(self, name: str, content: bytes) -> None:
-        """Create a remote file, or raise FileExistsError if it exists."""
+        """Create a remote file, or raise FileExistsError if the file already exists."""
         try:
             with self.files.open(name, "xb") as stream:
                 stream.write(content)
@@ -163,8 +165,8 @@ class RemoteFolder(OutputFolder):
                 raise FileExistsError(name) from None
             self.files.pipe_file(name, content)
 
-    def _partial(self, file: Path) -> str:
-        return self._remote(file.with_name(f".{file.name}.partial"))
+    def _get_temporary_path(self, file: Path) -> str:
+        return self._get_remote_path(file.with_name(f".{file.name}.partial"))
 
-    def _remote(self, file: Path) -> str:
+    def _get_remote_path(self, file: Path) -> str:
         return f"{self.root}/{file.name}"

@@ -1,7 +1,7 @@
 """Find the missing videos of a command, generate them, and summarize the result.
 
-The work runs in a single process, in the processes of a launcher, which take batches until none are
-left, or on a Ray cluster.
+The work runs in a single process, on a Ray cluster, or in several processes started by a launcher.
+Launched processes claim batches until none are left.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ if TYPE_CHECKING:
     from demo_t2v.inference.runner import Runner
 
 
-_SET_BY_LOADING: Final = (
+_LOAD_TIME_OPTIONS: Final = (
     *("device", "dtype", "offload", "max_memory", "compile"),
     *("lora", "lora_strength", "motion_word", "scheduler"),
 )
-"""Options that are fixed when a model is loaded. The others can change between calls."""
+"""Options that are fixed when a model is loaded. All other options can change between calls."""
 
 
 class Observer(Protocol):
-    """Receives events during generation. Its methods are called from two threads."""
+    """A listener for generation events. Its methods are called from two threads."""
 
     def message(self, line: str) -> None:
         """Show a message to the user. Called on rank 0 only."""
@@ -57,7 +57,7 @@ class Observer(Protocol):
         """Report a video that this process wrote. `entry` is its manifest record."""
 
     def failed(self, failure: Mapping[str, Any]) -> None:
-        """Report a failed video by its `id`, `prompt`, `repeat`, `seed` and `reason`."""
+        """Report a failed video. `failure` has `id`, `prompt`, `repeat`, `seed` and `reason`."""
 
 
 @dataclass(frozen=True)
@@ -71,12 +71,12 @@ class Summary:
     failed: int
     """Number of videos that failed or were never started."""
     problem: str
-    """A message about the failures; empty if there were none."""
+    """A message that describes the failures, or an empty string if nothing failed."""
 
 
 @dataclass(frozen=True)
 class Workload:
-    """The videos that one model generates for a command, and the processes that share them."""
+    """The videos that one model generates for a command, and the processes that do the work."""
 
     model: ModelInfo
     config: ResolvedConfig
@@ -106,7 +106,8 @@ class Workload:
             jobs: The requested videos.
             overwrite: Regenerate videos that already exist.
             loaded: The `loaded` cache of an earlier workload, whose model may be reused.
-            coordinator: The connection to the other processes. By default, a new one is opened.
+            coordinator: The connection to the other processes. By default, a new connection is
+                opened.
 
         Returns:
             The workload. No weights have been loaded yet.
@@ -142,10 +143,10 @@ class Workload:
         if separates and not has_motion_prompts and not model.spec.has_motion_encoder:
             raise ConfigError(
                 f"With {config.model}, --content-guidance and --motion-guidance require a motion "
-                "prompt. Add one or use --guidance."
+                "prompt. Pass --motion-prompt, or use --guidance instead."
             )
         folder = open_folder(
-            config.out, config.model, _settings(complete, model), model.fingerprint
+            config.out, config.model, _build_manifest_settings(complete, model), model.fingerprint
         )
         had_other_defaults = model.spec.call_defaults is not None
         if (
@@ -154,7 +155,7 @@ class Workload:
             and legacy_defaults.uses_legacy_defaults(folder, config)
         ):
             complete = legacy_defaults.apply_legacy_defaults(complete, model, config)
-            settings = _settings(complete, model)
+            settings = _build_manifest_settings(complete, model)
             del settings[legacy_defaults.FLOW_SHIFT]  # so that the next run also resumes
             folder = replace(folder, settings=settings)
         if world_size() > 1 and "://" in config.out:  # a remote manifest allows one writer
@@ -173,7 +174,7 @@ class Workload:
     def run(self, observer: Observer) -> None:
         """Generate this process's share of the videos. Rank 0 also waits for the other ranks.
 
-        If the run fails, folders that were created for it and are still empty are removed.
+        If the run fails, any newly created folders that are still empty are removed.
 
         Args:
             observer: Receives progress and results.
@@ -191,9 +192,9 @@ class Workload:
                 folder = self.folder.with_settings(dtype=runner.dtype)
 
                 def finish(result: Video | Failure) -> None:
-                    self._report(observer, *runner.write(result, folder))
+                    self._record_outcome(observer, *runner.write(result, folder))
 
-                runner.run(self._batches(runner), finish, partial(self._count, observer))
+                runner.run(self._iter_batches(runner), finish, partial(self._add_steps, observer))
         except BaseException:
             if world_size() == 1:  # other processes may still be writing
                 for path in self.new_folders:
@@ -221,7 +222,7 @@ class Workload:
         lost, failures, problem = missing - len(videos), self.records("failed"), ""
         if failures:
             first = describe(failures[0])
-            problem = f"{len(failures)} of {missing} videos failed. The first was {first}."
+            problem = f"{len(failures)} of {missing} videos failed. The first failure was {first}."
         elif lost:
             problem = (
                 f"{lost} of {missing} videos were not generated: another process exited early."
@@ -229,15 +230,15 @@ class Workload:
         return Summary(videos, len(self.jobs) - missing, lost, problem)
 
     def records(self, kind: Outcome) -> list[Mapping[str, Any]]:
-        """Return the records of the videos that all processes generated or failed to generate."""
+        """Return the records of the generated or failed videos from all processes."""
         return self.coordinator.records(kind)
 
     def _run_on_ray(self, observer: Observer) -> None:
         from demo_t2v.inference.backends.ray_data import run_on_ray
 
         for kind, entry in run_on_ray(self.folder, self.missing, self.config):
-            self._count(observer, self.config.num_inference_steps)
-            self._report(observer, kind, entry)
+            self._add_steps(observer, self.config.num_inference_steps)
+            self._record_outcome(observer, kind, entry)
 
     def _load(self, observer: Observer) -> Runner:
         """Load the model according to its memory plan, or shard it with DeepSpeed."""
@@ -249,7 +250,7 @@ class Workload:
         if self.coordinator.is_main:
             for text in filter(None, (line, _cpu_fallback_warning(self.config))):
                 observer.message(text)
-        fixed = config.model_dump(mode="json", include=set(_SET_BY_LOADING))
+        fixed = config.model_dump(mode="json", include=set(_LOAD_TIME_OPTIONS))
         key = json.dumps([str(self.model.folder), self.model.fingerprint, plan.offload, fixed])
         if not plan.drop_text and (cached := self.loaded.get(key)) is not None:
             sizes = {"decode_chunk_size": plan.decode_chunk_size}
@@ -257,7 +258,7 @@ class Workload:
             set_sampler(cached.pipeline, config.model_copy(update={"scheduler": None}))
             check_prompts(cached.pipeline, self.missing, config)
             return replace(cached, config=config)
-        self.loaded.clear()  # before another model needs the memory
+        self.loaded.clear()  # free the memory before loading another model
         runner = Runner.load(self.model, config, plan, self.missing)
         if not plan.drop_text and self.config.deepspeed_config is None:
             self.loaded[key] = runner
@@ -270,7 +271,7 @@ class Workload:
         runner.pipeline.to(resolve_device(self.config.device, self.config.dtype)[0])
         return replace(runner, max_pending=0, lockstep=True) if sharded else runner
 
-    def _batches(self, runner: Runner) -> Iterator[Sequence[Job]]:
+    def _iter_batches(self, runner: Runner) -> Iterator[Sequence[Job]]:
         """Yield the batches assigned to this process."""
         batches = batch_by_size(self.missing, self.config.batch_size)
         for number in self.coordinator.assign(len(batches), runner.lockstep):
@@ -279,7 +280,7 @@ class Workload:
             else:
                 yield batches[number]
 
-    def _report(self, observer: Observer, kind: Outcome, entry: Mapping[str, Any]) -> None:
+    def _record_outcome(self, observer: Observer, kind: Outcome, entry: Mapping[str, Any]) -> None:
         """Record a written video or a failure."""
         if kind == "made":
             self.folder.record(entry)
@@ -287,7 +288,7 @@ class Workload:
         (observer.made if kind == "made" else observer.failed)(entry)
         self._show_progress(observer)
 
-    def _count(self, observer: Observer, steps: int) -> None:
+    def _add_steps(self, observer: Observer, steps: int) -> None:
         """Add completed denoising steps to the shared counter."""
         self.coordinator.add_steps(steps)
         self._show_progress(observer)
@@ -297,8 +298,8 @@ class Workload:
             observer.progress(self.coordinator.counts())
 
 
-def _settings(config: InferenceConfig, model: ModelInfo) -> dict[str, Any]:
-    """Return the settings to store in the manifest. Raises UserError."""
+def _build_manifest_settings(config: InferenceConfig, model: ModelInfo) -> dict[str, Any]:
+    """Return the manifest settings. Raises UserError if a LoRA or motion token is not found."""
     settings = video_settings(config)
     # The model's fingerprint does not cover the speed calibration.
     if config.speed is not None and model.speed_calibration is not None:
@@ -355,7 +356,7 @@ def check_speed(jobs: Sequence[Job], model: ModelInfo | None = None) -> None:
 
 
 def _warn_about_unused_options(config: InferenceConfig) -> None:
-    """Warn about each option that has no effect because another one is unset."""
+    """Warn about each option that has no effect because the option it depends on is unset."""
     for key, other, is_set in (
         ("lora_strength", "--lora", config.lora is not None),
         ("cache_interval", "--cache", config.cache is not None),
@@ -366,6 +367,6 @@ def _warn_about_unused_options(config: InferenceConfig) -> None:
 
 
 def _cpu_fallback_warning(config: InferenceConfig) -> str:
-    """Return a warning if a distributed launch found no GPU, otherwise an empty string."""
+    """Return a warning if a distributed launch found no GPU, or "" if no warning is needed."""
     on_cpu = config.device == "auto" and resolve_device(config.device, config.dtype)[0] == "cpu"
     return "No GPU found. Generating on the CPU." if on_cpu and is_launched() else ""

@@ -43,7 +43,7 @@ def shard_denoiser(pipeline: DemoPipeline, config: InferenceConfig) -> bool:
 
 
 def read_settings(file: Path, config: InferenceConfig) -> dict[str, Any]:
-    """Read and complete a DeepSpeed config. Raises ConfigError for unsupported settings."""
+    """Read a DeepSpeed config and fill in defaults. Raises ConfigError for unsupported settings."""
     settings = read_json(file)
     if not isinstance(settings, dict):
         raise ConfigError(f"{file} must contain a JSON object.")

@@ -2,7 +2,7 @@
 
 torchrun, accelerate and DeepSpeed start each process with RANK, WORLD_SIZE, MASTER_ADDR and
 MASTER_PORT. The processes communicate through a `torch.distributed` store, without a process group.
-After finishing a batch, each process claims the next one from a shared counter, so slower devices
+After finishing a batch, each process claims the next batch from a shared counter, so slower devices
 handle fewer batches and no process waits for another. Rank 0 decides which videos to generate and
 reports the results.
 """
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 TIMEOUT: Final = 900.0
 """Seconds without progress after which the other processes are considered lost."""
-_POLL: Final = 0.2
+_POLL_INTERVAL: Final = 0.2
 
 
 class OtherProcessError(UserError):
@@ -52,9 +52,9 @@ class LostProcessError(RuntimeError):
 @contextmanager
 def create_marker_file(folder: Path) -> Iterator[Path]:
     """Yield a temporary marker file that lets other processes verify that they share `folder`."""
-    with temporary_path(folder / uuid.uuid4().hex) as mark:
-        mark.touch()
-        yield mark
+    with temporary_path(folder / uuid.uuid4().hex) as marker_file:
+        marker_file.touch()
+        yield marker_file
 
 
 @dataclass(frozen=True)
@@ -68,7 +68,7 @@ class Counts:
 
 @dataclass(frozen=True)
 class Coordinator:
-    """Distributes the jobs of one command across `world` processes through a shared store."""
+    """A scheduler that distributes a command's jobs across `world` processes via a shared store."""
 
     shared: Store | None = None
     """The shared store, or None for a single process."""
@@ -137,14 +137,14 @@ class Coordinator:
                 work: dict[str, Any] | None = None  # None tells the other ranks that rank 0 failed
                 try:
                     missing = _find_missing(folder, jobs, overwrite)
-                    mark = (
+                    marker_file = (
                         stack.enter_context(create_marker_file(folder.path)).name if missing else ""
                     )
                     indices = {job: index for index, job in enumerate(jobs)}
                     missing_indices = [indices[job] for job in missing]
                     names = [(indices[job], name) for job, name in folder.names.items()]
                     new = [(indices[job], had_file) for job, had_file in folder.new.items()]
-                    work = {"given": digest, "mark": mark, "missing": missing_indices}
+                    work = {"given": digest, "mark": marker_file, "missing": missing_indices}
                     work |= {"names": names, "new": new}
                 finally:
                     self._set("work", work)
@@ -172,7 +172,7 @@ class Coordinator:
         return [jobs[index] for index in work["missing"]]
 
     def assign(self, count: int, lockstep: bool = False) -> Iterator[int | None]:
-        """Yield batch indices below `count` on demand, each to exactly one process.
+        """Yield this process's batch indices. Each index in `range(count)` goes to one process.
 
         With `lockstep`, all processes run the same number of rounds, as sharded models require. A
         process with no batch left in the last round receives None.
@@ -216,13 +216,13 @@ class Coordinator:
     def _collect_names(self) -> None:
         """On rank 0, adopt the file names that all processes chose for their videos."""
         for folder, jobs in self.begun if self.is_main else ():
-            folder.take_names(jobs, self.records("made"))
+            folder.update_names(jobs, self.records("made"))
 
     def wait(self, on_poll: Callable[[], None]) -> None:
         """Block rank 0 until all processes finish. Raises LostProcessError if progress stalls."""
         counts, since = self.counts(), time.monotonic()
         while (finished := self.store.add("finished", 0)) < self.world:
-            time.sleep(_POLL)
+            time.sleep(_POLL_INTERVAL)
             on_poll()
             if (now := self.counts()) != counts:
                 counts, since = now, time.monotonic()

@@ -1,7 +1,7 @@
 """Inference on a Ray cluster, using a Ray Data pool of actors that each load the model.
 
-If an actor or a node dies, Ray replaces it and retries its batch. The actors write the videos, and
-the driver process writes the manifest.
+If an actor or a node dies, Ray starts a replacement and retries the batch. The actors write
+the videos, and the driver process writes the manifest.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class Worker:
 def run_on_ray(
     folder: OutputFolder, jobs: Sequence[Job], config: InferenceConfig
 ) -> Iterator[tuple[Outcome, Mapping[str, Any]]]:
-    """Run the jobs on the cluster at RAY_ADDRESS, or locally if it is unset.
+    """Run the jobs on the cluster at RAY_ADDRESS, or locally if that variable is unset.
 
     Yields each job's outcome together with its manifest record or failure details. The caller must
     write the records to the manifest. Raises ConfigError if Ray is not installed or the config is
@@ -106,14 +106,14 @@ def run_on_ray(
         ) from None
     ray.init(include_dashboard=False, log_to_driver=False, logging_level=logging.ERROR)
     try:
-        yield from _results(ray, folder, jobs, config)
+        yield from _run_actor_pool(ray, folder, jobs, config)
     except ray.exceptions.RayError as error:
-        raise _cause(error) from None
+        raise _find_root_cause(error) from None
     finally:
         ray.shutdown()
 
 
-def _results(
+def _run_actor_pool(
     ray: Any, folder: OutputFolder, jobs: Sequence[Job], config: InferenceConfig
 ) -> Iterator[tuple[Outcome, Mapping[str, Any]]]:
     context = ray.data.DataContext.get_current()
@@ -131,7 +131,7 @@ def _results(
     location = config.out
     if "://" not in location:
         location = str(Path(location).resolve())
-        _check_shared(ray, Path(location))
+        _check_shared_folder(ray, Path(location))
     folder_arguments = (location, folder.model, folder.settings, folder.model_hash)
     images = {job.image for job in jobs if job.image}
     pictures = {image: ray.put(Path(image).read_bytes()) for image in images}
@@ -148,7 +148,7 @@ def _results(
         yield json.loads(row["result"])
 
 
-def _check_shared(ray: Any, folder: Path) -> None:
+def _check_shared_folder(ray: Any, folder: Path) -> None:
     """Raise UserError if any node in the cluster cannot access `folder`."""
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -186,7 +186,7 @@ def with_absolute_paths(config: InferenceConfig) -> InferenceConfig:
     return config.model_copy(update=changes)
 
 
-def _cause(error: BaseException) -> BaseException:
+def _find_root_cause(error: BaseException) -> BaseException:
     """Unwrap Ray's exception wrappers and return the actor's original error."""
     while (inner := getattr(error, "cause", None) or error.__cause__) is not None:
         error = inner
