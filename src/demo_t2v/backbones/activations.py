@@ -1,8 +1,8 @@
 """Activation memory estimates for each backbone, computed from configs without importing torch.
 
-The formulas are fitted to tensor sizes counted for full-size models (`scripts/gpu/memory.py`) and
-small ones (`tests/model_zoo/test_memory.py`). Attention is assumed to use fused kernels, which do
-not materialize the score matrix.
+The formulas are fitted to the tensor sizes of full-size models (`scripts/gpu/memory.py`) and small
+models (`tests/model_zoo/test_memory.py`). Attention is assumed to use fused kernels, which do not
+materialize the score matrix.
 """
 
 from __future__ import annotations
@@ -33,7 +33,9 @@ Networks = Mapping[str, Network]
 
 @dataclass(frozen=True)
 class Request:
-    """Describes one batch of videos. Sizes are in pixels, and `item` is the bytes per element.
+    """The dimensions of one batch of videos, used to estimate memory.
+
+    `height` and `width` are in pixels, and `item` is the size of one tensor element in bytes.
 
     `predictions` is the number of denoiser predictions per video and step (2 with CFG). The
     denoiser sees at most `window` frames at once, or all frames if `window` is None. A feature
@@ -55,13 +57,13 @@ class Request:
         return self.batch * self.predictions
 
     @property
-    def frames_at_once(self) -> int:
+    def frames_per_pass(self) -> int:
         """The number of frames in one denoiser pass."""
         return min(self.window or self.frames, self.frames)
 
 
 def estimate_demo(networks: Networks, request: Request, decode_chunk_size: int) -> dict[str, int]:
-    """Estimate the activation bytes of each component of a DEMO model."""
+    """Estimate the activation memory of each DEMO component, in bytes."""
     pixels = request.height * request.width
     active = {}
     for name in TEXT:
@@ -72,10 +74,10 @@ def estimate_demo(networks: Networks, request: Request, decode_chunk_size: int) 
             active[name] = request.rows * config["max_position_embeddings"] * per_token
     unet, vae = (networks[name].config for name in DENOISING)
     positions = pixels // 4 ** (len(vae["block_out_channels"]) - 1)
-    working = request.frames_at_once * _denoiser_width(unet)
-    cached = request.cached * _first_two_widths(unet)[0]
+    working = request.frames_per_pass * _count_peak_unet_values(unet)
+    cached = request.cached * _get_first_two_widths(unet)[0]
     active["unet"] = request.rows * positions * (working + cached)
-    first, second = _first_two_widths(vae)
+    first, second = _get_first_two_widths(vae)
     chunk = min(decode_chunk_size, request.batch * request.frames)
     active["vae"] = chunk * pixels * (4 * first + second + 1)
     sizes = {name: count * request.item for name, count in active.items()}
@@ -87,27 +89,28 @@ def estimate_demo(networks: Networks, request: Request, decode_chunk_size: int) 
 
 
 def estimate_wan(networks: Networks, request: Request, _decode_chunk_size: int) -> dict[str, int]:
-    """Estimate the activation bytes of each component of a Wan model."""
+    """Estimate the activation memory of each Wan component, in bytes."""
     vae = networks["vae"].config  # Wan 2.1 lacks the keys that are read with `get`
     stride = vae.get("scale_factor_spatial", 8) * networks["transformer"].config["patch_size"][1]
     channels = (vae.get("decoder_base_dim") or vae["base_dim"]) / (vae.get("patch_size") or 1) ** 2
     # The VAE decodes one latent frame at a time.
     per_pixel = (84 if vae.get("is_residual") else 51) * channels + 4 * request.frames
-    return _estimate_transformer(networks, request, stride, 4, per_pixel)
+    return _estimate_dit_activations(networks, request, stride, 4, per_pixel)
 
 
 def estimate_ltx(networks: Networks, request: Request, _decode_chunk_size: int) -> dict[str, int]:
-    """Estimate the activation bytes of each component of an LTX-Video model."""
-    return _estimate_transformer(networks, request, 32, 8, 35 * request.frames)
+    """Estimate the activation memory of each LTX-Video component, in bytes."""
+    return _estimate_dit_activations(networks, request, 32, 8, 35 * request.frames)
 
 
-def _estimate_transformer(
+def _estimate_dit_activations(
     networks: Networks,
     request: Request,
     pixels_per_token_side: int,
     frames_per_latent: int,
     vae_values_per_pixel: float,
 ) -> dict[str, int]:
+    """Estimate the activation memory of each component of a diffusion transformer, in bytes."""
     config = networks["transformer"].config
     pixels = request.batch * request.height * request.width
     latent_frames = (request.frames - 1) // frames_per_latent + 1
@@ -121,19 +124,19 @@ def _estimate_transformer(
     return sizes | {"vae": int(pixels * vae_values_per_pixel * ITEM_BYTES["float32"])}
 
 
-def _denoiser_width(config: Mapping[str, Any]) -> int:
-    """Return the number of live values per latent position at the peak of a forward pass.
+def _count_peak_unet_values(config: Mapping[str, Any]) -> int:
+    """Return the peak number of activation values per latent position in a UNet forward pass.
 
     The peak is at full resolution: either in the feed-forward layer of the first transformer, or in
-    a feed-forward or residual block at the end of the up path, where skip connections add to it.
+    a feed-forward or residual block at the end of the up path, which also holds skip connections.
     """
-    first, second = _first_two_widths(config)
+    first, second = _get_first_two_widths(config)
     layer = 21 if config["attention"][0] else 8
     inner = config["num_input_heads"] * config["attention_head_dim"] if config["temporal"] else 0
     last = (layer + config["layers_per_block"]) * first + 2 * second
     return int(max(15 * inner + 3 * first, last))
 
 
-def _first_two_widths(config: Mapping[str, Any]) -> tuple[int, int]:
+def _get_first_two_widths(config: Mapping[str, Any]) -> tuple[int, int]:
     widths = config["block_out_channels"]
     return widths[0], widths[min(1, len(widths) - 1)]

@@ -1,4 +1,4 @@
-"""Wraps a diffusers transformer to add guidance and a separate text for each latent frame."""
+"""Wrappers that add guidance and per-frame text conditioning to a diffusers transformer."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _SHARED_CACHES: Final = (FasterCacheConfig, PyramidAttentionBroadcastConfig)
 
 
 class FrameTextProcessor:
-    """Cross-attention in which each of N latent frames attends to its own text of L tokens.
+    """A cross-attention processor in which each of N latent frames attends to its own L tokens.
 
     The wrapped `processor` receives the latent frames as a batch. With diffusers' context
     parallelism, it receives only the frames for which this rank holds tokens.
@@ -86,7 +86,7 @@ class FrameTextProcessor:
 
 @contextmanager
 def use_per_frame_texts(transformer: nn.Module, frames: int, length: int) -> Iterator[None]:
-    """Temporarily make each latent frame attend to its own text of `length` tokens."""
+    """Temporarily make each latent frame attend to its own `length` text tokens."""
     attentions = [part for name, part in transformer.named_modules() if name.endswith("attn2")]
     processors = [attention.processor for attention in attentions]
     if frames > 1:
@@ -100,11 +100,13 @@ def use_per_frame_texts(transformer: nn.Module, frames: int, length: int) -> Ite
 
 
 class GuidedTransformer:
-    """A stand-in for a pipeline's transformer that returns guided predictions.
+    """A wrapper that makes a pipeline's transformer return guided predictions.
 
     The transformer runs once per condition requested by the guider, with that condition's `inputs`
-    and a separate cache context. All other attributes are forwarded to the transformer. Raises
-    ValueError if an enabled cache would mix the conditions.
+    and a separate cache context. All other attributes are forwarded to the transformer.
+
+    Raises:
+        ValueError: If the transformer uses a cache that shares its state across conditions.
     """
 
     def __init__(

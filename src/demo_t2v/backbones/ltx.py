@@ -35,7 +35,7 @@ class _LTXMixin(MotionPromptMixin):
     def frames_per_latent(self) -> int:
         return int(self.vae_temporal_compression_ratio)
 
-    def count_latents(self, num_frames: int) -> int:
+    def count_latent_frames(self, num_frames: int) -> int:
         return (num_frames - 1) // self.frames_per_latent + 1
 
     def encode_texts(self, texts: list[str], length: int) -> TextInputs:
@@ -69,28 +69,28 @@ class _LTXMixin(MotionPromptMixin):
 
 
 @wraps(LTXImageToVideoPipeline.__call__)
-def _call_ltx(self: LTXImageToVideoMotionPipeline, **given: Any) -> Any:
-    """Run the diffusers call, but decode with `_LTXMixin.decode`."""
+def _call_ltx_image_to_video(self: LTXImageToVideoMotionPipeline, **kwargs: Any) -> Any:
+    """Run the diffusers pipeline, but decode with `_LTXMixin.decode`."""
     call = LTXImageToVideoPipeline.__call__
-    bound = inspect.signature(call).bind(self, **given)
+    bound = inspect.signature(call).bind(self, **kwargs)
     bound.apply_defaults()
-    given = bound.arguments
-    if given["output_type"] == "latent" or not self.vae.config.timestep_conditioning:
-        return call(**given)
-    (latents,) = call(**given | {"output_type": "latent", "return_dict": False})
+    kwargs = bound.arguments
+    if kwargs["output_type"] == "latent" or not self.vae.config.timestep_conditioning:
+        return call(**kwargs)
+    (latents,) = call(**kwargs | {"output_type": "latent", "return_dict": False})
     shape = (
-        self.count_latents(given["num_frames"]),
-        *(given[side] // self.vae_spatial_compression_ratio for side in ("height", "width")),
+        self.count_latent_frames(kwargs["num_frames"]),
+        *(kwargs[key] // self.vae_spatial_compression_ratio for key in ("height", "width")),
     )
     patches = self.transformer_spatial_patch_size, self.transformer_temporal_patch_size
-    return self.decode(self._unpack_latents(latents, *shape, *patches), given)
+    return self.decode(self._unpack_latents(latents, *shape, *patches), kwargs)
 
 
 class LTXImageToVideoMotionPipeline(_LTXMixin, LTXImageToVideoPipeline):  # type: ignore[misc]
     """diffusers' `LTXImageToVideoPipeline` (LTX-Video) with motion prompts."""
 
     diffusers_class = "LTXPipeline"  # text-to-video and image-to-video share one checkpoint
-    __call__ = with_motion_prompts(_call_ltx)
+    __call__ = with_motion_prompts(_call_ltx_image_to_video)
 
     def prepare_latents(self, image: Tensor | None = None, *args: Any) -> Any:
         """Prepare the latents as in diffusers, after casting the image to the VAE's dtype."""
@@ -98,31 +98,31 @@ class LTXImageToVideoMotionPipeline(_LTXMixin, LTXImageToVideoPipeline):  # type
 
 
 @wraps(LTXPipeline.__call__)
-def _call_ltx_text(self: LTXMotionPipeline, **given: Any) -> Any:
-    """Run the diffusers call with the decoder timestep and noise repeated for every video."""
+def _call_ltx_text_to_video(self: LTXMotionPipeline, **kwargs: Any) -> Any:
+    """Run the diffusers pipeline, repeating the decoder timestep and noise scale for each video."""
     call = LTXPipeline.__call__
-    bound = inspect.signature(call).bind(self, **given)
+    bound = inspect.signature(call).bind(self, **kwargs)
     bound.apply_defaults()
-    given = bound.arguments
-    prompts = given["prompt_embeds"] if given["prompt"] is None else as_list(given["prompt"])
-    copies = given["num_videos_per_prompt"] or 1
+    kwargs = bound.arguments
+    prompts = kwargs["prompt_embeds"] if kwargs["prompt"] is None else as_list(kwargs["prompt"])
+    copies = kwargs["num_videos_per_prompt"] or 1
     for name in ("decode_timestep", "decode_noise_scale") if copies > 1 else ():
-        if isinstance(given[name], float | int):
-            given[name] = [given[name]] * len(prompts) * copies
-    return call(**given)
+        if isinstance(kwargs[name], float | int):
+            kwargs[name] = [kwargs[name]] * len(prompts) * copies
+    return call(**kwargs)
 
 
 class LTXMotionPipeline(_LTXMixin, LTXPipeline):  # type: ignore[misc]
     """diffusers' `LTXPipeline` (LTX-Video, text to video) with motion prompts."""
 
     diffusers_class = "LTXPipeline"
-    picture_class = LTXImageToVideoMotionPipeline
-    __call__ = with_motion_prompts(_call_ltx_text)
+    image_to_video_class = LTXImageToVideoMotionPipeline
+    __call__ = with_motion_prompts(_call_ltx_text_to_video)
 
 
 @contextmanager
 def _suppress_timesteps_warning() -> Iterator[None]:
-    """Suppress a scheduler warning about how the diffusers pipeline calls it."""
+    """Suppress the scheduler's warning that `timesteps` were passed without `sigmas`."""
     log = logging.getLogger(FlowMatchEulerDiscreteScheduler.__module__)
 
     def keep(record: logging.LogRecord) -> bool:
@@ -136,31 +136,31 @@ def _suppress_timesteps_warning() -> Iterator[None]:
 
 
 @wraps(LTXConditionPipeline.__call__)
-def _call_ltx_condition(self: LTXConditionMotionPipeline, **given: Any) -> Any:
-    """Run the diffusers call with one image per video, and decode with `_LTXMixin.decode`."""
+def _call_ltx_condition(self: LTXConditionMotionPipeline, **kwargs: Any) -> Any:
+    """Run the diffusers pipeline with one image per video, and decode with `_LTXMixin.decode`."""
     call = LTXConditionPipeline.__call__
-    bound = inspect.signature(call).bind(self, **given)
+    bound = inspect.signature(call).bind(self, **kwargs)
     bound.apply_defaults()
-    given = bound.arguments
+    kwargs = bound.arguments
     conditions, indices = (
         value if isinstance(value, list) else [value]
-        for value in (given["conditions"], given["frame_index"])
+        for value in (kwargs["conditions"], kwargs["frame_index"])
     )
     indices = [getattr(condition, "frame_index", 0) for condition in conditions] + indices
     if isinstance(self.transformer, GuidedTransformer) and any(indices):
         # Such conditions prepend tokens, which would misalign the per-frame texts.
         raise ValueError("`frame_index` must be 0 when `motion_prompt` or `guider` is given.")
-    if isinstance(given["image"], list):
-        given["image"] = [given["image"]]  # a single condition with one image per video
+    if isinstance(kwargs["image"], list):
+        kwargs["image"] = [kwargs["image"]]  # a single condition with one image per video
     # This pipeline passes explicit timesteps, which dynamic shifting does not allow.
     with (
         _suppress_timesteps_warning(),
-        self.scheduled(use_dynamic_shifting=False, shift_terminal=None),
+        self.override_scheduler_config(use_dynamic_shifting=False, shift_terminal=None),
     ):
-        if given["output_type"] == "latent":
-            return call(**given)
-        (latents,) = call(**given | {"output_type": "latent", "return_dict": False})
-    return self.decode(latents, given)
+        if kwargs["output_type"] == "latent":
+            return call(**kwargs)
+        (latents,) = call(**kwargs | {"output_type": "latent", "return_dict": False})
+    return self.decode(latents, kwargs)
 
 
 class LTXConditionMotionPipeline(_LTXMixin, LTXConditionPipeline):  # type: ignore[misc]

@@ -47,7 +47,7 @@ from demo_t2v.models.text import warn_truncated
 WeightedTexts = tuple[list[str], Tensor]
 """T texts and their weights (N, T), where N is 1 or the number of latent frames."""
 
-_ARGUMENTS: Final = {
+_PIPELINE_ARGUMENT_NAMES: Final = {
     "encoder_hidden_states": "prompt_embeds",
     "encoder_attention_mask": "prompt_attention_mask",
     "encoder_hidden_states_image": "image_embeds",
@@ -63,7 +63,7 @@ _CONFLICTING_ARGUMENTS: Final = {
 }
 """diffusers arguments that conflict with motion prompts, each with a suggested fix."""
 _WORD_AT_END: Final = re.compile(r"[0-9A-Za-z\u00c0-\u0dff]+$")
-"""Matches the last word in scripts that separate words by spaces. Chinese can be cut anywhere."""
+"""Matches the last word in space-separated languages. Chinese text can be truncated anywhere."""
 
 
 class MotionPromptMixin(DownloadMixin):
@@ -73,9 +73,9 @@ class MotionPromptMixin(DownloadMixin):
     """
 
     diffusers_class: ClassVar[str]
-    """The diffusers pipeline class that can load what this pipeline saves."""
-    picture_class: ClassVar[Any] = None
-    """The image-to-video class for the same components, if it is a separate class."""
+    """Name of the diffusers pipeline class that can load this pipeline's saved checkpoints."""
+    image_to_video_class: ClassVar[Any] = None
+    """The matching image-to-video pipeline class, or None if there is no separate class."""
     speed_calibration = None
     config: Any
     tokenizer: Any
@@ -88,7 +88,7 @@ class MotionPromptMixin(DownloadMixin):
 
     @property
     def index(self) -> dict[str, Any]:
-        """The equivalent of the model's `model_index.json`."""
+        """The pipeline config in the format of `model_index.json`."""
         return {**self.config, "_class_name": self.diffusers_class}
 
     @property
@@ -103,10 +103,10 @@ class MotionPromptMixin(DownloadMixin):
 
     @property
     def frames_per_latent(self) -> int:
-        """The number of video frames per latent frame. The first latent frame holds only one."""
+        """The number of video frames per latent frame. The first latent frame covers just one."""
         raise NotImplementedError
 
-    def count_latents(self, num_frames: int) -> int:
+    def count_latent_frames(self, num_frames: int) -> int:
         """Return the number of latent frames for a video of `num_frames` frames."""
         raise NotImplementedError
 
@@ -116,21 +116,21 @@ class MotionPromptMixin(DownloadMixin):
 
     def for_pictures(self) -> Any:
         """Return an image-to-video pipeline that shares this pipeline's components."""
-        if self.picture_class is None:
+        if self.image_to_video_class is None:
             return self
         names = "boundary_ratio", "expand_timesteps"
         settings = {name: self.config[name] for name in names if name in self.config}
-        pipeline = self.picture_class(**self.components, **settings)  # type: ignore[attr-defined]
+        pipeline = self.image_to_video_class(**self.components, **settings)  # type: ignore[attr-defined]
         shared = "_all_hooks", "_offload_device", "_offload_gpu_id", "_progress_bar_config"
         vars(pipeline).update({name: vars(self)[name] for name in shared if name in vars(self)})
         return pipeline
 
-    def encode_pictures(self, _first: list[Any], _last: list[Any] | None, /) -> TextInputs:
+    def encode_condition_images(self, _first: list[Any], _last: list[Any] | None, /) -> TextInputs:
         """Return the extra transformer inputs for each video's first and last image."""
         return {}
 
     @contextmanager
-    def guided(
+    def apply_guidance(
         self,
         inputs: Mapping[Condition, TextInputs],
         guiders: Mapping[str, ContentMotionGuidance],
@@ -145,7 +145,7 @@ class MotionPromptMixin(DownloadMixin):
             self._restore_transformers()
 
     @contextmanager
-    def scheduled(self, **options: Any) -> Iterator[None]:
+    def override_scheduler_config(self, **options: Any) -> Iterator[None]:
         """Temporarily override scheduler config options."""
         original = self.scheduler
         self.scheduler = type(original).from_config(original.config, **options)
@@ -154,7 +154,7 @@ class MotionPromptMixin(DownloadMixin):
         finally:
             self.scheduler = original
 
-    def shifted(self, flow_shift: float | None) -> AbstractContextManager[None]:
+    def override_flow_shift(self, flow_shift: float | None) -> AbstractContextManager[None]:
         """Temporarily set the scheduler's flow shift. None keeps the current shift.
 
         To change the shift for all calls, rebuild the scheduler with `from_config` and pass `shift`
@@ -166,7 +166,7 @@ class MotionPromptMixin(DownloadMixin):
             raise ValueError(
                 f"`flow_shift` must be finite and greater than 0, but got {flow_shift}."
             )
-        return self.scheduled(**{flow_shift_option(self.scheduler): flow_shift})
+        return self.override_scheduler_config(**{flow_shift_option(self.scheduler): flow_shift})
 
     def _restore_transformers(self) -> None:
         vars(self).update(self.transformers)
@@ -177,7 +177,7 @@ class MotionPromptMixin(DownloadMixin):
         super().maybe_free_model_hooks()  # type: ignore[misc]
 
     def to_json_file(self, json_file_path: str | Path) -> None:
-        """Write the index with the name of the diffusers class, so that diffusers can load it."""
+        """Write `model_index.json` with the diffusers class name so diffusers can load it."""
         super().to_json_file(json_file_path)  # type: ignore[misc]
         file = Path(json_file_path)
         text = file.read_text(encoding="utf-8")
@@ -192,10 +192,12 @@ class MotionPromptMixin(DownloadMixin):
         crossfade: float = 0.0,
         fps: float | None = None,
     ) -> dict[Condition, list[WeightedTexts]]:
-        """Return each video's texts under each guidance condition, given the call arguments.
+        """Build each video's weighted texts for every guidance condition.
+
+        `given` holds the arguments of the pipeline call.
 
         Raises:
-            ValueError: If the number of prompts is inconsistent.
+            ValueError: If the numbers of prompts, motion prompts and negative prompts differ.
             MotionPromptError: If a motion prompt is invalid or too long.
         """
         prompts, num_frames = as_list(given["prompt"]), given["num_frames"]
@@ -211,7 +213,7 @@ class MotionPromptMixin(DownloadMixin):
         # DemoPipeline's default motion prompt is the prompt itself, which must not be repeated
         # here.
         motion_only = [
-            self.weigh_texts("" if motion == prompt else motion, num_frames, crossfade)
+            self.split_motion_prompt("" if motion == prompt else motion, num_frames, crossfade)
             for prompt, motion in zip(prompts, motions, strict=True)
         ]
         contents = [
@@ -225,17 +227,18 @@ class MotionPromptMixin(DownloadMixin):
         ]
         return {
             PROMPTS: combined,
-            Condition(content=True, motion=False): [_one_text(text) for text in contents],
+            Condition(content=True, motion=False): [_to_weighted_texts(text) for text in contents],
             Condition(content=False, motion=True): motion_only,
-            NEGATIVES: [_one_text(text) for text in negatives],
+            NEGATIVES: [_to_weighted_texts(text) for text in negatives],
         }
 
     def cut_prompt(self, prompt: str, motions: Sequence[str], length: int) -> str:
-        """Truncate `prompt` so that it fits into `length` tokens together with any one of
-        `motions`.
+        """Truncate `prompt` so that it fits in `length` tokens with the longest of `motions`.
 
-        Logs a warning with the removed words. Raises MotionPromptError if a motion prompt alone is
-        too long.
+        A warning lists the removed words.
+
+        Raises:
+            MotionPromptError: If a motion prompt alone exceeds `length` tokens.
         """
         prompt = self.clean_text(prompt)
 
@@ -262,18 +265,20 @@ class MotionPromptMixin(DownloadMixin):
             warn_truncated(budget, prompt, prompt[len(content) :].strip())
         return content
 
-    def weigh_texts(self, motion: MotionPrompt, num_frames: int, crossfade: float) -> WeightedTexts:
+    def split_motion_prompt(
+        self, motion: MotionPrompt, num_frames: int, crossfade: float
+    ) -> WeightedTexts:
         """Split a motion prompt, blend or timeline into texts and per-frame weights."""
         if isinstance(motion, str):
-            return _one_text(motion)
+            return _to_weighted_texts(motion)
         timeline = motion if isinstance(motion, Timeline) else Timeline((0,), (motion,))
-        latents = self.count_latents(num_frames)
+        latents = self.count_latent_frames(num_frames)
         return timeline.latent_weights(latents, self.frames_per_latent, crossfade)
 
-    def encode_videos(
+    def encode_weighted_texts(
         self, videos: Sequence[WeightedTexts], length: int, copies: int
     ) -> TextInputs:
-        """Encode each video as a weighted sum of text embeddings, repeated `copies` times."""
+        """Compute each video's weighted sum of text embeddings and repeat it `copies` times."""
         texts = list(dict.fromkeys(text for video_texts, _ in videos for text in video_texts))
         encoded = self.encode_texts(texts, length)
         frames = max(len(weights) for _, weights in videos)
@@ -299,8 +304,8 @@ def with_motion_prompts(call: Callable[..., Any]) -> Callable[..., Any]:
     Without any of the following arguments, the call behaves exactly as in diffusers.
 
     - `motion_prompt`: a string, blend or timeline, or a list with one per prompt.
-    - `motion_crossfade`, `fps`: timelines and crossfades count video frames at `fps`, which
-      defaults to the model's frame rate.
+    - `motion_crossfade`, `fps`: the cross-fade length in video frames, and the frame rate used to
+      convert timestamps. `fps` defaults to the model's frame rate.
     - `content_guidance_scale`, `motion_guidance_scale`: separate guidance scales. `guider` replaces
       both of them and `guidance_scale`.
     - `flow_shift`: overrides the shift in the scheduler config.
@@ -326,56 +331,60 @@ def with_motion_prompts(call: Callable[..., Any]) -> Callable[..., Any]:
     ) -> Any:
         check_arguments(options, full_signature)
         bound = signature.bind(self, *args, **options)
-        given = bound.arguments
-        fps = fps or given.get("frame_rate") or frame_rate(self.index)
+        kwargs = bound.arguments
+        fps = fps or kwargs.get("frame_rate") or frame_rate(self.index)
         if "frame_rate" in signature.parameters:  # LTX-Video
-            given["frame_rate"] = fps
+            kwargs["frame_rate"] = fps
         if motion_prompt is None:
             separates = (content_guidance_scale, motion_guidance_scale) != (None, None)
             if separates or (guider is not None and guider.separates):
                 raise ValueError("Separate content and motion guidance requires a `motion_prompt`.")
             if guider is not None and guider == make_guidance(guider.content.value):
-                given["guidance_scale"], guider = guider.content.value, None
-            if guider is None and not _has_image_lists(given):
-                with self.shifted(flow_shift):
-                    return call(**given)
+                kwargs["guidance_scale"], guider = guider.content.value, None
+            if guider is None and not _has_image_lists(kwargs):
+                with self.override_flow_shift(flow_shift):
+                    return call(**kwargs)
         bound.apply_defaults()
-        given = bound.arguments
-        check_motion_arguments(given)
+        kwargs = bound.arguments
+        check_motion_arguments(kwargs)
         scales = content_guidance_scale, motion_guidance_scale
-        first = guider or make_guidance(given["guidance_scale"], *scales)
+        first = guider or make_guidance(kwargs["guidance_scale"], *scales)
         if first.bypass.value:
             raise ValueError(
                 "`bypass_guidance_scale` requires a motion branch, which this model lacks."
             )
-        second, scale_2 = first, given.get("guidance_scale_2")
+        second, scale_2 = first, kwargs.get("guidance_scale_2")
         if scale_2 is not None:
-            second, given["guidance_scale_2"] = make_guidance(scale_2, *scales), 1.0
-        length, copies = given["max_sequence_length"], given["num_videos_per_prompt"]
+            second, kwargs["guidance_scale_2"] = make_guidance(scale_2, *scales), 1.0
+        length, copies = kwargs["max_sequence_length"], kwargs["num_videos_per_prompt"]
         inputs = {
-            condition: self.encode_videos(videos, length, copies)
-            for condition, videos in self.texts(given, motion_prompt, motion_crossfade, fps).items()
+            condition: self.encode_weighted_texts(videos, length, copies)
+            for condition, videos in self.texts(
+                kwargs, motion_prompt, motion_crossfade, fps
+            ).items()
             if condition in (*first.conditions, *second.conditions)
         }
-        if _has_image_lists(given):
-            count = len(as_list(given["prompt"]))
+        if _has_image_lists(kwargs):
+            count = len(as_list(kwargs["prompt"]))
             for name in _IMAGE_ARGUMENTS:
-                check_length(count, name, value := given.get(name))
+                check_length(count, name, value := kwargs.get(name))
                 if value is not None:
                     images = value if isinstance(value, list) else [value] * count
-                    given[name] = [image for image in images for _ in range(copies)]
-            image_inputs = self.encode_pictures(given["image"], given.get("last_image"))
+                    kwargs[name] = [image for image in images for _ in range(copies)]
+            image_inputs = self.encode_condition_images(kwargs["image"], kwargs.get("last_image"))
             inputs = {condition: texts | image_inputs for condition, texts in inputs.items()}
-            given |= {_ARGUMENTS[name]: value[:1] for name, value in image_inputs.items()}
-        given |= {"prompt": None, "negative_prompt": None, "num_videos_per_prompt": 1}
+            kwargs |= {
+                _PIPELINE_ARGUMENT_NAMES[name]: value[:1] for name, value in image_inputs.items()
+            }
+        kwargs |= {"prompt": None, "negative_prompt": None, "num_videos_per_prompt": 1}
         # Pass the combined embeddings through the loop, so that callbacks can modify them.
         for name in ("encoder_hidden_states", "encoder_attention_mask"):
             if name in inputs[PROMPTS]:
-                given[_ARGUMENTS[name]] = inputs[PROMPTS].pop(name)
-        given["guidance_scale"] = 1.0  # the loop requests one prediction, which is already guided
+                kwargs[_PIPELINE_ARGUMENT_NAMES[name]] = inputs[PROMPTS].pop(name)
+        kwargs["guidance_scale"] = 1.0  # the loop requests one prediction, which is already guided
         guiders = {"transformer": first, "transformer_2": second}
-        with self.shifted(flow_shift), self.guided(inputs, guiders, length):
-            return call(**given)
+        with self.override_flow_shift(flow_shift), self.apply_guidance(inputs, guiders, length):
+            return call(**kwargs)
 
     motion_parameters = inspect.signature(motion_call).parameters.values()
     parameters = [*signature.parameters.values()]
@@ -387,9 +396,9 @@ def with_motion_prompts(call: Callable[..., Any]) -> Callable[..., Any]:
     return motion_call
 
 
-def _has_image_lists(given: Mapping[str, Any]) -> bool:
+def _has_image_lists(kwargs: Mapping[str, Any]) -> bool:
     """Return True if the call has per-video images, which diffusers does not support."""
-    return any(isinstance(given.get(name), list) for name in _IMAGE_ARGUMENTS)
+    return any(isinstance(kwargs.get(name), list) for name in _IMAGE_ARGUMENTS)
 
 
 def check_motion_arguments(given: Mapping[str, Any]) -> None:
@@ -411,6 +420,6 @@ def check_motion_arguments(given: Mapping[str, Any]) -> None:
         )
 
 
-def _one_text(text: str) -> WeightedTexts:
-    """Return a single text that applies to all latent frames."""
+def _to_weighted_texts(text: str) -> WeightedTexts:
+    """Wrap a single text as `WeightedTexts`, with a weight of 1 for all latent frames."""
     return [text], torch.ones(1, 1)

@@ -4,8 +4,8 @@ To add a backbone, write its motion pipeline (see `wan.py`), export it from
 `demo_t2v.motion_pipelines` and add a record to `SPECS`.
 
 Wan's default settings come from `generate.py`, `wan/configs` and the READMEs of
-github.com/Wan-Video/Wan2.1 and Wan2.2. The diffusers checkpoints store none of them, only a flow
-shift written by the conversion script.
+github.com/Wan-Video/Wan2.1 and Wan2.2. The diffusers checkpoints do not store these settings,
+apart from a flow shift written by the conversion script.
 """
 
 # ruff: noqa: RUF001  (Chinese commas)
@@ -24,7 +24,7 @@ from demo_t2v.loaders.model_folder import ModelError, class_name
 Config = Mapping[str, Any]
 """The contents of `model_index.json` or of a component's `config.json`."""
 
-_WAN_NEGATIVE: Final = (
+_WAN_NEGATIVE_PROMPT: Final = (
     "色调艳丽，过曝，静态，细节模糊不清，字幕，风格，作品，画作，画面，静止，整体发灰，"
     "最差质量，低质量，JPEG压缩残留，丑陋的，残缺的，多余的手指，画得不好的手部，"
     "画得不好的脸部，畸形的，毁容的，形态畸形的肢体，手指融合，静止不动的画面，杂乱的背景，"
@@ -33,7 +33,7 @@ _WAN_NEGATIVE: Final = (
 """Wan's negative prompt: overexposed, static, blurry, subtitles, deformed hands, and so on."""
 _CAMERA_SHAKE: Final = "镜头晃动，"
 """Prepended to the negative prompt by Wan 2.1 I2V."""
-_LTX_NEGATIVE: Final = "worst quality, inconsistent motion, blurry, jittery, distorted"
+_LTX_NEGATIVE_PROMPT: Final = "worst quality, inconsistent motion, blurry, jittery, distorted"
 """From `ltx_video/inference.py` in github.com/Lightricks/LTX-Video."""
 _WAN_1_3B_WIDTH: Final = 1536
 """Hidden size of the Wan 2.1 1.3B transformer (5,120 in the 14B model)."""
@@ -89,9 +89,9 @@ class BackboneSpec:
     pipeline_class: str
     """The class name in `model_index.json`."""
     family: str
-    """The name used in messages."""
+    """The model family name shown in messages."""
     motion_pipeline: str | None
-    """The subclass in `demo_t2v.motion_pipelines`, or None for `DemoPipeline` itself."""
+    """Name of the subclass in `demo_t2v.motion_pipelines`, or None for `DemoPipeline`."""
 
     # Components
     denoiser: str
@@ -102,39 +102,39 @@ class BackboneSpec:
     has_motion_encoder: bool = False
     """If False, the motion prompt is appended to the prompt and shares its text encoder."""
     float32_components: tuple[str, ...] = ()
-    """Components that stay in float32 at any `--dtype`."""
+    """Components that stay in float32 regardless of `--dtype`."""
     half_dtype: str = "bfloat16"
     """The 16-bit dtype that `--dtype auto` selects."""
 
     # Default settings
     defaults: Callable[[Config, Config, Config], ModelDefaults]
-    """Returns the default settings, given the index, the denoiser config and the VAE config."""
+    """Returns the default settings, given `model_index.json` and the denoiser and VAE configs."""
     call_defaults: ModelDefaults | None = None
     """Defaults of the diffusers pipeline's `__call__`, or None if the model stores its defaults."""
     fps: Callable[[Config], int]
-    """Returns the training frame rate, given the index."""
+    """Returns the training frame rate, given `model_index.json`."""
 
     # Constraints
     size_multiple: Callable[[Config, Config], int]
-    """Returns the number that must divide height and width, given the denoiser and VAE configs."""
+    """Returns the required divisor of the height and width, given the denoiser and VAE configs."""
     temporal_ratio: int
     """Temporal compression ratio r of the VAE; `num_frames` must be r * k + 1."""
     supports_image: Callable[[Config], bool]
-    """Returns True if a video can start from an image, given the index."""
+    """Returns True if the model supports image-to-video generation, given `model_index.json`."""
     requires_image: bool = False
     unsupported_options: tuple[str, ...]
-    """`InferenceConfig` options that do not apply."""
+    """`InferenceConfig` options that this backbone does not support."""
     flow_matching: bool = True
     schedulers: tuple[str, ...] = ("dpm++", "unipc", "euler", "heun")
     """Valid values of `--scheduler`."""
     check_denoiser: Callable[[str, Config], None] = lambda _name, _denoiser: None
-    """Raises ModelError for a variant that the CLI cannot run, given its name and config."""
+    """Takes a model name and denoiser config, and raises ModelError if the CLI cannot run it."""
 
     # Memory
     decodes_in_chunks: bool = False
     """If False, the pipeline call encodes the prompts and decodes the whole video itself."""
     activation_bytes: Callable[[Networks, Request, int], dict[str, int]]
-    """Estimates the activation bytes per component, given the decode chunk size."""
+    """Estimates each component's activation memory in bytes, given the decode chunk size."""
 
 
 def _demo_defaults(index: Config, unet: Config, vae: Config) -> ModelDefaults:
@@ -157,7 +157,7 @@ def _demo_size_multiple(unet: Config, vae: Config) -> int:
     return int(unet.get("patch_size", 1) * 2 ** (levels - 2))
 
 
-_WAN_CALL: Final = ModelDefaults(
+_WAN_CALL_DEFAULTS: Final = ModelDefaults(
     steps=50,
     guidance=5.0,
     guidance_interval=ALL_NOISE_LEVELS,
@@ -166,7 +166,9 @@ _WAN_CALL: Final = ModelDefaults(
     side=480,
     width=832,
 )
-_LTX_CALL: Final = replace(_WAN_CALL, guidance=3.0, frames=161, side=512, width=704)
+_LTX_CALL_DEFAULTS: Final = replace(
+    _WAN_CALL_DEFAULTS, guidance=3.0, frames=161, side=512, width=704
+)
 
 
 def _is_wan_ti2v(index: Config) -> bool:
@@ -179,7 +181,9 @@ def _wan_fps(index: Config) -> int:
 
 
 def _wan_defaults(index: Config, transformer: Config, _vae: Config) -> ModelDefaults:
-    defaults = replace(_WAN_CALL, negative_prompt=_WAN_NEGATIVE, fps=_wan_fps(index))
+    defaults = replace(
+        _WAN_CALL_DEFAULTS, negative_prompt=_WAN_NEGATIVE_PROMPT, fps=_wan_fps(index)
+    )
     from_image = get_spec(index).requires_image
     if _is_wan_ti2v(index):
         return replace(defaults, frames=121, side=704, width=1280, flow_shift=5.0)
@@ -189,7 +193,7 @@ def _wan_defaults(index: Config, transformer: Config, _vae: Config) -> ModelDefa
             return replace(defaults, guidance=3.5, flow_shift=5.0)
         return replace(defaults, guidance=4.0, guidance_2=3.0, flow_shift=12.0)
     if from_image:
-        defaults = replace(defaults, steps=40, negative_prompt=_CAMERA_SHAKE + _WAN_NEGATIVE)
+        defaults = replace(defaults, steps=40, negative_prompt=_CAMERA_SHAKE + _WAN_NEGATIVE_PROMPT)
     elif transformer and _hidden_size(transformer) <= _WAN_1_3B_WIDTH:
         return replace(defaults, guidance=6.0, flow_shift=8.0)
     return replace(defaults, flow_shift=5.0, flow_shift_480p=3.0)
@@ -241,7 +245,7 @@ WAN: Final = BackboneSpec(
     networks=("text_encoder", "transformer", "transformer_2", "vae"),
     float32_components=("vae",),  # as in the official code; half precision loses detail
     defaults=_wan_defaults,
-    call_defaults=_WAN_CALL,
+    call_defaults=_WAN_CALL_DEFAULTS,
     fps=_wan_fps,
     size_multiple=_wan_size_multiple,
     temporal_ratio=4,
@@ -266,9 +270,9 @@ LTX: Final = BackboneSpec(
     networks=("text_encoder", "transformer", "vae"),
     float32_components=("vae",),
     defaults=lambda index, *_configs: replace(
-        _LTX_CALL, negative_prompt=_LTX_NEGATIVE, fps=frame_rate(index)
+        _LTX_CALL_DEFAULTS, negative_prompt=_LTX_NEGATIVE_PROMPT, fps=frame_rate(index)
     ),
-    call_defaults=_LTX_CALL,
+    call_defaults=_LTX_CALL_DEFAULTS,
     fps=lambda _index: 25,
     size_multiple=lambda _transformer, _vae: 32,
     temporal_ratio=8,
@@ -291,7 +295,7 @@ DIFFUSERS_MODELS: Final[Mapping[str, ModelDefaults]] = {
 
 
 def get_spec(index: Config, name: object = "The model") -> BackboneSpec:
-    """Return the spec of the pipeline class in a model's index.
+    """Return the `BackboneSpec` for the pipeline class named in `model_index.json`.
 
     Raises:
         ModelError: If the class is not supported. The message refers to the model as `name`.
@@ -315,7 +319,11 @@ def spec_for_pipeline(pipeline: Any) -> BackboneSpec:
 
 
 def spec_for_networks(networks: Networks) -> BackboneSpec:
-    """Return the first spec whose denoiser class is among `networks`, or raise ModelError."""
+    """Return the first spec whose denoiser class is among `networks`.
+
+    Raises:
+        ModelError: If `networks` contains no supported denoiser.
+    """
     kinds = [network.kind for network in networks.values()]
     for spec in SPECS.values():
         if spec.denoiser_class in kinds:

@@ -29,7 +29,7 @@ class _WanMixin(MotionPromptMixin):
     def frames_per_latent(self) -> int:
         return int(self.vae_scale_factor_temporal)
 
-    def count_latents(self, num_frames: int) -> int:
+    def count_latent_frames(self, num_frames: int) -> int:
         return num_frames // self.frames_per_latent + 1
 
     def encode_texts(self, texts: list[str], length: int) -> TextInputs:
@@ -56,7 +56,7 @@ class WanImageToVideoMotionPipeline(_WanMixin, WanImageToVideoPipeline):  # type
             )
         return super().encode_texts(texts, length)
 
-    def encode_pictures(self, first: list[Any], last: list[Any] | None, /) -> TextInputs:
+    def encode_condition_images(self, first: list[Any], last: list[Any] | None, /) -> TextInputs:
         if self.image_encoder is None:  # Wan 2.2 conditions on the image through the latents only
             return {}
         # The transformer treats two consecutive image embeddings as one video's first and last
@@ -80,13 +80,13 @@ class WanImageToVideoMotionPipeline(_WanMixin, WanImageToVideoPipeline):  # type
         *shape, generator, latents, last_image = sizes
         generators = generator if isinstance(generator, list) else [generator] * batch_size
         noises = [None] * batch_size if latents is None else latents.chunk(batch_size)
-        lasts = [None] * batch_size if last_image is None else last_image.chunk(batch_size)
+        last_images = [None] * batch_size if last_image is None else last_image.chunk(batch_size)
         parts = [
             super(WanImageToVideoMotionPipeline, self).prepare_latents(
                 first_image, 1, *shape, rng, noise, last
             )
             for first_image, rng, noise, last in zip(
-                image.chunk(batch_size), generators, noises, lasts, strict=True
+                image.chunk(batch_size), generators, noises, last_images, strict=True
             )
         ]
         return tuple(map(torch.cat, zip(*parts, strict=True)))
@@ -96,5 +96,5 @@ class WanMotionPipeline(_WanMixin, WanPipeline):  # type: ignore[misc]
     """diffusers' `WanPipeline` (Wan 2.1 and 2.2, text to video) with motion prompts."""
 
     diffusers_class = "WanPipeline"
-    picture_class = WanImageToVideoMotionPipeline
+    image_to_video_class = WanImageToVideoMotionPipeline
     __call__ = with_motion_prompts(WanPipeline.__call__)

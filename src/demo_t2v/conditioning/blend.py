@@ -30,7 +30,7 @@ _EXAMPLE: Final = "Use PROMPT:WEIGHT + PROMPT:WEIGHT, as in `falls:0.7 + spins:0
 
 
 class MotionPromptError(UserError):
-    """Raised for an invalid motion prompt. The message fits on one line."""
+    """Raised, with a single-line message, for an invalid motion prompt."""
 
 
 @dataclass(frozen=True)
@@ -61,7 +61,7 @@ class Blend:
         for prompt, weight in zip(self.prompts, self.weights, strict=True):
             if len(self.prompts) > 1 and not prompt.strip():
                 raise MotionPromptError(f"Invalid blend: a prompt is empty. {_EXAMPLE}")
-            if len(_ends(weight)) != 2 or not all(map(_is_finite, _ends(weight))):
+            if len(_expand_weight(weight)) != 2 or not all(map(_is_finite, _expand_weight(weight))):
                 raise MotionPromptError(
                     f"Invalid blend: the weight {quoted(weight)} of {quoted(prompt)} is not a "
                     f"finite number. {_EXAMPLE}"
@@ -74,7 +74,7 @@ class Blend:
     @property
     def ends(self) -> tuple[tuple[float, float], ...]:
         """Each prompt's weight at the first and last frame."""
-        return tuple(map(_ends, self.weights))
+        return tuple(map(_expand_weight, self.weights))
 
     @property
     def is_plain(self) -> bool:
@@ -131,7 +131,7 @@ def parse_blend(text: str) -> Blend:
 
 
 def _split_weight(part: str) -> tuple[str, str, str | None] | None:
-    """Split `falls:1->0` into prompt, first weight and last weight, or return None."""
+    """Split `falls:1->0` into (prompt, first weight, last weight). Return None if unweighted."""
     prompt, colon, weight = part.rpartition(":")
     first, arrow, last = (text.strip() for text in weight.partition("->"))
     if not colon or len(first.split()) != 1 or len(last.split()) > 1:
@@ -153,7 +153,7 @@ def fade(first: Blend, last: Blend) -> Blend:
     return Blend(first.prompts + last.prompts, tuple(ends))
 
 
-def _ends(weight: Weight) -> tuple[float, float]:
+def _expand_weight(weight: Weight) -> tuple[float, float]:
     """Expand a weight to its values at the first and last frame."""
     return weight if isinstance(weight, tuple) else (weight, weight)
 

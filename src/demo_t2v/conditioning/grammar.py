@@ -1,4 +1,4 @@
-"""What a built-in model can show, and how its training captions phrase it."""
+"""Caption grammars that list the characters, actions and scenes of the built-in models."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Grammar:
     """The contents of a `grammar.yaml`. `assets/tiny/grammar.yaml` documents the fields."""
 
     characters: Mapping[str, Mapping[str, int]]
-    """Each character's actions with their speed in pixels per frame; the default comes first."""
+    """Maps each character to its actions (default first) and their speeds in pixels per frame."""
     verbs: Mapping[str, str]
     scenes: Mapping[str, str]
     action_fallbacks: Mapping[str, Sequence[str]]
@@ -35,18 +35,18 @@ class Grammar:
     accepts_any_phrase: bool = False
 
     def nearest_character(self, name: str) -> str | None:
-        """Return `name` or the most similar character, or None if nothing is similar."""
+        """Return `name` if it is a known character, or else its fallback character or None."""
         return name if name in self.characters else self.character_fallbacks.get(name)
 
     def default_character(self, motions: Sequence[Motion], scene: str) -> str:
-        """Pick a character that suits the actions and scene of a prompt that names none."""
+        """Choose a character that suits the motions and scene, for prompts without a character."""
         candidates = [*filter(None, [self.scene_characters.get(scene)]), *self.default_characters]
         actions = {motion.action for motion in motions} - {"move"}
         capable = (name for name in candidates if actions <= self.characters[name].keys())
         return next(capable, candidates[0])
 
     def nearest_motion(self, character: str, motion: Motion) -> Motion:
-        """Return `motion`, or the most similar one that the character can perform."""
+        """Return the motion closest to `motion` that the character can perform."""
         actions = self.characters[character]
         candidates = (motion.action, *self.action_fallbacks.get(motion.action, ()), *actions)
         action = next(name for name in candidates if name in actions)
@@ -56,9 +56,9 @@ class Grammar:
         return replace(motion, action=action, direction=motion.direction * keeps_direction)
 
     def can_show(self, character: str, motions: Sequence[Motion]) -> bool:
-        """Return True if the character can perform each motion in its direction.
+        """Return True if the character can perform every motion in the requested direction.
 
-        Ways of traveling count as interchangeable: a car that "runs to the left" can be shown.
+        Locomotion actions are interchangeable, so "a car runs to the left" is supported.
         """
         for motion in motions:
             nearest = self.nearest_motion(character, motion)
@@ -76,15 +76,15 @@ class Grammar:
     def write(
         self, character: str, motions: Sequence[Motion], scene: str = "", night: bool = False
     ) -> str:
-        """Write a caption. The motions must come from `nearest_motion`."""
+        """Compose a training-style caption. The motions must come from `nearest_motion`."""
         article = "an" if character[0] in "aeiou" and character != "ufo" else "a"
         actions = ", then ".join(map(self._write_motion, motions))
         on_land = next(iter(self.characters[character])) not in ("swim", "fly")
         stays_dry = bool(motions) and all(motion.action != "swim" for motion in motions)
         if scene == "sea" and on_land and stays_dry:
             scene = self.shore_scene or scene
-        place = "" if night and self.night_is_scene else self.scenes.get(scene, "")
-        return " ".join(filter(None, (article, character, actions, place, _NIGHT * night)))
+        scene_phrase = "" if night and self.night_is_scene else self.scenes.get(scene, "")
+        return " ".join(filter(None, (article, character, actions, scene_phrase, _NIGHT * night)))
 
     def _write_motion(self, motion: Motion) -> str:
         verb = self.verbs.get(f"{motion.action} {motion.direction}")
@@ -108,5 +108,5 @@ def load_grammar(family: str) -> Grammar:
 
 
 def get_grammar(model: str) -> Grammar:
-    """Return the grammar of a built-in model. `tiny` and `toys` share one."""
+    """Return the grammar of a built-in model. `tiny` and `toys` use the same grammar."""
     return load_grammar("sprites" if model.startswith("sprites") else "tiny")

@@ -36,32 +36,32 @@ def read_yaml(file: Path) -> Any:
 
 
 def look_up(phrase: Phrase) -> Mapping[Role, Meaning]:
-    """Return the meaning of a lowercase phrase in each role that it can play."""
-    return _phrases().get(phrase, {})
+    """Look up a lowercase phrase and return its meanings, keyed by role."""
+    return _load_phrase_table().get(phrase, {})
 
 
 @lru_cache(maxsize=10_000)
 def correct_typo(word: str, role: Role) -> Meaning | None:
-    """Return the meaning of the listed word that `word` is probably a misspelling of."""
+    """Correct a misspelled `word` and return its meaning, or None if there is no close match."""
     if len(word) < _MIN_TYPO_LENGTH:
         return None
     # Typos rarely affect the first or last letter, whereas different words often differ there.
-    candidates = _words_by_outer_letters().get((role, word[0], word[-1]), [])
+    candidates = _build_typo_index().get((role, word[0], word[-1]), [])
     matches = get_close_matches(word, candidates, n=1, cutoff=_MIN_TYPO_SIMILARITY)
     return Meaning(look_up((matches[0],))[role].concept) if matches else None
 
 
 @cache
-def _words_by_outer_letters() -> Mapping[tuple[Role, str, str], list[str]]:
+def _build_typo_index() -> Mapping[tuple[Role, str, str], list[str]]:
     words: dict[tuple[Role, str, str], list[str]] = {}
-    for (word, *rest), meanings in _phrases().items():
+    for (word, *rest), meanings in _load_phrase_table().items():
         for role in () if rest else meanings:
             words.setdefault((role, word[0], word[-1]), []).append(word)
     return words
 
 
 @cache
-def _phrases() -> Mapping[Phrase, Mapping[Role, Meaning]]:
+def _load_phrase_table() -> Mapping[Phrase, Mapping[Role, Meaning]]:
     sections = read_yaml(ASSETS / "prompt_words.yaml")
     table: dict[Phrase, dict[Role, Meaning]] = {}
 
@@ -74,36 +74,36 @@ def _phrases() -> Mapping[Phrase, Mapping[Role, Meaning]]:
 
     for tier in ("known", "similar"):
         for name, entry in sections["characters"].items():
-            add("character", entry[tier], Meaning(name, tier == "known"), _noun_forms)
+            add("character", entry[tier], Meaning(name, tier == "known"), _inflect_noun)
         for name, entry in sections["actions"].items():
-            add("action", entry[tier], Meaning(name, tier == "known"), _verb_forms)
+            add("action", entry[tier], Meaning(name, tier == "known"), _inflect_verb)
     for name, phrases in sections["scenes"].items():
-        add("scene", phrases, Meaning(name), _noun_forms)
+        add("scene", phrases, Meaning(name), _inflect_noun)
     for name, phrases in sections["modifiers"].items():
         add("modifier", phrases, Meaning(name), lambda phrase: iter([phrase]))
     return table
 
 
-def _noun_forms(phrase: Phrase) -> Iterator[Phrase]:
+def _inflect_noun(phrase: Phrase) -> Iterator[Phrase]:
     yield phrase
-    yield (*phrase[:-1], _add_s(phrase[-1]))
+    yield (*phrase[:-1], _add_s_suffix(phrase[-1]))
     yield (*phrase[:-1], f"{phrase[-1]}s")
 
 
-def _verb_forms(phrase: Phrase) -> Iterator[Phrase]:
-    """Yield the forms of a verb phrase. Some are not English ("runing"), which is harmless."""
+def _inflect_verb(phrase: Phrase) -> Iterator[Phrase]:
+    """Yield the inflections of a verb phrase, including harmless invalid forms such as "runing"."""
     verb, *rest = phrase
     stems = [verb[:-1]] if verb.endswith("e") and not verb.endswith("ee") else [verb]
     if verb[-1] in "bdglmnpt":
         stems.append(verb + verb[-1])
-    forms = [verb, _add_s(verb), *(stem + end for stem in stems for end in ("ing", "ed"))]
+    forms = [verb, _add_s_suffix(verb), *(stem + end for stem in stems for end in ("ing", "ed"))]
     if verb.endswith("y"):
         forms.append(f"{verb[:-1]}ied")
     for form in forms:
         yield (form, *rest)
 
 
-def _add_s(word: str) -> str:
+def _add_s_suffix(word: str) -> str:
     if word.endswith(("s", "x", "z", "ch", "sh", "o")):
         return f"{word}es"
     if word.endswith("y") and word[-2:-1] not in "aeiou":

@@ -70,7 +70,8 @@ def read_motion(
         notify: Called with a warning if a start or end time has no effect.
 
     Returns:
-        A string if possible, otherwise a `Blend`, otherwise a `Timeline`.
+        A string for a single unweighted prompt, a `Blend` for weighted prompts, or a `Timeline` for
+        multiple segments.
 
     Raises:
         MotionPromptError: If the motion prompt is invalid.

@@ -2,8 +2,9 @@
 
 As in textual inversion (arXiv 2208.01618), a token consists of a few input embeddings learned for a
 frozen text encoder. Only DEMO's motion encoder (arXiv 2410.24219) receives them, so the token
-controls how the subject moves while the content prompt controls what it is. `training.motion_words`
-learns the embeddings from clips, and `loaders.motion_token_files` loads and saves them.
+controls the subject's motion while the content prompt controls its appearance.
+`training.motion_words` learns the embeddings from clips, and `loaders.motion_token_files` loads and
+saves them.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ WEIGHT_NAME: Final = "motion_word.safetensors"
 """Default file name in a local folder or Hub repository."""
 MAX_NAME: Final = 64
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]+", re.ASCII)
-_IN_TEXT: Final = re.compile(rf"<({_NAME.pattern})>", re.ASCII)
+_MOTION_TOKEN: Final = re.compile(rf"<({_NAME.pattern})>", re.ASCII)
 
 
 class MotionWordError(UserError):
@@ -40,7 +41,7 @@ def check_name(name: str) -> None:
 
 def check_content_prompt(text: str, names: Collection[str]) -> None:
     """Raise MotionWordError if a content prompt contains one of the motion tokens in `names`."""
-    for name in _token_names(text):
+    for name in _find_token_names(text):
         if name in names:
             raise MotionWordError(
                 f"The motion token <{name}> cannot be used in the content prompt "
@@ -53,7 +54,7 @@ def check_motion_prompt(text: str, names: Collection[str]) -> None:
 
     If no motion tokens are loaded, angle brackets are treated as ordinary text.
     """
-    for name in _token_names(text) if names else ():
+    for name in _find_token_names(text) if names else ():
         if name not in names:
             loaded = ", ".join(f"<{token}>" for token in names)
             raise MotionWordError(
@@ -69,7 +70,7 @@ def check_motion_tokens(
     for content in contents:
         check_content_prompt(content, names)
     for motion in motions:
-        for text in _texts(motion):
+        for text in _iter_texts(motion):
             check_motion_prompt(text, names)
 
 
@@ -79,21 +80,21 @@ def plain_text(motion: MotionPrompt, names: Collection[str]) -> str:
     The pronoun in phrases such as `it rises` is also removed, since it only refers to the subject
     of the content prompt.
     """
-    text = " ".join(_texts(motion))
+    text = " ".join(_iter_texts(motion))
     for name in names:
         text = text.replace(f"<{name}>", "")
     return re.sub(r"\bit\b", "", text, flags=re.IGNORECASE)
 
 
-def _texts(motion: MotionPrompt) -> Iterator[str]:
+def _iter_texts(motion: MotionPrompt) -> Iterator[str]:
     """Yield every text in a motion prompt, blend or timeline."""
     if isinstance(motion, str):
         yield motion
     else:
         for part in motion.prompts:
-            yield from _texts(part)
+            yield from _iter_texts(part)
 
 
-def _token_names(text: str) -> Iterator[str]:
+def _find_token_names(text: str) -> Iterator[str]:
     """Yield the name of each `<name>` token in `text`."""
-    yield from _IN_TEXT.findall(text)
+    yield from _MOTION_TOKEN.findall(text)

@@ -25,8 +25,8 @@ def default_to(value: Any, default: Any) -> Any:
 def add_var_keyword(signature: inspect.Signature) -> inspect.Signature:
     """Add `**options` to a signature.
 
-    Servers silently drop request fields that are missing from the pipeline's signature, unless it
-    accepts arbitrary keywords. Accepting them lets `check_arguments` report an error instead.
+    Inference servers silently drop request fields that the pipeline's signature does not list.
+    With `**options`, these fields reach `check_arguments`, which reports an error.
     """
     options = inspect.Parameter("options", inspect.Parameter.VAR_KEYWORD)
     return signature.replace(parameters=[*signature.parameters.values(), options])
@@ -95,7 +95,7 @@ def count_prompts(
     negative_prompt_embeds: TextStates | None,
     guided: bool,
 ) -> int:
-    """Validate the prompts, given as text or as embeddings, and return how many there are.
+    """Validate the text prompts or prompt embeddings and return the number of prompts.
 
     Raises:
         ValueError: If there is no prompt, if list lengths differ, or if text and embeddings are

@@ -16,7 +16,7 @@ from typing import Final
 from demo_t2v.conditioning.lexicon import MAX_PHRASE_WORDS, Meaning, Role, correct_typo, look_up
 
 TRAVEL_ACTIONS: Final = frozenset(("move", "walk", "run", "fly", "swim", "drive", "ride"))
-"""Actions that carry a character across the frame."""
+"""Locomotion actions, which move a character across the frame."""
 
 _TOKEN: Final = re.compile(r"[^\W\d_]+(?:'[^\W\d_]+)?|[^\w\s-]")
 _PARTICIPLE: Final = re.compile(r"[aeiouy].*ing$")
@@ -29,7 +29,7 @@ _PREPOSITIONS: Final = frozenset((
 _DIRECTIONS: Final = ("left", "right", "clockwise", "counter-clockwise")
 _SPEEDS: Final = ("slowly", "quickly")
 _WEAK_ACTIONS: Final = ("stand", "move")
-"""Actions that yield to any other: "standing and waving" is a wave."""
+"""Lowest-priority actions. For example, "standing and waving" is parsed as waving."""
 
 
 @dataclass(frozen=True)
@@ -47,14 +47,14 @@ class Motion:
 
 @dataclass(frozen=True)
 class ParsedPrompt:
-    """The concepts in a prompt. Empty fields are unspecified."""
+    """The subject, motions and scene extracted from a prompt. Empty fields are unspecified."""
 
     subject: Meaning | None
     has_other_characters: bool
     motions: tuple[Motion, ...]
     """Consecutive motions, as in "runs, then jumps"."""
     other_actions: tuple[str, ...]
-    """Actions that are named in addition to `motions`."""
+    """Actions that the prompt mentions but that are not part of `motions`."""
     scene: str
     night: bool
 
@@ -78,9 +78,11 @@ def parse_prompt(text: str) -> ParsedPrompt:
     matches = _match_phrases(tokens)
     characters = [match for match in matches if match.role == "character"]
     # "under a tree, a dog sits" is about the dog; "a deer in the snow" names its scene after "in".
-    subject = _head([match for match in characters if not match.after_preposition] or characters)
+    subject = _find_head_noun(
+        [match for match in characters if not match.after_preposition] or characters
+    )
     scenes = [match for match in matches if match.role == "scene"]
-    scene = _head([match for match in scenes if match.after_preposition] or scenes)
+    scene = _find_head_noun([match for match in scenes if match.after_preposition] or scenes)
     motions = tuple(filter(None, map(_parse_motion, _split_at_then(matches))))
     actions = {match.meaning.concept for match in matches if match.role == "action"}
     return ParsedPrompt(
@@ -94,7 +96,7 @@ def parse_prompt(text: str) -> ParsedPrompt:
 
 
 def _tokenize(text: str) -> Iterator[tuple[str, int]]:
-    """Yield lowercase words and punctuation with their end offsets. Emoji become their names."""
+    """Yield lowercase words and punctuation with their end offsets. Emoji yield their names."""
     for found in _TOKEN.finditer(text.replace("\u2019", "'")):
         token = found[0].lower()
         if unicodedata.category(token[0]) == "So":
@@ -105,13 +107,16 @@ def _tokenize(text: str) -> Iterator[tuple[str, int]]:
 
 
 def _match_phrases(tokens: Sequence[tuple[str, int]]) -> list[_Match]:
-    """Match the longest listed phrase at each position, then fill missing roles from typos."""
+    """Match the longest lexicon phrase at each position, then try typo correction.
+
+    Typo correction is used only for roles that have no exact match.
+    """
     words = [word for word, _ in tokens]
     matches: list[_Match] = []
     unlisted: list[tuple[int, bool]] = []
     index, after_preposition, has_subject = 0, False, False
     while index < len(words):
-        length, meanings = _longest_phrase(words, index)
+        length, meanings = _find_longest_phrase(words, index)
         last = index + length - 1
         after_article = index > 0 and words[index - 1] in _ARTICLES
         role = _choose_role(meanings, words[index], after_article, after_preposition, has_subject)
@@ -120,7 +125,7 @@ def _match_phrases(tokens: Sequence[tuple[str, int]]) -> list[_Match]:
             matches.append(match)
             has_subject |= role == "character" and not after_preposition
             # A prepositional phrase ends with its noun, which may be a compound: "in a dog park".
-            following = _longest_phrase(words, last + 1)[1]
+            following = _find_longest_phrase(words, last + 1)[1]
             is_compound = role in ("character", "scene") and "scene" in following
             after_preposition &= is_compound or role == "action"
         elif words[index] in _PREPOSITIONS:
@@ -144,7 +149,7 @@ def _match_phrases(tokens: Sequence[tuple[str, int]]) -> list[_Match]:
     return sorted(matches, key=lambda match: match.first)
 
 
-def _longest_phrase(words: Sequence[str], start: int) -> tuple[int, Mapping[Role, Meaning]]:
+def _find_longest_phrase(words: Sequence[str], start: int) -> tuple[int, Mapping[Role, Meaning]]:
     for length in range(min(MAX_PHRASE_WORDS, len(words) - start), 0, -1):
         if meanings := look_up(tuple(words[start : start + length])):
             return length, meanings
@@ -173,8 +178,8 @@ def _choose_role(
     return "action" if action else "character" if character else None
 
 
-def _head(nouns: Sequence[_Match]) -> Meaning | None:
-    """Return the first noun, or the last word of the compound it starts ("tiger shark")."""
+def _find_head_noun(nouns: Sequence[_Match]) -> Meaning | None:
+    """Return the meaning of the first noun, or of a compound's head ("shark" in "tiger shark")."""
     if not nouns:
         return None
     head = nouns[0]
@@ -195,7 +200,7 @@ def _split_at_then(matches: Sequence[_Match]) -> list[list[_Match]]:
 
 
 def _parse_motion(clause: Sequence[_Match]) -> Motion | None:
-    """Return the main action of a clause with its modifiers, or None if it describes no motion."""
+    """Parse a clause's main action and modifiers. Return None if the clause has no motion."""
     modifiers = {match.meaning.concept: match for match in clause if match.role == "modifier"}
     direction = next((name for name in modifiers if name in _DIRECTIONS), "")
     speed = next((name for name in modifiers if name in _SPEEDS), "")

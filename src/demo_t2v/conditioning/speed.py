@@ -28,7 +28,7 @@ NAMED_SPEEDS: Final = {"slow": -1.0, "slowly": -1.0, "fast": 1.0, "quickly": 1.0
 _SPEED: Final = re.compile(r"(\d+\.?\d*|\.\d+)\s*(px|sides/s|x)", re.ASCII)
 
 _RANGE_TOLERANCE: Final = 0.005
-"""Error messages round the calibrated range to three digits, and those values must be accepted."""
+"""Relative tolerance, so that the three-digit rounded limits in error messages are accepted."""
 
 
 class SpeedError(UserError):
@@ -36,7 +36,11 @@ class SpeedError(UserError):
 
 
 def parse_speed(speed: str) -> tuple[float, str]:
-    """Split a speed such as `2.5px` into its number and unit. Raises SpeedError."""
+    """Split a speed such as `2.5px` into its number and unit.
+
+    Raises:
+        SpeedError: If `speed` is not a number followed by a supported unit.
+    """
     found = _SPEED.fullmatch(speed.strip())
     if found is None:
         raise SpeedError(
@@ -51,9 +55,9 @@ class SpeedWords:
     """The speed adverbs in a model's captions, and their position in a caption."""
 
     slow: str
-    """The adverb at knob -1."""
+    """The adverb that corresponds to a knob value of -1."""
     fast: str
-    """The adverb at knob 1."""
+    """The adverb that corresponds to a knob value of 1."""
     before: tuple[str, ...] = ()
     """The adverb is inserted before the first of these phrases, or at the end of the prompt."""
 
@@ -61,8 +65,9 @@ class SpeedWords:
         """Set the speed of a motion prompt.
 
         Args:
-            prompt: A motion prompt, blend or timeline. Any speed adverb in it is replaced.
-            knob: -1 for the slow adverb, 0 for none, 1 for the fast one, or a value in between.
+            prompt: A motion prompt, blend or timeline. Existing speed adverbs are replaced.
+            knob: The speed control value, from -1 (slow adverb) through 0 (no adverb) to 1 (fast
+                adverb).
 
         Returns:
             A blend, or a timeline of blends.
@@ -77,19 +82,19 @@ class SpeedWords:
         prompts: list[str] = []
         weights: list[tuple[float, float]] = []
         for prompt, (first, last) in zip(blend.prompts, blend.ends, strict=True):
-            prompts += [self._with_word(prompt, ""), self._with_word(prompt, word)]
+            prompts += [self._replace_adverb(prompt, ""), self._replace_adverb(prompt, word)]
             weights += [(part * first, part * last) for part in (1 - amount, amount)]
         return Blend(tuple(prompts), tuple(weights))
 
-    def _with_word(self, prompt: str, word: str) -> str:
+    def _replace_adverb(self, prompt: str, word: str) -> str:
         """Return the prompt with `word` as its only speed adverb."""
         words = "|".join(map(re.escape, (self.slow, self.fast)))
         plain = re.sub(rf"\s*\b({words})\b", "", prompt).strip()
         if not word:
             return plain
         found = [plain.find(f" {phrase}") for phrase in self.before]
-        at = min((start for start in found if start > 0), default=len(plain.rstrip(" .")))
-        return f"{plain[:at]} {word}{plain[at:]}"
+        position = min((start for start in found if start > 0), default=len(plain.rstrip(" .")))
+        return f"{plain[:position]} {word}{plain[position:]}"
 
 
 @dataclass(frozen=True)
@@ -109,9 +114,9 @@ class SpeedCalibration:
     words: SpeedWords
     knobs: tuple[float, ...]
     sides_per_frame: tuple[float, ...]
-    """Speed of an object that crosses the frame at each knob value, in frame widths per frame."""
+    """For each knob value, the speed of an object crossing the frame, in frame widths per frame."""
     factors: tuple[float, ...]
-    """Speed of other motions at each knob value, relative to knob 0."""
+    """For each knob value, the speed of all other motions relative to a knob value of 0."""
 
     def __post_init__(self) -> None:
         curves = (self.knobs, self.sides_per_frame, self.factors)
@@ -130,7 +135,7 @@ class SpeedCalibration:
             folder: The model folder.
 
         Returns:
-            The calibration, or None if the folder has none.
+            The calibration, or None if the folder has no calibration file.
 
         Raises:
             SpeedError: If the file is invalid.

@@ -1,9 +1,9 @@
-"""Replace a prompt that a built-in model cannot show by the nearest one that it was trained on.
+"""Rewrite unsupported prompts into the closest prompt that a built-in model was trained on.
 
 The small text encoders of the built-in models turn unfamiliar prompts into shapeless blobs. A
-prompt is kept as typed if all its words are known and it names one character with an action that
-the character can perform. Otherwise it is rewritten, keeping its scene, direction, speed and time
-of day.
+prompt is left unchanged if it contains only known words and names one character with an action that
+the character can perform. All other prompts are rewritten, preserving the scene, direction, speed
+and time of day.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from demo_t2v.conditioning.vocabulary import Vocabulary, tokens
 from demo_t2v.core.messages import quoted
 
 _MAX_WORDS: Final = 30
-"""Prompts that are longer than this are unlike any training caption."""
+"""Maximum prompt length in words. Longer prompts do not resemble any training caption."""
 _MAX_WORDS_SHOWN: Final = 6
 _MOTION_TOKEN: Final = re.compile(r"<[^<>\s]+>")
 _ACTION_NAMES: Final = {"nearer": "come nearer", "away": "go away", "sink": "move down"}
@@ -33,20 +33,20 @@ class Substitution:
 
     prompt: str
     motion: str | None
-    """None if there is no motion prompt."""
+    """The rewritten motion prompt, or None if no motion prompt was given."""
     changed: bool
     reasons: Sequence[str]
     """Sentences that explain the changes."""
 
 
 class PromptRewriter:
-    """Rewrites prompts for one built-in model, whose `name` appears in the explanations."""
+    """Rewrites prompts for a built-in model. `name` is the model name used in messages."""
 
     def __init__(self, name: str, grammar: Grammar, vocabulary: Vocabulary) -> None:
         self.name, self.grammar, self.vocabulary = name, grammar, vocabulary
 
     def rewrite(self, prompt: str, motion: MotionPrompt | None = None) -> Substitution:
-        """Return the nearest content prompt and motion prompt that the model can show."""
+        """Return the closest content prompt and motion prompt that the model supports."""
         content = parse_prompt(prompt)
         texts = [] if motion is None else segment_texts(motion)
         editable = [text for text in texts if text.strip() and not _MOTION_TOKEN.search(text)]
@@ -68,10 +68,10 @@ class PromptRewriter:
             needs_action = motion is None and bool(self.grammar.default_scene)
             motions = content.motions or (Motion(),) * needs_action
             scene = content.scene or self.grammar.default_scene
-            new_prompt = self._write(character, motions, scene, content.night)
+            new_prompt = self._write_caption(character, motions, scene, content.night)
 
         replacements = {
-            text: self._write(character, parse_prompt(text).motions or (Motion(),))
+            text: self._write_caption(character, parse_prompt(text).motions or (Motion(),))
             for text in editable
             if not self._is_usable(text, character, reasons)
         }
@@ -99,7 +99,7 @@ class PromptRewriter:
         return [word for word in self.vocabulary.unknown(text) if word != "it"]
 
     def _is_usable(self, text: str, character: str, reasons: list[str]) -> bool:
-        """Return True if `text` can stay as typed. Otherwise append any specific reasons."""
+        """Return True if `text` needs no rewriting, and append any problems found to `reasons`."""
         parsed, grammar = parse_prompt(text), self.grammar
         problems = []
         if parsed.has_other_characters:
@@ -107,7 +107,7 @@ class PromptRewriter:
         actions = grammar.characters[character]
         for motion in (*parsed.motions, *map(Motion, parsed.other_actions)):
             if motion.action in TRAVEL_ACTIONS and "move" in actions:
-                continue  # the model has one generic way of traveling
+                continue  # the model has a single generic locomotion action
             if motion.action not in (*actions, "move"):
                 possible = ", ".join(_ACTION_NAMES.get(name, name) for name in actions)
                 action = _ACTION_NAMES.get(motion.action, motion.action)
@@ -126,7 +126,7 @@ class PromptRewriter:
             return not parsed.has_other_characters
         return not problems and all(motion.known for motion in parsed.motions)
 
-    def _write(
+    def _write_caption(
         self, character: str, motions: Sequence[Motion], scene: str = "", night: bool = False
     ) -> str:
         nearest = [self.grammar.nearest_motion(character, motion) for motion in motions]

@@ -31,8 +31,8 @@ class Timeline:
         prompts: The motion prompt or blend of each segment.
 
     Raises:
-        MotionPromptError: If the start frames are invalid, or a prompt is empty or a malformed
-            blend.
+        MotionPromptError: If the start frames are invalid, a prompt is empty, or a blend is
+            malformed.
     """
 
     starts: tuple[int, ...]
@@ -93,7 +93,7 @@ class Timeline:
     def text_weights(self, num_frames: int, crossfade: float = 0.0) -> tuple[list[str], Tensor]:
         """Return the N texts of all segments and their per-frame weights (F, N).
 
-        Each weight is the text's blend weight multiplied by its segment's weight from
+        Each weight is the product of the text's blend weight and the segment weight from
         `frame_weights`. A ramped blend weight runs from the first to the last frame of its segment.
         """
         import torch
@@ -115,9 +115,9 @@ class Timeline:
     ) -> tuple[list[str], Tensor]:
         """Return the texts and their weights (latents, N) for a temporally compressed model.
 
-        The first latent frame covers one video frame, and each later one covers
-        `frames_per_latent`. A latent frame uses the weights of its middle video frame, so segment
-        boundaries snap to the nearest latent frame.
+        The first latent frame covers one video frame, and each subsequent latent frame covers
+        `frames_per_latent` video frames. A latent frame uses the weights of its middle video frame,
+        so segment boundaries snap to the nearest latent frame.
 
         Raises:
             MotionPromptError: If a segment is too short to cover a latent frame.
@@ -151,12 +151,12 @@ def encode_timelines(
     num_frames: int,
     crossfade: float = 0.0,
 ) -> TextStates:
-    """Replace the motion embeddings in `states` with those of B blends or timelines.
+    """Encode B blends or timelines and use the result as the motion embeddings of `states`.
 
     Strings are encoded literally, without parsing blends. The embeddings are summed with the
-    weights from `Timeline.text_weights`, giving shape (B, L, D) if all weights are constant and (B,
-    F, L, D) otherwise. The end-of-text index, of shape (B,) or (B, F), comes from the text with the
-    largest weight.
+    weights from `Timeline.text_weights`, giving shape (B, L, D) if all weights are constant and
+    (B, F, L, D) if they vary by frame. The end-of-text index, of shape (B,) or (B, F), comes from
+    the text with the largest weight.
 
     Raises:
         MotionPromptError: If a timeline does not fit the clip or the model has no motion encoder.

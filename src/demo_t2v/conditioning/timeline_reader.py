@@ -23,18 +23,20 @@ _TIME: Final = (
     rf"(?: ?(?:[-\u2013\u2014]|to) ?(?P<last>{_NUMBER})(?: ?(?P<last_unit>{_SECONDS}))?)?"
 )
 """Matches `8`, `0.5s`, `0:02` or `0-7`, optionally preceded by a list bullet or `frame`."""
-_MARK: Final = rf"(?P<time>{_TIME}) ?[:\uff1a](?!\d)"
+_TIME_LABEL: Final = rf"(?P<time>{_TIME}) ?[:\uff1a](?!\d)"
 """Matches a time followed by a colon. `10:30` and `16:9` are excluded as ordinary text."""
-_ONE_TIME: Final = re.compile(_TIME, re.IGNORECASE)
-_ENTRY: Final = re.compile(rf"{_MARK}(?P<prompt>.*)", re.IGNORECASE)
-_COMMA: Final = re.compile(rf"(?:, |\uff0c ?)(?={_MARK})", re.IGNORECASE)
-_NEXT_MARK: Final = re.compile(rf" {_MARK}", re.IGNORECASE)
+_TIME_PATTERN: Final = re.compile(_TIME, re.IGNORECASE)
+_ENTRY: Final = re.compile(rf"{_TIME_LABEL}(?P<prompt>.*)", re.IGNORECASE)
+_COMMA: Final = re.compile(rf"(?:, |\uff0c ?)(?={_TIME_LABEL})", re.IGNORECASE)
+_NEXT_TIME_LABEL: Final = re.compile(rf" {_TIME_LABEL}", re.IGNORECASE)
 _SEPARATOR: Final = re.compile(r"[;\uff1b\n|]")
 _HEADING: Final = re.compile(rf"\[ ?(?=[^\[\]]*[s:])(?P<time>{_TIME}) ?\] ?:?", re.IGNORECASE)
 """Matches a bracketed time that precedes its prompt."""
-_BRACKET: Final = re.compile(rf"\[ ?{_MARK}(?P<prompt>[^\[\]]*)\]", re.IGNORECASE)
-_OPEN: Final = rf"\[ ?\.?+\d[\d.]*+(?:(?={_SECONDS})|(?!:\d\b|[^\W\d_]))"
-_MALFORMED_BRACKET: Final = re.compile(rf"^{_OPEN}|{_OPEN} ?[^\d. \]]", re.IGNORECASE)
+_BRACKET: Final = re.compile(rf"\[ ?{_TIME_LABEL}(?P<prompt>[^\[\]]*)\]", re.IGNORECASE)
+_OPEN_BRACKET: Final = rf"\[ ?\.?+\d[\d.]*+(?:(?={_SECONDS})|(?!:\d\b|[^\W\d_]))"
+_MALFORMED_BRACKET: Final = re.compile(
+    rf"^{_OPEN_BRACKET}|{_OPEN_BRACKET} ?[^\d. \]]", re.IGNORECASE
+)
 """Matches malformed entries such as `[1s waves` or `[8 waves`, but not `[4k` or `[16:9`."""
 _NEAR_MISS: Final = re.compile(
     r"\(?(?:(?:beat|chapter|part|scene|second|segment|shot|step)s? )?"
@@ -48,7 +50,7 @@ _RANGE_SUFFIX: Final = re.compile(
 )
 _QUOTE: Final = '["\u201c\u201d\u201e]'
 _JSON: Final = re.compile(rf'{_QUOTE} ?\d[^"]*{_QUOTE} ?:|\{{ ?{_QUOTE}|\[ ?["\[{{]')
-_RELAY: Final = ("global_prompt", "local_prompts", "segment_lengths")
+_RELAY_KEYS: Final = ("global_prompt", "local_prompts", "segment_lengths")
 _EXAMPLE: Final = "Use the format `0: falls; 8: grows` or `0s: falls; 0.5s: grows`."
 
 
@@ -74,22 +76,24 @@ class TimelineReader:
         found = [_ENTRY.fullmatch(entry) for entry in entries]
         if found and found[0]:
             if len(found) > 1 or not found[0]["first"].strip("-0:.,"):
-                return self.timeline([*map(_read_entry, entries)])
+                return self.build_timeline([*map(_read_entry, entries)])
             self.notify(
                 f"Treating {quoted(text):.60} as a plain prompt, because a timeline must begin "
                 "with `0:`."
             )
         elif "|" in flat:
-            return self.read_bars([part.strip() for part in flat.replace("\n", " ").split("|")])
+            return self.read_pipe_separated(
+                [part.strip() for part in flat.replace("\n", " ").split("|")]
+            )
         elif _BRACKET.search(flat) or _MALFORMED_BRACKET.search(flat):
             return self.read_brackets(flat.replace("\n", " "))
         elif any(found):
             raise MotionPromptError(
                 f"Invalid timeline: {quoted(entries[0]):.60} has no start frame. {_EXAMPLE}"
             )
-        elif almost := _find_malformed_entry(entries):
+        elif malformed := _find_malformed_entry(entries):
             raise MotionPromptError(
-                f"Invalid timeline: {quoted(almost):.60} should begin with a frame and a colon. "
+                f"Invalid timeline: {quoted(malformed):.60} should begin with a frame and a colon. "
                 f"{_EXAMPLE}"
             )
         return text
@@ -99,13 +103,15 @@ class TimelineReader:
         text = text if '"' in text else re.sub(_QUOTE, '"', text)
         if text[0] != '"':
             return self.read_value(_parse_json(text))
-        timeline = self.timeline(_entries(_parse_json(f"{{{text.rstrip(', ')}}}")), fills=True)
-        changes = [fade(*map(as_blend, both)) for both in pairwise(timeline.prompts)]
+        timeline = self.build_timeline(
+            _to_entries(_parse_json(f"{{{text.rstrip(', ')}}}")), fills=True
+        )
+        changes = [fade(*map(as_blend, pair)) for pair in pairwise(timeline.prompts)]
         return replace(timeline, prompts=(*changes, timeline.prompts[-1]))
 
     def read_value(self, value: Any) -> str | Timeline:
         """Parse a timeline from a mapping, or from a list of pairs, mappings or strings."""
-        if isinstance(value, Mapping) and not value.keys().isdisjoint(_RELAY):
+        if isinstance(value, Mapping) and not value.keys().isdisjoint(_RELAY_KEYS):
             return self.read_relay(value)
         if isinstance(value, Sequence) and value and all(isinstance(item, str) for item in value):
             motion = self.read_text("; ".join(value))
@@ -114,16 +120,16 @@ class TimelineReader:
                     f"Invalid timeline: {quoted(value[0]):.60} has no start frame. {_EXAMPLE}"
                 )
             return motion
-        return self.timeline(_entries(value))
+        return self.build_timeline(_to_entries(value))
 
     def read_relay(self, value: Mapping[str, Any]) -> Timeline:
         """Parse a Prompt Relay timeline, whose global prompt must match the content prompt."""
-        if unknown := [key for key in value if key not in _RELAY]:
+        if unknown := [key for key in value if key not in _RELAY_KEYS]:
             raise MotionPromptError(
                 f"Invalid timeline: unknown key {quoted(unknown[0]):.60}. The valid keys are "
-                f"{', '.join(_RELAY)}."
+                f"{', '.join(_RELAY_KEYS)}."
             )
-        content, prompts, lengths = map(value.get, _RELAY)
+        content, prompts, lengths = map(value.get, _RELAY_KEYS)
         if content and self.prompt is not None and str(content).split() != self.prompt.split():
             raise MotionPromptError(
                 f"Invalid timeline: global_prompt {quoted(content):.60} differs from the prompt. "
@@ -141,12 +147,12 @@ class TimelineReader:
                 f"Invalid timeline: segment_lengths must be a list of {len(prompts)} numbers, one "
                 "per entry in local_prompts."
             )
-        return self.share(prompts, shares)
+        return self.divide_frames(prompts, shares)
 
-    def read_bars(self, parts: Sequence[str]) -> Timeline:
+    def read_pipe_separated(self, parts: Sequence[str]) -> Timeline:
         """Parse `waves | jumps` or `waves [0-50] | jumps [50-150]`."""
         if not any(map(_RANGE_SUFFIX.fullmatch, parts)):
-            return self.share(parts, [1.0] * len(parts))
+            return self.divide_frames(parts, [1.0] * len(parts))
         prompts, shares, end = [], [], None
         for part in parts:
             found = _RANGE_SUFFIX.fullmatch(part)
@@ -164,7 +170,7 @@ class TimelineReader:
             prompts.append(found["prompt"].strip())
             shares.append(last - first)
             end = last
-        return self.share(prompts, shares)
+        return self.divide_frames(prompts, shares)
 
     def read_brackets(self, text: str) -> Timeline:
         """Parse `stands [1s: waves] [3s: jumps]`."""
@@ -176,16 +182,16 @@ class TimelineReader:
                 "Use the format `[1s: waves] [3s: jumps]`."
             )
         rest = " ".join(filter(None, (part.strip(" ,;") for part in outside.split("\n"))))
-        return self.timeline(entries, rest, fills=True)
+        return self.build_timeline(entries, rest, fills=True)
 
-    def share(self, prompts: Sequence[Any], shares: Sequence[float]) -> Timeline:
+    def divide_frames(self, prompts: Sequence[Any], shares: Sequence[float]) -> Timeline:
         """Build a timeline that divides the video among `prompts` in proportion to `shares`."""
         total = sum(shares)
         for prompt, share in zip(prompts, shares, strict=True):
             if not share > 0 or not math.isfinite(total):
                 raise MotionPromptError(
-                    f"Invalid timeline: {quoted(prompt):.60} covers no frames. Give it a positive, "
-                    "finite length."
+                    f"Invalid timeline: {quoted(prompt):.60} covers no frames. Segment lengths "
+                    "must be positive and finite."
                 )
         if self.num_frames is None:
             raise MotionPromptError("A timeline with relative lengths requires `num_frames`.")
@@ -196,29 +202,30 @@ class TimelineReader:
                 "Invalid timeline: a motion lasts less than a frame in a video of "
                 f"{self.num_frames} frames."
             )
-        return _timeline(starts, prompts)
+        return _make_timeline(starts, prompts)
 
-    def timeline(
+    def build_timeline(
         self, entries: Sequence[tuple[Any, Any]], rest: str = "", fills: bool = False
     ) -> Timeline:
         """Build a timeline from (time, motion prompt) pairs.
 
-        Frames not covered by an entry use the motion `rest`. If `rest` is empty, the last motion is
-        extended to the end of the clip and, if `fills` is set, the first motion is extended back to
-        frame 0.
+        Frames not covered by an entry use the motion prompt `rest`. If `rest` is empty, the last
+        motion continues to the end of the clip. If `rest` is empty and `fills` is True, the first
+        motion is also extended back to frame 0.
         """
         starts: list[int] = []
         prompts: list[Any] = []
         end: int | None = 0  # exclusive end of the previous entry, if it has one
         for time, prompt in entries:
-            start, next_end = self.frames(time)
+            start, next_end = self.parse_frame_range(time)
             if rest and end is not None and start > end:
                 starts.append(end)
                 prompts.append(rest)
             elif starts and end is not None and start not in (end - 1, end):
                 raise MotionPromptError(
                     f"Invalid timeline: {quoted(prompt):.60} begins at frame {start}, but the "
-                    f"previous motion ends at frame {end - 1}. Start it at frame {end}."
+                    f"previous motion ends at frame {end - 1}. Start the new motion at frame "
+                    f"{end}."
                 )
             starts.append(start)
             prompts.append(prompt)
@@ -246,30 +253,30 @@ class TimelineReader:
         if rest and rest not in prompts:
             raise MotionPromptError(
                 f"Invalid timeline: {quoted(rest):.60} has no start time, and no frames are left "
-                "for it. Put it in brackets, as in `[1s: waves]`."
+                "for it. Add a start time in brackets, as in `[1s: waves]`."
             )
-        return _timeline(starts, prompts)
+        return _make_timeline(starts, prompts)
 
-    def frames(self, time: Any) -> tuple[int, int | None]:
+    def parse_frame_range(self, time: Any) -> tuple[int, int | None]:
         """Convert a time or range to a start frame and an optional exclusive end frame."""
-        found = _ONE_TIME.fullmatch(" ".join(str(time).split()))
+        found = _TIME_PATTERN.fullmatch(" ".join(str(time).split()))
         if not found:
             raise MotionPromptError(
                 f"Invalid timeline: {quoted(time):.60} is not a frame or a time. {_EXAMPLE}"
             )
         first, unit, last, last_unit = found.group("first", "unit", "last", "last_unit")
         is_time = bool(unit or last_unit or ":" in found[0])
-        start = self.frame(first, is_time, time)
+        start = self.parse_frame(first, is_time, time)
         if last is None:
             return start, None
-        end = self.frame(last, is_time, time) + (not is_time)
+        end = self.parse_frame(last, is_time, time) + (not is_time)
         if end <= start:
             raise MotionPromptError(
                 f"Invalid timeline: {quoted(time):.60} ends before it begins. {_EXAMPLE}"
             )
         return start, end
 
-    def frame(self, number: str, is_time: bool, time: Any) -> int:
+    def parse_frame(self, number: str, is_time: bool, time: Any) -> int:
         """Convert a frame number, a number of seconds or a timestamp such as `0:02` to a frame."""
         minutes, _, seconds = number.replace(",", ".").rpartition(":")
         value = float(seconds) + 60 * float(minutes or 0)
@@ -290,7 +297,7 @@ class TimelineReader:
         return round(value)
 
 
-def _timeline(starts: Sequence[int], prompts: Sequence[Any]) -> Timeline:
+def _make_timeline(starts: Sequence[int], prompts: Sequence[Any]) -> Timeline:
     """Build a timeline, parsing any blends in its prompts."""
     for prompt in prompts:
         if not isinstance(prompt, str | Blend):
@@ -309,7 +316,7 @@ def _read_entry(text: str) -> tuple[str, str]:
         raise MotionPromptError(
             f"Invalid timeline: {quoted(text):.60} has no start frame. {_EXAMPLE}"
         )
-    if mark := _NEXT_MARK.search(found["prompt"]):
+    if mark := _NEXT_TIME_LABEL.search(found["prompt"]):
         raise MotionPromptError(
             f"Invalid timeline: there is no semicolon before `{mark[0].strip():.60}`. {_EXAMPLE}"
         )
@@ -327,7 +334,7 @@ def _find_malformed_entry(entries: Sequence[str]) -> str:
     return found[0][0] if is_timeline else ""
 
 
-def _entries(value: Any) -> list[tuple[Any, Any]]:
+def _to_entries(value: Any) -> list[tuple[Any, Any]]:
     """Convert a mapping, or a list of pairs or mappings, to (time, motion prompt) pairs."""
     if isinstance(value, Mapping):
         return list(value.items())
@@ -347,7 +354,7 @@ def is_pair(value: Any) -> bool:
         return False
     time = value[0]
     return isinstance(time, int | float) or (
-        isinstance(time, str) and _ONE_TIME.fullmatch(" ".join(time.split())) is not None
+        isinstance(time, str) and _TIME_PATTERN.fullmatch(" ".join(time.split())) is not None
     )
 
 

@@ -23,7 +23,7 @@ _log = logging.getLogger(__name__)
 
 FILE: Final = "vocabulary.json"
 MAX_WORDS: Final = 2000
-"""A model trained on more words than this gets no vocabulary, because it may generalize."""
+"""Maximum vocabulary size. Models trained on more words may generalize, so they store none."""
 MAX_PROMPTS: Final = 600
 _MAX_WORDS_SHOWN: Final = 8
 _MAX_WARNINGS: Final = 5
@@ -45,9 +45,9 @@ class Vocabulary:
     Attributes:
         words: The known words in lowercase.
         prompts: Example training captions.
-        similar: Known replacements for some other words, such as `pig` for `puppy`.
+        similar: Maps unknown words to known replacements, such as `puppy` to `pig`.
         parts: The slots of a caption in order, such as object, motion and scene. Each slot lists
-            its wordings, and the first one is the default.
+            its possible phrases, starting with the default.
     """
 
     words: Sequence[str]
@@ -63,7 +63,7 @@ class Vocabulary:
 
         Args:
             captions: The captions.
-            similar: Known replacements for other words.
+            similar: Maps unknown words to known replacements.
 
         Returns:
             The vocabulary, or None if the captions have more than `MAX_WORDS` distinct words.
@@ -79,7 +79,7 @@ class Vocabulary:
         return cls(sorted(words), list(prompts), similar or {})
 
     def join(self, other: Vocabulary) -> Vocabulary:
-        """Return the union with `other`, whose prompts come first and whose note is kept."""
+        """Merge this vocabulary with `other`, using the note of `other` and its prompts first."""
         prompts = dict.fromkeys([*other.prompts, *self.prompts])
         return replace(
             self,
@@ -96,7 +96,7 @@ class Vocabulary:
             folder: The model folder.
 
         Returns:
-            The vocabulary, or None if the folder has none.
+            The vocabulary, or None if the folder has no vocabulary file.
 
         Raises:
             VocabularyError: If the file is invalid.
@@ -122,12 +122,12 @@ class Vocabulary:
 
     @cached_property
     def _known_texts(self) -> dict[str, set[str]]:
-        """The set of words in each known prompt and each wording of `parts`."""
+        """The set of words in each known prompt and each phrase in `parts`."""
         return {text: set(tokens(text)) for text in chain(self.prompts, *self.parts)}
 
     @cached_property
     def _subject_actions(self) -> list[list[str]]:
-        """The words of each wording in the first slot: a character, followed by its action.
+        """The tokenized phrases of the first caption slot, each a character followed by an action.
 
         If all characters share the same actions, the slot holds only the character.
         """
@@ -149,11 +149,13 @@ class Vocabulary:
             prompt: Any text.
 
         Returns:
-            The known prompt, and whether it has any word in common with `prompt`.
+            The known prompt, and a flag that is True if it shares a word with `prompt`.
         """
         characters = {clip[0] for clip in self._subject_actions}
         counts = Counter(chain(*self._known_texts.values()))
-        wanted = {word for token in tokens(prompt) for word in self._known(token)} - _STOP_WORDS
+        wanted = {
+            word for token in tokens(prompt) for word in self._find_equivalents(token)
+        } - _STOP_WORDS
 
         def similarity(text: str) -> float:
             words = self._known_texts.get(text) or set(tokens(text))
@@ -164,7 +166,7 @@ class Vocabulary:
         best = max([*composed, *self.prompts], key=similarity, default="")
         return best, similarity(best) > 0
 
-    def _known(self, token: str) -> Iterator[str]:
+    def _find_equivalents(self, token: str) -> Iterator[str]:
         """Yield known equivalents of a word such as `frog's`, or of an emoji's name."""
         names = re.findall(r"\w+", token) or unicodedata.name(token, "").lower().split()
         for name in names:
@@ -177,12 +179,12 @@ class Vocabulary:
             yield from tokens(singular)
             yield name
 
-    def apart(self, prompt: str) -> list[str]:
-        """Return known words that never occur together in training.
+    def find_unseen_combination(self, prompt: str) -> list[str]:
+        """Return the known words in `prompt` that never occur together in a training caption.
 
-        These are two characters, or a character and an action that it cannot perform.
+        This detects multiple characters, and actions that the character cannot perform.
         """
-        wanted = {word for token in tokens(prompt) for word in self._known(token)}
+        wanted = {word for token in tokens(prompt) for word in self._find_equivalents(token)}
         characters = {clip[0] for clip in self._subject_actions} & wanted
         possible = {
             word for clip in self._subject_actions if clip[0] in characters for word in clip[1:]
@@ -192,15 +194,15 @@ class Vocabulary:
         return [] if fits else [*sorted(characters), *sorted(others)]
 
     def describe(self, prompt: str) -> str:
-        """Return a warning about the unfamiliar parts of `prompt`, or an empty string."""
-        unknown, apart = self.unknown(prompt), self.apart(prompt)
-        if not prompt.strip() or (not unknown and not apart and tokens(prompt)):
+        """Return a warning about unknown words or combinations in `prompt` (empty if none)."""
+        unknown, combination = self.unknown(prompt), self.find_unseen_combination(prompt)
+        if not prompt.strip() or (not unknown and not combination and tokens(prompt)):
             return ""
         shown = ", ".join(unknown[:_MAX_WORDS_SHOWN]) + ", ..." * (len(unknown) > _MAX_WORDS_SHOWN)
         if unknown:
             problem = f"The model was not trained on these words: {shown}."
-        elif apart:
-            problem = f"The model was not trained on this combination: {', '.join(apart)}."
+        elif combination:
+            problem = f"The model was not trained on this combination: {', '.join(combination)}."
         else:
             problem = "The prompt contains no words."
         known, is_near = self.nearest(prompt)
@@ -213,16 +215,16 @@ class Vocabulary:
         return set()
 
     def warn(self, prompts: Iterable[str]) -> None:
-        """Log the result of `describe` for each prompt, up to a small number of warnings."""
+        """Log a warning for each unfamiliar prompt, up to a limit of `_MAX_WARNINGS`."""
         for prompt in prompts:
             if len(self._logged) > _MAX_WARNINGS:
                 return
-            line = self.describe(prompt)
-            unknown = " ".join(self.unknown(prompt) or self.apart(prompt))
-            if line and unknown not in self._logged:
+            message = self.describe(prompt)
+            unknown = " ".join(self.unknown(prompt) or self.find_unseen_combination(prompt))
+            if message and unknown not in self._logged:
                 self._logged.add(unknown)
-                more = "More prompts contain words that the model was not trained on."
-                _log.warning("%s", line if len(self._logged) <= _MAX_WARNINGS else more)
+                summary = "More prompts contain words that the model was not trained on."
+                _log.warning("%s", message if len(self._logged) <= _MAX_WARNINGS else summary)
 
 
 def tokens(text: str) -> list[str]:

@@ -70,7 +70,7 @@ class CacheConfig:
 
 
 class PassCache:
-    """Cached features for one forward pass that recurs at every step."""
+    """Feature cache for one of the UNet forward passes that run at every denoising step."""
 
     def __init__(self, config: CacheConfig) -> None:
         self._interval = config.interval
@@ -126,7 +126,7 @@ class StepCache:
         self._previous, self._passes = self._passes, {}
 
     def next_pass(self, key: Hashable) -> PassCache:
-        """Return the cache for the next forward pass, whose conditioning is identified by `key`."""
+        """Return the cache for the next forward pass. `key` identifies the pass's conditioning."""
         numbered = (sum(other == key for _, other in self._passes), key)
         cache = self._previous.get(numbered) or PassCache(self._config)
         cache.begin(self._step)
@@ -174,8 +174,8 @@ class CachingMixin:
         """Create an empty cache for one pipeline call, or return None if caching is disabled.
 
         Raises:
-            ValueError: If `check_cache` fails, or if `output_attention` is set, which requires all
-                layers to run.
+            ValueError: If the cache is incompatible with the scheduler or the step count, or if
+                `output_attention` is set, because attention maps require all layers to run.
         """
         if self._cache_config is None:
             return None

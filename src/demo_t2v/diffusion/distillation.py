@@ -62,7 +62,7 @@ def solve(
 ) -> Tensor:
     """Integrate the ODE for `num_steps` scheduler steps, starting at step `first_step`.
 
-    The scheduler's timesteps must already be set. The history of a multistep solver is reset.
+    The scheduler's timesteps must already be set. Multistep solvers restart with an empty history.
     """
     scheduler.set_timesteps(scheduler.num_inference_steps, device=latents.device)
     scheduler.set_begin_index(first_step)

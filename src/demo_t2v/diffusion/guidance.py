@@ -12,7 +12,7 @@ if TYPE_CHECKING:  # the CLI imports this module, and torch is slow to import
     from torch import Tensor
 
 Denoiser = Callable[["Tensor", "Tensor"], "Tensor"]
-"""A function that maps latents (B, C, F, H, W) and a timestep to a same-shaped prediction."""
+"""A function that maps latents (B, C, F, H, W) and a timestep to a prediction of the same shape."""
 GuidanceOrder = Literal["content", "motion"]
 Interval = tuple[float, float]
 """An inclusive range of noise levels, as fractions of the training timesteps."""
@@ -67,13 +67,13 @@ class Scale:
                 f"got {self.interval}."
             )
 
-    def at(self, noise_level: float, neutral: float) -> float:
+    def value_at(self, noise_level: float, neutral: float) -> float:
         """Return the scale at a noise level in [0, 1], or `neutral` outside the interval."""
         low, high = self.interval
         return self.value if low <= noise_level <= high else neutral
 
 
-_ONE: Final = Scale(1.0)
+_UNIT_SCALE: Final = Scale(1.0)
 
 
 class Condition(NamedTuple):
@@ -113,8 +113,8 @@ class ContentMotionGuidance:
             two prompts in the formula.
     """
 
-    content: Scale = _ONE
-    motion: Scale = _ONE
+    content: Scale = _UNIT_SCALE
+    motion: Scale = _UNIT_SCALE
     bypass: Scale = Scale(0.0)
     first: GuidanceOrder = "content"
 
@@ -125,13 +125,16 @@ class ContentMotionGuidance:
 
     @property
     def separates(self) -> bool:
-        """True if the scales differ or bypass guidance is on. Both require a motion branch."""
+        """True if the content and motion scales differ or bypass guidance is enabled.
+
+        Either setting requires a model with a motion branch.
+        """
         return self.content != self.motion or self.bypass.value != 0
 
     @property
     def conditions(self) -> list[Condition]:
-        """The conditions of all predictions that a step might need."""
-        return self._needed(
+        """All conditions that the model may be evaluated on during a denoising step."""
+        return self._required_conditions(
             negatives=self.uses_negative,
             one_prompt=self.content != self.motion,
             bypass=self.bypass.value != 0,
@@ -150,30 +153,37 @@ class ContentMotionGuidance:
         `predict` is called once and must return one prediction per condition. Predictions that
         would cancel out in the sum are skipped.
         """
-        content = self.content.at(noise_level, neutral=1.0)
-        motion = self.motion.at(noise_level, neutral=1.0)
-        bypass = self.bypass.at(noise_level, neutral=0.0)
+        content = self.content.value_at(noise_level, neutral=1.0)
+        motion = self.motion.value_at(noise_level, neutral=1.0)
+        bypass = self.bypass.value_at(noise_level, neutral=0.0)
         first, second = (content, motion) if self.first == "content" else (motion, content)
 
-        conditions = self._needed(first != 1, first != second, bypass != 0)
+        conditions = self._required_conditions(first != 1, first != second, bypass != 0)
         eps = dict(zip(conditions, predict(conditions), strict=True))
         chain = [condition for condition in conditions if not condition.bypass]
         guided = eps[chain[0]]
         for before, after in pairwise(chain):
-            scale = first if after == self._one_prompt else second
+            scale = first if after == self._intermediate_condition else second
             guided = guided + scale * (eps[after] - eps[before])
         if bypass:
             guided = guided + bypass * (eps[PROMPTS] - eps[BYPASS])
         return guided
 
     @property
-    def _one_prompt(self) -> Condition:
+    def _intermediate_condition(self) -> Condition:
         """The intermediate condition: (c, nm), or (nc, m) if `first` is "motion"."""
         return Condition(self.first == "content", self.first == "motion")
 
-    def _needed(self, negatives: bool, one_prompt: bool, bypass: bool) -> list[Condition]:
+    def _required_conditions(
+        self, negatives: bool, one_prompt: bool, bypass: bool
+    ) -> list[Condition]:
         """List the required conditions in the order in which they appear in the sum."""
-        needed = {NEGATIVES: negatives, self._one_prompt: one_prompt, PROMPTS: True, BYPASS: bypass}
+        needed = {
+            NEGATIVES: negatives,
+            self._intermediate_condition: one_prompt,
+            PROMPTS: True,
+            BYPASS: bypass,
+        }
         return [condition for condition, is_needed in needed.items() if is_needed]
 
 

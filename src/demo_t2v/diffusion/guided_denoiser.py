@@ -1,4 +1,4 @@
-"""The UNet combined with guidance and the prompt embeddings of one pipeline call."""
+"""A denoiser that runs the UNet with guidance on the prompt embeddings of one pipeline call."""
 
 from __future__ import annotations
 
@@ -56,14 +56,14 @@ class GuidedDenoiser:
     def _predict(
         self, latents: Tensor, timestep: Tensor, conditions: Sequence[Condition]
     ) -> list[Tensor]:
-        """Predict each condition, using a second forward pass for the bypass condition."""
+        """Compute one prediction per condition. The bypass condition needs a second UNet pass."""
         with_motion = tuple(condition for condition in conditions if not condition.bypass)
-        predictions = self._run(latents, timestep, with_motion, self.motion_strength)
+        predictions = self._run_unet(latents, timestep, with_motion, self.motion_strength)
         if len(with_motion) < len(conditions):
-            predictions += self._run(latents, timestep, (PROMPTS,), 0.0)
+            predictions += self._run_unet(latents, timestep, (PROMPTS,), 0.0)
         return predictions
 
-    def _run(
+    def _run_unet(
         self,
         latents: Tensor,
         timestep: Tensor,
@@ -71,7 +71,7 @@ class GuidedDenoiser:
         motion_strength: float,
     ) -> list[Tensor]:
         """Run the UNet once, with the conditions stacked along the batch dimension."""
-        states = reduce(TextStates.join, map(self._states, conditions))
+        states = reduce(TextStates.join, map(self._select_embeddings, conditions))
         attention = self.attention if motion_strength else None
         output = self.unet(
             torch.cat([latents] * len(conditions)).to(self.dtype),
@@ -87,7 +87,7 @@ class GuidedDenoiser:
             attention.append(maps[conditions.index(PROMPTS)].cpu())
         return list(output.sample.float().chunk(len(conditions)))
 
-    def _states(self, condition: Condition) -> TextStates:
+    def _select_embeddings(self, condition: Condition) -> TextStates:
         """Select the positive or negative embeddings for each encoder."""
         content = self.prompt_embeds if condition.content else self.negative_prompt_embeds
         motion = self.prompt_embeds if condition.motion else self.negative_prompt_embeds

@@ -12,7 +12,7 @@ from typing import Any, Literal
 from torch import Tensor
 
 PredictionType = Literal["epsilon", "v_prediction"]
-"""The denoiser predicts the noise epsilon, or the velocity v = a epsilon - s x0."""
+"""The denoiser's prediction target: the noise epsilon, or the velocity v = a epsilon - s x0."""
 
 
 @dataclass(frozen=True)
@@ -76,7 +76,7 @@ def latents_and_noise(
     - For v-prediction, x0 = a noisy - s v and epsilon = s noisy + a v (arXiv 2202.00512, appendix
       D).
     """
-    alpha_bar = _alpha_bar_at(timesteps, alphas_cumprod).view(
+    alpha_bar = _get_alpha_bar(timesteps, alphas_cumprod).view(
         -1, *[1] * (noisy.ndim - 1)
     )  # (B, 1, 1, ...)
     a, s = alpha_bar.sqrt(), (1 - alpha_bar).sqrt()
@@ -99,7 +99,7 @@ def min_snr_weights(
     to min(snr, gamma) / snr for epsilon prediction and min(snr, gamma) / (snr + 1) for
     v-prediction.
     """
-    alpha_bar = _alpha_bar_at(timesteps, alphas_cumprod)
+    alpha_bar = _get_alpha_bar(timesteps, alphas_cumprod)
     snr = alpha_bar / (1 - alpha_bar)
     if prediction_type == "epsilon":
         return (gamma / snr).clamp(max=1)
@@ -118,7 +118,7 @@ def offset_noise(noise: Tensor, offset: Tensor, strength: float) -> Tensor:
     return noise + strength * offset[..., None, None]
 
 
-def _alpha_bar_at(timesteps: Tensor, alphas_cumprod: Tensor) -> Tensor:
+def _get_alpha_bar(timesteps: Tensor, alphas_cumprod: Tensor) -> Tensor:
     """Index `alphas_cumprod` on the device of `timesteps`."""
     return alphas_cumprod.to(timesteps.device)[timesteps]
 

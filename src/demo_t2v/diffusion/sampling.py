@@ -16,7 +16,7 @@ value replaces the latents.
 
 
 def sample(denoise: Denoiser, noise: Tensor, scheduler: Any, steps: int) -> Tensor:
-    """Denoise standard normal noise (B, C, F, h, w) into clean latents in `steps` steps."""
+    """Sample clean latents in `steps` steps, starting from unit Gaussian noise (B, C, F, h, w)."""
     scheduler.set_timesteps(steps, device=noise.device)
     return denoising_loop(
         denoise, noise * scheduler.init_noise_sigma, scheduler, scheduler.timesteps

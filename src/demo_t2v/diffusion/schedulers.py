@@ -22,7 +22,7 @@ from diffusers import (
     UniPCMultistepScheduler,
 )
 
-_CLASSES: Final[dict[str, Any]] = {
+_SCHEDULER_CLASSES: Final[dict[str, Any]] = {
     "dpm++": DPMSolverMultistepScheduler,  # arXiv 2211.01095
     "ddim": DDIMScheduler,  # arXiv 2010.02502
     "unipc": UniPCMultistepScheduler,  # arXiv 2302.04867
@@ -32,16 +32,16 @@ _CLASSES: Final[dict[str, Any]] = {
     "lcm": LCMScheduler,  # arXiv 2310.04378
     "ddpm": DDPMScheduler,  # arXiv 2006.11239
 }
-_FLOW_CLASSES: Final[dict[str, Any]] = {
+_FLOW_SCHEDULER_CLASSES: Final[dict[str, Any]] = {
     "dpm++": DPMSolverMultistepScheduler,
     "unipc": UniPCMultistepScheduler,
     "euler": FlowMatchEulerDiscreteScheduler,  # arXiv 2403.03206
     "heun": FlowMatchHeunDiscreteScheduler,
 }
-"""Flow matching schedulers. Stochastic ones are omitted because the diffusers pipelines do not pass
-them a generator.
+"""Flow matching schedulers. Stochastic schedulers are omitted because the diffusers pipelines do
+not pass a generator to `scheduler.step`.
 """
-_OPTIONS: Final[dict[str, Any]] = {
+_CONFIG_OVERRIDES: Final[dict[str, Any]] = {
     "clip_sample": False,  # latents are not limited to [-1, 1]
     "thresholding": False,
     "algorithm_type": "dpmsolver++",
@@ -49,7 +49,7 @@ _OPTIONS: Final[dict[str, Any]] = {
     "lower_order_final": True,
 }
 """Overrides that `make_scheduler` applies if the class or the saved config has the option."""
-_NOISE: Final = (
+_NOISE_PROCESS_KEYS: Final = (
     "prediction_type",
     "num_train_timesteps",
     "beta_schedule",
@@ -72,7 +72,11 @@ class ModelScopeDDIMScheduler(DDIMScheduler, SchedulerMixin):
     def set_timesteps(
         self, num_inference_steps: int, device: str | torch.device | None = None
     ) -> None:
-        """Set the timesteps, raising ValueError if there are more than `num_train_timesteps`."""
+        """Set the timesteps for inference.
+
+        Raises:
+            ValueError: If `num_inference_steps` exceeds `num_train_timesteps`.
+        """
         super().set_timesteps(num_inference_steps, device)
         count = self.config.num_train_timesteps
         timesteps = 1 + torch.arange(0, count, count // num_inference_steps, device=device)
@@ -89,13 +93,15 @@ def make_scheduler(name: str, config: Mapping[str, Any]) -> SchedulerMixin:
         ValueError: If `name` is unknown, or if `config` describes a process that is not
             variance-preserving, such as flow matching or EDM.
     """
-    if name not in _CLASSES:
-        raise ValueError(f"Invalid scheduler {name!r}: must be one of {', '.join(_CLASSES)}.")
+    if name not in _SCHEDULER_CLASSES:
+        raise ValueError(
+            f"Invalid scheduler {name!r}: must be one of {', '.join(_SCHEDULER_CLASSES)}."
+        )
     if "beta_schedule" not in config:
         raise _incompatible_process_error(config.get("_class_name", "(unnamed)"))
-    scheduler_class = _CLASSES[name]
-    accepted = _parameters(scheduler_class.__init__).keys() | config.keys()
-    options = {key: value for key, value in _OPTIONS.items() if key in accepted}
+    scheduler_class = _SCHEDULER_CLASSES[name]
+    accepted = _get_parameters(scheduler_class.__init__).keys() | config.keys()
+    options = {key: value for key, value in _CONFIG_OVERRIDES.items() if key in accepted}
     # diffusers would reset the keys listed in this entry to the new class's defaults.
     known = {key: value for key, value in config.items() if key != "_use_default_values"}
     scheduler: SchedulerMixin = scheduler_class.from_config(known | options)
@@ -109,13 +115,13 @@ def disable_clipping_in_config(scheduler: Any) -> None:
     Latents are not limited to [-1, 1], but some schedulers clip them by default. The added entry
     prevents clipping in schedulers that are later created with `from_config`.
     """
-    if "clip_sample" not in _parameters(type(scheduler).__init__):
+    if "clip_sample" not in _get_parameters(type(scheduler).__init__):
         scheduler.register_to_config(clip_sample=False)
 
 
 def make_flow_scheduler(name: str, own: Any) -> SchedulerMixin:
-    """Create the flow matching scheduler `name`, with the shift of the model's scheduler `own`."""
-    scheduler_class = _FLOW_CLASSES[name]
+    """Create the flow matching scheduler `name`, copying the shift from the scheduler `own`."""
+    scheduler_class = _FLOW_SCHEDULER_CLASSES[name]
     shift = own.config[flow_shift_option(own)]
     options = {
         "num_train_timesteps": own.config.num_train_timesteps,
@@ -124,7 +130,7 @@ def make_flow_scheduler(name: str, own: Any) -> SchedulerMixin:
         "flow_shift": shift,
         "shift": shift,
     }
-    accepted = _parameters(scheduler_class.__init__)
+    accepted = _get_parameters(scheduler_class.__init__)
     scheduler: SchedulerMixin = scheduler_class(
         **{key: options[key] for key in options if key in accepted}
     )
@@ -137,7 +143,7 @@ def flow_shift_option(scheduler: Any) -> str:
     Raises:
         ValueError: If the scheduler does not use a constant shift.
     """
-    config, known = scheduler.config, _parameters(type(scheduler).__init__)
+    config, known = scheduler.config, _get_parameters(type(scheduler).__init__)
     names = [name for name in ("shift", "flow_shift") if name in known]
     if not names or config.get("use_dynamic_shifting") or not config.get("use_flow_sigmas", True):
         raise ValueError(
@@ -149,20 +155,20 @@ def flow_shift_option(scheduler: Any) -> str:
 
 def noise_process(scheduler: Any) -> dict[str, Any]:
     """Return the scheduler config entries that define the training noise process."""
-    return {key: scheduler.config.get(key) for key in _NOISE}
+    return {key: scheduler.config.get(key) for key in _NOISE_PROCESS_KEYS}
 
 
 def check_scheduler(scheduler: Any, noise: Mapping[str, Any] | None = None) -> None:
     """Raise ValueError if the scheduler uses the wrong noise process or would clip the latents.
 
-    `noise` is the model's process, as returned by `noise_process`. If it is None, any
+    `noise` is the model's process, as returned by `noise_process`. If `noise` is None, any
     variance-preserving process is accepted.
     """
     name, config = type(scheduler).__name__, scheduler.config
     prediction_type = config.get("prediction_type")
     required = {
         key
-        for key, value in _parameters(scheduler.step).items()
+        for key, value in _get_parameters(scheduler.step).items()
         if value.default is value.empty and value.kind is value.POSITIONAL_OR_KEYWORD
     }
     if (
@@ -207,9 +213,9 @@ def set_timesteps(
     if timesteps is None:
         scheduler.set_timesteps(steps, device=device)
         if type(scheduler) is DDIMScheduler and scheduler.config.timestep_spacing == "trailing":
-            scheduler.timesteps = _ddim_timesteps(steps, count).to(device)
+            scheduler.timesteps = _make_ddim_timesteps(steps, count).to(device)
         return
-    if "timesteps" not in _parameters(scheduler.set_timesteps):
+    if "timesteps" not in _get_parameters(scheduler.set_timesteps):
         raise ValueError(
             f"{name} does not support custom `timesteps`. Pass `num_inference_steps`, or use "
             "EulerDiscreteScheduler or DPMSolverMultistepScheduler."
@@ -224,12 +230,14 @@ def set_timesteps(
     scheduler.set_timesteps(timesteps=values, device=device)
 
 
-def _ddim_timesteps(steps: int, count: int) -> torch.Tensor:
-    """Return `steps` timesteps spaced `count // steps` apart, ending one stride before t = -1.
+def _make_ddim_timesteps(steps: int, count: int) -> torch.Tensor:
+    """Return `steps` descending DDIM timesteps with stride `count // steps`, down to stride - 1.
 
-    DDIM in diffusers always steps by this stride. If the division has a remainder, its trailing
-    timesteps are spaced further apart than that, which leaves residual noise. Raises ValueError if
-    the first timestep would be too far from pure noise.
+    DDIM in diffusers always steps by this stride. If the division has a remainder, the default
+    trailing timesteps are more than one stride apart, which leaves residual noise.
+
+    Raises:
+        ValueError: If the first timestep would be too far from pure noise.
     """
     stride = count // steps
     if stride * steps < 0.9 * count:
@@ -255,7 +263,7 @@ def step_options(
     """
     if eta is not None and not 0 <= eta <= 1:
         raise ValueError(f"`eta` must be between 0 and 1, but is {eta}.")
-    accepted = _parameters(scheduler.step)
+    accepted = _get_parameters(scheduler.step)
     if eta and "eta" not in accepted:
         raise ValueError(
             f"{type(scheduler).__name__} does not support `eta`. Remove the option or use "
@@ -273,6 +281,6 @@ def _incompatible_process_error(name: str) -> ValueError:
     )
 
 
-def _parameters(function: Callable[..., Any]) -> dict[str, inspect.Parameter]:
+def _get_parameters(function: Callable[..., Any]) -> dict[str, inspect.Parameter]:
     """Return the parameters of a function or bound method by name."""
     return dict(inspect.signature(function).parameters)

@@ -1,6 +1,6 @@
 """Long video generation with overlapping temporal windows.
 
-FreeNoise (arXiv 2310.15169) runs a model trained on N frames on F > N frames with two techniques:
+FreeNoise (arXiv 2310.15169) generates F > N frames with an N-frame model, using two techniques:
 
 - Noise rescheduling repeats the initial noise of the first N frames, shuffled in groups of S
   frames. All windows then start from nearly the same noise and show the same content.
@@ -30,7 +30,7 @@ def split_windows(
     """Split a video into windows of `window_frames` frames, `window_stride` frames apart.
 
     The stride defaults to half a window. The last window is aligned with the end of the video, so
-    its stride may be shorter. A video of at most `window_frames` frames forms a single window.
+    it may overlap more. A video of at most `window_frames` frames forms a single window.
 
     Raises:
         ValueError: If `window_frames` is less than 1, or the stride is not in [1, window_frames].

@@ -16,7 +16,7 @@ from torch.nn import functional as F
 from demo_t2v.losses.optical_flow import FlowEstimator, resize, resize_flow, video_flow
 
 MIN_FLOW_NORM: Final = 1e-2
-"""Lower bound on a clip's flow norm, in pixels. Below it, the cosine similarity tends to zero."""
+"""Lower bound on a clip's flow norm, in pixels. Weaker flow has a similarity closer to zero."""
 MIN_SPAN: Final = 1e-4
 """Added to the value range of the attention maps so that nearly flat maps are not amplified."""
 
@@ -46,9 +46,9 @@ def text_motion(
     """Compute the text-motion loss (eq. 3 to 5).
 
     The loss is the negative cosine similarity between the optical flow of the [eot] attention maps
-    and the flow of the real clip. Maps of equal resolution are averaged and then normalized to [-1,
-    1] per clip. The similarity is computed jointly over space and time, and averaged over
-    resolutions and samples. It is 0 if the clip or the map is static.
+    and the flow of the real clip. Maps of equal resolution are averaged and then normalized to
+    [-1, 1] per clip. The similarity is computed jointly over space and time, and averaged over
+    resolutions and samples. A static clip or map has a similarity of 0.
 
     Args:
         maps: One attention map (B, h, w, F) per motion transformer.
@@ -57,11 +57,11 @@ def text_motion(
             match the maps.
         size: Maps whose shorter side is below this size are upsampled bilinearly, because flow
             across only a few pixels is meaningless.
-        prompted: Boolean mask (B,) of the samples that have a motion prompt. The others contribute
-            0, because the unconditional prompt describes no motion.
+        prompted: Boolean mask (B,) of the samples that have a motion prompt. All other samples
+            contribute 0, because the unconditional prompt describes no motion.
 
     Raises:
-        ValueError: If `maps` is empty, or its batch size or frame count does not match the flow.
+        ValueError: If `maps` is empty, or differs from `real_flow` in batch size or frame count.
     """
     if prompted is not None:
         if not prompted.any():
@@ -77,7 +77,7 @@ def text_motion(
             "transformers."
         )
     cosines = [
-        _flow_cosine(torch.stack(group).mean(dim=0), estimator, real_flow, size)
+        _flow_cosine_similarity(torch.stack(group).mean(dim=0), estimator, real_flow, size)
         for group in by_resolution.values()
     ]
     return -torch.stack(cosines).mean()
@@ -89,8 +89,8 @@ def regularization(motion: Tensor, image: Tensor, prompted: Tensor | None = None
     Args:
         motion: The motion encoder's [eot] embeddings, of shape (B, D).
         image: CLIP image embeddings of each clip's middle frame, of shape (B, D).
-        prompted: Boolean mask (B,) of the samples that have a motion prompt. The others contribute
-            0.
+        prompted: Boolean mask (B,) of the samples that have a motion prompt. All other samples
+            contribute 0.
 
     Raises:
         ValueError: If the shapes differ.
@@ -124,7 +124,7 @@ def video_motion(predicted: Tensor, real: Tensor, space: Literal["x0", "eps"] = 
     return (differences[0] - differences[1]).square().mean()
 
 
-def _flow_cosine(
+def _flow_cosine_similarity(
     attention: Tensor, estimator: FlowEstimator, real_flow: Tensor, size: int
 ) -> Tensor:
     """Compute the mean cosine similarity of attention flow and real flow (eq. 4 and 5)."""

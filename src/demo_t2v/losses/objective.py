@@ -41,12 +41,12 @@ class DenoiserBatch:
     image: Tensor | None = None
     """CLIP image embeddings (B, D) of each clip's middle frame."""
     frames: Tensor | None = None
-    """uint8 clips (B, F, H, W, 3) to encode during the step. `latents` is empty until then."""
+    """uint8 clips (B, F, H, W, 3) to encode on the fly. `latents` is empty before encoding."""
     places: Tensor | None = None
     """Index of each frame within its clip, of shape (B, F). None for complete clips."""
     motion_strength: Tensor | None = None
-    """Per-sample strength (B,): 0 to skip the motion transformers, otherwise 1. None if skipping is
-    disabled.
+    """Per-sample motion strength (B,): 0 skips the motion transformers and 1 applies them. None if
+    they are never skipped.
     """
 
 
@@ -92,10 +92,10 @@ class Objective:
         self, batch: DenoiserBatch, noisy: Tensor, output: DenoiserOutput
     ) -> tuple[Tensor, dict[str, float]]:
         """Return the total loss and its unweighted terms for the UNet input `noisy`."""
-        terms = {"diffusion": (1.0, self._diffusion(batch, output.prediction))}
+        terms = {"diffusion": (1.0, self._diffusion_loss(batch, output.prediction))}
         zero, is_video = output.prediction.new_zeros(()), output.prediction.shape[2] > 1
         if self.video_motion_weight:
-            value = self._video_motion(batch, noisy, output.prediction) if is_video else zero
+            value = self._video_motion_loss(batch, noisy, output.prediction) if is_video else zero
             terms["video_motion"] = (self.video_motion_weight, value)
         # Samples without a motion prompt contribute 0 instead of being excluded, so that the loss
         # of a batch equals the mean loss of its micro-batches.
@@ -113,16 +113,16 @@ class Objective:
         total = sum((weight * value for weight, value in terms.values()), zero)
         return total, {name: value.item() for name, (_, value) in terms.items()}
 
-    def _diffusion(self, batch: DenoiserBatch, prediction: Tensor) -> Tensor:
-        """Compute eq. 1 and 2 for the scheduler's prediction type."""
+    def _diffusion_loss(self, batch: DenoiserBatch, prediction: Tensor) -> Tensor:
+        """Compute the diffusion loss (eq. 1 and 2) for the scheduler's prediction type."""
         target = self._noise.target(batch.latents, batch.noise, batch.timesteps)
         weights = None
         if self._min_snr_gamma is not None:
             weights = self._noise.min_snr_weights(batch.timesteps, self._min_snr_gamma)
         return diffusion(prediction, target, weights)
 
-    def _video_motion(self, batch: DenoiserBatch, noisy: Tensor, prediction: Tensor) -> Tensor:
-        """Compute eq. 7 to 9 on either the clean latents or the noise."""
+    def _video_motion_loss(self, batch: DenoiserBatch, noisy: Tensor, prediction: Tensor) -> Tensor:
+        """Compute the video-motion loss (eq. 7 to 9) on either the clean latents or the noise."""
         clean, noise = self._noise.clean_and_noise(prediction, noisy, batch.timesteps)
         if self._video_motion_space == "eps":
             return video_motion(noise, batch.noise, "eps")

@@ -24,12 +24,12 @@ WINDOW: Final = 5
 ITERATIONS: Final = 2
 """Number of iterations per pyramid level."""
 COARSEST: Final = 8
-"""Minimum length of the shorter side of the coarsest level, unless the frames are smaller."""
+"""Minimum height and width of the coarsest pyramid level, unless the input frames are smaller."""
 DAMPING: Final = 1e-4
 """Added to the mean squared image gradients, so that flow tends to zero in flat regions."""
-_FIRST_CONVOLUTION: Final = "feature_encoder.convnormrelu.0.weight"
-_LARGE_WIDTH: Final = 64  # channels of that layer in raft_large (32 in raft_small)
-_WRONG_WEIGHTS: Final = "{} does not contain weights for this RAFT model."
+_FIRST_CONV_KEY: Final = "feature_encoder.convnormrelu.0.weight"
+_RAFT_LARGE_CHANNELS: Final = 64  # channels of that layer in raft_large (32 in raft_small)
+_WRONG_WEIGHTS_MESSAGE: Final = "{} does not contain weights for this RAFT model."
 
 
 class FlowEstimator(Protocol):
@@ -93,19 +93,19 @@ def lucas_kanade(first: Tensor, second: Tensor) -> Tensor:
         flow = resize_flow(flow, size)
         first_resized, second_resized = resize(first, size), resize(second, size)
         for _ in range(ITERATIONS):
-            normal, rhs = _normal_equations(first_resized, second_resized, flow)
+            normal, rhs = _build_normal_equations(first_resized, second_resized, flow)
             flow = flow + _solve(normal, rhs)
     xx, xy, yy = normal.unbind(1)
     x, y = flow.unbind(1)
     return _solve(normal, torch.stack([xx * x + xy * y, xy * x + yy * y], dim=1))
 
 
-def _normal_equations(first: Tensor, second: Tensor, flow: Tensor) -> tuple[Tensor, Tensor]:
+def _build_normal_equations(first: Tensor, second: Tensor, flow: Tensor) -> tuple[Tensor, Tensor]:
     """Build the window-averaged normal equations for the residual of `flow`.
 
-    Returns the structure tensor entries xx, xy and yy (N, 3, H, W) and the right-hand side (N, 2,
-    H, W). Image gradients are averaged over both frames, which is accurate to second order in the
-    displacement.
+    Returns the structure tensor entries xx, xy and yy (N, 3, H, W) and the right-hand side
+    (N, 2, H, W). Image gradients are averaged over both frames, which is accurate to second order
+    in the displacement.
     """
     warped = warp(second, flow)
     x, y = _image_gradients((first + warped) / 2)
@@ -161,13 +161,13 @@ class Raft(nn.Module):
     def __init__(self, weights: Path | None = None, network: nn.Module | None = None) -> None:
         super().__init__()
         state = None if weights is None else _load_weights(weights)
-        self.large = len((state or {}).get(_FIRST_CONVOLUTION, ())) == _LARGE_WIDTH
+        self.large = len((state or {}).get(_FIRST_CONV_KEY, ())) == _RAFT_LARGE_CHANNELS
         self.network = network or _build_raft(self.large, download=state is None)
         if state is not None:
             try:
                 self.network.load_state_dict(state)
             except RuntimeError:
-                raise ValueError(_WRONG_WEIGHTS.format(weights)) from None
+                raise ValueError(_WRONG_WEIGHTS_MESSAGE.format(weights)) from None
         self.requires_grad_(False).eval()
 
     def forward(self, first: Tensor, second: Tensor) -> Tensor:
@@ -200,5 +200,5 @@ def _load_weights(weights: Path) -> dict[str, Tensor]:
     except (RuntimeError, TypeError, EOFError, pickle.UnpicklingError):
         state = None
     if not isinstance(state, dict):
-        raise ValueError(_WRONG_WEIGHTS.format(weights))
+        raise ValueError(_WRONG_WEIGHTS_MESSAGE.format(weights))
     return state

@@ -56,12 +56,12 @@ class Linear(nn.Linear):
         rows = x.reshape(-1, self.in_features)
         is_plain = type(self.weight) in (nn.Parameter, Tensor)
         if is_plain and is_eager_cpu(x) and x.dtype == torch.float32 and has_onednn():
-            y = self._as_convolution(rows)
+            y = self._forward_as_conv(rows)
         else:
             y = super().forward(rows)
         return y.reshape(*x.shape[:-1], self.out_features)
 
-    def _as_convolution(self, rows: Tensor) -> Tensor:
+    def _forward_as_conv(self, rows: Tensor) -> Tensor:
         positions = rows[None, None].permute(0, 3, 1, 2)  # channels last
         weight = self.weight[:, :, None, None]
         # Dilation does not affect a 1x1 kernel, but it makes PyTorch choose oneDNN even when
@@ -85,15 +85,15 @@ def scaled_dot_product_attention(query: Tensor, keys: Tensor, values: Tensor) ->
         tensors = (
             torch.split(tensor, MAX_ATTENTION_BATCH_SIZE) for tensor in (query, keys, values)
         )
-        return torch.cat([_attention(*part) for part in zip(*tensors, strict=True)])
+        return torch.cat([_dispatch_attention(*part) for part in zip(*tensors, strict=True)])
     needs_fp32 = is_eager_cpu(query) and query.dtype == torch.bfloat16 and torch.is_grad_enabled()
     if not needs_fp32:
-        return _attention(query, keys, values)
+        return _dispatch_attention(query, keys, values)
     with torch.autocast("cpu", enabled=False):
-        return _attention(query.float(), keys.float(), values.float()).to(query.dtype)
+        return _dispatch_attention(query.float(), keys.float(), values.float()).to(query.dtype)
 
 
-def _attention(*tensors: Tensor) -> Tensor:
+def _dispatch_attention(*tensors: Tensor) -> Tensor:
     """Call the diffusers attention backend, which expects the layout (N, T, heads, D)."""
     attended: Tensor = dispatch_attention_fn(*(tensor.transpose(1, 2) for tensor in tensors))
     return attended.transpose(1, 2)
@@ -118,31 +118,31 @@ class Attention(nn.Module):
 
     def forward(self, x: Tensor, states: Tensor | None = None) -> Tensor:
         """Attend from x (N, T, C) to `states` (N, L, D), or to x itself if `states` is None."""
-        return self._merge(scaled_dot_product_attention(*self._project(x, states)))
+        return self._merge_heads(scaled_dot_product_attention(*self._project_qkv(x, states)))
 
     def with_map(self, x: Tensor, states: Tensor, token_index: Tensor) -> tuple[Tensor, Tensor]:
         """Compute attention and also return the attention map of one token (DEMO, eq. 3).
 
-        Given x (B, T, C) and `token_index` (B,), this returns the output (B, T, C) and the map (B,
-        T), averaged over heads. Both results share one softmax.
+        Given x (B, T, C) and `token_index` (B,), this returns the output (B, T, C) and the
+        head-averaged map (B, T). Both are computed from the same softmax.
         """
-        query, keys, values = self._project(x, states)
+        query, keys, values = self._project_qkv(x, states)
         scores = query * query.shape[-1] ** -0.5 @ keys.transpose(-1, -2)
         weights = scores.softmax(dim=-1)  # (B, heads, T, L)
         samples = torch.arange(len(token_index), device=token_index.device)
         token_map = weights.mean(dim=1)[samples, :, token_index]
-        return self._merge(weights @ values), token_map
+        return self._merge_heads(weights @ values), token_map
 
-    def _project(self, x: Tensor, states: Tensor | None) -> tuple[Tensor, Tensor, Tensor]:
+    def _project_qkv(self, x: Tensor, states: Tensor | None) -> tuple[Tensor, Tensor, Tensor]:
         """Project the inputs to per-head queries, keys and values."""
         states = x if states is None else states
-        keys, values = self._split(self.to_k(states)), self._split(self.to_v(states))
-        return self._split(self.to_q(x)), keys, values
+        keys, values = self._split_heads(self.to_k(states)), self._split_heads(self.to_v(states))
+        return self._split_heads(self.to_q(x)), keys, values
 
-    def _split(self, x: Tensor) -> Tensor:
+    def _split_heads(self, x: Tensor) -> Tensor:
         return rearrange(x, "n t (h d) -> n h t d", h=self.heads)
 
-    def _merge(self, x: Tensor) -> Tensor:
+    def _merge_heads(self, x: Tensor) -> Tensor:
         return self.to_out[0](rearrange(x, "n h t d -> n t (h d)"))  # type: ignore[no-any-return]
 
 
@@ -178,7 +178,11 @@ class FeedForward(nn.Module):
 
 
 class TransformerBlock(nn.Module):
-    """A block of self-attention, cross-attention (or more self-attention) and feed-forward."""
+    """A transformer block with two attention layers and a feed-forward layer.
+
+    The first layer is self-attention. The second is cross-attention, or self-attention if
+    `cross_attention_dim` is None.
+    """
 
     def __init__(
         self, channels: int, heads: int, head_dim: int, cross_attention_dim: int | None
@@ -282,12 +286,12 @@ class Transformer(nn.Module):
         """Add the transformer's output, scaled by `strength`, to x (B*F, C, H, W).
 
         `encoder_hidden_states` has shape (B, L, D), or (B, F, L, D) for per-frame conditioning.
-        Temporal transformers use only self-attention and take None.
+        Pass None to temporal transformers, which use only self-attention.
 
         Returns:
             The output and an attention map. Given `token_index` (B,), a motion transformer returns
-            the attention (B, H, W, F) to that token, averaged over heads. Otherwise the map is
-            None.
+            the attention (B, H, W, F) to that token, averaged over heads. In all other cases, the
+            map is None.
         """
         height, width = x.shape[2:]
         if self.kind == "content":

@@ -110,14 +110,16 @@ class Block(nn.Module):
     def run_layer(self, index: int, x: Tensor, run: ForwardPass) -> Tensor:
         """Apply one layer to x (B*F, C, H, W) and append its motion attention map to `run`."""
         if self.gradient_checkpointing and torch.is_grad_enabled():
-            x, eot_map = self._gradient_checkpointing_func(self._layer, index, x, run)  # type: ignore[operator]
+            x, eot_map = self._gradient_checkpointing_func(self._forward_layer, index, x, run)  # type: ignore[operator]
         else:
-            x, eot_map = self._layer(index, x, run)
+            x, eot_map = self._forward_layer(index, x, run)
         if eot_map is not None:
             run.eot_attention.append(eot_map)
         return x
 
-    def _layer(self, index: int, x: Tensor, run: ForwardPass) -> tuple[Tensor, Tensor | None]:
+    def _forward_layer(
+        self, index: int, x: Tensor, run: ForwardPass
+    ) -> tuple[Tensor, Tensor | None]:
         eot_map = None
         x = self.resnets[index](x, run.temb)
         if self.temporal:
@@ -135,7 +137,7 @@ class Block(nn.Module):
 
 
 class DownBlock(Block):
-    """An encoder block. All but the last end with a downsampler."""
+    """A UNet encoder block. Every block except the last ends with a downsampler."""
 
     def __init__(
         self,
@@ -173,7 +175,7 @@ class MidBlock(Block):
 
 
 class UpBlock(Block):
-    """A decoder block. All but the last end with an upsampler."""
+    """A UNet decoder block. Every block except the last ends with an upsampler."""
 
     def __init__(
         self,
@@ -213,16 +215,16 @@ class TemporalConv(nn.Module):
 
     def __init__(self, channels: int, groups: int, dropout: float) -> None:
         super().__init__()
-        self.conv1 = self._convolution(channels, groups)
-        self.conv2 = self._convolution(channels, groups, nn.Dropout(dropout))
-        self.conv3 = self._convolution(channels, groups, nn.Dropout(dropout))
-        self.conv4 = self._convolution(channels, groups, nn.Dropout(dropout))
+        self.conv1 = self._make_conv_block(channels, groups)
+        self.conv2 = self._make_conv_block(channels, groups, nn.Dropout(dropout))
+        self.conv3 = self._make_conv_block(channels, groups, nn.Dropout(dropout))
+        self.conv4 = self._make_conv_block(channels, groups, nn.Dropout(dropout))
         # Zero-initialize the last convolution so that the layer starts as the identity.
         for weight in self.conv4[-1].parameters():
             nn.init.zeros_(weight)
 
     @staticmethod
-    def _convolution(channels: int, groups: int, *dropout: nn.Module) -> nn.Sequential:
+    def _make_conv_block(channels: int, groups: int, *dropout: nn.Module) -> nn.Sequential:
         convolution = FrameConv(channels, channels, (3, 1, 1), padding=(1, 0, 0))
         return nn.Sequential(nn.GroupNorm(groups, channels), nn.SiLU(), *dropout, convolution)
 

@@ -17,10 +17,12 @@ LoraTarget = Literal["motion", "all", "network"]
   (LCM-LoRA, arXiv 2311.05556).
 """
 
-_TRANSFORMER: Final = r"transformer_blocks\.\d+\.(attn[12]\.to_(q|k|v|out\.0)|ff\.net\.(0\.proj|2))"
-_DENOISER: Final[dict[LoraTarget, str]] = {  # matched against linear and conv layers only
-    "motion": r".*\.motion_attentions\.\d+\." + _TRANSFORMER,
-    "all": r".*\." + _TRANSFORMER,
+_TRANSFORMER_PATTERN: Final = (
+    r"transformer_blocks\.\d+\.(attn[12]\.to_(q|k|v|out\.0)|ff\.net\.(0\.proj|2))"
+)
+_UNET_PATTERNS: Final[dict[LoraTarget, str]] = {  # matched against linear and conv layers only
+    "motion": r".*\.motion_attentions\.\d+\." + _TRANSFORMER_PATTERN,
+    "all": r".*\." + _TRANSFORMER_PATTERN,
     "network": r".*",
 }
 
@@ -29,11 +31,11 @@ def lora_layers(target: LoraTarget, encoder_layers: int) -> dict[str, str]:
     """Return a regular expression matching the target layers of each pipeline component.
 
     In the UNet, the targets are the attention and feed-forward projections, or all linear and
-    convolutional layers for `network`. The other targets also adapt the self-attention projections
+    convolutional layers for `network`. `motion` and `all` also adapt the self-attention projections
     of the motion encoder, which has `encoder_layers` layers (0 if there is no motion encoder). The
     last encoder layer is skipped because the UNet uses the penultimate hidden states.
     """
-    layers = {"unet": _DENOISER[target]}
+    layers = {"unet": _UNET_PATTERNS[target]}
     if encoder_layers and target != "network":
         used = "|".join(map(str, range(encoder_layers - 1)))
         layers["motion_encoder"] = rf"encoder\.layers\.({used})\.self_attn\.(q|k|v|out)_proj"

@@ -25,7 +25,7 @@ def get_shapes(state: Mapping[str, Tensor]) -> dict[str, Shape]:
 def check_state_dict(state: Mapping[str, Tensor], expected: Mapping[str, Shape]) -> None:
     """Raise StateDictError unless `state` has exactly the expected keys and shapes.
 
-    The message lists up to three missing, unexpected and mismatched tensors each.
+    The message lists up to three tensors in each category: missing, unexpected and mismatched.
     """
     shapes = get_shapes(state)
     problems = {
@@ -38,7 +38,7 @@ def check_state_dict(state: Mapping[str, Tensor], expected: Mapping[str, Shape])
         ],
     }
     messages = [
-        f"{len(names)} {problem}: {_first_three(names)}"
+        f"{len(names)} {problem}: {_format_names(names)}"
         for problem, names in problems.items()
         if names
     ]
@@ -52,5 +52,5 @@ def select_component(component: str, entries: Mapping[str, _T]) -> dict[str, _T]
     return {k.removeprefix(prefix): v for k, v in entries.items() if k.startswith(prefix)}
 
 
-def _first_three(names: list[str]) -> str:
+def _format_names(names: list[str]) -> str:
     return ", ".join(names[:3]) + (", ..." if len(names) > 3 else "")

@@ -28,7 +28,7 @@ class TextStates:
     has no motion encoder.
     """
     eot_index: Tensor
-    """Index of the end-of-text token in the motion prompt, of shape (B,) or (B, F) per frame."""
+    """Index of the end-of-text token in the motion prompt, of shape (B,) or (B, F)."""
 
     def map(self, change: Callable[[Tensor], Tensor]) -> TextStates:
         """Apply `change` to each tensor, for example to slice the batch."""
@@ -42,7 +42,10 @@ class TextStates:
 
     @property
     def eot_state(self) -> Tensor | None:
-        """The motion embedding (B, D) of the [eot] token, from the middle frame if per-frame."""
+        """The motion embedding (B, D) of the [eot] token.
+
+        For per-frame embeddings, the middle frame is used.
+        """
         if self.motion is None:
             return None
         motion, ends = self.motion, self.eot_index
@@ -79,13 +82,13 @@ def _broadcast_frames(first: Tensor, second: Tensor, dimensions: int) -> tuple[T
     if first.ndim == second.ndim:
         return first, second
     frames = max(first, second, key=lambda tensor: tensor.ndim).shape[1]
-    both = (
+    expanded = (
         tensor.unsqueeze(1).expand(-1, frames, *tensor.shape[1:])
         if tensor.ndim == dimensions
         else tensor
         for tensor in (first, second)
     )
-    return next(both), next(both)
+    return next(expanded), next(expanded)
 
 
 def penultimate_states(encoder: CLIPTextModel, ids: Tensor) -> Tensor:
@@ -201,12 +204,14 @@ class TextConditioner:
             return penultimate_states(self.motion_encoder, ids)
         rows = torch.cat(list(self.motion_words.values())).to(ids.device)[(ids - size).clamp(min=0)]
 
-        def insert(_module: Any, _inputs: Any, embedded: Tensor) -> Tensor:
+        def insert_learned_embeddings(_module: Any, _inputs: Any, embedded: Tensor) -> Tensor:
             return torch.where(learned[..., None], rows.to(embedded), embedded)
 
         # Use a hook because the encoder accepts only token IDs, and offloading moves its layers to
         # the device only when they are called.
-        hook = self.motion_encoder.embeddings.token_embedding.register_forward_hook(insert)
+        hook = self.motion_encoder.embeddings.token_embedding.register_forward_hook(
+            insert_learned_embeddings
+        )
         try:
             return penultimate_states(self.motion_encoder, ids.masked_fill(learned, 0))
         finally:

@@ -65,7 +65,7 @@ class DemoUNetOutput(BaseOutput):
 
 
 def latent_multiple(config: Mapping[str, Any]) -> int:
-    """Return the number that the latent height and width must be divisible by."""
+    """Return the UNet's total downsampling factor, which must divide the latent size."""
     return int(config.get("patch_size", 1) * 2 ** (len(config["block_out_channels"]) - 1))
 
 
@@ -166,7 +166,7 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
 
     @classmethod
     def from_base(cls, base: DemoUNet, **changes: Any) -> Self:
-        """Create a UNet from a trained one, with `changes` applied to its config.
+        """Create a UNet initialized from `base`, with `changes` applied to the config.
 
         For example, `motion=True` turns a base model into a DEMO model.
 
@@ -180,7 +180,9 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         return unet.start_from(base)
 
     def start_from(self, base: DemoUNet) -> Self:
-        """Load the weights of `base`, initializing any new motion transformers from content ones.
+        """Load the weights of `base` into this model.
+
+        Motion transformers that `base` lacks are initialized from the content transformers.
 
         Raises:
             RuntimeError: If a weight in `base` has a different shape.
@@ -190,7 +192,7 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
             self.init_motion_from_content()
             if not base.config.temporal:
                 # A copied transformer applies the text conditioning a second time. A video base
-                # model tolerates this, but it degrades an image model, so zero the output.
+                # model tolerates this, but an image model degrades, so zero the output projection.
                 for name, weight in self.named_parameters():
                     if "motion_attentions." in name and ".proj_out." in name:
                         nn.init.zeros_(weight)
@@ -267,7 +269,7 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
                 "The UNet requires content embeddings. Pass `content` or `conditioning`."
             )
         num_frames = sample.shape[2]
-        temb = self._embed(timestep, sample, places)
+        temb = self._embed_timestep_and_frames(timestep, sample, places)
         run = ForwardPass(num_frames, temb, content, motion, motion_strength, eot_index, cache)
 
         # Down blocks push their outputs and up blocks pop them, so each tensor is freed after use.
@@ -299,7 +301,9 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         prediction = rearrange(x, "(b f) c h w -> b c f h w", f=num_frames)
         return DemoUNetOutput(prediction, None if eot_index is None else tuple(run.eot_attention))
 
-    def _embed(self, timestep: Tensor | int, sample: Tensor, places: Tensor | None) -> Tensor:
+    def _embed_timestep_and_frames(
+        self, timestep: Tensor | int, sample: Tensor, places: Tensor | None
+    ) -> Tensor:
         """Embed the timestep and frame indices and apply SiLU, returning shape (B*F, T)."""
         batch, num_frames = len(sample), sample.shape[2]
         width = self.config.block_out_channels[0]
