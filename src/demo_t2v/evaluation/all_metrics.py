@@ -29,19 +29,19 @@ from demo_t2v.evaluation.networks.videomae import VideoMAE
 from demo_t2v.evaluation.protocol import Networks
 from demo_t2v.evaluation.results import MetricResult
 
-_FLOW = (flow_score.METRIC, dynamic_degree.METRIC, warp_error.METRIC)
+_FLOW_METRICS = (flow_score.METRIC, dynamic_degree.METRIC, warp_error.METRIC)
 
 
 def make_metrics(networks: Networks, with_real: bool) -> tuple[list[Metric], list[MetricResult]]:
     """Build the available metrics, and list the unavailable ones with a reason.
 
-    A metric is unavailable if its weights were not specified or cannot be downloaded, or if it
-    needs real videos and `with_real` is False. Raises EvaluationError if the specified weights are
-    invalid.
+    A metric is unavailable if its weights were not specified or cannot be downloaded. Metrics that
+    need real videos are also unavailable if `with_real` is False. Raises EvaluationError if the
+    specified weights are invalid.
     """
     metrics: list[Metric] = []
     missing: list[MetricResult] = []
-    for variant, load, group in _metric_groups(networks):
+    for variant, load, group in _iter_metric_groups(networks):
         try:
             network = load()
         except (MissingWeightsError, ConnectionError) as error:
@@ -58,16 +58,19 @@ def make_metrics(networks: Networks, with_real: bool) -> tuple[list[Metric], lis
     return metrics, missing
 
 
-def _metric_groups(
+def _iter_metric_groups(
     networks: Networks,
 ) -> Iterator[tuple[str, Callable[[], FeatureNetwork | None], Sequence[Metric]]]:
-    """Yield (variant name used if unavailable, model loader, metrics that use the model)."""
+    """Yield a (variant, loader, metrics) tuple for each feature extractor.
+
+    The variant labels the metrics in the results if the extractor is unavailable.
+    """
     cache = networks.feature_cache
     yield "", lambda: ClipEmbedder(networks.clip, cache), (clipsim.METRIC, clip_consistency.METRIC)
     yield "", lambda: Dino(networks.dino, cache), (subject_consistency.METRIC,)
     yield "", lambda: None, (flicker.METRIC,)
-    yield "", VideoFlow.lucas_kanade, _FLOW
-    yield "RAFT", lambda: VideoFlow.raft(networks.raft, cache), _FLOW
+    yield "", VideoFlow.lucas_kanade, _FLOW_METRICS
+    yield "RAFT", lambda: VideoFlow.raft(networks.raft, cache), _FLOW_METRICS
     yield (
         "",
         lambda: InceptionV3(networks.inception, cache, networks.image_frames),

@@ -15,7 +15,7 @@ CHART_COLORS: Final = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#
 """Colorblind-safe palette (Okabe and Ito, 2008)."""
 GROUP: Final = 160
 """Width of one bar group, including spacing, in pixels."""
-_PLOT: Final = 320  # plot height in pixels
+_PLOT_HEIGHT: Final = 320  # pixels
 _LEFT, _RIGHT, _ROW, _TICK = 80, 20, 24, 6  # pixels
 
 
@@ -29,18 +29,18 @@ def bar_chart(
     """
     bars = [estimate for estimates in series.values() for estimate in estimates if estimate]
     top = max(end for bar in bars for end in (bar.value, *(bar.interval or ()))) or 1.0
-    head = (1 + len(series)) * _ROW + _ROW // 2
-    size = (_LEFT + GROUP * len(groups) + _RIGHT, head + _PLOT + 7 * _ROW // 2)
+    header_height = (1 + len(series)) * _ROW + _ROW // 2
+    size = (_LEFT + GROUP * len(groups) + _RIGHT, header_height + _PLOT_HEIGHT + 7 * _ROW // 2)
     image = Image.new("RGB", size, "white")
     draw, font = ImageDraw.Draw(image), label_font()
-    base, right = head + _PLOT, size[0] - _RIGHT
+    base, right = header_height + _PLOT_HEIGHT, size[0] - _RIGHT
 
-    def height(value: float) -> float:
-        return base - value / top * _PLOT
+    def to_pixel_y(value: float) -> float:
+        return base - value / top * _PLOT_HEIGHT
 
     draw.text((_LEFT, _ROW / 2), title, "black", font, anchor="lm")
     for tick in ticks(0, top):
-        line = height(tick)
+        line = to_pixel_y(tick)
         draw.line([(_LEFT, line), (right, line)], "#dddddd")
         draw.text((_LEFT - _TICK, line), f"{tick:g}"[:7], "black", font, anchor="rm")
     width = GROUP * 0.8 / len(series)
@@ -52,9 +52,9 @@ def bar_chart(
             if not estimate:
                 continue
             left = _LEFT + GROUP * (index + 0.1) + number * width
-            draw.rectangle([left, height(estimate.value), left + width - 3, base], color)
+            draw.rectangle([left, to_pixel_y(estimate.value), left + width - 3, base], color)
             if estimate.interval:
-                low, high = (height(max(0.0, end)) for end in estimate.interval)
+                low, high = (to_pixel_y(max(0.0, end)) for end in estimate.interval)
                 middle = left + width / 2 - 1.5
                 draw.line([(middle, low), (middle, high)], "black", 2)
                 for end in (low, high):

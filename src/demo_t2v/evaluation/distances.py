@@ -28,7 +28,7 @@ SUBSETS: Final = 100
 SUBSET_SIZE: Final = 1000
 """Feature vectors per subset, matching the published KID results."""
 SEED: Final = 2020
-"""torch-fidelity's seed, so that single-frame videos get the same subsets and splits."""
+"""Seed that reproduces torch-fidelity's subsets and splits for single-frame videos."""
 FRECHET: Final = {
     "covariance": "divisor N - 1, float64",
     "interval": f"delete-a-group jackknife, {GROUPS} groups of videos",
@@ -39,7 +39,7 @@ KERNEL: Final = {"kernel": "(x . y / D + 1)^3", "subsets": f"{SUBSETS}, of whole
 """Settings of `kernel_distance` that are recorded in result files."""
 SPLITS: Final = {"splits": GROUPS, "interval": "Student's t over the splits"}
 """Settings of `inception_score` that are recorded in result files."""
-_CHUNK: Final = 1024  # vectors read at a time, but at least one whole video
+_CHUNK_SIZE: Final = 1024  # vectors per read; a chunk always holds at least one whole video
 
 Matrix = NDArray[np.float64]
 Videos = Sequence[StoredFeatures]
@@ -58,28 +58,35 @@ def frechet(
 
     Raises TooFewVideosError if either set has fewer than two samples.
     """
-    kinds = {"generated": _by_prompt(metric, videos), "real": _by_prompt(metric, real)}
+    video_sets = {
+        "generated": _group_by_prompt(metric, videos),
+        "real": _group_by_prompt(metric, real),
+    }
     notes = []
-    for kind, prompts in kinds.items():
+    for label, prompts in video_sets.items():
         features = [item for prompt in prompts for item in prompt]
         count = sum(item.shape[0] for item in features)
         if count < 2:
-            raise TooFewVideosError(f"Requires at least 2 {kind} samples, but got {count}.")
+            raise TooFewVideosError(f"Requires at least 2 {label} samples, but got {count}.")
         width = features[0].shape[1]
         if len(features) <= width:  # count videos, since their frames are highly correlated
             notes.append(
-                f"only {len(features)} {kind} videos for {width} feature dimensions, so the "
+                f"only {len(features)} {label} videos for {width} feature dimensions, so the "
                 "value is biased upward and its extrapolation is unreliable"
             )
-    total = [_moments(_features(metric, rows)) for rows in (videos, real)]
-    value = _distance(*total)
+    total = [_compute_moments(_get_features(metric, rows)) for rows in (videos, real)]
+    value = _frechet_from_moments(*total)
     interval, extra = None, {"real videos": float(len(real))}
-    if min(map(len, kinds.values())) < 2 * GROUPS:
+    if min(map(len, video_sets.values())) < 2 * GROUPS:
         notes.append(f"a confidence interval requires at least {2 * GROUPS} distinct prompts")
     else:
         left_out = [
-            _distance(total[0] - _moments(first_set), total[1] - _moments(second_set))
-            for first_set, second_set in zip(*map(_groups, kinds.values()), strict=True)
+            _frechet_from_moments(
+                total[0] - _compute_moments(first_set), total[1] - _compute_moments(second_set)
+            )
+            for first_set, second_set in zip(
+                *map(_split_into_groups, video_sets.values()), strict=True
+            )
         ]
         interval, extra["extrapolated to infinite N"] = jackknife(value, left_out)
     return Estimate(value, interval, len(videos), extra, notes)
@@ -99,20 +106,20 @@ def kernel_distance(
     The interval is conservative when the two distributions are equal. Raises TooFewVideosError for
     fewer than 4 prompts.
     """
-    kinds = _by_prompt(metric, videos), _by_prompt(metric, real)
-    num_prompts = min(map(len, kinds))
+    video_sets = _group_by_prompt(metric, videos), _group_by_prompt(metric, real)
+    num_prompts = min(map(len, video_sets))
     if num_prompts < 4:
         raise TooFewVideosError(f"Requires at least 4 distinct prompts, but got {num_prompts}.")
-    frames = max(video.shape[0] for prompts in kinds for prompt in prompts for video in prompt)
+    frames = max(video.shape[0] for prompts in video_sets for prompt in prompts for video in prompt)
     size = max(2, min(SUBSET_SIZE // frames, num_prompts // 2))
     rng, repeats = np.random.RandomState(SEED), np.random.default_rng(SEED)
     values = []
-    totals, uses = ([np.zeros(len(prompts)) for prompts in kinds] for _ in range(2))
+    totals, uses = ([np.zeros(len(prompts)) for prompts in video_sets] for _ in range(2))
     for _ in range(SUBSETS):
-        chosen = [rng.choice(len(prompts), size, replace=False) for prompts in kinds]
+        chosen = [rng.choice(len(prompts), size, replace=False) for prompts in video_sets]
         first_set, second_set = (
             [prompts[n][repeats.integers(len(prompts[n]))].read() for n in numbers]
-            for prompts, numbers in zip(kinds, chosen, strict=True)
+            for prompts, numbers in zip(video_sets, chosen, strict=True)
         )
         value, *contributions = _mmd_with_contributions(first_set, second_set)
         values.append(value)
@@ -122,12 +129,12 @@ def kernel_distance(
     variance = np.var(values, ddof=1) / SUBSETS
     for total, use in zip(totals, uses, strict=True):
         variance += np.var(total[use > 0] / use[use > 0], ddof=1) / len(total)
-    value, width = (
+    value, half_width = (
         float(np.mean(values)),
         student_quantile(num_prompts - 1) * float(np.sqrt(variance)),
     )
     extra = {"real videos": float(len(real)), "videos of a subset": float(size)}
-    return Estimate(value, (value - width, value + width), len(videos), extra)
+    return Estimate(value, (value - half_width, value + half_width), len(videos), extra)
 
 
 def inception_score(
@@ -136,10 +143,10 @@ def inception_score(
     """Average the Inception Score over ten splits of the videos, given their logits.
 
     All frames of a video go into the same split. The confidence interval is Student's t over the
-    splits. It is omitted if prompts repeat, because the splits are then correlated. Raises
-    TooFewVideosError if there are fewer videos than splits.
+    splits. The interval is omitted if prompts repeat, because the splits are then correlated.
+    Raises TooFewVideosError if there are fewer videos than splits.
     """
-    logits = _features(metric, videos)
+    logits = _get_features(metric, videos)
     if len(logits) < GROUPS:
         raise TooFewVideosError(f"Requires at least {GROUPS} videos, but got {len(logits)}.")
     order = np.random.RandomState(SEED).permutation(len(logits))
@@ -160,7 +167,7 @@ def inception_score(
             f"only {frames} frames per split, fewer than the number of classes, so the score is "
             "biased downward"
         )
-    if len(_by_prompt(metric, videos)) < len(videos):
+    if len(_group_by_prompt(metric, videos)) < len(videos):
         interval = None
         notes.append("no confidence interval because some videos share a prompt")
     return Estimate(value, interval, len(logits), {}, notes)
@@ -169,12 +176,12 @@ def inception_score(
 def frechet_distance(
     mean: Matrix, covariance: Matrix, other_mean: Matrix, other_covariance: Matrix
 ) -> float:
-    """Compute the distance between two Gaussians from their means (D,) and covariances (D, D).
+    """Compute the Frechet distance between Gaussians with means (D,) and covariances (D, D).
 
     tr((C1 C2)^(1/2)) equals the sum of the singular values of F1^T F2, where C = F F^T. This also
     holds for singular covariances.
     """
-    product = _factor(covariance).T @ _factor(other_covariance)
+    product = _factorize_covariance(covariance).T @ _factorize_covariance(other_covariance)
     root = np.linalg.svd(product, compute_uv=False).sum()
     difference = mean - other_mean
     traces = np.trace(covariance) + np.trace(other_covariance)
@@ -211,12 +218,12 @@ def _mmd_with_contributions(
     first_set: Sequence[Matrix], second_set: Sequence[Matrix]
 ) -> tuple[float, Matrix, Matrix]:
     """Return `polynomial_mmd` and each video's contribution (twice the mean of its terms)."""
-    cross = _kernel(np.concatenate(first_set), np.concatenate(second_set))
+    cross = _polynomial_kernel(np.concatenate(first_set), np.concatenate(second_set))
     value, contributions = 0.0, []
     for videos, across in ((first_set, cross.mean(axis=1)), (second_set, cross.mean(axis=0))):
         vectors = np.concatenate(videos)
         owners = np.repeat(np.arange(len(videos)), [len(video) for video in videos])
-        kernel, is_pair = _kernel(vectors, vectors), owners[:, None] != owners
+        kernel, is_pair = _polynomial_kernel(vectors, vectors), owners[:, None] != owners
         value += kernel[is_pair].mean()
         terms = kernel.mean(axis=1, where=is_pair) - across
         contributions.append(2 * np.bincount(owners, terms) / np.bincount(owners))
@@ -237,22 +244,22 @@ def inception_score_from_logits(logits: Matrix) -> float:
     return float(np.exp((p * (log_p - log_mean)).sum(axis=1).mean()))
 
 
-def _features(metric: str, videos: Sequence[MeasuredVideo]) -> list[StoredFeatures]:
+def _get_features(metric: str, videos: Sequence[MeasuredVideo]) -> list[StoredFeatures]:
     return [row.findings[metric].value for row in videos]
 
 
-def _by_prompt(metric: str, videos: Sequence[MeasuredVideo]) -> list[list[StoredFeatures]]:
+def _group_by_prompt(metric: str, videos: Sequence[MeasuredVideo]) -> list[list[StoredFeatures]]:
     """Group the videos' features by prompt."""
     prompts: list[list[StoredFeatures]] = []
     numbers = number_prompts([row.prompt for row in videos])
-    for features, number in zip(_features(metric, videos), numbers, strict=True):
+    for features, number in zip(_get_features(metric, videos), numbers, strict=True):
         if number == len(prompts):
             prompts.append([])
         prompts[number].append(features)
     return prompts
 
 
-def _groups(prompts: Sequence[Videos]) -> list[Videos]:
+def _split_into_groups(prompts: Sequence[Videos]) -> list[Videos]:
     """Split the prompts into random groups. Sets of equal size get the same partition."""
     order = np.random.default_rng(0).permutation(len(prompts))
     return [
@@ -261,24 +268,24 @@ def _groups(prompts: Sequence[Videos]) -> list[Videos]:
     ]
 
 
-def _chunks(videos: Videos) -> Iterator[Matrix]:
-    """Yield the feature vectors in chunks of about `_CHUNK`, without splitting a video."""
-    size = max(1, _CHUNK // max(video.shape[0] for video in videos))
+def _iter_chunks(videos: Videos) -> Iterator[Matrix]:
+    """Yield the feature vectors in chunks of about `_CHUNK_SIZE`, without splitting a video."""
+    size = max(1, _CHUNK_SIZE // max(video.shape[0] for video in videos))
     for start in range(0, len(videos), size):
         yield np.concatenate([video.read() for video in videos[start : start + size]])
 
 
-def _moments(videos: Videos) -> Matrix:
+def _compute_moments(videos: Videos) -> Matrix:
     """Sum (1, x)^T (1, x) over all vectors x (D,), giving a (D + 1, D + 1) matrix.
 
     The matrix holds the count, sum and second moments, so sets can be added and subtracted.
     """
-    with_ones = (np.pad(part, ((0, 0), (1, 0)), constant_values=1) for part in _chunks(videos))
+    with_ones = (np.pad(part, ((0, 0), (1, 0)), constant_values=1) for part in _iter_chunks(videos))
     return reduce(np.add, (part.T @ part for part in with_ones))
 
 
-def _distance(first: Matrix, second: Matrix) -> float:
-    """Compute the Frechet distance between two sets from their `_moments`."""
+def _frechet_from_moments(first: Matrix, second: Matrix) -> float:
+    """Compute the Frechet distance between two sets from their moment matrices."""
     return frechet_distance(*_mean_and_covariance(first), *_mean_and_covariance(second))
 
 
@@ -288,13 +295,13 @@ def _mean_and_covariance(moments: Matrix) -> tuple[Matrix, Matrix]:
     return total / count, (moments[1:, 1:] - np.outer(total, total) / count) / (count - 1)
 
 
-def _factor(covariance: Matrix) -> Matrix:
+def _factorize_covariance(covariance: Matrix) -> Matrix:
     """Return F (D, D) such that F F^T = C."""
     values, vectors = np.linalg.eigh(covariance)
     factor: Matrix = vectors * np.sqrt(np.maximum(values, 0))
     return factor
 
 
-def _kernel(first_set: Matrix, second_set: Matrix) -> Matrix:
+def _polynomial_kernel(first_set: Matrix, second_set: Matrix) -> Matrix:
     kernel: Matrix = (first_set @ second_set.T / first_set.shape[1] + 1) ** 3
     return kernel

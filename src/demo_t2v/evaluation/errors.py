@@ -16,7 +16,10 @@ class TooFewVideosError(EvaluationError):
 
 
 class MissingWeightsError(EvaluationError):
-    """Raised when a metric's weights were not specified. The message says where to get them."""
+    """Raised when a metric's weights were not specified.
+
+    The message says where to download the weights.
+    """
 
 
 @contextmanager

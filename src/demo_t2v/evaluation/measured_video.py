@@ -25,8 +25,8 @@ class MetricOutput:
 class MeasuredVideo(Mapping[str, Any]):
     """A video's metadata together with the outputs of all metrics.
 
-    It is also a mapping with the same keys as a video entry in a result file: metadata by field
-    name, primary outputs by metric name, and additional outputs as `METRIC, NAME`.
+    Instances are also mappings with the same keys as a video entry in a result file. Metadata is
+    keyed by field name, primary outputs by metric name, and additional outputs by `METRIC, NAME`.
     """
 
     name: str = ""
@@ -38,17 +38,17 @@ class MeasuredVideo(Mapping[str, Any]):
     fps: float = 0.0
     seed: int | None = None
     findings: Mapping[str, MetricOutput] = field(default_factory=dict)
-    """Outputs by metric name. Metrics that need a prompt are absent if the video has none."""
+    """Outputs by metric name. Metrics that need a prompt are absent for videos without a prompt."""
 
     @cached_property
     def _values(self) -> dict[str, Any]:
-        found = {key: value for key, value in vars(self).items() if key != "findings"}
+        values = {key: value for key, value in vars(self).items() if key != "findings"}
         if self.seed is None:
-            del found["seed"]
+            del values["seed"]
         for metric, finding in self.findings.items():
-            found[metric] = finding.value
-            found |= {f"{metric}, {name}": value for name, value in finding.further.items()}
-        return found
+            values[metric] = finding.value
+            values |= {f"{metric}, {name}": value for name, value in finding.further.items()}
+        return values
 
     def __getitem__(self, key: str) -> Any:
         return self._values[key]

@@ -51,8 +51,8 @@ def measure(
         sampling: How to trim and resize the videos. If None, they are used unchanged.
         settings: Settings to record in the results.
         not_computed: Unavailable metrics to list in the results.
-        processes: Number of worker processes. More than one requires videos on disk and metrics
-            that use no model.
+        processes: Number of worker processes. Values above 1 require videos on disk and metrics
+            that do not use a model.
         on_video: Progress callback, called after each video.
 
     Returns:
@@ -64,7 +64,7 @@ def measure(
     """
     compared = [metric for metric in metrics if metric.needs_real]
     real = real if compared else ()
-    one_size = next((metric.name for metric in metrics if metric.needs_one_size), "")
+    fixed_size_metric = next((metric.name for metric in metrics if metric.needs_one_size), "")
     features, folder = FeatureFile(), None
     first, size = "", ""
     rows: list[MeasuredVideo] = []
@@ -76,11 +76,12 @@ def measure(
         else map(measure_video, tasks)
     )
     for video, row in measured:
-        first, size = first or video.label, size or _size(row)
-        if one_size and _size(row) != size:
+        first, size = first or video.label, size or _format_size(row)
+        if fixed_size_metric and _format_size(row) != size:
             raise EvaluationError(
-                f"{one_size} requires videos of the same size, but {video.label} has "
-                f"{_size(row)} and {first} has {size}. Pass --frames, --fps and --resolution."
+                f"{fixed_size_metric} requires videos of the same size, but {video.label} has "
+                f"{_format_size(row)} and {first} has {size}. Pass --frames, --fps and "
+                "--resolution."
             )
         findings = {
             metric: MetricOutput(features.store(output.value))
@@ -101,7 +102,7 @@ def measure(
         [row.as_json() for row in rows],
         package_versions(),
         folder=os.path.abspath(folder) if folder else "",  # noqa: PTH100 (keeps links)
-        real_sha256=_combined_hash(real) if real else "",
+        real_sha256=_hash_videos(real) if real else "",
     )
 
 
@@ -113,10 +114,10 @@ def check_videos(
 ) -> None:
     """Decode every video up front and raise EvaluationError if one is corrupt or too short.
 
-    Decoding is much faster than evaluation, so this catches bad files before time is wasted.
+    Decoding is much faster than evaluation, so this check finds unusable files early.
     """
     for video in videos:
-        _read(video, metrics, sampling)
+        _read_clip(video, metrics, sampling)
         if on_video:
             on_video()
 
@@ -124,7 +125,7 @@ def check_videos(
 def _measure_video(task: _Task, sampling: Sampling | None) -> tuple[VideoSource, MeasuredVideo]:
     """Run the metrics on one video and return the video with its results."""
     video, metrics = task
-    clip = _read(video, metrics, sampling)
+    clip = _read_clip(video, metrics, sampling)
     findings = {}
     for metric in metrics:
         output = metric.function(clip)
@@ -142,21 +143,23 @@ def _measure_video(task: _Task, sampling: Sampling | None) -> tuple[VideoSource,
     return video, replace(video.describe(clip), findings=findings)
 
 
-def _read(video: VideoSource, metrics: Sequence[Metric], sampling: Sampling | None) -> VideoClip:
+def _read_clip(
+    video: VideoSource, metrics: Sequence[Metric], sampling: Sampling | None
+) -> VideoClip:
     """Read the clip to evaluate. Raises EvaluationError if it is too short for a metric."""
     clip = video.read(sampling)
     check_frames(clip, max((metric.min_frames for metric in metrics), default=1))
     return clip
 
 
-def _size(row: MeasuredVideo) -> str:
+def _format_size(row: MeasuredVideo) -> str:
     return f"{row.frames} frames of {row.width}x{row.height}"
 
 
 def _summarize(
     metric: Metric, videos: Sequence[MeasuredVideo], real: Sequence[MeasuredVideo]
 ) -> MetricResult:
-    """Aggregate a metric over all videos, or record why that is not possible."""
+    """Aggregate a metric over all videos, or record why the metric cannot be computed."""
     estimate, problem = None, ""
     try:
         estimate = metric.summary(metric.name, videos, real)
@@ -166,6 +169,6 @@ def _summarize(
     return MetricResult(metric.name, estimate, metric.depends_on, problem, metric.better)
 
 
-def _combined_hash(videos: Sequence[VideoSource]) -> str:
+def _hash_videos(videos: Sequence[VideoSource]) -> str:
     hashes = sorted(video.sha256 for video in videos)
     return hashlib.sha256("".join(hashes).encode()).hexdigest()

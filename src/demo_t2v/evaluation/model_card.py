@@ -74,14 +74,14 @@ def write_card(folder: Path, info: CardInfo, overwrite: bool = False) -> list[Pa
     model = ModelInfo.read(str(folder), folder, demo_only=True)
     if model.base:
         raise EvaluationError(
-            f"{folder} contains only a LoRA, but a model card needs a full model. Create one "
-            "with DemoPipeline.from_pretrained(FOLDER).save_pretrained(NEW)."
+            f"{folder} contains only a LoRA, but a model card needs a full model. Save a full "
+            "model with DemoPipeline.from_pretrained(FOLDER).save_pretrained(NEW)."
         )
     files = [folder / CARD, *([folder / SAMPLES] if info.samples else [])]
     for file in files:
         if file.exists() and not overwrite:
             raise EvaluationError(f"{file} already exists. Pass --overwrite to replace it.")
-    _validate(info)
+    _validate_card_info(info)
     report = read_report(info.scores) if info.scores else None
     samples = _find_samples(folder, info.samples) if info.samples else []
     networks = read_networks(folder)
@@ -101,9 +101,9 @@ def write_card(folder: Path, info: CardInfo, overwrite: bool = False) -> list[Pa
         },
         samples=samples,
         picture=SAMPLES,
-        recipe=recipe and _without_paths(recipe.model_dump(exclude_unset=True, by_alias=True)),
+        recipe=recipe and _remove_paths(recipe.model_dump(exclude_unset=True, by_alias=True)),
         report=report,
-        scores=_scores(report),
+        scores=_list_scores(report),
     )
     if samples:
         sheet = contact_sheet((entry["path"], entry["prompt"]) for entry in samples)
@@ -126,7 +126,7 @@ def front_matter(info: CardInfo, report: Report | None, dataset: str = "sprites"
             metric_name=f"{name} right",
             metric_value=accuracy[name].right / accuracy[name].count,
         )
-        for model, pairs, accuracy in _scores(report)
+        for model, pairs, accuracy in _list_scores(report)
         if model == "this model"
         for name in ("motion", "content")
     ]
@@ -142,19 +142,19 @@ def front_matter(info: CardInfo, report: Report | None, dataset: str = "sprites"
     return str(metadata)
 
 
-def _scores(report: Report | None) -> list[tuple[str, str, Mapping[str, Proportion]]]:
+def _list_scores(report: Report | None) -> list[tuple[str, str, Mapping[str, Proportion]]]:
     """List (model, split, accuracies) for every split that has videos."""
     names = {"model": "this model", "base": "base model"}
     return [
-        (names[subject.role], f"{kind} pairs", compute_accuracies(videos))
+        (names[subject.role], f"{split} pairs", compute_accuracies(videos))
         for subject in (report.subjects if report else ())
         if subject.role in names
-        for kind, held_out in PAIRS.items()
+        for split, held_out in PAIRS.items()
         if (videos := subject.subset(held_out))
     ]
 
 
-def _validate(info: CardInfo) -> None:
+def _validate_card_info(info: CardInfo) -> None:
     for name, value in (("--repo", info.repo), ("--base-model", info.base_model)):
         if value is not None and not HUB_ID.fullmatch(value):
             raise EvaluationError(
@@ -169,7 +169,7 @@ def _validate(info: CardInfo) -> None:
 
 
 def _find_samples(folder: Path, outputs: Path) -> list[dict[str, Any]]:
-    """Select this model's first manifest entries that share the same generation settings."""
+    """Select up to `MAX_SAMPLES` videos that this model generated with identical settings."""
     manifest = read_manifest(outputs)
     if not manifest:
         raise EvaluationError(
@@ -189,10 +189,10 @@ def _find_samples(folder: Path, outputs: Path) -> list[dict[str, Any]]:
     return [entry for entry in entries if entry["settings"] == settings][:MAX_SAMPLES]
 
 
-def _without_paths(settings: Any) -> Any:
+def _remove_paths(settings: Any) -> Any:
     """Convert settings to plain YAML types and drop all file paths."""
     if isinstance(settings, tuple):
-        return [_without_paths(value) for value in settings]
+        return [_remove_paths(value) for value in settings]
     if isinstance(settings, dict):
-        return {k: _without_paths(v) for k, v in settings.items() if not isinstance(v, Path)}
+        return {k: _remove_paths(v) for k, v in settings.items() if not isinstance(v, Path)}
     return settings

@@ -20,7 +20,7 @@ MCNEMAR: Final = "McNemar, exact"
 SIGN_FLIPS: Final = "sign flips"
 FLIPS: Final = 10_000
 """Number of random sign flips. If 2^n is smaller, all 2^n flips are enumerated instead."""
-_CHUNK: Final = 500  # flips per batch
+_CHUNK_SIZE: Final = 500  # flips per batch
 PairedValues = tuple[Sequence[float], Sequence[float], Sequence[str]]
 """Per-video values (N,) of two models, and the prompt of each video."""
 
@@ -30,7 +30,7 @@ class PairedTest:
     """Result of a paired test on the mean difference (first minus second) of `count` pairs.
 
     `p` is two-sided. `interval` is a 95% confidence interval that excludes 0 exactly when p < 0.05.
-    It is None if all differences are equal or there are too few prompts to reach p < 0.05.
+    `interval` is None if all differences are equal or there are too few prompts to reach p < 0.05.
     """
 
     difference: float
@@ -52,9 +52,9 @@ def paired_test(
     Values in {0, 1} or {0, 100} are treated as incorrect/correct labels. If all prompts have the
     same number of videos and each prompt's videos agree, McNemar's exact test (1947) is used
     instead. Its interval follows Agresti & Min (2005), which adds 0.5 to each cell of the table,
-    and is clipped or extended to 0 if it disagrees with the test.
+    and one bound is moved to 0 if the interval disagrees with the test.
     """
-    test, interval = _compare(first, second, prompts)
+    test, interval = _run_paired_test(first, second, prompts)
     return replace(test, interval=interval(ALPHA))
 
 
@@ -63,7 +63,7 @@ def paired_tests(pairs: Sequence[PairedValues]) -> list[PairedTest]:
 
     Intervals are widened to match the adjusted p-values, so they exclude 0 only if p < 0.05.
     """
-    comparisons = [_compare(*pair) for pair in pairs]
+    comparisons = [_run_paired_test(*pair) for pair in pairs]
     adjusted = holm([test.p for test, _ in comparisons])
     return [
         replace(test, p=p, interval=interval(ALPHA * test.p / p))
@@ -71,7 +71,7 @@ def paired_tests(pairs: Sequence[PairedValues]) -> list[PairedTest]:
     ]
 
 
-def _compare(
+def _run_paired_test(
     first: Sequence[float], second: Sequence[float], prompts: Sequence[str]
 ) -> tuple[PairedTest, Callable[[float], tuple[float, float] | None]]:
     """Return the test result and a function that computes its (1 - alpha) interval."""
@@ -84,8 +84,8 @@ def _compare(
         cells = int((sums > 0).sum()), int((sums < 0).sum())
         test = replace(test, p=mcnemar(*cells))
         return test, partial(_proportion_interval, test, levels[1], *cells, len(sums))
-    flipped = _flip(np.stack([sums, counts], axis=1))
-    test = replace(test, p=_p_value(sums, flipped[:, 0]), method=SIGN_FLIPS)
+    flipped = _sum_with_sign_flips(np.stack([sums, counts], axis=1))
+    test = replace(test, p=_compute_p_value(sums, flipped[:, 0]), method=SIGN_FLIPS)
     return test, partial(_invert_test, sums, counts, flipped)
 
 
@@ -93,7 +93,7 @@ def mcnemar(only_first: int, only_second: int) -> float:
     """Compute McNemar's exact two-sided p-value from the two discordant counts."""
     total, smaller = only_first + only_second, min(only_first, only_second)
     term, tail = comb(total, smaller), 0
-    for number in range(smaller, -1, -1):  # the terms decrease, and each follows from the last
+    for number in range(smaller, -1, -1):  # terms decrease and are computed by recurrence
         tail += term
         term = term * number // (total - number + 1)
         if term << 64 < tail:  # the remainder is below float precision
@@ -105,28 +105,32 @@ def sign_flips(differences: Values) -> float:
     """Compute the two-sided p-value of a sign-flip test on the mean of `differences` (N,).
 
     The test is exact if there are at most FLIPS sign patterns. Otherwise it uses FLIPS random
-    patterns from a fixed seed and counts the observed data as one more (Phipson & Smyth, 2010).
+    patterns from a fixed seed and counts the observed signs as an additional pattern (Phipson &
+    Smyth, 2010).
     """
-    return _p_value(differences, _flip(differences[:, None])[:, 0])
+    return _compute_p_value(differences, _sum_with_sign_flips(differences[:, None])[:, 0])
 
 
-def _flip(columns: Values) -> Values:
+def _sum_with_sign_flips(columns: Values) -> Values:
     """Sum `columns` (N, K) under each pattern of row signs, giving (flips, K)."""
     count = len(columns)
     if 2**count <= FLIPS:
         bits = np.arange(2**count)[:, None] >> np.arange(count) & 1
         return np.asarray((1 - 2 * bits) @ columns)
     rng = np.random.default_rng(0)
-    chunks = (rng.integers(2, size=(_CHUNK, count), dtype=np.int8) for _ in range(FLIPS // _CHUNK))
+    chunks = (
+        rng.integers(2, size=(_CHUNK_SIZE, count), dtype=np.int8)
+        for _ in range(FLIPS // _CHUNK_SIZE)
+    )
     return np.concatenate([(chunk * 2 - 1) @ columns for chunk in chunks])
 
 
-def _p_value(differences: Values, flipped: Values) -> float:
+def _compute_p_value(differences: Values, flipped: Values) -> float:
     """Compute the p-value from the sums (flips,) under all sign patterns."""
-    rounding = 1e-9 * np.abs(differences).sum()  # tolerance for comparing sums
-    extreme = (np.abs(flipped) >= abs(differences.sum()) - rounding).sum()
-    random = 2 ** len(differences) > FLIPS
-    return float((extreme + random) / (len(flipped) + random))
+    tolerance = 1e-9 * np.abs(differences).sum()  # tolerance for comparing sums
+    extreme = (np.abs(flipped) >= abs(differences.sum()) - tolerance).sum()
+    is_sampled = 2 ** len(differences) > FLIPS
+    return float((extreme + is_sampled) / (len(flipped) + is_sampled))
 
 
 def _invert_test(
@@ -139,19 +143,23 @@ def _invert_test(
     either group's mean is at most that value (Hartigan, "Using subsample values as typical values",
     1969).
     """
-    whole = np.array([sums.sum(), counts.sum()])
-    totals, sizes = np.moveaxis(np.stack([whole + flipped, whole - flipped]), -1, 0) / 2
+    grand_totals = np.array([sums.sum(), counts.sum()])
+    totals, sizes = (
+        np.moveaxis(np.stack([grand_totals + flipped, grand_totals - flipped]), -1, 0) / 2
+    )
     totals[np.abs(totals) <= 1e-9 * np.abs(sums).sum()] = 0  # remove rounding error
     means = totals / np.maximum(sizes, 1)
     lowest = np.sort(np.where(sizes > 0, means, -inf).min(axis=0))
     highest = np.sort(np.where(sizes > 0, means, inf).max(axis=0))
-    random = 2 ** len(sums) > FLIPS
-    needed = ceil(alpha * (len(flipped) + random)) - random  # extreme flips needed for p >= alpha
+    is_sampled = 2 ** len(sums) > FLIPS
+    needed = (
+        ceil(alpha * (len(flipped) + is_sampled)) - is_sampled
+    )  # extreme flips needed for p >= alpha
     if needed < 1:
         return None
-    ends = float(lowest[needed - 1]), float(highest[-needed])
-    is_known = isfinite(ends[0]) and not isclose(*ends)
-    return ends if is_known else None
+    bounds = float(lowest[needed - 1]), float(highest[-needed])
+    is_known = isfinite(bounds[0]) and not isclose(*bounds)
+    return bounds if is_known else None
 
 
 def holm(p_values: Sequence[float]) -> list[float]:
@@ -172,7 +180,7 @@ def _proportion_interval(
 ) -> tuple[float, float]:
     """Compute the Agresti-Min interval for a McNemar test on values of 0 and `scale`.
 
-    If the interval and the test disagree about significance, the interval ends at 0.
+    If the interval and the test disagree about significance, one bound is set to 0.
     """
     total = count + 2
     center = (only_first - only_second) / total

@@ -27,11 +27,11 @@ def map_in_processes(function: Callable[[T], R], items: Sequence[T], processes: 
     pool = ProcessPoolExecutor(processes, get_context("spawn"))
     try:
         # Workers inherit the signal mask, so Ctrl-C reaches only the parent, which stops them.
-        before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+        previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         try:
             results = pool.map(function, items)
         finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, before)
+            signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
         yield from results
     finally:
         pool.shutdown(cancel_futures=True)

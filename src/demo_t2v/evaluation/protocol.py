@@ -32,8 +32,9 @@ class Benchmark(StrictConfig):
     name: Annotated[str, AfterValidator(_check_name)]
     """Benchmark name, used in results and folder names. May contain a-z, 0-9, dots and dashes."""
     version: _Count
-    """Version number. Increment it on every change, since results are not comparable across
-    versions.
+    """Version number, to be incremented whenever the benchmark changes.
+
+    Results from different versions are not comparable.
     """
     prompts: Annotated[
         OptionalPath, Option("Prompt file, in any format that generate accepts.", metavar="FILE")
@@ -129,10 +130,10 @@ class EvaluationProtocol(Networks, Benchmark):
 def list_builtin_protocols() -> dict[str, Path]:
     """Map the names of the built-in benchmarks to their files.
 
-    They live in `configs/evaluation/`, and installed packages bundle a copy.
+    The files are in `configs/evaluation/`. An installed package uses its bundled copy.
     """
-    copy = _PACKAGE / "assets" / "evaluation"
-    folder = copy if copy.is_dir() else _PACKAGE.parents[1] / "configs" / "evaluation"
+    bundled = _PACKAGE / "assets" / "evaluation"
+    folder = bundled if bundled.is_dir() else _PACKAGE.parents[1] / "configs" / "evaluation"
     return {file.stem: file for file in sorted(folder.glob("*.yaml"))}
 
 
@@ -143,11 +144,11 @@ def find_protocol(source: str) -> Path:
     """
     if Path(source).is_file():
         return Path(source)
-    shipped = list_builtin_protocols()
-    found = shipped.get(source.removesuffix(".yaml"))
+    builtin = list_builtin_protocols()
+    found = builtin.get(source.removesuffix(".yaml"))
     if found is None:
         raise EvaluationError(
-            f"{source} is neither a file nor a built-in benchmark ({', '.join(shipped)})."
+            f"{source} is neither a file nor a built-in benchmark ({', '.join(builtin)})."
         )
     return found
 

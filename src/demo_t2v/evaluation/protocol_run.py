@@ -69,15 +69,15 @@ class ProtocolRun:
         `Workload.prepare`.
         """
         prompts = read_protocol_prompts(protocol)
-        real = _list_real(protocol)
+        real = _list_real_videos(protocol)
         fixed = {key: getattr(protocol, key) for key in ("seed", "num_frames", "fps")}
         merged = {**(options or {}), **fixed}
         config: InferenceConfig = load(InferenceConfig, None, overrides, merged)
-        if not protocol.sprite_score:  # that score needs `sprites`, which is the schema default
+        if not protocol.sprite_score:  # the sprite score needs `sprites`, the schema default
             config = select_default_model(config)
         model = resolve(config.model, device=config.device, dtype=config.dtype)
         defaults: InferenceConfig = load(InferenceConfig, None, (), fixed)
-        subject = _subject(*map(model.complete, (config, defaults)))
+        subject = _format_subject(*map(model.complete, (config, defaults)))
         videos = folder / f"{slug(subject, _NAME_LENGTH)}-{model.fingerprint[:8]}"
         config = config.model_copy(update={"out": str(videos)})
         rows = prompts if model.has_motion else [row.without_motion for row in prompts]
@@ -90,17 +90,18 @@ class ProtocolRun:
     def save(self, results: Results) -> Path:
         """Save the results next to the video folder and return the file's path.
 
-        The file is named after the folder and any benchmark overrides. An existing file is kept if
-        it is unreadable, used different prompts or real videos, or has metrics that the new results
-        lack. In that case the new file name gets a suffix that describes the difference.
+        The file is named after the folder and any benchmark overrides. An existing file is not
+        overwritten if it is unreadable, was computed with different prompts or real videos, or has
+        metrics that the new results lack. Instead, the new file name gets a suffix that describes
+        the difference.
         """
         videos = self.work.folder.path
         file = videos.with_name(f"{videos.name}.json")
         changes = ", ".join(f"{key}={value}" for key, value in self.changes.items())
-        difference = changes or _difference(results, file)
+        difference = changes or _describe_conflict(results, file)
         while difference:
             file = file.with_name(f"{file.stem}-{slug(difference, _NAME_LENGTH)}.json")
-            difference = _difference(results, file)
+            difference = _describe_conflict(results, file)
         save_results(results, file)
         return file
 
@@ -118,10 +119,12 @@ class ProtocolRun:
         This runs every metric on a black video, frees the models, and decodes all real videos.
         Raises EvaluationError if a video or the output shape is unusable.
         """
-        config, side, first = self.work.config, self.protocol.resolution, self.work.jobs[0]
-        black = np.zeros((config.num_frames, side or config.height, side or config.width, 3), "u1")
+        config, resolution, first = self.work.config, self.protocol.resolution, self.work.jobs[0]
+        black = np.zeros(
+            (config.num_frames, resolution or config.height, resolution or config.width, 3), "u1"
+        )
         video = VideoSource(self.work.folder.file(first).name, black, first.prompt)
-        measure(self._metrics(None)[0], [video], subject="")
+        measure(self._build_metrics(None)[0], [video], subject="")
         free_memory()
         check_videos((), self.real, self.sampling, on_video)
 
@@ -132,7 +135,7 @@ class ProtocolRun:
         """
         free_memory()
         folder = self.work.folder
-        metrics, not_computed = self._metrics(
+        metrics, not_computed = self._build_metrics(
             self.protocol.feature_cache or folder.path.with_name("features")
         )
         files = [(job, folder.file(job)) for job in self.work.jobs]
@@ -147,19 +150,19 @@ class ProtocolRun:
             real=self.real,
             real_subject=str(self.protocol.real or ""),
             sampling=self.sampling,
-            settings=self._settings(videos),
+            settings=self._collect_settings(videos),
             not_computed=not_computed,
             on_video=on_video,
         )
 
-    def _metrics(self, feature_cache: Path | None) -> tuple[list[Metric], list[MetricResult]]:
+    def _build_metrics(self, feature_cache: Path | None) -> tuple[list[Metric], list[MetricResult]]:
         networks = self.protocol.model_copy(update={"feature_cache": feature_cache})
         metrics, missing = make_metrics(networks, with_real=bool(self.real))
         if self.protocol.sprite_score:
             metrics.insert(0, sprite_score(list_prompts(seed=self.protocol.seed)))
         return metrics, missing
 
-    def _settings(self, videos: Iterable[VideoSource]) -> dict[str, Any]:
+    def _collect_settings(self, videos: Iterable[VideoSource]) -> dict[str, Any]:
         """Collect the JSON-serializable benchmark and generation settings for the results."""
         protocol, folder = self.protocol, self.work.folder
         manifest = read_manifest(folder.path)
@@ -222,31 +225,31 @@ def read_protocol_prompts(protocol: EvaluationProtocol) -> Sequence[PromptRow]:
     return prompts[: protocol.max_prompts]
 
 
-def _subject(config: InferenceConfig, default: InferenceConfig) -> str:
+def _format_subject(config: InferenceConfig, default: InferenceConfig) -> str:
     """Format the model name and the generation options that differ from `default`."""
     actual, expected = video_settings(config), video_settings(default)
     changed = [f"{key}={value}" for key, value in actual.items() if value != expected.get(key)]
     return ", ".join([config.model, *changed])
 
 
-def _difference(results: Results, file: Path) -> str:
+def _describe_conflict(results: Results, file: Path) -> str:
     """Describe why `results` must not overwrite `file`, or return "" if overwriting is safe."""
     if not file.exists():
         return ""
     try:
-        earlier = read_results(file)
+        existing = read_results(file)
     except EvaluationError:  # corrupt, or written by a newer version
         return f"format {results.format}"
     prompts = results.settings["prompts_sha256"]
-    if prompts != earlier.settings.get("prompts_sha256"):
+    if prompts != existing.settings.get("prompts_sha256"):
         return f"prompts {prompts[:8]}"
-    if results.real_sha256 and earlier.real_sha256 not in ("", results.real_sha256):
+    if results.real_sha256 and existing.real_sha256 not in ("", results.real_sha256):
         return f"real {results.real_sha256[:8]}"
-    lost = sorted(earlier.figures.keys() - results.figures.keys())
+    lost = sorted(existing.figures.keys() - results.figures.keys())
     return f"without {' '.join(lost)}" if lost else ""
 
 
-def _list_real(protocol: EvaluationProtocol) -> list[VideoSource]:
+def _list_real_videos(protocol: EvaluationProtocol) -> list[VideoSource]:
     """List the benchmark's real videos. Raises EvaluationError if they are misconfigured."""
     if protocol.real is None:
         return []

@@ -1,4 +1,4 @@
-"""Evaluation results and their JSON format, which records every setting behind each metric."""
+"""Evaluation results and their JSON format, which records the settings of each metric."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ from demo_t2v.evaluation.statistics import Estimate
 
 FORMAT: Final = 2
 """JSON format version. In version 1, `folder` is absolute or relative to the working directory."""
-_TEXTS: Final = ("name", "prompt", "sha256")
-_NUMBERS: Final = ("frames", "height", "width", "fps")
+_STRING_FIELDS: Final = ("name", "prompt", "sha256")
+_NUMERIC_FIELDS: Final = ("frames", "height", "width", "fps")
 _PACKAGES: Final = (
     *("demo-t2v", "torch", "numpy", "diffusers", "transformers", "av"),
     *("torchvision", "torch-fidelity"),  # for RAFT and FID, if installed
@@ -63,7 +63,7 @@ class Results:
     folder: str = ""
     """Absolute path of the folder that the video names are relative to.
 
-    It is stored relative to the JSON file so that the two can be moved together.
+    The path is saved relative to the JSON file, so the folder and the file can be moved together.
     """
     real_sha256: str = ""
     """Hash of the sorted hashes of the real videos, or "" if none were used."""
@@ -74,16 +74,16 @@ class Results:
     @property
     def figures(self) -> dict[str, Estimate]:
         """The estimates of all computed metrics, by name."""
-        return {each.name: each.figure for each in self.metrics if each.figure is not None}
+        return {metric.name: metric.figure for metric in self.metrics if metric.figure is not None}
 
 
 def package_versions() -> dict[str, str]:
     """Return the versions of Python and of the installed packages that can affect results."""
-    found = {"python": platform.python_version()}
+    versions = {"python": platform.python_version()}
     for name in _PACKAGES:
         with suppress(PackageNotFoundError):
-            found[name] = version(name)
-    return found
+            versions[name] = version(name)
+    return versions
 
 
 def folder_display_name(folder: Path) -> str:
@@ -92,9 +92,10 @@ def folder_display_name(folder: Path) -> str:
 
 
 def write_json(tree: Any, file: Path) -> None:
-    """Write JSON atomically. Raises OSError, or ValueError for non-finite numbers.
+    """Write a JSON file atomically.
 
-    The output is ASCII so that escapes can preserve file names that are not valid UTF-8.
+    The output is ASCII so that escapes can preserve file names that are not valid UTF-8. Raises
+    OSError if the file cannot be written, and ValueError if `tree` contains non-finite numbers.
     """
     with atomic_write(file) as partial:
         partial.write_text(json.dumps(tree, indent=1, allow_nan=False) + "\n", encoding="ascii")
@@ -138,10 +139,12 @@ def read_results(file: Path) -> Results:
         results = None
     if results is None or not results.videos:
         raise EvaluationError(f"{file} contains incomplete or invalid results.")
-    kinds = dict.fromkeys(_TEXTS, str) | dict.fromkeys((*_NUMBERS, *results.figures), (int, float))
+    types = dict.fromkeys(_STRING_FIELDS, str) | dict.fromkeys(
+        (*_NUMERIC_FIELDS, *results.figures), (int, float)
+    )
     for row in results.videos:
-        for key in kinds.keys() & row.keys():
-            if not isinstance(row[key], kinds[key]):
+        for key in types.keys() & row.keys():
+            if not isinstance(row[key], types[key]):
                 raise EvaluationError(
                     f"{file} has an invalid `{key}` value for a video: {json.dumps(row[key])}"
                 )
@@ -172,7 +175,7 @@ def results_table(results: Results) -> Group:
             name, f"{estimate.value:.4g}", interval, str(estimate.count), "; ".join(notes)
         )
     missing = group_notes_by_text(
-        (each.name, each.not_computed) for each in results.metrics if not each.figure
+        (metric.name, metric.not_computed) for metric in results.metrics if not metric.figure
     )
     if not missing:
         return Group(table)

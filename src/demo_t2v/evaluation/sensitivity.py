@@ -3,7 +3,7 @@
 The prompts in a group differ in a single word of one part of speech. Sensitivity is the distance
 between two prompt embeddings, averaged over all pairs in a group and over all groups (arXiv
 2410.24219, Figure 1). The embedding is the [eot] hidden state of the penultimate layer after the
-final layer norm, which is the layer that conditions the denoiser.
+final layer norm. The denoiser is conditioned on the same layer.
 """
 
 from __future__ import annotations
@@ -68,13 +68,13 @@ class Encoders:
     @torch.no_grad()
     def states(self, prompts: Sequence[str]) -> dict[str, Tensor]:
         """Return the float64 [eot] embeddings (B, D) of the prompts, keyed by encoder name."""
-        states = self.conditioner(prompts)
-        eot = torch.arange(len(prompts)), states.eot_index.cpu()
-        if states.motion is None:
-            return {self.name: states.content.double()[eot]}
+        embeddings = self.conditioner(prompts)
+        eot = torch.arange(len(prompts)), embeddings.eot_index.cpu()
+        if embeddings.motion is None:
+            return {self.name: embeddings.content.double()[eot]}
         return {
-            f"{self.name}: content encoder": states.content.double()[eot],
-            f"{self.name}: motion encoder": states.motion.double()[eot],
+            f"{self.name}: content encoder": embeddings.content.double()[eot],
+            f"{self.name}: motion encoder": embeddings.motion.double()[eot],
         }
 
 
@@ -110,8 +110,8 @@ def measure_sensitivity(
         for part in lists.parts:
             distances: dict[str, list[dict[str, float]]] = {}
             for prompts in lists.draw_groups(part, groups, seed):
-                for name, states in model.states(prompts).items():
-                    distances.setdefault(name, []).append(mean_distances(states))
+                for name, embeddings in model.states(prompts).items():
+                    distances.setdefault(name, []).append(mean_distances(embeddings))
                 if on_group:
                     on_group()
             describes = "content" if part in lists.content else "motion"
@@ -151,8 +151,8 @@ def save_sensitivities(
 def mean_distances(states: Tensor) -> dict[str, float]:
     """Average both `Sensitivity` distances over all pairs of embeddings (P, D), with P > 1."""
     first, second = (states[rows] for rows in torch.triu_indices(len(states), len(states), 1))
-    lengths = (first.norm(dim=1) + second.norm(dim=1)) / 2
+    mean_norms = (first.norm(dim=1) + second.norm(dim=1)) / 2
     return {
         "cosine": float((1 - cosine_similarity(first, second)).mean()),
-        "relative_l2": float(((first - second).norm(dim=1) / lengths).mean()),
+        "relative_l2": float(((first - second).norm(dim=1) / mean_norms).mean()),
     }

@@ -21,7 +21,7 @@ from demo_t2v.evaluation.measured_video import MeasuredVideo
 
 ALPHA: Final = 0.05
 """Significance level of tests and confidence intervals."""
-_NORMAL: Final = 1.959964  # 97.5% quantile of the normal distribution
+_NORMAL_QUANTILE: Final = 1.959964  # 97.5% quantile of the normal distribution
 
 Values = NDArray[np.float64]
 Row = MeasuredVideo
@@ -48,22 +48,23 @@ class Proportion:
     right: int
     count: int
     design_effect: float = 1.0
-    """Variance inflation due to shared prompts. The effective sample size is `count` divided by
-    this.
+    """Variance inflation factor due to shared prompts.
+
+    The effective sample size is `count / design_effect`.
     """
 
     @classmethod
     def of(cls, right: Sequence[bool] | NDArray[np.bool_], prompts: Sequence[str] = ()) -> Self:
         """Compute the proportion from per-video correctness flags (N,)."""
         values = np.array(right, dtype=np.float64)
-        return cls(int(values.sum()), len(values), _design_effect(values, prompts))
+        return cls(int(values.sum()), len(values), _estimate_design_effect(values, prompts))
 
     @property
     def interval(self) -> tuple[float, float]:
         """The 95% Wilson score interval (Wilson, 1927), within [0, 1]."""
         if not self.count:
             return 0.0, 1.0
-        z, n, p = _NORMAL, self.count / self.design_effect, self.right / self.count
+        z, n, p = _NORMAL_QUANTILE, self.count / self.design_effect, self.right / self.count
         center = (p + z * z / (2 * n)) / (1 + z * z / n)
         half_width = z / (1 + z * z / n) * sqrt(p * (1 - p) / n + z * z / (4 * n * n))
         return max(0.0, center - half_width), min(1.0, center + half_width)
@@ -121,11 +122,11 @@ def _summarize(
     findings = [row.findings[metric] for row in rows]
     values = np.array([finding.value for finding in findings], dtype=np.float64)
     result = estimate(values, [row.prompt for row in rows])
-    further: dict[str, list[float]] = {}
+    extra_values: dict[str, list[float]] = {}
     for finding in findings:
         for name, value in finding.further.items():
             if isinstance(value, float):
-                further.setdefault(name, []).append(value)
+                extra_values.setdefault(name, []).append(value)
     reasons = {
         "without a prompt": len(videos) - len(measured),
         "with a non-finite value": len(measured) - len(rows),
@@ -135,12 +136,12 @@ def _summarize(
         for reason, count in reasons.items()
         if count
     ]
-    extra = {name: float(np.mean(samples)) for name, samples in further.items()}
+    extra = {name: float(np.mean(samples)) for name, samples in extra_values.items()}
     return replace(result, extra=extra, notes=[*notes, *result.notes])
 
 
 def estimate_mean(values: Values, prompts: Sequence[str] = ()) -> Estimate:
-    """Estimate the mean of non-empty `values` (N,), noting the reason if there is no interval."""
+    """Estimate the mean of non-empty `values` (N,), adding a note if there is no interval."""
     interval, notes = mean_interval(values, prompts), []
     if interval is None:
         unit = "prompt" if len(values) > 1 else "video"
@@ -165,8 +166,8 @@ def mean_interval(values: Values, prompts: Sequence[str] = ()) -> tuple[float, f
     center = float(values.mean())
     if error <= 1e-12 * abs(center):  # zero up to rounding error
         return None
-    width = student_quantile(len(sums) - 1) * error
-    return center - width, center + width
+    half_width = student_quantile(len(sums) - 1) * error
+    return center - half_width, center + half_width
 
 
 @cache
@@ -202,7 +203,7 @@ def sum_by_prompt(values: Values, prompts: Sequence[str]) -> tuple[Values, Value
     return sums.astype(np.float64), counts.astype(np.float64)
 
 
-def _design_effect(correct: Values, prompts: Sequence[str]) -> float:
+def _estimate_design_effect(correct: Values, prompts: Sequence[str]) -> float:
     """Estimate the variance inflation (at least 1) of a proportion due to clustering by prompt.
 
     See Rao & Scott, "A simple method for the analysis of clustered binary data", 1992. If nearly

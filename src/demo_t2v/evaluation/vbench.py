@@ -1,7 +1,7 @@
 """Export videos for VBench (arXiv 2311.17982) and generate the commands that evaluate them.
 
-VBench runs in a separate environment and expects videos named `{prompt}-{index}.mp4`. It reads the
-prompt from the file name unless it is given a prompt file (see `get_prompt_from_filename` and
+VBench runs in a separate environment and expects videos named `{prompt}-{index}.mp4`. Without a
+prompt file, VBench reads the prompt from the file name (see `get_prompt_from_filename` and
 `--prompt_file` in Vchitect/VBench).
 """
 
@@ -45,14 +45,16 @@ CUSTOM: Final = (
 DETECTRON: Final = frozenset(("object_class", "multiple_objects", "color", "spatial_relationship"))
 """Dimensions that need detectron2, which VBench does not install."""
 VIDEOS: Final = "videos"
-"""Video subfolder. It must contain nothing else, since VBench infers the extension from any file.
+"""Name of the video subfolder.
+
+The subfolder must contain only videos, because VBench infers the extension from an arbitrary file.
 """
 PROMPTS: Final = "prompts.json"
 """Mapping from video names to prompts, for `vbench evaluate --prompt_file`."""
 EXPORT: Final = "export.json"
 """Video metadata, used when the results are imported."""
-# invalid on some file systems
-_FORBIDDEN: Final = re.compile('[\x00-\x1f\x7f<>:"/\\\\|?*\ud800-\udfff]')
+# Characters that some file systems do not allow in file names.
+_FORBIDDEN_CHARACTERS: Final = re.compile('[\x00-\x1f\x7f<>:"/\\\\|?*\ud800-\udfff]')
 
 
 @dataclass(frozen=True)
@@ -70,7 +72,7 @@ class Coverage:
 
 
 @dataclass(frozen=True)
-class _Entry:
+class _SuiteEntry:
     prompt_en: str
     dimension: list[str]
 
@@ -86,7 +88,7 @@ class PromptSuite:
         """Parse `VBench_full_info.json`. Raises EvaluationError if the file is invalid."""
         prompts: dict[str, list[str]] = {}
         problem = f"{file} is not a valid VBench_full_info.json file."
-        for entry in parse_tree(list[_Entry], read_json(file), problem):
+        for entry in parse_tree(list[_SuiteEntry], read_json(file), problem):
             for dimension in entry.dimension:
                 check_dimension(dimension, file)
                 prompts.setdefault(dimension, []).append(entry.prompt_en)
@@ -126,8 +128,8 @@ class Export:
 def samples(dimension: str) -> int:
     """Return the number of videos per prompt that VBench uses for a dimension.
 
-    Temporal flickering needs 25 because its static filter discards some. See `prompts/README.md` in
-    Vchitect/VBench.
+    Temporal flickering needs 25 because VBench's static filter discards some of the videos. See
+    `prompts/README.md` in Vchitect/VBench.
     """
     return 25 if dimension == FLICKERING else 5
 
@@ -139,7 +141,7 @@ def video_name(prompt: str, index: int) -> str:
     255 bytes, and a hash keeps it unique. None of VBench's standard prompts needs this.
     """
     suffix = f"-{index}.mp4"
-    stem = _FORBIDDEN.sub("_", prompt)
+    stem = _FORBIDDEN_CHARACTERS.sub("_", prompt)
     max_bytes = 255 - len(suffix)  # byte limit of common file systems
     if stem != prompt or len(stem.encode()) > max_bytes:
         digest = "~" + hashlib.sha256(prompt.encode("utf-8", "surrogatepass")).hexdigest()[:12]
@@ -169,18 +171,18 @@ def export_videos(
             and seed, or if a video is missing or cannot be decoded.
         UserError: If `out` already exists.
     """
-    entries = _read_entries(folder)
+    entries = _read_manifest_entries(folder)
     coverage = suite.coverage(Counter(entry["prompt"] for _, entry in entries)) if suite else {}
     if suite and not any(stats.videos for stats in coverage.values()):
         raise EvaluationError(
             f"{folder} contains none of VBench's standard prompts. Remove --full-info to "
-            "evaluate them as custom prompts."
+            "evaluate the videos with custom prompts."
         )
     with atomic_write(out, new_folder=True) as partial:
         (partial / VIDEOS).mkdir()
         videos = []
         for index, entry in entries:
-            videos.append(_export(folder, entry, index, partial / VIDEOS))
+            videos.append(_export_video(folder, entry, index, partial / VIDEOS))
             if on_video:
                 on_video()
         _, first = entries[0]
@@ -193,7 +195,7 @@ def export_videos(
     return export
 
 
-def _read_entries(folder: Path) -> list[tuple[int, dict[str, Any]]]:
+def _read_manifest_entries(folder: Path) -> list[tuple[int, dict[str, Any]]]:
     """Read the manifest as (index, entry) pairs, numbering each prompt's videos by seed.
 
     Raises EvaluationError if the videos cannot be evaluated as the output of a single model.
@@ -230,7 +232,9 @@ def _read_entries(folder: Path) -> list[tuple[int, dict[str, Any]]]:
     ]
 
 
-def _export(folder: Path, entry: Mapping[str, Any], index: int, target: Path) -> dict[str, Any]:
+def _export_video(
+    folder: Path, entry: Mapping[str, Any], index: int, target: Path
+) -> dict[str, Any]:
     """Validate a video and link or copy it into `target`. Raises EvaluationError on failure."""
     name, prompt = entry["file"], entry["prompt"]
     path, exported = folder / name, target / video_name(prompt, index)
@@ -255,7 +259,7 @@ def _export(folder: Path, entry: Mapping[str, Any], index: int, target: Path) ->
 
 
 def read_export(folder: Path) -> Export:
-    """Read the metadata written by `export_videos`. Raises EvaluationError if it is invalid."""
+    """Read the metadata written by `export_videos`. Raises EvaluationError if invalid."""
     file = folder / EXPORT
     problem = f"{file} was not written by `demo-t2v evaluate vbench export`."
     export: Export = parse_tree(Export, read_json(file), problem)

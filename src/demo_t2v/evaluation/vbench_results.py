@@ -36,7 +36,7 @@ NOTES: Final = {
 
 
 @dataclass(frozen=True)
-class _VideoValue:
+class _VideoResult:
     video_path: str
     video_results: float
 
@@ -47,7 +47,9 @@ class DimensionScore:
 
     value: float
     videos: Mapping[str, float]
-    """Keyed by folder and file name, because VBench's static filter reuses names for other videos.
+    """Scores keyed by folder and file name.
+
+    File names alone are ambiguous, because VBench's static filter reuses them for other videos.
     """
 
 
@@ -70,7 +72,7 @@ def read_scores(files: Iterable[Path]) -> dict[str, DimensionScore]:
                     f"{file} and {other} both contain {dimension}. Pass only one of them."
                 )
             problem = f"{file}: {dimension} does not have VBench's [value, [videos]] format."
-            value, entries = parse_tree(tuple[float, list[_VideoValue]], content, problem)
+            value, entries = parse_tree(tuple[float, list[_VideoResult]], content, problem)
             if not entries:
                 raise EvaluationError(f"{file}: {dimension} has no videos.")
             scale = 0.01 if dimension == "imaging_quality" else 1
@@ -89,15 +91,16 @@ def import_scores(
 ) -> Results:
     """Convert VBench result files to `Results`, with one row for each video in `export`.
 
-    VBench's static filter renumbers videos, so their scores cannot be matched to `export` and
-    appear in no row. The files do not record the VBench version, so pass it as `vbench_version`.
-    Raises EvaluationError if `read_scores` rejects a file or a video is not part of `export`.
+    VBench's static filter renumbers videos, so their scores cannot be matched to `export` and are
+    omitted from the rows. The files do not record the VBench version, so pass it as
+    `vbench_version`. Raises EvaluationError if `read_scores` rejects a file or a video is not part
+    of `export`.
     """
     scores = read_scores(files)
-    rows = _rows(scores, export)
+    rows = _build_video_rows(scores, export)
     metrics = {}
     for dimension, score in scores.items():
-        metric = metrics[dimension] = _metric(dimension, score, export, vbench_version)
+        metric = metrics[dimension] = _build_metric_result(dimension, score, export, vbench_version)
         for video, value in score.videos.items():
             if video in rows and math.isfinite(value):
                 rows[video][metric.name] = value
@@ -117,7 +120,9 @@ def import_scores(
     )
 
 
-def _rows(scores: Mapping[str, DimensionScore], export: Export | None) -> dict[str, dict[str, Any]]:
+def _build_video_rows(
+    scores: Mapping[str, DimensionScore], export: Export | None
+) -> dict[str, dict[str, Any]]:
     """Build the metadata row of each video, keyed by folder and name and ordered per prompt."""
     if export:
         export_only = ("file", "index")
@@ -132,7 +137,7 @@ def _rows(scores: Mapping[str, DimensionScore], export: Export | None) -> dict[s
     return {name: {"name": name, "prompt": split_name(name)[0]} for name in order}
 
 
-def _metric(
+def _build_metric_result(
     dimension: str, score: DimensionScore, export: Export | None, vbench_version: str | None
 ) -> MetricResult:
     name = f"VBench {dimension.replace('_', ' ')}"

@@ -52,7 +52,7 @@ class VideoSource:
     model: str = ""
     """Model hash recorded in the manifest."""
     fps: float = IMAGE_FOLDER_FPS
-    """Frame rate for image folders and arrays. Video files carry their own frame rate."""
+    """Frame rate for image folders and arrays. Video files use their stored frame rate."""
 
     @property
     def label(self) -> str:
@@ -119,24 +119,26 @@ def list_videos(folder: Path, prompts: Mapping[str, str] | None = None) -> list[
         EvaluationError: If the folder is unreadable or contains no videos.
     """
     with reading(folder):
-        return _list(folder, prompts or {})
+        return _scan_folder(folder, prompts or {})
 
 
-def _list(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
+def _scan_folder(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
     if folder.is_dir():
         files = list_files(folder)
     elif kind(folder) == "video" and folder.is_file():
         files, folder = [folder], folder.parent
     else:
         raise EvaluationError(f"{folder} is not a folder of videos.")
-    found = {file for file in files if kind(file) == "video" and file.is_file()}
-    stills = {file for file in files if file.suffix.lower() == ".png" and file.parent != folder}
-    stills -= found  # an animated PNG is a separate video
-    others = {*files} - found - stills
+    video_files = {file for file in files if kind(file) == "video" and file.is_file()}
+    frame_files = {
+        file for file in files if file.suffix.lower() == ".png" and file.parent != folder
+    }
+    frame_files -= video_files  # an animated PNG is a separate video
+    others = {*files} - video_files - frame_files
     log_unused(folder, sorted(file for file in others if not is_sheet(file.name)))
     manifests: dict[Path, dict[str, dict[str, Any]]] = {}
     videos = []
-    for path in sorted(found | {file.parent for file in stills}):
+    for path in sorted(video_files | {file.parent for file in frame_files}):
         if path.parent not in manifests:
             manifests[path.parent] = read_manifest(path.parent)
         manifest = manifests[path.parent]
@@ -151,6 +153,8 @@ def _list(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
         model = entry.get("model_hash", "")
         videos.append(VideoSource(name, path, prompt, key, seed, model, fps))
     if not videos:
-        kinds = ", ".join(sorted(extension[1:] for extension in VIDEOS))
-        raise EvaluationError(f"{folder} contains no videos ({kinds}, or folders of PNG frames).")
+        extensions = ", ".join(sorted(extension[1:] for extension in VIDEOS))
+        raise EvaluationError(
+            f"{folder} contains no videos ({extensions}, or folders of PNG frames)."
+        )
     return videos

@@ -33,10 +33,10 @@ class WordLists(StrictConfig):
         return {**self.content, **self.motion}
 
     @model_validator(mode="after")
-    def _check(self) -> Self:
+    def _validate_word_lists(self) -> Self:
         used: set[str] = set()
         for template in self.templates:
-            names = _placeholders(template)
+            names = _parse_placeholders(template)
             if unknown := sorted(names - self.parts.keys()):
                 raise ValueError(
                     f"The template {template!r} uses {unknown[0]!r}, which has no word list."
@@ -60,7 +60,9 @@ class WordLists(StrictConfig):
         rotation. The result is determined by the seed, the word lists and `part`.
         """
         rng = np.random.default_rng([seed, *part.encode()])
-        templates = [template for template in self.templates if part in _placeholders(template)]
+        templates = [
+            template for template in self.templates if part in _parse_placeholders(template)
+        ]
         groups = []
         for number in range(count):
             others = {name: str(rng.choice(words)) for name, words in self.parts.items()}
@@ -75,7 +77,7 @@ def read_word_lists(name: str) -> WordLists:
     return lists
 
 
-def _placeholders(template: str) -> set[str]:
+def _parse_placeholders(template: str) -> set[str]:
     try:
         return {name for _, name, _, _ in Formatter().parse(template) if name is not None}
     except ValueError:

@@ -1,6 +1,7 @@
 """Procedurally rendered datasets that the built-in models are trained on.
 
-General code uses them through `demo_t2v.synthetic.dataset`. Nothing in this package imports torch.
+Other packages access the datasets through `demo_t2v.synthetic.dataset`. This package does not
+import torch.
 """
 
 from typing import Literal

@@ -26,7 +26,7 @@ DATASET_NAMES: Final[tuple[DatasetName, ...]] = get_args(DatasetName)
 _MIN_WORD_COVERAGE: Final = 0.8
 """Fraction of a dataset's words that a model must know to count as trained on that dataset."""
 _MAX_TOKENIZER_SIZE: Final = 10_000
-"""Larger tokenizers are general-purpose ones, which contain the words of every dataset."""
+"""Vocabulary size above which a tokenizer is general-purpose and covers every dataset."""
 
 
 class Positions(Protocol):
@@ -62,7 +62,7 @@ class SyntheticClip(Protocol):
 
 @dataclass(frozen=True)
 class FramePair:
-    """A frame and the target that defines its latents, for VAE distillation."""
+    """A frame and its target for VAE distillation."""
 
     frame: NDArray[np.uint8]
     """(H, W, 3)"""
@@ -97,7 +97,7 @@ class SyntheticDataset(ABC):
     latent_channels: int | None = None
     """Number of channels of the precomputed latents, or None if the dataset has none."""
     has_detailed_scenes: bool = False
-    """True if `sample_clip(alone=True)` omits the scene because it would dominate a pixel loss."""
+    """True if the scenes would dominate a pixel loss. `sample_clip(alone=True)` omits them."""
 
     @abstractmethod
     def sample_clip(
@@ -123,7 +123,7 @@ class SyntheticDataset(ABC):
     def sample_frame_pair(
         self, rng: np.random.Generator, resolution: int, target_size: int
     ) -> FramePair:
-        """Sample a frame and its distillation target, which is `target_size` wide and high."""
+        """Sample a frame and its distillation target of height and width `target_size`."""
 
     @abstractmethod
     def open_clips(
@@ -147,7 +147,7 @@ class SyntheticDataset(ABC):
         """Classify a uint8 RGB video (F, H, W, 3) by template matching.
 
         Raises:
-            EvaluationError: If the video has another shape or is smaller than 32x32.
+            EvaluationError: If the video has an invalid shape or is smaller than 32x32.
         """
 
     def extract_motion_phrase(self, caption: str) -> str | None:  # noqa: ARG002
@@ -158,7 +158,7 @@ class SyntheticDataset(ABC):
         return None
 
     def moves_in_place(self, prompt: str) -> bool:  # noqa: ARG002
-        """Return True if a prompt is known to name only motions that do not cross the frame."""
+        """Return True if the prompt is known to name only in-place motions, such as spinning."""
         return False
 
 
@@ -177,11 +177,11 @@ def get_dataset(name: str) -> SyntheticDataset:
 
 
 def find_model_dataset(folder: Path) -> SyntheticDataset | None:
-    """Return the synthetic dataset that the model in `folder`, or its base, was trained on.
+    """Return the synthetic dataset that the model in `folder`, or its base model, was trained on.
 
-    Model folders do not record their dataset, so it is inferred from the words the model knows:
-    first from `vocabulary.json`, and otherwise from the tokenizer, which is trained on the
-    dataset's captions and inherited by every fine-tune.
+    Model folders do not record their dataset, so the dataset is inferred from the model's
+    vocabulary. `vocabulary.json` is checked first. The fallback is the tokenizer, which is trained
+    on the dataset's captions and inherited by every fine-tune.
 
     Returns:
         The dataset, or None for any other model, such as the official weights or Wan.
@@ -189,10 +189,10 @@ def find_model_dataset(folder: Path) -> SyntheticDataset | None:
     Raises:
         VocabularyError: If `vocabulary.json` is corrupt.
     """
-    folder /= str(_read_object(folder / "model_index.json").get("base_model") or "")
+    folder /= str(_read_json_object(folder / "model_index.json").get("base_model") or "")
     vocabulary = Vocabulary.read(folder)
-    dataset = _match_words(vocabulary.words) if vocabulary else None
-    return dataset or _match_words(_read_tokenizer_words(folder / "tokenizer"))
+    dataset = _find_dataset_by_words(vocabulary.words) if vocabulary else None
+    return dataset or _find_dataset_by_words(_read_tokenizer_words(folder / "tokenizer"))
 
 
 def extract_motion_phrase(caption: str) -> str | None:
@@ -223,7 +223,7 @@ def draw_pair(
     return get_dataset(world).sample_frame_pair(rng, resolution, taught_side)
 
 
-def _match_words(words: Sequence[str]) -> SyntheticDataset | None:
+def _find_dataset_by_words(words: Sequence[str]) -> SyntheticDataset | None:
     """Return the dataset whose words are best covered by `words`, if the coverage is sufficient."""
     if not words:
         return None
@@ -239,14 +239,16 @@ def _match_words(words: Sequence[str]) -> SyntheticDataset | None:
 
 def _read_tokenizer_words(folder: Path) -> list[str]:
     """Return the whole-word tokens of a small CLIP tokenizer, or [] for any other tokenizer."""
-    model = _read_object(folder / "tokenizer.json").get("model")
-    tokens = model.get("vocab") if isinstance(model, dict) else _read_object(folder / "vocab.json")
+    model = _read_json_object(folder / "tokenizer.json").get("model")
+    tokens = (
+        model.get("vocab") if isinstance(model, dict) else _read_json_object(folder / "vocab.json")
+    )
     if not isinstance(tokens, dict) or len(tokens) > _MAX_TOKENIZER_SIZE:
         return []
     return [token.removesuffix("</w>") for token in tokens if token.endswith("</w>")]
 
 
-def _read_object(file: Path) -> dict[str, Any]:
+def _read_json_object(file: Path) -> dict[str, Any]:
     """Read a JSON object, or return {}. Missing and corrupt files are reported at load time."""
     try:
         content = json.loads(file.read_text(encoding="utf-8"))

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
-_SHRINK: Final = 2**0.5
+_PYRAMID_RATIO: Final = 2**0.5
 """Size ratio between consecutive levels of a sprite pyramid."""
 
 
@@ -44,10 +44,10 @@ class Track:
 
 def build_pyramid(picture: Image.Image, smallest: int = 16) -> tuple[Image.Image, ...]:
     """Build a mipmap pyramid of a square image, with premultiplied alpha and steps of sqrt(2)."""
-    premultiplied, sides = picture.convert("RGBa"), [picture.width]
-    while (side := round(picture.width / _SHRINK ** len(sides))) >= smallest:
-        sides.append(side)
-    return tuple(premultiplied.resize((side, side), Image.Resampling.BOX) for side in sides)
+    premultiplied, sizes = picture.convert("RGBa"), [picture.width]
+    while (size := round(picture.width / _PYRAMID_RATIO ** len(sizes))) >= smallest:
+        sizes.append(size)
+    return tuple(premultiplied.resize((size, size), Image.Resampling.BOX) for size in sizes)
 
 
 def render_pyramid(
@@ -60,11 +60,11 @@ def render_pyramid(
     width: float = 1.0,
 ) -> NDArray[np.uint8]:
     """Render a sprite pyramid on a transparent frame: (H, W, 4) with premultiplied alpha."""
-    side = size * resolution
+    pixel_size = size * resolution
     # Resample from the smallest level that is at least as large as the output, to avoid aliasing.
-    large_enough = [level for level in sizes if level.width >= side * 0.95]
+    large_enough = [level for level in sizes if level.width >= pixel_size * 0.95]
     source = large_enough[-1] if large_enough else sizes[0]
-    scale = source.width / side
+    scale = source.width / pixel_size
     cos, sin = np.cos(np.radians(angle)) * scale, np.sin(np.radians(angle)) * scale
     x_scale = np.copysign(max(abs(width), 0.3), width)  # keep a turning sprite visible edge-on
     cos_x, sin_x = cos / x_scale, sin / x_scale
@@ -73,10 +73,10 @@ def render_pyramid(
         *(cos_x, sin_x, half - cos_x * center_x - sin_x * center_y),
         *(-sin, cos, half + sin * center_x - cos * center_y),
     )
-    picture = source.transform(
+    image = source.transform(
         (resolution, resolution), Image.Transform.AFFINE, inverse, Image.Resampling.BILINEAR
     )
-    return np.asarray(picture)
+    return np.asarray(image)
 
 
 def compose(background: NDArray[np.float32], figures: NDArray[np.uint8]) -> NDArray[np.uint8]:

@@ -53,7 +53,7 @@ class Scene:
         return np.asarray(np.clip(np.minimum(distance, 0.3) - 0.06, 1e-6, None), dtype=np.float32)
 
     @cached_property
-    def centres(self) -> NDArray[np.float64]:
+    def centers(self) -> NDArray[np.float64]:
         """Foreground centroids (F, 2) as (y, x), in fractions of the frame size."""
         mass, coords = self.opacity, _pixel_centers(self.opacity.shape[1])
         total = mass.sum((1, 2))
@@ -63,7 +63,7 @@ class Scene:
     def ellipse_share(self) -> NDArray[np.float64]:
         """Fraction of <D, D> that a solid ellipse fitted to the foreground explains, (F,)."""
         mass, coords = self.opacity, _pixel_centers(self.opacity.shape[1])
-        y, x = (coords - self.centres[:, axis, None] for axis in (0, 1))  # (F, N) each
+        y, x = (coords - self.centers[:, axis, None] for axis in (0, 1))  # (F, N) each
         total = mass.sum((1, 2))
         xx, yy = (
             np.einsum("fyx,fx->f", mass, x**2) / total,
@@ -73,12 +73,12 @@ class Scene:
         xx, yy, xy = (moment[:, None, None] for moment in (xx, yy, xy))
         y, x = y[:, :, None], x[:, None, :]
         distance = (yy * x**2 - 2 * xy * x * y + xx * y**2) / (xx * yy - xy**2)  # 4 on the ellipse
-        shares = []
+        fractions = []
         for edge in (2.5, 3.2, 4.0, 5.0):
             mask = np.clip(3 - 3 * distance / edge + 0.5, 0, 1)  # (F, N, N)
             color = np.einsum("fyx,fyxc->fc", mask, self.difference)
-            shares.append((color**2).sum(1) / ((mask**2).sum((1, 2)) + 1e-6) / self.energy)
-        return np.asarray(np.max(shares, axis=0))
+            fractions.append((color**2).sum(1) / ((mask**2).sum((1, 2)) + 1e-6) / self.energy)
+        return np.asarray(np.max(fractions, axis=0))
 
 
 def as_image(rows: Floats) -> Floats:
@@ -89,7 +89,7 @@ def as_image(rows: Floats) -> Floats:
 def read_pixels(frames: NDArray[np.uint8]) -> Floats:
     """Center-crop and downscale a uint8 RGB video (F, H, W, 3) to (F, SIDE, SIDE, 3) in [0, 1].
 
-    Raises EvaluationError for any other shape or dtype, and for frames smaller than `SIDE`.
+    Raises EvaluationError if the shape or dtype is invalid or the frames are smaller than `SIDE`.
     """
     count, height, width, channels = frames.shape if frames.ndim == 4 else (0, 0, 0, 0)
     if not count or min(height, width) < SIDE or channels != 3 or frames.dtype != np.uint8:
@@ -102,10 +102,10 @@ def read_pixels(frames: NDArray[np.uint8]) -> Floats:
 
 def _crop_and_resize(frame: NDArray[np.uint8]) -> Floats:
     """Center-crop a frame (H, W, 3) and area-resample it to (SIDE, SIDE, 3) in [0, 1]."""
-    side = min(frame.shape[:2])
-    top, left = ((length - side) // 2 for length in frame.shape[:2])
-    crop = frame[top : top + side, left : left + side].astype(np.float64)
-    weights = area_weights(side, SIDE)
+    size = min(frame.shape[:2])
+    top, left = ((length - size) // 2 for length in frame.shape[:2])
+    crop = frame[top : top + size, left : left + size].astype(np.float64)
+    weights = area_weights(size, SIDE)
     rows = np.tensordot(weights, crop, 1)  # (SIDE, W, 3)
     columns = np.tensordot(weights, rows, (1, 1))  # (x, y, 3)
     return (columns.swapaxes(0, 1) / 255).astype(np.float32)

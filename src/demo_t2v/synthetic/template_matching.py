@@ -3,8 +3,8 @@
 A sprite with premultiplied color P and opacity a on a background B gives the frame I = B + S, where
 S = P - a B. With D = I - B, a pose explains the fraction (2<D, S> - <S, S>) / <D, D> of the
 foreground, which the code calls its `share`. The fraction is 1 for an exact match and 0 for a match
-that is no better than the empty background. Anything else in the frame, such as noise or a second
-object, lowers it.
+that is no better than the empty background. Any other content, such as noise or a second object,
+lowers the fraction.
 
 The score is a dot product of frame features and sprite features, so a single matrix multiplication
 evaluates thousands of poses.
@@ -19,7 +19,7 @@ from demo_t2v.synthetic.scene import SIDE, Floats, Scene, as_image, average_pool
 
 
 def compute_frame_features(scene: Scene, side: int) -> Floats:
-    """Compute the frame features (F, side, side, 9) that pair with `compute_sprite_features`.
+    """Compute frame features (F, side, side, 9) to match against `compute_sprite_features`.
 
     The features are already divided by <D, D>.
     """
@@ -55,11 +55,11 @@ def extract_windows(factors: Floats, centres: NDArray[np.float64], reach: int) -
     The candidates lie within `reach` pixels of `centres` (F, 2), which are (y, x) in fractions of
     the frame size. Returns shape (F, V, V, N, N, C) with V = 2 * reach + 1.
     """
-    side = factors.shape[1]
-    padded = np.pad(factors, ((0, 0), (side, side), (side, side), (0, 0)))
-    corners = nearest_pixel(centres, side) + side - side // 2  # (F, 2)
+    size = factors.shape[1]
+    padded = np.pad(factors, ((0, 0), (size, size), (size, size), (0, 0)))
+    corners = nearest_pixel(centres, size) + size - size // 2  # (F, 2)
     top, left = corners.T[..., None] + np.arange(-reach, reach + 1)  # (F, V) each
-    views = np.lib.stride_tricks.sliding_window_view(padded, (side, side), (1, 2))
+    views = np.lib.stride_tricks.sliding_window_view(padded, (size, size), (1, 2))
     frames = np.arange(len(factors))[:, None, None]
     return np.moveaxis(views[frames, top[:, :, None], left[:, None]], 3, -1)
 

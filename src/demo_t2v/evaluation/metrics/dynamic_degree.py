@@ -16,7 +16,10 @@ from demo_t2v.evaluation.videos import VideoClip
 FPS: Final = 8
 """Videos with a higher frame rate are subsampled to this rate."""
 THRESHOLD: Final = 6 / 256
-"""Flow above which a frame pair counts as moving, relative to the shorter side, at FPS."""
+"""Flow magnitude above which a frame pair counts as moving.
+
+The value is a fraction of the shorter side of the frame and assumes a frame rate of `FPS`.
+"""
 MOVING_PAIRS: Final = 4 / 16
 """Required number of moving pairs, as a fraction of the frame count."""
 
@@ -28,14 +31,15 @@ def dynamic_degree(clip: VideoClip, network: VideoFlow) -> float:
     if the mean of its largest 5% of flow magnitudes exceeds THRESHOLD. The video is dynamic if at
     least MOVING_PAIRS of the pairs (and at least one) are moving.
 
-    Below FPS, the threshold grows with the frame interval. A video with at most n frames uses only
-    its first and last frame, and the threshold shrinks with the time between them.
+    For frame rates below FPS, the threshold is scaled up in proportion to the frame interval. If a
+    video has at most n frames, only the first and last are used, and the threshold is scaled down
+    in proportion to the time between them.
     """
     target_interval = max(1, round(clip.fps / FPS))
     interval = min(target_interval, len(clip.frames) - 1)
     # Reuse the same clip object if possible, so that its flow is shared with the other metrics.
     subsampled = clip if interval == 1 else replace(clip, frames=clip.frames[::interval])
-    flow = network.statistics(subsampled).largest
+    flow = network.compute_statistics(subsampled).largest
     threshold = THRESHOLD * min(clip.frames.shape[1:3]) * max(1, FPS / clip.fps)
     threshold *= interval / target_interval
     needed = max(1, round(MOVING_PAIRS * len(subsampled.frames)))

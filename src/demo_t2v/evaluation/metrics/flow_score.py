@@ -18,8 +18,11 @@ def flow_score(clip: VideoClip, network: VideoFlow) -> dict[str, float]:
     `pixels` depends on the resolution and frame rate. `sides a second` is independent of both: it
     is the flow divided by the frame's shorter side and multiplied by the frame rate.
     """
-    pixels = float(network.statistics(clip).mean.mean())
-    return {"pixels": pixels, "sides a second": pixels * _scale(clip.fps, *clip.frames.shape[1:3])}
+    pixels = float(network.compute_statistics(clip).mean.mean())
+    return {
+        "pixels": pixels,
+        "sides a second": pixels * _get_speed_scale(clip.fps, *clip.frames.shape[1:3]),
+    }
 
 
 def summarize(
@@ -27,15 +30,15 @@ def summarize(
 ) -> Estimate:
     """Average the scores, adding a note if resolutions or frame rates differ."""
     estimate = mean(metric, videos)
-    scales = {round(_scale(row.fps, row.height, row.width), 6) for row in videos}
+    scales = {round(_get_speed_scale(row.fps, row.height, row.width), 6) for row in videos}
     if len(scales) == 1:
         return estimate
     note = "the videos have different sizes or frame rates, so compare `sides a second` instead"
     return replace(estimate, notes=[*estimate.notes, note])
 
 
-def _scale(fps: float, height: int, width: int) -> float:
-    """Return the factor that converts pixels per frame to frame sides per second."""
+def _get_speed_scale(fps: float, height: int, width: int) -> float:
+    """Return the factor that converts pixels per frame to shorter-side lengths per second."""
     return fps / min(height, width)
 
 

@@ -24,11 +24,11 @@ class Metric:
     name: str
     """Display name, such as `FVD (I3D)`."""
     function: Callable[..., Any]
-    """Function of a `VideoClip` and, if the metric uses one, a `network`.
+    """Per-video function. Accepts a `VideoClip` and, for model-based metrics, a `network`.
 
-    It returns a scalar, a dict whose first entry is the primary value (others may be strings),
-    features (N, D) for `summary`, or None if a required prompt is missing. It raises
-    EvaluationError if the video cannot be evaluated.
+    The function returns a scalar, a dict, or features (N, D) for `summary`. The first entry of a
+    dict is the primary value, and the other entries may be strings. The function returns None if a
+    required prompt is missing, and raises EvaluationError if the video cannot be evaluated.
     """
     better: Better = ""
     """The direction in which the metric improves."""
@@ -46,7 +46,7 @@ class Metric:
     """Minimum number of frames per video."""
 
     def by(self, network: FeatureNetwork) -> Self:
-        """Bind the metric to a feature extractor, which is added to its name and settings."""
+        """Return a copy that uses `network` and records the extractor in its name and settings."""
         return replace(
             self,
             name=variant_name(self.name, network.variant),

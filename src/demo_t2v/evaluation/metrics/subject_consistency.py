@@ -16,8 +16,8 @@ def subject_consistency(clip: VideoClip, network: Dino) -> float:
     Negative similarities are clamped to 0, so the result is in [0, 1].
     """
     frames = network.frames(clip)
-    before, first = (frames[1:] * frames[:-1]).sum(dim=1), frames[1:] @ frames[0]
-    return float((before.clamp(min=0) + first.clamp(min=0)).mean() / 2)
+    to_previous, to_first = (frames[1:] * frames[:-1]).sum(dim=1), frames[1:] @ frames[0]
+    return float((to_previous.clamp(min=0) + to_first.clamp(min=0)).mean() / 2)
 
 
 METRIC = Metric(

@@ -10,10 +10,11 @@ from demo_t2v.evaluation.videos import VideoClip
 def warp_error(clip: VideoClip, network: VideoFlow) -> dict[str, float]:
     """Compute the MSE between each frame and the next frame warped back by the optical flow.
 
-    Colors are in [0, 1], and 0 is a perfect score. Only pixels visible in both frames count, or all
-    pixels if none is visible. `visible` reports the fraction of such pixels.
+    Colors are in [0, 1], and 0 is a perfect score. The error is averaged over the pixels that are
+    visible in both frames, and `visible` reports their fraction. If no pixel is visible in both
+    frames, all pixels are used.
     """
-    flow = network.statistics(clip)
+    flow = network.compute_statistics(clip)
     return {"error": float(flow.warp_error.mean()), "visible": float(flow.visible.mean())}
 
 

@@ -31,7 +31,7 @@ class ClipEmbedder(ImageNetwork):
         return embeddings
 
     @torch.no_grad()
-    def prompt(self, prompt: str) -> Tensor:
+    def embed_prompt(self, prompt: str) -> Tensor:
         """Return the unit-norm embedding (D,) of a prompt, truncated to the context length."""
         # SigLIP pools the last token position, so it expects the fixed length used in training.
         padding = "max_length" if isinstance(self.model, SiglipModel) else False

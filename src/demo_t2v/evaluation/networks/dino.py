@@ -19,5 +19,5 @@ class Dino(ImageNetwork):
     example = "facebook/dinov2-small"
 
     def embed(self, pixels: Tensor) -> Tensor:
-        states: Tensor = self.model(pixel_values=pixels).pooler_output
-        return states
+        embeddings: Tensor = self.model(pixel_values=pixels).pooler_output
+        return embeddings

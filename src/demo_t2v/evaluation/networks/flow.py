@@ -24,7 +24,7 @@ from demo_t2v.losses.optical_flow import FlowEstimator, Raft, lucas_kanade, warp
 
 LARGEST: Final = 0.05
 """Fraction of pixels that `FlowStatistics.largest` averages over."""
-_CHUNK: Final = 1 << 18
+_MAX_BATCH_PIXELS: Final = 1 << 18
 """Maximum number of pixels per batch, to bound memory use."""
 
 
@@ -39,7 +39,7 @@ class FlowStatistics:
     warp_error: NDArray[np.float64]
     """MSE between a frame and the next frame warped onto it, with colors in [0, 1].
 
-    Only visible pixels count, or all pixels if none is visible.
+    The error is averaged over the visible pixels, or over all pixels if none is visible.
     """
     visible: NDArray[np.float64]
     """Fraction of visible pixels."""
@@ -98,7 +98,7 @@ class VideoFlow(FeatureNetwork):
     def depends_on(self) -> Mapping[str, Any]:
         return self._depends_on
 
-    def statistics(self, clip: VideoClip) -> FlowStatistics:
+    def compute_statistics(self, clip: VideoClip) -> FlowStatistics:
         """Return the flow statistics for each frame pair of a clip."""
         return FlowStatistics(*self.features(clip).astype(np.float64))
 
@@ -106,9 +106,9 @@ class VideoFlow(FeatureNetwork):
     def extract(self, frames: Frames) -> Features:
         """Compute the `FlowStatistics` fields (4, F - 1) from frames (F, H, W, 3)."""
         parts = []
-        for first, second in _pairs(frames):
+        for first, second in _iter_frame_pairs(frames):
             forward, backward = self._estimator(first, second), self._estimator(second, first)
-            length = forward.norm(dim=1)
+            magnitude = forward.norm(dim=1)
             visible = visible_pixels(forward, backward)
             error = ((warp(second, forward) - first) / 2).square().mean(dim=1)
             counted = visible | ~visible.any(dim=(1, 2), keepdim=True)
@@ -116,7 +116,12 @@ class VideoFlow(FeatureNetwork):
             visible_fraction = visible.float().mean(dim=(1, 2))
             parts.append(
                 torch.stack(
-                    [length.mean(dim=(1, 2)), _largest(length), mean_error, visible_fraction]
+                    [
+                        magnitude.mean(dim=(1, 2)),
+                        _mean_of_largest(magnitude),
+                        mean_error,
+                        visible_fraction,
+                    ]
                 )
             )
         statistics: Features = torch.cat(parts, dim=1).cpu().numpy()
@@ -132,22 +137,22 @@ def visible_pixels(forward: Tensor, backward: Tensor) -> Tensor:
     """
     height, width = forward.shape[2:]
     back = warp(backward, forward)
-    length = forward.square().sum(dim=1)
-    returns = (forward + back).square().sum(dim=1) <= 0.01 * (
-        length + back.square().sum(dim=1)
+    squared_norm = forward.square().sum(dim=1)
+    consistent = (forward + back).square().sum(dim=1) <= 0.01 * (
+        squared_norm + back.square().sum(dim=1)
     ) + 0.5
     slope_x = F.pad(forward.diff(dim=3), (0, 1)).square().sum(dim=1)
     slope_y = F.pad(forward.diff(dim=2), (0, 0, 0, 1)).square().sum(dim=1)
-    smooth = slope_x + slope_y <= 0.01 * length + 0.002
+    smooth = slope_x + slope_y <= 0.01 * squared_norm + 0.002
     x = forward[:, 0] + torch.arange(width, device=forward.device)
     y = forward[:, 1] + torch.arange(height, device=forward.device)[:, None]
     inside = (x >= 0) & (x <= width - 1) & (y >= 0) & (y <= height - 1)
-    return returns & smooth & inside
+    return consistent & smooth & inside
 
 
-def _pairs(frames: Frames) -> Iterator[tuple[Tensor, Tensor]]:
+def _iter_frame_pairs(frames: Frames) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield batches of (frames, next frames), each of shape (N, 3, H, W) in [-1, 1]."""
-    size = max(1, _CHUNK // (frames.shape[1] * frames.shape[2]))
+    size = max(1, _MAX_BATCH_PIXELS // (frames.shape[1] * frames.shape[2]))
     for start in range(0, len(frames) - 1, size):
         part = frames[start : start + size + 1].copy()  # torch warns about read-only arrays
         chunk = torch.from_numpy(part).to(process_device())
@@ -155,7 +160,7 @@ def _pairs(frames: Frames) -> Iterator[tuple[Tensor, Tensor]]:
         yield pixels[:-1], pixels[1:]
 
 
-def _largest(length: Tensor) -> Tensor:
-    """Average the top LARGEST fraction (at least one pixel) of magnitudes (N, H, W) to (N,)."""
+def _mean_of_largest(length: Tensor) -> Tensor:
+    """Average the top LARGEST fraction of each map, using at least one pixel: (N, H, W) -> (N,)."""
     flat = length.flatten(1)
     return flat.topk(max(1, int(LARGEST * flat.shape[1])), dim=1).values.mean(dim=1)

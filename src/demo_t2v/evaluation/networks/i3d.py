@@ -25,9 +25,9 @@ WEIGHTS: Final = (
 class I3D(FeatureNetwork):
     """Extracts the 400 Kinetics-400 logits of a video with I3D (arXiv 1705.07750).
 
-    The TorchScript file resizes the frames itself, and loading it executes its code. It is
-    equivalent to the TensorFlow model of the original FVD (arXiv 1812.01717; StyleGAN-V, arXiv
-    2112.14683).
+    The TorchScript model resizes the frames itself and is equivalent to the TensorFlow model of the
+    original FVD (arXiv 1812.01717; StyleGAN-V, arXiv 2112.14683). Loading a TorchScript file
+    executes the code that it contains.
     """
 
     name = "I3D"
@@ -40,7 +40,8 @@ class I3D(FeatureNetwork):
     def __init__(self, source: str | Path | None, feature_cache: Path | None = None) -> None:
         """Load the model from a file, folder or Hub repository onto the current device.
 
-        Raises MissingWeightsError if `source` is None, or EvaluationError if it is not TorchScript.
+        Raises MissingWeightsError if `source` is None, or EvaluationError if the file is not a
+        TorchScript model.
         """
         if source is None:
             raise MissingWeightsError(f"Requires --i3d with {WEIGHTS}.")

@@ -58,7 +58,7 @@ class InceptionV3(FeatureNetwork):
         self.sha256 = digest(weights)
         self._device = process_device()
         try:
-            network = _network_class()(
+            network = _import_inception_class()(
                 "inception-v3-compat", ["2048"], feature_extractor_weights_path=str(weights)
             )
         except RuntimeError:
@@ -87,7 +87,7 @@ class InceptionV3(FeatureNetwork):
         return logits
 
 
-def _network_class() -> Any:
+def _import_inception_class() -> Any:
     """Import torch-fidelity's InceptionV3 class. Raises EvaluationError on failure."""
     try:
         from torch_fidelity.feature_extractor_inceptionv3 import FeatureExtractorInceptionV3

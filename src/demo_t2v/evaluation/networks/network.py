@@ -49,7 +49,7 @@ class FeatureNetwork(ABC):
     preprocessing: Mapping[str, Any]
     """JSON-serializable description of the frame preprocessing."""
     published: str = ""
-    """Prefix of the `sha256` of the weights used in published results, or "" to accept any."""
+    """SHA-256 prefix of the weights used in published results, or "" to accept any weights."""
 
     def __init__(self, feature_cache: Path | None = None, max_frames: int | None = None) -> None:
         """Set up feature caching.
@@ -62,7 +62,7 @@ class FeatureNetwork(ABC):
             UserError: If the cache folder cannot be created.
         """
         self.variant = self.name
-        """Suffix that distinguishes metrics that several extractors can compute."""
+        """Suffix added to a metric's name if several extractors can compute that metric."""
         self._max_frames = max_frames
         self._cache = None
         if feature_cache is not None:
@@ -70,7 +70,7 @@ class FeatureNetwork(ABC):
             self._cache = feature_cache / hashlib.sha256(cache_key.encode()).hexdigest()[:16]
             make_folder(self._cache)
         # Two entries let metrics share the features of a clip and of its subsampled version.
-        self.features = lru_cache(maxsize=2)(self._features)
+        self.features = lru_cache(maxsize=2)(self._compute_features)
 
     @abstractmethod
     def extract(self, frames: Frames) -> Features:
@@ -97,18 +97,18 @@ class FeatureNetwork(ABC):
         name, published = self.name, self.published
         return [f"published results use different {name} weights (sha256 prefix {published})"]
 
-    def _features(self, clip: VideoClip) -> Features:
+    def _compute_features(self, clip: VideoClip) -> Features:
         """Compute a clip's features, prefixing any error with the clip's name."""
         frames = clip.frames
         if self._max_frames is not None and self._max_frames < len(frames):
             frames = frames[spread_indices(len(frames), self._max_frames)]
         with prefix_errors(clip.name):
-            return self.extract(frames) if self._cache is None else self._cached(frames)
+            return self.extract(frames) if self._cache is None else self._extract_with_cache(frames)
 
-    def _cached(self, frames: Frames) -> Features:
+    def _extract_with_cache(self, frames: Frames) -> Features:
         """Load features from the cache by frame hash, computing and storing them on a miss.
 
-        This lets interrupted evaluations resume and lets several processes share a cache.
+        The cache lets interrupted evaluations resume and can be shared by several processes.
         """
         assert self._cache
         content = hashlib.sha256(f"{frames.shape} ".encode())

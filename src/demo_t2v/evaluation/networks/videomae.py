@@ -32,7 +32,7 @@ class VideoMAE(FeatureNetwork):
     """Extracts VideoMAE's pre-classifier features (1, D) (arXiv 2203.12602, 2404.12391).
 
     Models without a classifier use the mean of the last hidden states. As in CD-FVD, frames are
-    resized to the model's resolution without cropping. They are normalized according to
+    resized to the model's resolution without cropping. Normalization follows
     preprocessor_config.json.
     """
 
@@ -51,9 +51,9 @@ class VideoMAE(FeatureNetwork):
         except ModelError as error:
             raise EvaluationError(f"{str(error).rstrip('.')}. Expected {WEIGHTS}.") from None
         self._device = process_device()
-        self._network = _load(folder).to(self._device).eval()
+        self._network = _load_model(folder).to(self._device).eval()
         self._size = self._network.config.image_size
-        self._normalization = _normalization(folder / "preprocessor_config.json")
+        self._normalization = _read_normalization(folder / "preprocessor_config.json")
         self.sha256 = " ".join(digest(file) for file in network_files(folder))
         resize = f"{self._size}x{self._size}, bilinear, without antialiasing"
         self.preprocessing = {"resize": resize, **self._normalization}
@@ -78,21 +78,21 @@ class VideoMAE(FeatureNetwork):
         return features
 
 
-def _load(folder: Path) -> Any:
+def _load_model(folder: Path) -> Any:
     """Load the model, replacing any classification head with the identity."""
     from transformers import VideoMAEForVideoClassification, VideoMAEModel
 
-    kinds = read_object(folder / "config.json").get("architectures") or []
-    has_classifier = "VideoMAEForVideoClassification" in kinds
+    architectures = read_object(folder / "config.json").get("architectures") or []
+    has_classifier = "VideoMAEForVideoClassification" in architectures
     silence_library_logs()
-    kind = VideoMAEForVideoClassification if has_classifier else VideoMAEModel
-    network = load_network(kind, folder, dtype=torch.float32)
+    model_class = VideoMAEForVideoClassification if has_classifier else VideoMAEModel
+    network = load_network(model_class, folder, dtype=torch.float32)
     if has_classifier:
         network.classifier = nn.Identity()
     return network
 
 
-def _normalization(file: Path) -> dict[str, list[float]]:
+def _read_normalization(file: Path) -> dict[str, list[float]]:
     """Read the per-channel mean and standard deviation for colors in [0, 1]."""
     if not file.exists():
         return IMAGENET

@@ -19,7 +19,7 @@ _REMEDIES: Final = {
     "prompts": "Use the same prompts and the same number of videos per prompt.",
     "hash of the real videos": "Use the same --real folder for both.",
 }
-"""Suggested fix for each mismatched setting. Other settings get a generic suggestion."""
+"""Suggested fix for each mismatched setting. Unlisted settings get a generic suggestion."""
 
 
 def facts(results: Results) -> dict[str, Sequence[Any]]:
@@ -41,8 +41,8 @@ def facts(results: Results) -> dict[str, Sequence[Any]]:
         if metric.figure:
             found |= {f"{metric.name}, {key}": [value] for key, value in metric.depends_on.items()}
     variants: dict[str, list[str]] = {}
-    for kind, network in (name.split(" (", 1) for name in results.figures if " (" in name):
-        variants.setdefault(f"{kind} by", []).append(network.rstrip(")"))
+    for metric_name, network in (name.split(" (", 1) for name in results.figures if " (" in name):
+        variants.setdefault(f"{metric_name} by", []).append(network.rstrip(")"))
     found |= {name: values for name, values in variants.items() if len(values) == 1}
     return {
         name: values for name, values in found.items() if None not in values and "" not in values
@@ -60,12 +60,15 @@ def find_difference(one: Results, other: Results) -> str:
             rounded = name == "fps" and round(abs(1 / actual - 1 / reference), 6) <= rounding
             if actual != reference and not rounded:
                 remedy = _REMEDIES.get(name, "Use the same feature extractor and options for both.")
-                return f"Mismatch in {name} ({_short(actual)} vs. {_short(reference)}). {remedy}"
+                return (
+                    f"Mismatch in {name} ({_format_truncated(actual)} vs. "
+                    f"{_format_truncated(reference)}). {remedy}"
+                )
     return ""
 
 
 def merge_comparable_results(files: Iterable[tuple[Path, Results]]) -> list[Results]:
-    """Merge results that describe the same videos, and give each column a unique name.
+    """Merge results for the same videos into one column, and give each column a unique name.
 
     For example, `evaluate videos` and VBench results for one folder share a column. Duplicate names
     get the model hash or file name as a suffix. Raises EvaluationError if the results are not
@@ -77,13 +80,13 @@ def merge_comparable_results(files: Iterable[tuple[Path, Results]]) -> list[Resu
             if difference := find_difference(other, current):
                 raise EvaluationError(f"{file} is not comparable with {first}: {difference}")
         for number, (first, other) in enumerate(columns):
-            if _video_identity(current) != _video_identity(other):
+            if _get_video_set_key(current) != _get_video_set_key(other):
                 continue
-            roles = {one.settings.get("role", "model") for one in (current, other)}
+            roles = {result.settings.get("role", "model") for result in (current, other)}
             if roles != {"model"}:
                 break  # score files may each include the same base model and real clips
             if not current.figures.keys() & other.figures.keys():
-                columns[number] = first, _merge(other, current)
+                columns[number] = first, _merge_results(other, current)
                 break
             if current.subject == other.subject:
                 raise EvaluationError(
@@ -93,18 +96,19 @@ def merge_comparable_results(files: Iterable[tuple[Path, Results]]) -> list[Resu
         else:
             columns.append((file, current))
     return [
-        _with_unique_name(file, current, [one for _, one in columns]) for file, current in columns
+        _disambiguate_subject(file, current, [result for _, result in columns])
+        for file, current in columns
     ]
 
 
-def _video_identity(results: Results) -> list[Any]:
+def _get_video_set_key(results: Results) -> list[Any]:
     """Return a value that identifies the set of evaluated videos."""
     if all(row.get("sha256") for row in results.videos):
         return sorted((str(row.get("name")), row["sha256"]) for row in results.videos)
     return [results.subject, results.settings.get("fingerprint"), *results.videos]
 
 
-def _merge(one: Results, other: Results) -> Results:
+def _merge_results(one: Results, other: Results) -> Results:
     """Combine two results that cover the same videos with different metrics."""
     values = {row.get("name"): row for row in other.videos}
     figures = one.figures | other.figures
@@ -122,21 +126,21 @@ def _merge(one: Results, other: Results) -> Results:
     )
 
 
-def _with_unique_name(file: Path, results: Results, all_results: Sequence[Results]) -> Results:
+def _disambiguate_subject(file: Path, results: Results, all_results: Sequence[Results]) -> Results:
     """Return the results with a suffix on the subject if another column has the same name."""
-    same = [
+    fingerprints = [
         other.settings.get("fingerprint")
         for other in all_results
         if other.subject == results.subject
     ]
-    if len(same) == 1:
+    if len(fingerprints) == 1:
         return results
-    distinct = None not in same and len({*same}) == len(same)
+    distinct = None not in fingerprints and len({*fingerprints}) == len(fingerprints)
     suffix = results.settings["fingerprint"][:8] if distinct else file
     return replace(results, subject=f"{results.subject} ({suffix})")
 
 
-def _short(value: Any) -> str:
+def _format_truncated(value: Any) -> str:
     """Format a value in at most 40 characters."""
     text = f"{value:g}" if isinstance(value, float) else " ".join(str(value).split())
     return text if len(text) <= 40 else f"{text[:37]}..."

@@ -32,7 +32,7 @@ TEST_CAPTION: Final = (
     "No interval is shown if there are too few prompts."
 )
 TEST_HEAD: Final = ("metric", "models", "difference", "videos", "test", "p", "significant")
-_LATEX: Final = str.maketrans(
+_LATEX_ESCAPES: Final = str.maketrans(
     {
         "\\": r"\textbackslash{}",
         **{character: f"\\{character}" for character in "&%$#_{}"},
@@ -88,13 +88,16 @@ def section_tables(section: Section) -> list[TextTable]:
     """Build a section's metric table and, if there are paired tests, its test table."""
     rows = []
     for metric, arrow in section.metrics.items():
-        found = [item.figures.get(metric) for item in section.columns]
-        counts = sorted({estimate.count for estimate in found if estimate and estimate.count})
+        estimates = [item.figures.get(metric) for item in section.columns]
+        counts = sorted({estimate.count for estimate in estimates if estimate and estimate.count})
         rows.append(
             [
                 f"{metric}\N{NO-BREAK SPACE}{arrow}".strip(),
                 " or ".join(map(str, counts)),
-                *(_with_interval(item.value, item.interval) if item else "-" for item in found),
+                *(
+                    _format_with_interval(item.value, item.interval) if item else "-"
+                    for item in estimates
+                ),
             ]
         )
     caption = f"{section.title}, with 95% confidence intervals in parentheses."
@@ -103,7 +106,7 @@ def section_tables(section: Section) -> list[TextTable]:
         [
             metric,
             models,
-            _with_interval(test.difference, test.interval),
+            _format_with_interval(test.difference, test.interval),
             str(test.count),
             test.method,
             f"{test.p:.2g}" if test.p >= 0.001 else "< 0.001",
@@ -111,23 +114,23 @@ def section_tables(section: Section) -> list[TextTable]:
         ]
         for metric, models, test in section.tests
     ]
-    figures = TextTable(caption, head, rows)
-    return [figures, TextTable(TEST_CAPTION, TEST_HEAD, tests)] if tests else [figures]
+    metric_table = TextTable(caption, head, rows)
+    return [metric_table, TextTable(TEST_CAPTION, TEST_HEAD, tests)] if tests else [metric_table]
 
 
-def _with_interval(value: float, interval: tuple[float, float] | None) -> str:
+def _format_with_interval(value: float, interval: tuple[float, float] | None) -> str:
     ends = f"\n({number(interval[0])} to {number(interval[1])})" if interval else ""
     return number(value) + ends
 
 
 def escape_latex(text: str) -> str:
     """Collapse text onto one line and escape it for LaTeX."""
-    escaped = " ".join(text.split()).translate(_LATEX)
+    escaped = " ".join(text.split()).translate(_LATEX_ESCAPES)
     return re.sub(r"-(?=-)", "-{}", escaped)  # consecutive hyphens would become a dash
 
 
 def latex_cell(text: str) -> str:
-    """Format a LaTeX cell with a smaller interval and proper minus signs."""
+    """Format a LaTeX cell with the interval in a smaller font and typeset minus signs."""
     value, *interval = map(escape_latex, text.split("\n"))
     joined = " ".join([value, *(f"{{\\footnotesize {item}}}" for item in interval)])
     return re.sub(r"(?<![\w}])-(?=\d)", "$-$", joined)
@@ -155,7 +158,7 @@ def find_samples(
         found = {}
         for item, row in rows:
             try:
-                found[item.subject] = _strip(item.folder, row)
+                found[item.subject] = _render_frame_strip(item.folder, row)
             except (VideoError, OSError) as error:
                 problems[item.subject].append(str(error))
         if found:
@@ -166,8 +169,8 @@ def find_samples(
     ]
 
 
-def _strip(folder: str, row: Mapping[str, Any]) -> str:
-    """Render a video's frames as one image. Raises VideoError if it is missing or modified."""
+def _render_frame_strip(folder: str, row: Mapping[str, Any]) -> str:
+    """Render a video's frames as one image. Raises VideoError if the file is missing or changed."""
     file = Path(os.path.relpath(folder)) / str(row.get("name", ""))
     if not file.exists():
         raise VideoError(f"{file} is missing.")
@@ -179,7 +182,7 @@ def _strip(folder: str, row: Mapping[str, Any]) -> str:
 
 
 def describe(results: Results) -> dict[str, str]:
-    """Format the settings behind a set of results as strings."""
+    """Format the settings that produced `results` as strings."""
     seeds = [row["seed"] for row in results.videos if "seed" in row]
     known = {
         **results.settings,
@@ -197,14 +200,16 @@ def describe(results: Results) -> dict[str, str]:
         },
         **{f"version of {name}": version for name, version in results.versions.items()},
     }
-    return {name: _text(value) for name, value in known.items() if value not in ("", None)}
+    return {
+        name: _format_setting(value) for name, value in known.items() if value not in ("", None)
+    }
 
 
-def _text(value: Any) -> str:
+def _format_setting(value: Any) -> str:
     if isinstance(value, Mapping):
-        return ", ".join(f"{key}: {_text(item)}" for key, item in value.items())
+        return ", ".join(f"{key}: {_format_setting(item)}" for key, item in value.items())
     if isinstance(value, (list, tuple)):
-        return ", ".join(map(_text, value))
+        return ", ".join(map(_format_setting, value))
     return str(value)
 
 
@@ -216,8 +221,8 @@ def plot_figures(
     The axis is 10% wider than the range of the intervals and need not start at 0.
 
     Returns:
-        The (index, column, estimate) rows that have the metric, the axis ticks, and a function that
-        maps a value to its pixel position.
+        An (index, column, estimate) tuple for each column that has the metric, the axis ticks, and
+        a function that maps a value to its pixel position.
     """
     rows = [(n, c, c.figures[metric]) for n, c in enumerate(columns) if metric in c.figures]
     ends = [end for *_, estimate in rows for end in (estimate.value, *(estimate.interval or ()))]

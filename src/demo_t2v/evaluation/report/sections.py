@@ -88,10 +88,10 @@ def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[S
     if scores:
         scores.sort(key=lambda item: item.settings["role"] == REAL_CLIPS)
         tables.append((f"Sprite score, version {BENCHMARK_VERSION}", scores, None))
-    pairs = [_pair_values(results) for _, results, _ in tables]
+    pairs = [_collect_paired_values(results) for _, results, _ in tables]
     tests = iter(paired_tests([values for item in pairs for *_, values in item]))
     return [
-        _section(
+        _build_section(
             title, results, [(metric, models, next(tests)) for metric, models, _ in item], name
         )
         for (title, results, name), item in zip(tables, pairs, strict=True)
@@ -99,9 +99,9 @@ def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[S
 
 
 def read_any(file: Path) -> list[Results]:
-    """Read a result file or score file from any version. A score file has one result per subject.
+    """Read a result file or score file written by this or an earlier release.
 
-    Raises EvaluationError if the file is invalid.
+    A score file yields one result per subject. Raises EvaluationError if the file is invalid.
     """
     if is_report(file):
         return [subject.results() for subject in read_report(file).subjects]
@@ -111,8 +111,8 @@ def read_any(file: Path) -> list[Results]:
 def pair_videos(results: Sequence[Results]) -> list[tuple[str, list[Mapping[str, Any]]]]:
     """Match videos across results and return (key, one row per result) for the shared videos.
 
-    The key is the prompt if every video has one, and otherwise the file name without its extension.
-    Videos with the same key are matched in order.
+    The key is the prompt. If any video lacks a prompt, file names without their extensions are used
+    instead. Videos with the same key are matched in order.
     """
     by_prompt = all(row.get("prompt") for item in results for row in item.videos)
     found: dict[tuple[str, int], list[Mapping[str, Any]]] = {}
@@ -127,7 +127,7 @@ def pair_videos(results: Sequence[Results]) -> list[tuple[str, list[Mapping[str,
     return [(text, rows) for (text, _), rows in found.items() if len(rows) == len(results)]
 
 
-def _section(
+def _build_section(
     title: str,
     results: Sequence[Results],
     tests: Sequence[tuple[str, str, PairedTest]],
@@ -153,8 +153,10 @@ def _section(
     quoted = []
     if table:
         for model, values in table["models"].items():
-            figures = [MetricResult(name, Estimate(values[name], None, 0), {}) for name in values]
-            quoted.append(Results(f"{model} (quoted)", "", {}, figures, [], {}))
+            quoted_metrics = [
+                MetricResult(name, Estimate(values[name], None, 0), {}) for name in values
+            ]
+            quoted.append(Results(f"{model} (quoted)", "", {}, quoted_metrics, [], {}))
         source = f"{published['source']}, {table['table']}"
         warning = "These values were not measured here, and the evaluation setup may differ."
         notes.append(f"Quoted: {source}. {warning}")
@@ -176,7 +178,7 @@ def _section(
     )
 
 
-def _pair_values(results: Sequence[Results]) -> list[tuple[str, str, PairedValues]]:
+def _collect_paired_values(results: Sequence[Results]) -> list[tuple[str, str, PairedValues]]:
     """Collect paired values for every model pair and metric with at least two matched videos."""
     pairs = [
         (f"{one.subject} minus {other.subject}", pair_videos([one, other]))

@@ -1,8 +1,8 @@
 """Measures how often a model generates the requested character and action.
 
 A fixed prompt list covers (character, action) pairs that were seen in training and pairs that were
-held out. The dataset's template-matching classifier judges each video. Clips rendered for the same
-prompts give the upper bound.
+held out. The dataset's template-matching classifier scores each video. Ground-truth clips rendered
+for the same prompts give an upper bound on the score.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ def evaluate(
 
 
 def _select_dataset(model: ModelInfo, requested: DatasetName | None) -> DatasetName:
-    """Return the requested dataset, or else the model's. Warn if the two differ."""
+    """Return the requested dataset, defaulting to the model's dataset. Warn if the two differ."""
     inferred = find_model_dataset(model.folder)
     if inferred is None:
         return requested or "sprites"

@@ -63,10 +63,10 @@ TOY_MOTIONS: Final = ("walk", "jump", "nearer", "sit", "fall", "away", "swim", "
 PROMPT_MODES: Final = ("one prompt", "motion words", "another thing's caption")
 """Prompting modes, named as in the JSON report.
 
-The first uses a single prompt. The others use a content prompt without a motion, and a motion
-prompt that is either a bare verb ("falls") or the caption of another column's character.
+The first mode uses a single prompt. The other two pair a content prompt that names no motion with a
+motion prompt: either a bare verb ("falls") or the caption of another column's character.
 """
-_REQUESTED: Final = ("thing", "background", "motion")
+_ATTRIBUTES: Final = ("thing", "background", "motion")
 _LEVELS: Final = 8  # histogram bins per color channel
 _BORDER_COLORS: Final = {2: "#009E73", 1: "#E69F00", 0: "#D55E00"}  # by the number of criteria met
 
@@ -82,12 +82,12 @@ class Cell:
     seen: VideoClassification
 
     @property
-    def content_right(self) -> bool:
+    def has_correct_content(self) -> bool:
         """True if the character and the background are correct."""
         return (self.seen.thing, self.seen.background) == (self.thing, self.background)
 
     @property
-    def motion_right(self) -> bool:
+    def has_correct_motion(self) -> bool:
         """True if the motion is correct."""
         return self.seen.motion == self.motion
 
@@ -125,19 +125,23 @@ class ContentMotionGrid:
     def right(self) -> dict[str, Proportion]:
         """Proportions of videos with the correct content, the correct motion, and both.
 
-        The intervals are clustered by content, because those videos share their prompt and noise.
+        The intervals are clustered by content, because videos with the same content share their
+        prompt and noise.
         """
         counts = {
-            "content": [cell.content_right for cell in self.cells],
-            "motion": [cell.motion_right for cell in self.cells],
-            "both": [cell.content_right and cell.motion_right for cell in self.cells],
+            "content": [cell.has_correct_content for cell in self.cells],
+            "motion": [cell.has_correct_motion for cell in self.cells],
+            "both": [cell.has_correct_content and cell.has_correct_motion for cell in self.cells],
         }
         contents = [f"{cell.thing} {cell.background}" for cell in self.cells]
         return {name: Proportion.of(values, contents) for name, values in counts.items()}
 
     @property
     def relative_to_product(self) -> float | None:
-        """The `both` accuracy divided by the product of the other two. 1 if independent."""
+        """The joint accuracy divided by the product of the content and motion accuracies.
+
+        The ratio is 1 if content and motion errors are independent.
+        """
         content, motion, both = (values.right / values.count for values in self.right.values())
         return both / (content * motion) if content and motion else None
 
@@ -165,8 +169,8 @@ class ContentMotionGrid:
             "colour distance": asdict(self.colours),
             "track distance": asdict(self.tracks),
             "cells": [
-                {key: getattr(cell, key) for key in _REQUESTED}
-                | {f"seen_{key}": getattr(cell.seen, key) for key in _REQUESTED}
+                {key: getattr(cell, key) for key in _ATTRIBUTES}
+                | {f"seen_{key}": getattr(cell.seen, key) for key in _ATTRIBUTES}
                 for cell in self.cells
             ],
         }
@@ -219,15 +223,15 @@ def measure_disentanglement(
     """
     columns = (CONTENTS if dataset == "sprites" else TOY_CONTENTS)[:contents]
     rows = (MOTIONS if dataset == "sprites" else TOY_MOTIONS)[:motions]
-    handles = PROMPT_MODES if runner.pipeline.unet.config.motion else PROMPT_MODES[:1]
+    modes = PROMPT_MODES if runner.pipeline.unet.config.motion else PROMPT_MODES[:1]
     seed, speed = runner.config.seed, runner.config.speed
     grids = []
-    for index, handle in enumerate(handles):
+    for index, mode in enumerate(modes):
         requests, jobs = [], []
         for motion in rows:
             for content, other in zip(columns, (*columns[1:], columns[0]), strict=True):
                 prompt, motion_prompt = _make_prompts(dataset, content, motion, other)[index]
-                name = f"{handle}: {content[0]}, {motion}"
+                name = f"{mode}: {content[0]}, {motion}"
                 requests.append((*content, motion))
                 jobs.append(Job(name, prompt, 0, seed, motion_prompt, speed=speed))
         cells = []
@@ -235,7 +239,7 @@ def measure_disentanglement(
             cells.append(Cell(*request, video.frames, _classify(dataset, video.frames, request[2])))
             if on_video:
                 on_video()
-        grids.append(ContentMotionGrid(handle, split_batches(cells, contents), dataset))
+        grids.append(ContentMotionGrid(mode, split_batches(cells, contents), dataset))
     return grids
 
 
@@ -256,11 +260,11 @@ def save_variants(variants: Sequence[Variant], file: Path) -> None:
 
 
 def plot_accuracy(variants: Sequence[Variant]) -> Image.Image:
-    """Plot the `both` accuracy, with one group of bars per variant and one bar per mode."""
+    """Plot the joint accuracy, with one group per variant and one bar per mode."""
     rows = zip_longest(*(variant.grids for variant in variants))
     series = {
-        handle: [None if grid is None else grid.right["both"].estimate() for grid in grids]
-        for handle, grids in zip(PROMPT_MODES, rows, strict=False)
+        mode: [None if grid is None else grid.right["both"].estimate() for grid in grids]
+        for mode, grids in zip(PROMPT_MODES, rows, strict=False)
     }
     names = [variant.name.replace("_", " ") for variant in variants]  # allow line breaks
     groups = ["\n".join(wrap(name, GROUP, 3)) for name in names]
@@ -270,14 +274,14 @@ def plot_accuracy(variants: Sequence[Variant]) -> Image.Image:
 def draw_grids(variants: Sequence[Variant]) -> Image.Image:
     """Stack all grids vertically in one image.
 
-    Each cell shows evenly spaced frames. Its border is green if content and motion are both
+    Each cell shows evenly spaced frames. The border is green if content and motion are both
     correct, yellow if only one is, and red if neither is.
     """
     images = []
     for variant in variants:
         for grid in variant.grids:
             rows = [
-                (_write_motion(grid.dataset, row[0].motion), list(map(_render_strip, row)))
+                (_get_verb_phrase(grid.dataset, row[0].motion), list(map(_render_strip, row)))
                 for row in grid.rows
             ]
             separator = " " if grid.dataset == "sprites" else ", "  # "car at night", "dog, park"
@@ -292,7 +296,7 @@ def _render_strip(cell: Cell) -> Image.Image:
     frames = cell.frames[spread_indices(len(cell.frames), 4)]
     images = [Image.fromarray(frame).resize((64, 64)) for frame in frames]
     return ImageOps.expand(
-        image_grid([images]), 4, _BORDER_COLORS[cell.content_right + cell.motion_right]
+        image_grid([images]), 4, _BORDER_COLORS[cell.has_correct_content + cell.has_correct_motion]
     )
 
 
@@ -327,7 +331,7 @@ def _make_prompts(
     without_motion = _write_caption(dataset, *content, "")
     return (
         (_write_caption(dataset, *content, motion), None),
-        (without_motion, _write_motion(dataset, motion)),
+        (without_motion, _get_verb_phrase(dataset, motion)),
         (without_motion, _write_caption(dataset, *other, motion)),
     )
 
@@ -338,13 +342,13 @@ def _write_caption(dataset: DatasetName, character: str, scene: str, motion: str
     return CaptionWriter().caption(character, [Act(motion)] if motion else [], scene, night=False)
 
 
-def _write_motion(dataset: DatasetName, motion: str) -> str:
+def _get_verb_phrase(dataset: DatasetName, motion: str) -> str:
     """Return a motion's bare verb phrase, such as "falls"."""
     return WORDINGS[motion][0] if dataset == "sprites" else verb_phrase(motion)
 
 
 def _classify(dataset: DatasetName, frames: Frames, motion: str) -> VideoClassification:
-    """Classify a video. For `toys`, the requested `motion` wins a tie with similar actions."""
+    """Classify a video. For `toys`, ties between actions are resolved in favor of `motion`."""
     if dataset == "sprites":
         return classify_video(frames)
     result = classify_toys(frames, strict=True)

@@ -31,20 +31,20 @@ from demo_t2v.synthetic.toys.sampling import (
 )
 
 ROWS: Final = ("plain", "contradiction", "branch-off", "timeline", "seeds", "then")
-"""Groups of videos. `then` asks for the actions of `timeline` in one prompt ("..., then ...")."""
+"""Test conditions. `then` requests the actions of `timeline` in one prompt ("..., then ...")."""
 DEFAULT_ROWS: Final = ROWS[:-1]
 NUM_SEEDS: Final = 8
 SEEDS_PROMPT: Final = "a dog runs"
 SWITCH_FRAME: Final = 8
 """First frame of a timeline's second action."""
-_P_OPEN_SCENE: Final = 0.25
+_P_UNSPECIFIED_SCENE: Final = 0.25
 _P_NIGHT: Final = 0.15
 _STILL_ACTIONS: Final = ("stand", "sit")
 
 
 @dataclass(frozen=True)
 class Case:
-    """The prompts of one video and what they request."""
+    """A test case: the prompts of one video and the expected character, actions and scene."""
 
     prompt: str
     motion_prompt: str
@@ -52,7 +52,7 @@ class Case:
     character: str
     acts: tuple[Act, ...]
     scene: str = ""
-    """Empty if the prompt leaves the scene open."""
+    """Empty if the prompt does not specify a scene."""
     night: bool = False
     distractor: str = ""
     """The action in the content prompt, if it contradicts the motion prompt."""
@@ -93,7 +93,7 @@ class Verdict:
 
     @property
     def defective(self) -> bool:
-        """True if the character is doubled or missing in any frame."""
+        """True if the character is duplicated or missing in any frame."""
         return bool(self.result.defects)
 
     @property
@@ -115,8 +115,8 @@ class Verdict:
 def make_cases(row: str, count: int, seed: int) -> list[Case]:
     """Return `count` test cases for one of `ROWS`, or `NUM_SEEDS` cases for the row `seeds`.
 
-    Characters rotate and actions are balanced, including the pairs held out from training.
-    `branch-off` uses the prompts of `plain`. A longer list starts with the cases of a shorter one.
+    The cases cycle through the characters and balance the actions, including the pairs held out
+    from training. `branch-off` uses the prompts of `plain`. Increasing `count` only appends cases.
     """
     if row == "seeds":
         return [Case(SEEDS_PROMPT, "", "dog", (Act("run"),))] * NUM_SEEDS
@@ -145,7 +145,7 @@ def _sample_cases(row: str, rng: np.random.Generator) -> Iterator[Case]:
             acts = first, replace(second, start=SWITCH_FRAME)
         else:
             acts = (sample_act(character),)
-        scene = "" if rng.random() < _P_OPEN_SCENE else sample_scene(character, acts, rng)
+        scene = "" if rng.random() < _P_UNSPECIFIED_SCENE else sample_scene(character, acts, rng)
         night = bool(rng.random() < _P_NIGHT)
 
         named_acts: tuple[Act, ...] = acts

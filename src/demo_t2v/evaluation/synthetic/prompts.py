@@ -68,9 +68,9 @@ def list_prompts(
 ) -> list[SpritePrompt]:
     """Return `num_trained` prompts with trained pairs, then `num_held_out` with held-out pairs.
 
-    Each prompt has a different (object, motion) pair. Motions are balanced exactly, and objects as
-    evenly as the pairs allow. Increasing either count only appends prompts to that group. Raises
-    EvaluationError if there are not enough pairs.
+    Each prompt has a different (object, motion) pair. Motions are balanced exactly, and objects
+    are balanced as far as the available pairs allow. Increasing either count only appends prompts
+    to that group. Raises EvaluationError if there are not enough pairs.
     """
     prompts: list[SpritePrompt] = []
     for label, count, default_count, is_held_out in (
@@ -80,12 +80,12 @@ def list_prompts(
         pairs = _choose_pairs(max(count, default_count), is_held_out, seed)[0]
         # Use the generator state of the default length, so the texts do not depend on `count`.
         rng = _choose_pairs(default_count, is_held_out, seed)[1]
-        for number, (thing, motion) in enumerate(pairs[:count]):
+        for number, (object_name, motion) in enumerate(pairs[:count]):
             speed = str(rng.choice(SPEEDS, p=_SPEED_PROBABILITIES))
             background = str(rng.choice(list(BACKGROUNDS)))
-            text = write_caption(thing, motion, speed, background)
+            text = write_caption(object_name, motion, speed, background)
             key = f"{label}-{number:03d}"
-            request = thing, motion, speed, background, is_held_out
+            request = object_name, motion, speed, background, is_held_out
             prompts.append(SpritePrompt(key, text, *request, video_seed(seed, key, 0)))
     return prompts
 
@@ -109,18 +109,18 @@ def _choose_pairs(
     remaining = {m: [t for t in OBJECTS if is_held_out_pair(t, m) == is_held_out] for m in MOTIONS}
     available = sum(map(len, remaining.values()))
     if not 0 <= count <= available:
-        kind = "held-out" if is_held_out else "trained"
+        split = "held-out" if is_held_out else "trained"
         raise EvaluationError(
-            f"The sprites dataset has only {available} {kind} pairs, but {count} were requested. "
-            f"Pass --{kind} {available} or fewer."
+            f"The sprites dataset has only {available} {split} pairs, but {count} were requested. "
+            f"Pass --{split} {available} or fewer."
         )
     uses = dict.fromkeys(OBJECTS, 0)
     pairs: list[tuple[str, str]] = []
     while len(pairs) < count:
         for motion in [m for m in MOTIONS if remaining[m]][: count - len(pairs)]:
             rng.shuffle(remaining[motion])
-            thing = min(remaining[motion], key=uses.__getitem__)
-            remaining[motion].remove(thing)
-            uses[thing] += 1
-            pairs.append((thing, motion))
+            object_name = min(remaining[motion], key=uses.__getitem__)
+            remaining[motion].remove(object_name)
+            uses[object_name] += 1
+            pairs.append((object_name, motion))
     return pairs, rng

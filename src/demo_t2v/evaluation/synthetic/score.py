@@ -29,11 +29,14 @@ BENCHMARK_VERSION: Final = 1
 Scores from different versions are not comparable.
 """
 CRITERIA: Final = ("motion", "content", "both", "background")
-"""Criteria that a video can meet. `content` is the character; `both` is motion and content."""
+"""Criteria that a video can meet.
+
+`content` requires the correct character, and `both` requires correct motion and content.
+"""
 PAIRS: Final = {"trained": False, "held-out": True}
 """Maps each split of (character, action) pairs to its `held_out` flag."""
 REAL_CLIPS: Final = "real clips"
-"""Role of the rendered ground-truth clips, which give the upper bound."""
+"""Role of the rendered ground-truth clips, which give an upper bound on the score."""
 NO_MOTION: Final = "none"
 """Label in the confusion counts for a video without a recognized motion."""
 
@@ -81,7 +84,7 @@ class Subject:
     name: str
     videos: list[VideoScore]
     missing: list[str] = field(default_factory=list)
-    """Ids of prompts without a video."""
+    """IDs of prompts without a video."""
     settings: Mapping[str, Any] = field(default_factory=dict)
     """The model hash and the generation settings, if they are known."""
 
@@ -115,11 +118,11 @@ class Subject:
 
         Rendered clips get no per-video values, which excludes them from the paired tests.
         """
-        splits = {"all": self.videos} | {kind: self.subset(held) for kind, held in PAIRS.items()}
+        splits = {"all": self.videos} | {split: self.subset(held) for split, held in PAIRS.items()}
         metrics = []
-        for kind, videos in splits.items():
+        for split, videos in splits.items():
             for criterion, accuracy in compute_accuracies(videos).items() if videos else ():
-                name = f"{criterion} right, {kind} pairs (%)"
+                name = f"{criterion} right, {split} pairs (%)"
                 metrics.append(MetricResult(name, accuracy.estimate(100), {}, better="higher"))
         rows = []
         for video in self.videos:
@@ -183,14 +186,14 @@ def make_tables(report: Report) -> list[Table]:
     summary = Table("", "pairs", "videos", *CRITERIA, title="Accuracy with 95% intervals")
     all_tables = [summary]
     for subject in report.subjects:
-        for kind, held_out in PAIRS.items():
+        for split, held_out in PAIRS.items():
             videos = subject.subset(held_out)
             cells = map(str, compute_accuracies(videos).values())
-            summary.add_row(subject.role, kind, str(len(videos)), *cells)
+            summary.add_row(subject.role, split, str(len(videos)), *cells)
         motions = Table("requested", "correct", "classified as", title=f"Motions: {subject.role}")
         for motion, (accuracy, confusions) in subject.per_motion().items():
-            instead = ", ".join(f"{name} {count}" for name, count in confusions.most_common())
-            motions.add_row(motion, f"{accuracy.right}/{accuracy.count}", instead)
+            misclassified = ", ".join(f"{name} {count}" for name, count in confusions.most_common())
+            motions.add_row(motion, f"{accuracy.right}/{accuracy.count}", misclassified)
         all_tables.append(motions)
     return all_tables
 

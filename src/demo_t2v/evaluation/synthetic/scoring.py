@@ -127,8 +127,8 @@ def sprite_score(prompts: Iterable[SpritePrompt]) -> Metric:
 def _score_video(clip: VideoClip, prompts: Mapping[str, SpritePrompt]) -> dict[str, Any]:
     """Classify a video and score each criterion as 100 or 0.
 
-    A synthetic motion spans an entire clip, so the whole video is treated as one clip. It is
-    subsampled to 8 fps, but never to fewer than 16 frames.
+    A synthetic motion spans an entire clip, so the whole video is treated as one clip. The video
+    is subsampled to 8 fps, but never to fewer than 16 frames.
     """
     prompt = prompts.get(clip.prompt)
     if prompt is None:

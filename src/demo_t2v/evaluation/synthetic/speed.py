@@ -24,7 +24,7 @@ NONLINEAR_MOTIONS: Final = ("grows", "shrinks", "circles", "bounces")
 KNOBS: Final = (-1.5, -1.0, -0.5, 0.0, 0.5, 1.0, 1.5)
 """Default speed control values to measure during calibration."""
 MIN_CORRECT: Final = 0.75
-"""Minimum number of correct videos at a knob value, relative to the number at 0."""
+"""Minimum number of correct videos at a speed control value, as a fraction of the number at 0."""
 
 
 def sample_cases(motions: Sequence[str], count: int, seed: int) -> list[tuple[str, str, str]]:
@@ -61,14 +61,15 @@ def calibrate(
     knobs: Sequence[float] = KNOBS,
     on_knob: Callable[[float, NDArray[np.float64]], None] | None = None,
 ) -> SpeedCalibration:
-    """Calibrate a `sprites` model from `num_across + num_others` videos per knob value.
+    """Calibrate a `sprites` model from `num_across + num_others` videos per value in `knobs`.
 
-    Each speed is the median over the videos with the correct object and background. Each factor is
-    the median speed relative to the same case at knob 0. Knob values are accepted outward from 0 as
-    long as the speeds stay monotonic and enough videos are correct (`MIN_CORRECT`).
+    `knobs` are the speed control values to measure. Each speed is the median over the videos with
+    the correct object and background. Each factor is the median speed relative to the same case at
+    a control value of 0. Starting from 0, control values are accepted in each direction as long as
+    the speeds stay monotonic and enough videos are correct (`MIN_CORRECT`).
 
-    `on_knob` is called with each knob value and its videos' speeds, which are NaN for incorrect
-    videos. Raises SpeedError if fewer than two knob values are accepted.
+    `on_knob` is called with each control value and the measured speeds, which are NaN for incorrect
+    videos. Raises SpeedError if fewer than two control values are accepted.
     """
     cases = sample_cases(LINEAR_MOTIONS[::2], num_across, 0) + sample_cases(
         NONLINEAR_MOTIONS, num_others, 1
@@ -76,14 +77,14 @@ def calibrate(
 
     def measure(knob: float) -> NDArray[np.float64]:
         rows = []
-        for index, (thing, motion, background) in enumerate(cases):
-            prompt = write_caption(thing, motion, "", background)
+        for index, (object_name, motion, background) in enumerate(cases):
+            prompt = write_caption(object_name, motion, "", background)
             rows.append((str(index), prompt, str(WORDS.steer(prompt, knob))))
         videos = runner.videos(make_jobs(rows, 1, runner.config.seed))  # same seeds for all knobs
         speeds = np.full(len(cases), np.nan)
         for index, video in enumerate(videos):
-            seen, (thing, motion, background) = classify_video(video.frames), cases[index]
-            if (seen.thing, seen.background) == (thing, background):
+            seen, (object_name, motion, background) = classify_video(video.frames), cases[index]
+            if (seen.thing, seen.background) == (object_name, background):
                 speeds[index] = measure_speed(seen.track, motion)
         if on_knob:
             on_knob(knob, speeds)
@@ -94,7 +95,7 @@ def calibrate(
 
     def summarize(speeds: NDArray[np.float64]) -> tuple[float, float]:
         """Return the straight-line speed and the speed factor of the other motions."""
-        return _median(speeds[:num_across]), _median((speeds / baseline)[num_across:])
+        return _finite_median(speeds[:num_across]), _finite_median((speeds / baseline)[num_across:])
 
     curves = {0.0: summarize(baseline)}
     for sign in (-1, 1):
@@ -110,13 +111,13 @@ def calibrate(
             curves[knob] = inner = outer
     try:
         used = sorted(curves)
-        across, factors = zip(*(curves[knob] for knob in used), strict=True)
-        return SpeedCalibration(WORDS, tuple(used), across, factors)
+        linear_speeds, factors = zip(*(curves[knob] for knob in used), strict=True)
+        return SpeedCalibration(WORDS, tuple(used), linear_speeds, factors)
     except SpeedError as error:
         raise SpeedError(f"Cannot calibrate the speed of this model: {error}") from None
 
 
-def _median(values: NDArray[np.float64]) -> float:
+def _finite_median(values: NDArray[np.float64]) -> float:
     """Return the median of the finite values to five decimals, or NaN if there are none."""
     finite = values[np.isfinite(values)]
     return round(float(np.median(finite)), 5) if len(finite) else float("nan")

@@ -21,7 +21,7 @@ from demo_t2v.synthetic.toys.sampling import is_held_out_pair, sample_direction,
 
 _AT_NIGHT: Final = " at night"
 _MAX_DUPLICATES: Final = 500
-"""The prompts count as exhausted after this many consecutive duplicates."""
+"""Number of consecutive duplicate prompts after which sampling gives up."""
 
 
 @dataclass(frozen=True)
@@ -91,8 +91,8 @@ def _sample_prompts(
     rng = np.random.default_rng((seed, is_held_out))
     pairs = [
         (name, action)
-        for name, figure in CHARACTERS.items()
-        for action in figure.actions
+        for name, character in CHARACTERS.items()
+        for action in character.actions
         if is_held_out_pair(name, action) == is_held_out
         and not (known and known.unknown(CaptionWriter().motion(name, Act(action))))
     ]

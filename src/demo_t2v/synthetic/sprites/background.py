@@ -21,8 +21,8 @@ class SpriteScene(Scene):
     def backdrop(self) -> Floats:
         """The background to assume behind a matched sprite, in the shape of `rows`.
 
-        This is the mean of the estimated and the known gradient, because a difference between the
-        two can mean that the whole frame is tinted or that only the background is.
+        The estimated and the known gradient are averaged, because a mismatch is ambiguous: the tint
+        may affect the whole frame or only the background.
         """
         if self.rows.ndim == 3:
             return self.rows
@@ -43,26 +43,26 @@ def fit_background(pixels: Floats) -> tuple[str, Floats]:
     Starting from the closest known gradient, a line is fitted to the background pixels of each
     channel, so that a slight color shift is tolerated.
     """
-    side = pixels.shape[1]
+    size = pixels.shape[1]
     known = {
-        name: (render_background(name, side)[:, 0] / 255).astype(np.float32) for name in BACKGROUNDS
+        name: (render_background(name, size)[:, 0] / 255).astype(np.float32) for name in BACKGROUNDS
     }
 
-    def near(rows: Floats, tolerance: float) -> NDArray[np.bool_]:
+    def is_close_to(rows: Floats, tolerance: float) -> NDArray[np.bool_]:
         return np.asarray(np.abs(pixels - rows[:, None]).max(-1) < tolerance)
 
-    name = max(known, key=lambda n: int(near(known[n], _TOLERANCE).sum()))
-    rows, height = known[name], np.linspace(-1, 1, side)
-    shifts = (pixels - rows[:, None])[near(rows, _TOLERANCE)]  # (P, 3)
+    name = max(known, key=lambda n: int(is_close_to(known[n], _TOLERANCE).sum()))
+    rows, height = known[name], np.linspace(-1, 1, size)
+    shifts = (pixels - rows[:, None])[is_close_to(rows, _TOLERANCE)]  # (P, 3)
     if len(shifts):  # most of these pixels are background, so the median estimates the color shift
         rows = (rows + np.median(shifts, axis=0)).astype(np.float32)
     for _ in range(2):
-        background = near(rows, _TOLERANCE / 2)  # (F, N, N)
+        background = is_close_to(rows, _TOLERANCE / 2)  # (F, N, N)
         weight = background.sum((0, 2)).astype(np.float64)  # (N,)
         if np.count_nonzero(weight) < 2:
             break
         total = np.einsum("fyxc,fyx->yc", pixels, background)
-        basis = np.stack([np.ones(side), height], 1)  # (N, 2)
+        basis = np.stack([np.ones(size), height], 1)  # (N, 2)
         line = np.linalg.lstsq((basis.T * weight) @ basis, basis.T @ total, rcond=None)[0]
         rows = (basis @ line).astype(np.float32)
     return name, rows

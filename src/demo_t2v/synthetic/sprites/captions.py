@@ -35,12 +35,12 @@ def parse_motion_phrase(words: str) -> str:
     """Strip the object and the background from a caption.
 
     For example, "in the sky, a car slowly goes left" becomes "slowly goes left". The result is
-    empty if the caption names no motion. Raises ValueError if it names no `sprites` object.
+    empty if the caption names no motion. Raises ValueError if no `sprites` object is found.
     """
     for background in BACKGROUNDS:
         words = words.removeprefix(f"{background}, ").removesuffix(f" {background}")
-    for thing in OBJECTS:
+    for object_name in OBJECTS:
         for article in ("a", "an", "the"):
-            if f"{words} ".startswith(f"{article} {thing} "):
-                return words.removeprefix(f"{article} {thing}").strip()
+            if f"{words} ".startswith(f"{article} {object_name} "):
+                return words.removeprefix(f"{article} {object_name}").strip()
     raise ValueError(f"{quoted(words)} is not a caption from the sprites dataset.")

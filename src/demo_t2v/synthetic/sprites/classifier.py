@@ -24,7 +24,7 @@ MIN_VISIBLE_FRAMES: Final = 0.8
 TOLERANCE: Final = np.array([0.03, 0.03, 0.025])
 """One unit of deviation in x, y and size, as fractions of the frame size."""
 EXPLAINED_TOLERANCE: Final = 0.05
-"""Drop in explained fraction, caused by imposing a motion's angles, that adds 1 to the error."""
+"""Drop in explained fraction that adds 1 to the squared error when a motion's angles are used."""
 MAX_DEVIATION: Final = 1.5
 """RMS deviation above which a track matches no motion."""
 
@@ -47,8 +47,8 @@ class VideoClassification:
 def classify_video(frames: NDArray[np.uint8]) -> VideoClassification:
     """Recognize the object, motion and background of a uint8 RGB video (F, H, W, 3).
 
-    The video may have any length, and is compared with motions of the same length. Raises
-    EvaluationError if it has another shape or is smaller than 32x32.
+    The video may have any length, and is compared with motion templates of the same length. Raises
+    EvaluationError if the video has an invalid shape or is smaller than 32x32.
     """
     scene = read_scene(frames)
     match, runner_up = find_objects(scene)
@@ -58,59 +58,59 @@ def classify_video(frames: NDArray[np.uint8]) -> VideoClassification:
     visible &= share >= scene.ellipse_share - MAX_ELLIPSE_LEAD
     recognized = bool(visible.mean() >= MIN_VISIBLE_FRAMES)
     motion, deviation = classify_motion(match, visible) if recognized else (None, np.inf)
-    thing = match.thing if recognized else None
-    return VideoClassification(thing, motion, track, share, scene.background, deviation)
+    object_name = match.thing if recognized else None
+    return VideoClassification(object_name, motion, track, share, scene.background, deviation)
 
 
 def classify_motion(match: Match, visible: NDArray[np.bool_]) -> tuple[str | None, float]:
     """Find the motion closest to the object's path in the `visible` frames, and its deviation.
 
     The start position and size are ignored. Angles are compared by how much they reduce the
-    explained fraction, because a spinning ball looks the same as a still one.
+    explained fraction, because a spinning ball looks the same as a stationary ball.
     """
     weight = visible / visible.sum()
     _, free_share = match.best_path
     choices = []
-    for angles, shapes in _templates(len(visible)):
-        track, share = match.path_with_angles(np.array(angles))
+    for angles, templates in _build_motion_templates(len(visible)):
+        track, share = match.find_path_near_angles(np.array(angles))
         loss = free_share - share
         choices += [
-            (_deviation(track, shape, loss, weight), motion, shape, track)
-            for motion, shape in shapes
+            (_compute_deviation(track, template, loss, weight), motion, template, track)
+            for motion, template in templates
         ]
-    _, motion, shape, track = min(choices, key=lambda choice: choice[0])
+    _, motion, template, track = min(choices, key=lambda choice: choice[0])
     track, share = match.fit(track)  # the grid search chose the motion; now measure it precisely
     _, free_share = match.fitted_path
-    deviation = _deviation(track, shape, free_share - share, weight)
+    deviation = _compute_deviation(track, template, free_share - share, weight)
     return (motion if deviation <= MAX_DEVIATION else None), deviation
 
 
-def _deviation(
+def _compute_deviation(
     track: Trajectory,
     shape: NDArray[np.float64],
     loss: NDArray[np.float64],
     weight: NDArray[np.float64],
 ) -> float:
     """Compute the weighted RMS distance between a track and a motion's path (F, 3)."""
-    offset = (_positions(track) - shape) / TOLERANCE  # (F, 3)
+    offset = (_stack_positions(track) - shape) / TOLERANCE  # (F, 3)
     offset = offset - weight @ offset
     lost = np.clip(loss, 0, None) / EXPLAINED_TOLERANCE
     return float(np.sqrt(weight @ ((offset**2).sum(1) + lost)))
 
 
-_Shapes = list[tuple[str, NDArray[np.float64]]]
+_MotionPaths = list[tuple[str, NDArray[np.float64]]]
 
 
 @cache
-def _templates(frames: int) -> tuple[tuple[tuple[float, ...], _Shapes], ...]:
+def _build_motion_templates(frames: int) -> tuple[tuple[tuple[float, ...], _MotionPaths], ...]:
     """Return the paths (F, 3) of all motions at all speeds, grouped by their angles (F,)."""
-    groups: dict[tuple[float, ...], _Shapes] = {}
+    groups: dict[tuple[float, ...], _MotionPaths] = {}
     for motion in MOTIONS:
         for speed in SPEEDS:
             path = sample_trajectory(motion, speed, np.random.default_rng(0), frames)
-            groups.setdefault(tuple(path.angle), []).append((motion, _positions(path)))
+            groups.setdefault(tuple(path.angle), []).append((motion, _stack_positions(path)))
     return tuple(groups.items())
 
 
-def _positions(path: Trajectory) -> NDArray[np.float64]:
+def _stack_positions(path: Trajectory) -> NDArray[np.float64]:
     return np.stack([path.x, path.y, path.size], 1)  # (F, 3)

@@ -17,7 +17,7 @@ from demo_t2v.synthetic.sprites.clips import SpriteClips
 from demo_t2v.synthetic.sprites.renderer import MOTIONS, OBJECTS, SHEET, render
 from demo_t2v.synthetic.sprites.sampling import Clip, sample_sprite_clip, sample_static_clip
 
-_TRAVELING: Final = (
+_TRAVELING_MOTIONS: Final = (
     *("left", "right", "up", "down", "up-left", "up-right", "down-left", "down-right"),
     "falls",
 )
@@ -25,7 +25,7 @@ _TRAVELING: Final = (
 
 
 class Sprites(SyntheticDataset):
-    """32 emoji objects that perform 18 rigid motions in front of 5 gradients."""
+    """32 emoji objects that perform 18 rigid motions on 5 gradient backgrounds."""
 
     name = "sprites"
     characters = OBJECTS
@@ -75,10 +75,12 @@ class Sprites(SyntheticDataset):
             return None
 
     def moves_in_place(self, prompt: str) -> bool:
-        return _mentions(prompt, MOTIONS.keys() - _TRAVELING) and not _mentions(prompt, _TRAVELING)
+        return _mentions_motion(
+            prompt, MOTIONS.keys() - _TRAVELING_MOTIONS
+        ) and not _mentions_motion(prompt, _TRAVELING_MOTIONS)
 
 
-def _mentions(prompt: str, motions: Iterable[str]) -> bool:
+def _mentions_motion(prompt: str, motions: Iterable[str]) -> bool:
     pattern = "|".join(re.escape(phrase) for motion in motions for phrase in MOTIONS[motion])
     return re.search(rf"\b({pattern})\b", prompt, re.IGNORECASE) is not None
 

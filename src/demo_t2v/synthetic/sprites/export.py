@@ -41,9 +41,10 @@ def write_sprite_dataset(
     slightly differently. Existing videos are kept, so an interrupted export can be resumed.
 
     Args:
-        folder: Receives `videos/<videoid>.mp4` and `captions.csv` with columns `videoid,name`.
+        folder: Output folder for `videos/<videoid>.mp4` and `captions.csv`. The CSV has the columns
+            `videoid,name`.
         clips: Number of clips.
-        seed: Seed of the clips.
+        seed: Random seed for sampling the clips.
         resolution: Height and width in pixels.
         frames: Number of frames per clip.
         fps: Frame rate of the video files.

@@ -88,8 +88,10 @@ class Trajectory:
 
     def frame(self, index: int) -> Trajectory:
         """Return a trajectory that contains only the frame at `index`."""
-        one = slice(index, index + 1)
-        return Trajectory(self.x[one], self.y[one], self.size[one], self.angle[one])
+        selection = slice(index, index + 1)
+        return Trajectory(
+            self.x[selection], self.y[selection], self.size[selection], self.angle[selection]
+        )
 
 
 def sample_trajectory(

@@ -44,7 +44,7 @@ class Clip:
 
 
 def is_held_out_pair(thing: str, motion: str) -> bool:
-    """Return True for the one in five (object, motion) pairs that training never samples."""
+    """Return True if an (object, motion) pair is held out from training (20% of all pairs)."""
     return (OBJECTS.index(thing) + 2 * list(MOTIONS).index(motion)) % 5 == 0
 
 
@@ -54,17 +54,17 @@ def sample_static_clip(rng: np.random.Generator, resolution: int = 64, frames: i
     Two thirds of the objects are rotated. Their angles are uniformly distributed, unlike the angles
     in moving clips. The caption names no motion.
     """
-    thing = OBJECTS[rng.integers(len(OBJECTS))]
+    object_name = OBJECTS[rng.integers(len(OBJECTS))]
     background = list(BACKGROUNDS)[rng.integers(len(BACKGROUNDS))]
     rotated = rng.random() < 2 / 3
     x, y, size = rng.uniform((0.2, 0.2, 0.26), (0.8, 0.8, 0.63))
     angle = rng.uniform(-180.0, 180.0) * rotated
     pose = Trajectory(*(np.array([value]) for value in (x, y, size, angle)))
-    frame = render(thing, background, pose, resolution)
+    frame = render(object_name, background, pose, resolution)
     return Clip(
         frames=np.repeat(frame, frames, axis=0),
-        caption=write_caption(thing, "", "", background),
-        thing=thing,
+        caption=write_caption(object_name, "", "", background),
+        thing=object_name,
         motion="still",
         speed="",
         background=background,
@@ -85,12 +85,15 @@ def sample_sprite_clip(
     `emphasis` maps object and motion names to relative frequencies, which default to 1.
     """
     counts = emphasis or {}
-    things, motions = (
+    objects, motions = (
         [name for name in names for _ in range(counts.get(name, 1))] for names in (OBJECTS, MOTIONS)
     )
     while True:
-        thing, motion = things[rng.integers(len(things))], motions[rng.integers(len(motions))]
-        if not is_held_out_pair(thing, motion):
+        object_name, motion = (
+            objects[rng.integers(len(objects))],
+            motions[rng.integers(len(motions))],
+        )
+        if not is_held_out_pair(object_name, motion):
             break
     speed = SPEEDS[rng.integers(len(SPEEDS))]
     background = list(BACKGROUNDS)[rng.integers(len(BACKGROUNDS))]
@@ -98,9 +101,9 @@ def sample_sprite_clip(
     if still:
         path = path.frame(int(rng.integers(len(path.x))))
     return Clip(
-        frames=render(thing, background, path, resolution),
-        caption=write_caption(thing, motion, speed, background, rng),
-        thing=thing,
+        frames=render(object_name, background, path, resolution),
+        caption=write_caption(object_name, motion, speed, background, rng),
+        thing=object_name,
         motion=motion,
         speed=speed,
         background=background,

@@ -70,9 +70,9 @@ class Match:
             jacobian = sprites - difference[:, None] + residual[:, None]
             trial = poses + np.stack([*map(_gauss_newton_step, jacobian, residual)]) @ _DELTAS
             trial_residual = difference - self._render_differences(trial)
-            better = _energy(trial_residual) < _energy(residual)
+            better = _sum_of_squares(trial_residual) < _sum_of_squares(residual)
             poses[better], residual[better] = trial[better], trial_residual[better]
-        shares = (_energy(difference) - _energy(residual)) / self.scene.energy
+        shares = (_sum_of_squares(difference) - _sum_of_squares(residual)) / self.scene.energy
         return Trajectory(*poses.T), shares
 
     def _render_differences(self, poses: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -83,7 +83,7 @@ class Match:
         sprites = average_pool(rendered.astype(np.float32), SIDE).astype(np.float64) / 255
         return np.asarray(sprites[..., :3] - sprites[..., 3:] * as_image(self.scene.backdrop))
 
-    def path_with_angles(self, angles: NDArray[np.float64]) -> MatchedPath:
+    def find_path_near_angles(self, angles: NDArray[np.float64]) -> MatchedPath:
         """Find the best path within one grid step (15 degrees) of the given angles (F,)."""
         count, _, _, steps, sizes = self.shares.shape
         near = np.rint(angles / (360 / steps)).astype(np.int64)[:, None] + (-1, 0, 1)  # (F, 3)
@@ -127,28 +127,30 @@ class Match:
 
 def find_objects(scene: Scene) -> tuple[Match, Match]:
     """Find the two objects whose explained fractions, summed over all frames, are highest."""
-    windows = extract_windows(compute_frame_features(scene, COARSE), scene.centres, SHIFTS[COARSE])
+    windows = extract_windows(compute_frame_features(scene, COARSE), scene.centers, SHIFTS[COARSE])
     coarse = np.stack(
-        [_score_poses(windows, thing).max((3, 4)) for thing in OBJECTS]
+        [_score_poses(windows, object_name).max((3, 4)) for object_name in OBJECTS]
     )  # (T, F, V, V)
     features = compute_frame_features(scene, FINE)
     matches = []
-    for index in np.argsort(-_evidence(coarse.max((2, 3))))[:CANDIDATES]:
-        centres = _best_centers(coarse[index], scene.centres)
-        shares = _score_poses(extract_windows(features, centres, SHIFTS[FINE]), OBJECTS[index])
-        matches.append(Match(scene, OBJECTS[index], centres, shares))
-    matches.sort(key=lambda match: -_evidence(match.best_path[1]))
-    first, second = sorted(matches[:2], key=lambda match: -_evidence(match.fitted_path[1]))
+    for index in np.argsort(-_sum_positive_scores(coarse.max((2, 3))))[:CANDIDATES]:
+        centers = _find_best_centers(coarse[index], scene.centers)
+        shares = _score_poses(extract_windows(features, centers, SHIFTS[FINE]), OBJECTS[index])
+        matches.append(Match(scene, OBJECTS[index], centers, shares))
+    matches.sort(key=lambda match: -_sum_positive_scores(match.best_path[1]))
+    first, second = sorted(
+        matches[:2], key=lambda match: -_sum_positive_scores(match.fitted_path[1])
+    )
     return first, second
 
 
-def _evidence(shares: NDArray[Any]) -> NDArray[np.float64]:
+def _sum_positive_scores(shares: NDArray[Any]) -> NDArray[np.float64]:
     """Sum the positive explained fractions over the last axis."""
     return np.asarray(np.clip(shares, 0, None).sum(-1), dtype=np.float64)
 
 
 @cache
-def _sprite_features(thing: str, side: int) -> Floats:
+def _compute_pose_features(thing: str, side: int) -> Floats:
     """Compute the features of an object's centered poses: (A * S, side * side * 9)."""
     poses = _render_poses(
         thing, [(0.5, 0.5, size, angle) for angle in ANGLES[side] for size in SIZES]
@@ -173,20 +175,20 @@ def _gauss_newton_step(
     return np.asarray(np.clip(np.linalg.solve(normal, jacobian.T @ residual.ravel()), -4, 4))
 
 
-def _energy(pixels: NDArray[np.float64]) -> NDArray[np.float64]:
+def _sum_of_squares(pixels: NDArray[np.float64]) -> NDArray[np.float64]:
     """Compute the sum of squares of each frame: (F, N, N, 3) -> (F,)."""
     return np.asarray((pixels**2).sum((1, 2, 3)))
 
 
 def _score_poses(windows: Floats, thing: str) -> Floats:
     """Score every pose in every window: (F, V, V, N, N, 9) -> (F, V, V, A, S)."""
-    side = windows.shape[3]
-    features = _sprite_features(thing, side)
-    shares = windows.reshape(-1, features.shape[1]) @ features.T
-    return shares.reshape(*windows.shape[:3], len(ANGLES[side]), len(SIZES))
+    resolution = windows.shape[3]
+    features = _compute_pose_features(thing, resolution)
+    scores = windows.reshape(-1, features.shape[1]) @ features.T
+    return scores.reshape(*windows.shape[:3], len(ANGLES[resolution]), len(SIZES))
 
 
-def _best_centers(shares: Floats, centres: NDArray[np.float64]) -> NDArray[np.float64]:
+def _find_best_centers(shares: Floats, centres: NDArray[np.float64]) -> NDArray[np.float64]:
     """Return the center (F, 2) with the highest coarse score (F, V, V) in each frame."""
     best = shares.reshape(len(shares), -1).argmax(1)
     shift = np.stack(np.divmod(best, shares.shape[1]), 1) - SHIFTS[COARSE]
@@ -196,7 +198,7 @@ def _best_centers(shares: Floats, centres: NDArray[np.float64]) -> NDArray[np.fl
 def _viterbi_path(shares: NDArray[np.float64]) -> NDArray[np.int64]:
     """Find the (angle, size) indices (F, 2) that maximize scores (F, A, S) minus step costs."""
     count, angles, sizes = shares.shape
-    cost = _step_costs(angles, sizes)
+    cost = _compute_transition_costs(angles, sizes)
     flat = np.clip(shares.reshape(count, -1), -1, None)
     total, predecessors = flat[0], []
     for frame in flat[1:]:
@@ -210,7 +212,7 @@ def _viterbi_path(shares: NDArray[np.float64]) -> NDArray[np.int64]:
 
 
 @cache
-def _step_costs(angles: int, sizes: int) -> NDArray[np.float64]:
+def _compute_transition_costs(angles: int, sizes: int) -> NDArray[np.float64]:
     """Return the transition costs between all A * S poses: (A * S, A * S)."""
     a, s = (grid.ravel() for grid in np.indices((angles, sizes)))
     turn = np.abs(a[:, None] - a)

@@ -20,7 +20,7 @@ from demo_t2v.synthetic.toys.renderer import ASSETS, CHARACTERS, Act, get_defaul
 
 P_CANONICAL: Final = 0.4
 """Probability of choosing the canonical wording instead of a uniformly random one."""
-_THEN: Final = (", then", " and then", ", after that", ", and")
+_CONNECTIVES: Final = (", then", " and then", ", after that", ", and")
 """Connectives between two actions."""
 
 
@@ -51,25 +51,27 @@ def load_words() -> WordLists:
 
 def list_phrases(figures: Iterable[str] = CHARACTERS) -> Iterator[str]:
     """Yield every word and phrase that can occur in a caption of these characters."""
-    names = [name for figure in figures for name in load_words().figures[figure]]
+    names = [name for character in figures for name in load_words().figures[character]]
     yield from (*names, *map(_pluralize, names))
     for key, content in vars(load_words()).items():
         if key not in ("figures", "plurals"):
             yield from chain(*content.values()) if isinstance(content, Mapping) else content
-    yield from (*_THEN, "a an the one it is")
+    yield from (*_CONNECTIVES, "a an the one it is")
 
 
 def list_canonical_captions(figures: Iterable[str] = CHARACTERS) -> Iterator[str]:
     """Yield the canonical caption for each action of each character."""
-    for figure, action in _list_pairs(figures):
+    for character, action in _list_pairs(figures):
         acts = [Act(action)]
-        yield CaptionWriter().caption(figure, acts, get_default_scene(figure, acts), night=False)
+        yield CaptionWriter().caption(
+            character, acts, get_default_scene(character, acts), night=False
+        )
 
 
 def list_caption_parts(figures: Iterable[str] = CHARACTERS) -> list[list[str]]:
     """Return the canonical phrases for `Vocabulary.parts`: action, direction, scene and night."""
     action_text = [
-        CaptionWriter().motion(figure, Act(action)) for figure, action in _list_pairs(figures)
+        CaptionWriter().motion(character, Act(action)) for character, action in _list_pairs(figures)
     ]
     optional = (
         [*load_words().directions.values()],
@@ -106,21 +108,25 @@ def build_synonyms() -> dict[str, str]:
 
 
 class CaptionWriter:
-    """Writes captions and motion prompts. The wording is random, or canonical without `rng`."""
+    """Writes captions and motion prompts.
+
+    The wording is sampled with `rng`. If `rng` is None, the canonical wording is used.
+    """
 
     def __init__(self, rng: np.random.Generator | None = None) -> None:
         self._rng = rng
         self._words = load_words()
 
     def caption(self, figure: str, acts: Sequence[Act], scene: str, night: bool) -> str:
-        """Write a caption such as "a dog walks in the park", or "a dog in the park" without acts.
+        """Write a caption such as "a dog walks in the park".
 
-        An empty `scene` is omitted.
+        If `acts` is empty, the caption names no action ("a dog in the park"). An empty `scene` is
+        omitted.
         """
         form = self._choose_form()
         subject, form = self._write_subject(figure, form)
         actions = [self._write_action(figure, act, form) for act in acts]
-        action_text = self._choose(_THEN).join(f" {action}" for action in actions)
+        action_text = self._choose(_CONNECTIVES).join(f" {action}" for action in actions)
         setting = f" {self._choose(self._words.scenes[scene])}" if scene else ""
         if night:
             setting += f" {self._choose(self._words.night)}"
@@ -186,7 +192,7 @@ class CaptionWriter:
         return wordings[int(self._rng.integers(len(wordings)))]
 
     def _chance(self, probability: float) -> bool:
-        """Return True with the given probability, and never for canonical text."""
+        """Return True with the given probability, or always False if `rng` is None."""
         return self._rng is not None and self._rng.random() < probability
 
     def _add_typo(self, text: str) -> str:

@@ -32,7 +32,7 @@ MIN_VISIBLE_FRAMES: Final = 0.8
 TOLERANCE: Final = np.array([0.02, 0.02, 0.08])
 """One unit of deviation in x, y and log size."""
 EXPLAINED_TOLERANCE: Final = 0.05
-"""Drop in explained fraction, caused by using an action's sprites, that adds 1 to the error."""
+"""Drop in explained fraction that adds 1 to the squared error when an action's sprites are used."""
 POSE_PENALTY: Final = 4.0
 """Squared error of a frame in which the character faces the wrong way or has the wrong tilt."""
 TIE_MARGIN: Final = 0.5
@@ -68,7 +68,7 @@ class ToyClassification:
     track: Track
     """Track of the best-matching character, even if it is not recognized."""
     defects: Defects | None = None
-    """Frames with a doubled or missing character, or None unless `strict` is set."""
+    """Frames with a duplicated or missing character. None if `strict` is False."""
 
 
 def classify_toys(
@@ -79,11 +79,12 @@ def classify_toys(
     Args:
         frames: RGB video, (F, H, W, 3).
         starts: First frame of each segment. One action is recognized per segment.
-        strict: Check each frame for a doubled or missing character, and reject an in-place action
-            if the character travels. Otherwise a driving car also matches "stand", for example.
+        strict: Check each frame for a duplicated or missing character, and reject in-place actions
+            if the character moves across the frame. Without this option, a driving car also matches
+            "stand", for example.
 
     Raises:
-        EvaluationError: If the video has another shape or is smaller than 32x32.
+        EvaluationError: If the video has an invalid shape or is smaller than 32x32.
     """
     scene, name, night = identify_scene(frames)
     match = find_character(scene)
@@ -105,22 +106,22 @@ def classify_act(
     limit = deviations[best] + TIE_MARGIN
     alike = frozenset(act.action for act, deviation in deviations.items() if deviation <= limit)
     return RecognizedAct(
-        replace(best, direction=_direction(track), start=start), deviations[best], alike
+        replace(best, direction=_estimate_direction(track), start=start), deviations[best], alike
     )
 
 
 def are_distinguishable(character: str, first: str, second: str) -> bool:
     """Return True if the strict classifier can tell two actions apart from position and pose alone.
 
-    For example, it cannot tell a walk from a slow run this way.
+    For example, position and pose do not distinguish a walk from a slow run.
     """
-    return second in _distinct_actions(character, first) and first in _distinct_actions(
+    return second in _find_distinct_actions(character, first) and first in _find_distinct_actions(
         character, second
     )
 
 
 @cache
-def _distinct_actions(character: str, action: str) -> frozenset[str]:
+def _find_distinct_actions(character: str, action: str) -> frozenset[str]:
     """Return the actions that differ clearly from an ideal 16-frame clip of `action`."""
     track = compute_track(character, [Act(action)])
     same_sprites = np.zeros((len(track), len(CHARACTERS[character].loops)))
@@ -135,7 +136,7 @@ def _measure_deviations(
     """Return the RMS distance from `track` to each action. `lost` is as in `CharacterMatch`."""
     path = _normalize_path(track)
     deviations: dict[Act, float] = {}
-    for act, template in _templates(character, len(track)):
+    for act, template in _build_action_templates(character, len(track)):
         if (
             strict
             and act.direction
@@ -143,7 +144,7 @@ def _measure_deviations(
         ):
             continue
         error = ((path - _normalize_path(template)) ** 2).sum(1)
-        loops = _loop_indices(character)[template.cell]
+        loops = _map_sprites_to_loops(character)[template.cell]
         error = error + lost[np.arange(len(lost)), loops] / EXPLAINED_TOLERANCE
         error = error + POSE_PENALTY * (np.sign(track.width) != np.sign(template.width))
         error = error + POSE_PENALTY * (_is_tilted(track) != _is_tilted(template))
@@ -163,9 +164,9 @@ def _normalize_path(track: Track) -> NDArray[np.float64]:
 
 
 @cache
-def _loop_indices(character: str) -> NDArray[np.int64]:
+def _map_sprites_to_loops(character: str) -> NDArray[np.int64]:
     """Map each sprite index to the character's animation loop, or to -1 for other characters."""
-    indices = np.full(sum(sum(figure.loops.values()) for figure in CHARACTERS.values()), -1)
+    indices = np.full(sum(sum(spec.loops.values()) for spec in CHARACTERS.values()), -1)
     for index, (loop, length) in enumerate(CHARACTERS[character].loops.items()):
         first = get_loop_offsets()[character, loop]
         indices[first : first + length] = index
@@ -173,7 +174,7 @@ def _loop_indices(character: str) -> NDArray[np.int64]:
 
 
 @cache
-def _templates(character: str, frames: int) -> Sequence[tuple[Act, Track]]:
+def _build_action_templates(character: str, frames: int) -> Sequence[tuple[Act, Track]]:
     """Return the ideal track of each of a character's actions, in both directions at all speeds."""
     tracks = []
     for action in CHARACTERS[character].actions:
@@ -181,15 +182,17 @@ def _templates(character: str, frames: int) -> Sequence[tuple[Act, Track]]:
             for direction in ("", "left", "right"):
                 act = Act(action, direction, speed)
                 track = compute_track(character, [act], frames)
-                tracks += [(act, track)] if direction else [(act, track), (act, _mirror(track))]
+                tracks += (
+                    [(act, track)] if direction else [(act, track), (act, _mirror_track(track))]
+                )
     return tracks
 
 
-def _mirror(track: Track) -> Track:
+def _mirror_track(track: Track) -> Track:
     return replace(track, x=1 - track.x, width=-track.width)
 
 
-def _direction(track: Track) -> Direction:
+def _estimate_direction(track: Track) -> Direction:
     """Return the direction of travel. The slowest characters move half a `GRID` unit per frame."""
     velocity = (track.x[-1] - track.x[0]) / max(1, len(track) - 1) / GRID
     return "" if abs(velocity) < 0.3 else "left" if velocity < 0 else "right"

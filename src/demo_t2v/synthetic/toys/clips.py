@@ -28,8 +28,9 @@ class ToyClips:
     figures: Sequence[str] = ()
     """Characters to sample from. Empty means all of them."""
     small_pictures: int | None = None
-    """Size of the precomputed latents, or None for clips without latents. If set, the frames are
-    rendered at twice this size instead of at `resolution`.
+    """Height and width of the precomputed latents, or None for clips without latents.
+
+    If set, the frames are rendered at twice this size instead of at `resolution`.
     """
     decomposed: bool = False
     """If True, only the motion prompts describe the action. See `sample_decomposed_clip`."""
@@ -40,17 +41,19 @@ class ToyClips:
     def clip(self, index: int, seed: int) -> CaptionedClip:  # noqa: ARG002
         """Render the clip at `index`. `seed` is ignored."""
         rng = np.random.default_rng([self.seed, index])
-        still, figures, side = self.frames == 1, self.figures, self.small_pictures
-        resolution = 2 * side if side else self.resolution  # large enough for optical flow
+        still, characters, latent_size = self.frames == 1, self.figures, self.small_pictures
+        resolution = (
+            2 * latent_size if latent_size else self.resolution
+        )  # large enough for optical flow
         if self.decomposed:
-            sample = sample_decomposed_clip(rng, resolution, self.frames, figures)
+            sample = sample_decomposed_clip(rng, resolution, self.frames, characters)
         else:
-            sample = sample_toy_clip(rng, resolution, self.frames, still=still, figures=figures)
+            sample = sample_toy_clip(rng, resolution, self.frames, still=still, figures=characters)
         clip = CaptionedClip(sample.frames, sample.caption, f"toys {index}", motions=sample.motions)
-        if side is None:
+        if latent_size is None:
             return clip
         if sample.distractor:
-            other = compute_latents(*sample.distractor, sample.night, self.resolution, side)
+            other = compute_latents(*sample.distractor, sample.night, self.resolution, latent_size)
             clip = replace(clip, distractor=other)
         scene = sample.scene, sample.night, self.resolution
-        return replace(clip, latents=compute_latents(sample.truth, *scene, side))
+        return replace(clip, latents=compute_latents(sample.truth, *scene, latent_size))

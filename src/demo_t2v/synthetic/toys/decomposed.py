@@ -1,12 +1,13 @@
 """Samples `toys` clips whose content prompt and motion prompt carry separate information.
 
-If a caption names the action, a model can read it from the content encoder and ignore its motion
-branch. Here the content prompt is reliable only about the character and the scene, and the motion
-prompt only about the action. A scene that the prompts leave open is sampled, so a model trained on
-these clips generates different videos for different seeds.
+If a caption names the action, a model can read the action from the content encoder and ignore the
+motion branch. In these clips, the content prompt determines only the character and the scene, and
+the motion prompt determines only the action. An unspecified scene is sampled at random, so a model
+trained on these clips generates different videos for different seeds.
 
-An open direction is not sampled: the frames of a model as small as `tiny` then disagree about the
-direction, and the character is doubled or reverses in the middle of the video.
+An unspecified direction is not randomized. With random directions, a model as small as `tiny`
+generates frames that disagree about the direction, so the character is duplicated or reverses in
+the middle of the video.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ OPEN_SCENES: Final = {
     "space": ("space", "sky", "desert"),
     "sea": ("sea",),
 }
-"""Scenes to sample from if the content prompt names none, by the character's default scene."""
+"""Candidate scenes for a content prompt without a scene, keyed by the character's default scene."""
 P_OPEN_SCENE: Final = 0.4
 P_NIGHT: Final = 0.2
 P_NO_ACTION: Final = 0.03
@@ -54,43 +55,43 @@ _TIMING: Final = (0.7, 0.28, 0.02), (0.12, 0.76, 0.12)
 def sample_decomposed_clip(
     rng: np.random.Generator, resolution: int = 128, frames: int = 16, figures: Sequence[str] = ()
 ) -> ToyClip:
-    """Sample a clip whose caption names a random action or none.
+    """Sample a clip whose caption names either an unrelated action or no action.
 
-    The action in the caption is independent of the clip; only `motions` describes what happens.
+    The action in the caption is independent of the clip. Only `motions` names the true action.
     """
     names = weight_characters(figures, people_weight=4)
-    figure = names[rng.integers(len(names))]
+    character = names[rng.integers(len(names))]
     has_action = rng.random() >= P_NO_ACTION
-    default_act = Act(next(iter(CHARACTERS[figure].moves)))
-    acts = sample_acts(figure, frames, rng, *_TIMING) if has_action else (default_act,)
+    default_act = Act(next(iter(CHARACTERS[character].moves)))
+    acts = sample_acts(character, frames, rng, *_TIMING) if has_action else (default_act,)
 
-    scene = named_scene = sample_scene(figure, acts, rng)
+    scene = named_scene = sample_scene(character, acts, rng)
     if rng.random() < P_OPEN_SCENE:
-        scene, named_scene = str(rng.choice(OPEN_SCENES[get_default_scene(figure, acts)])), ""
+        scene, named_scene = str(rng.choice(OPEN_SCENES[get_default_scene(character, acts)])), ""
     night = bool(rng.random() < P_NIGHT)
 
     writer = CaptionWriter(rng)
-    unrelated_acts = sample_acts(figure, frames, rng, *_TIMING) if rng.random() < 0.75 else ()
-    caption = writer.caption(figure, unrelated_acts, named_scene, night)
+    unrelated_acts = sample_acts(character, frames, rng, *_TIMING) if rng.random() < 0.75 else ()
+    caption = writer.caption(character, unrelated_acts, named_scene, night)
     starts = [act.start for act in acts]
     # "..., then ..." gives no frame number, so it always means the middle of the clip.
     p_caption = P_CAPTION if len(acts) == 1 else P_CAPTION / 2 * (starts[1:] == [frames // 2])
     if not has_action or rng.random() < p_caption:
-        motion_scene = named_scene if rng.random() < 0.8 else sample_scene(figure, acts, rng)
-        motions = [writer.caption(figure, acts if has_action else (), motion_scene, night)]
+        motion_scene = named_scene if rng.random() < 0.8 else sample_scene(character, acts, rng)
+        motions = [writer.caption(character, acts if has_action else (), motion_scene, night)]
     else:
-        motions = [writer.motion(*swap_subject(figure, act, names, rng)) for act in acts]
+        motions = [writer.motion(*swap_subject(character, act, names, rng)) for act in acts]
 
-    track = compute_track(figure, acts, frames)
+    track = compute_track(character, acts, frames)
     other_scene = (
-        scene if named_scene else str(rng.choice(OPEN_SCENES[get_default_scene(figure, acts)]))
+        scene if named_scene else str(rng.choice(OPEN_SCENES[get_default_scene(character, acts)]))
     )
-    other_track = compute_track(figure, sample_acts(figure, frames, rng, *_TIMING), frames)
+    other_track = compute_track(character, sample_acts(character, frames, rng, *_TIMING), frames)
     return ToyClip(
         frames=render(track, scene, night, resolution),
         caption=caption,
         motions=tuple(zip(starts, motions, strict=False)),
-        figure=figure,
+        figure=character,
         acts=acts,
         scene=scene,
         night=night,

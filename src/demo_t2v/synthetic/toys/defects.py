@@ -1,8 +1,8 @@
-"""Finds the frames of a `toys` video in which the character is doubled or missing.
+"""Finds the frames of a `toys` video in which the character is duplicated or missing.
 
-The classifier tolerates a few bad frames and a faint second character. This check does not: it
-renders the matched character back into each frame and compares the two. A character that enters or
-leaves through the edge of the frame is not a defect.
+The classifier tolerates a few defective frames and a faint second character. This stricter check
+renders the matched character for each frame and compares the rendering with the frame. A character
+that enters or leaves through the edge of the frame is not a defect.
 """
 
 from __future__ import annotations
@@ -28,14 +28,17 @@ MIN_EXPLAINED: Final = 0.5
 MIN_INSIDE: Final = 0.15
 """Fraction of a character that must be inside the frame for its opacity to be measurable."""
 MAX_INSIDE_AT_EXIT: Final = 0.5
-"""A character may be absent next to a frame that contains at most this fraction of it."""
+"""A missing character is not a defect if adjacent frames show at most this fraction of it."""
 MIN_CONTRAST: Final = 0.07
 """Difference from the background, in [0, 1], above which a pixel is foreground."""
 MAX_STRAY_AREA: Final = 0.15
 MAX_STRAY_ENERGY: Final = 0.04
-"""A frame is doubled if the foreground outside the character exceeds both of these fractions of the
-character's area and squared contrast. A half-transparent copy has 25% of the squared contrast."""
-_EDGE: Final = 0.25
+"""Limits on the foreground outside the character, relative to its area and squared contrast.
+
+A frame that exceeds both limits contains a duplicate. For reference, a half-transparent copy has
+25% of the character's squared contrast.
+"""
+_EDGE_MARGIN: Final = 0.25
 """Distance from the edge, as a fraction of the frame size, within which a character is cropped."""
 
 _Pose = tuple[int, float, float, float, float, float]
@@ -43,7 +46,7 @@ _Pose = tuple[int, float, float, float, float, float]
 
 @dataclass(frozen=True)
 class Defects:
-    """Indices of the defective frames of a video. The object is truthy if there are any."""
+    """Indices of the defective frames of a video. Truthy if any frame is defective."""
 
     doubled: tuple[int, ...] = ()
     """Frames with a second character, even a half-transparent one, or another stray shape."""
@@ -57,9 +60,9 @@ class Defects:
 def find_defects(scene: Scene, match: CharacterMatch) -> Defects:
     """Check each frame of `scene` against the character that `find_character` matched in it."""
     poses, explained = _refine_at_edges(scene, match)
-    sprites = _render(poses)  # (F, N, N, 4)
+    sprites = _render_poses(poses)  # (F, N, N, 4)
     alpha = sprites[..., 3]
-    centered = _render([(cell, 0.5, 0.5, *shape) for cell, _, _, *shape in poses])  # type: ignore[misc]
+    centered = _render_poses([(cell, 0.5, 0.5, *shape) for cell, _, _, *shape in poses])  # type: ignore[misc]
     area = centered[..., 3].sum((1, 2))
     inside = alpha.sum((1, 2)) / area
 
@@ -75,7 +78,7 @@ def find_defects(scene: Scene, match: CharacterMatch) -> Defects:
     stray_energy = (stray * (scene.difference**2).sum(-1)).sum((1, 2))
     doubled = stray.sum((1, 2)) > MAX_STRAY_AREA * area
     doubled &= stray_energy * inside >= MAX_STRAY_ENERGY * energy
-    return Defects(tuple(np.flatnonzero(doubled).tolist()), _find_missing(present, inside))
+    return Defects(tuple(np.flatnonzero(doubled).tolist()), _find_missing_frames(present, inside))
 
 
 def _refine_at_edges(
@@ -86,13 +89,15 @@ def _refine_at_edges(
     The tracker searches around the centroid of the visible pixels, which is biased inward.
     """
     poses, best = list(match.track.poses()), match.share.copy()
-    outward = (scene.centres > 1 - _EDGE).astype(float) - (scene.centres < _EDGE)  # (F, 2)
+    outward = (scene.centers > 1 - _EDGE_MARGIN).astype(float) - (
+        scene.centers < _EDGE_MARGIN
+    )  # (F, 2)
     indices = np.flatnonzero(outward.any(1) & (best < 0.9))
     if not len(indices):
         return poses, best
     factors = compute_frame_features(scene, SIDE)[indices]
     for distance in (0, 4 / SIDE):
-        centers = (scene.centres + distance * outward)[indices]
+        centers = (scene.centers + distance * outward)[indices]
         retry = match_character(match.figure, factors, centers)
         for index, pose, score in zip(indices, retry.track.poses(), retry.share, strict=True):
             if score > best[index]:
@@ -100,7 +105,7 @@ def _refine_at_edges(
     return poses, best
 
 
-def _render(poses: list[_Pose]) -> Floats:
+def _render_poses(poses: list[_Pose]) -> Floats:
     """Render poses with premultiplied alpha: (F, SIDE, SIDE, 4) in [0, 1]."""
     sprites = [
         render_pyramid(load_sprite(int(cell)), x, y, size, angle, 2 * SIDE, width)
@@ -114,19 +119,19 @@ def _find_stray_pixels(scene: Scene, alpha: Floats) -> NDArray[np.bool_]:
     contrast = np.abs(scene.difference).max(-1)
     noise = np.median(contrast, axis=(1, 2), keepdims=True)
     foreground = contrast > np.maximum(MIN_CONTRAST, 3 * noise)
-    stray = foreground & ~_neighborhoods(alpha > 0.1, 3).any((-1, -2))
+    stray = foreground & ~_extract_neighborhoods(alpha > 0.1, 3).any((-1, -2))
     # A morphological opening removes the thin errors along the edges of the scenery.
     cores = np.asarray(sliding_window_view(stray, (2, 2), (1, 2)).all((-1, -2)))
-    return np.asarray(_neighborhoods(cores, 2).any((-1, -2)))
+    return np.asarray(_extract_neighborhoods(cores, 2).any((-1, -2)))
 
 
-def _neighborhoods(masks: NDArray[np.bool_], size: int) -> NDArray[np.bool_]:
-    """Return the size x size windows of masks (F, H, W) that are padded by one pixel."""
+def _extract_neighborhoods(masks: NDArray[np.bool_], size: int) -> NDArray[np.bool_]:
+    """Pad `masks` (F, H, W) by one pixel and return all windows of `size` x `size` pixels."""
     return sliding_window_view(np.pad(masks, ((0, 0), (1, 1), (1, 1))), (size, size), (1, 2))
 
 
-def _find_missing(present: NDArray[np.bool_], inside: Floats) -> tuple[int, ...]:
-    """Return the frames without a character, except where it has left through an edge."""
+def _find_missing_frames(present: NDArray[np.bool_], inside: Floats) -> tuple[int, ...]:
+    """Return the frames in which the character is missing, excluding exits through an edge."""
     missing: list[int] = []
     for is_present, group in groupby(range(len(present)), key=present.__getitem__):
         if is_present:

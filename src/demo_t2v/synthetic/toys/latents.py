@@ -1,6 +1,6 @@
 """Precomputed latents of the `toys` dataset: thumbnails of the character and the scene.
 
-A denoiser learns these simple, regular latents faster than those of a freely trained VAE. The
+A denoiser learns these simple, regular latents faster than unconstrained VAE latents. The
 dataset has few enough sprites and scenes that the decoder can memorize the missing detail.
 """
 
@@ -26,11 +26,11 @@ def compute_latents(
     track: Track, scene: str, night: bool, resolution: int, side: int
 ) -> NDArray[np.float32]:
     """Compute the latents (7, F, side, side) of a clip rendered at `resolution`."""
-    figures = np.stack(
+    characters = np.stack(
         [_encode_character(pose, resolution, side) for pose in track.poses()], axis=1
     )
     backdrop = _encode_scene(scene, night, resolution, side)[:, None]
-    return np.concatenate([figures, np.repeat(backdrop, len(track), axis=1)])
+    return np.concatenate([characters, np.repeat(backdrop, len(track), axis=1)])
 
 
 @lru_cache(maxsize=60_000)  # 250 MB; the same poses recur in many clips

@@ -73,11 +73,13 @@ class Character:
 
 COMMON_ACTIONS: Final = ("stand", "turn", "nearer", "away")
 RIGID_ACTIONS: Final = (*COMMON_ACTIONS, "jump", "fall", "land", "rise", "float")
-"""Rigid actions, which look the same for every character. Training holds out some of their pairs.
+"""Rigid actions, which look the same for every character.
+
+Some (character, action) pairs with these actions are held out from training.
 """
 
 
-def _person() -> Character:
+def _make_person() -> Character:
     loops = dict.fromkeys(("walk", "run", "dance", "ride", "swim", "wave", "play"), PHASES)
     moves = {
         "walk": Move("walk", 1),
@@ -93,7 +95,7 @@ def _person() -> Character:
     return Character("ground", loops | {"sit": 1, "stand": 1}, moves, ("jump", "fall"))
 
 
-def _animal() -> Character:
+def _make_animal() -> Character:
     moves = {
         "walk": Move("walk", 1),
         "run": Move("run", 2),
@@ -106,27 +108,29 @@ def _animal() -> Character:
     return Character("ground", {"walk": PHASES, "run": PHASES, "stand": 1}, moves, others)
 
 
-def _biped() -> Character:
+def _make_biped() -> Character:
     """Define a character that uses the same loop for walking and running."""
     moves = {"walk": Move("walk", 1), "run": Move("walk", 2), "stand": Move("stand")}
     others = ("jump", "dance", "fall")
     return Character("ground", {"walk": PHASES, "stand": 1}, moves, others)
 
 
-def _single_move(place: Habitat, loop: str, step: int, *others: str, pace: int = 2) -> Character:
+def _make_one_loop_character(
+    place: Habitat, loop: str, step: int, *others: str, pace: int = 2
+) -> Character:
     """Define a character with a single animation loop."""
     return Character(place, {loop: PHASES}, {loop: Move(loop, step, pace)}, others)
 
 
 _FLIGHT: Final = ("rise", "land", "float")
 CHARACTERS: Final[Mapping[str, Character]] = {
-    "man": _person(),
-    "woman": _person(),
-    "person": _person(),
-    "cat": _animal(),
-    "dog": _animal(),
-    "car": _single_move("ground", "drive", 2),
-    "bird": _single_move("air", "fly", 1, *_FLIGHT),
+    "man": _make_person(),
+    "woman": _make_person(),
+    "person": _make_person(),
+    "cat": _make_animal(),
+    "dog": _make_animal(),
+    "car": _make_one_loop_character("ground", "drive", 2),
+    "bird": _make_one_loop_character("air", "fly", 1, *_FLIGHT),
     "rabbit": Character(
         "ground",
         {"hop": PHASES, "stand": 1},
@@ -138,21 +142,21 @@ CHARACTERS: Final[Mapping[str, Character]] = {
         },
         ("dance", "fall"),
     ),
-    "ufo": _single_move("air", "fly", 1, *_FLIGHT, pace=1),
-    "dragon": _single_move("air", "fly", 1, *_FLIGHT, pace=1),
-    "horse": _animal(),
-    "airplane": _single_move("air", "fly", 2, *_FLIGHT, pace=1),
-    "ghost": _single_move("air", "fly", 1, "float", "dance", pace=1),
-    "truck": _single_move("ground", "drive", 2),
-    "elephant": _animal(),
-    "fish": _single_move("water", "swim", 1, "jump", "float"),
-    "train": _single_move("ground", "drive", 2, pace=1),
-    "shark": _single_move("water", "swim", 1, "jump", pace=1),
-    "tiger": _animal(),
-    "butterfly": _single_move("air", "fly", 1, *_FLIGHT),
-    "eagle": _single_move("air", "fly", 1, *_FLIGHT),
-    "penguin": _biped(),
-    "dinosaur": _biped(),
+    "ufo": _make_one_loop_character("air", "fly", 1, *_FLIGHT, pace=1),
+    "dragon": _make_one_loop_character("air", "fly", 1, *_FLIGHT, pace=1),
+    "horse": _make_animal(),
+    "airplane": _make_one_loop_character("air", "fly", 2, *_FLIGHT, pace=1),
+    "ghost": _make_one_loop_character("air", "fly", 1, "float", "dance", pace=1),
+    "truck": _make_one_loop_character("ground", "drive", 2),
+    "elephant": _make_animal(),
+    "fish": _make_one_loop_character("water", "swim", 1, "jump", "float"),
+    "train": _make_one_loop_character("ground", "drive", 2, pace=1),
+    "shark": _make_one_loop_character("water", "swim", 1, "jump", pace=1),
+    "tiger": _make_animal(),
+    "butterfly": _make_one_loop_character("air", "fly", 1, *_FLIGHT),
+    "eagle": _make_one_loop_character("air", "fly", 1, *_FLIGHT),
+    "penguin": _make_biped(),
+    "dinosaur": _make_biped(),
     "rocket": Character("air", {"fly": PHASES}, {"rise": Move("fly", pace=1)}, ("land", "float")),
 }
 SCENES: Final = (
@@ -167,18 +171,18 @@ _DEFAULT_SCENES: Final = {
     "swim": "sea",
     "rise": "space",
 }
-"""Default scene of a character, by its default action."""
+"""Default scene, keyed by the character's default action."""
 SPEEDS: Final = ("slowly", "", "quickly")
 GRID: Final = 1 / 32
 """Positions are multiples of this distance, which is 4 pixels at 128x128.
 
-The model therefore sees each sprite at only a few offsets from its latent grid, and learns it much
-faster.
+Each sprite therefore appears at only a few offsets from the latent grid, which makes the sprites
+much faster to learn.
 """
 SHIFT: Final = 4
 """Clips are centered in steps of this many `GRID` units, which is one denoiser patch."""
-_SIZE: Final = 0.5
-_FEET: Final = 0.42
+_SPRITE_SIZE: Final = 0.5
+_FEET_OFFSET: Final = 0.42
 """Distance from a sprite's center to its feet, as a fraction of the sprite size."""
 _GROUND: Final = 28
 """Position of the ground, in units of `GRID` from the top."""
@@ -208,13 +212,13 @@ def get_default_scene(name: str, acts: Sequence[Act]) -> str:
 @cache
 def get_loop_offsets() -> Mapping[tuple[str, str], int]:
     """Map each (character, loop) pair to the index of its first sprite in the sheet."""
-    loops = [(name, loop) for name, figure in CHARACTERS.items() for loop in figure.loops]
+    loops = [(name, loop) for name, character in CHARACTERS.items() for loop in character.loops]
     counts = [CHARACTERS[name].loops[loop] for name, loop in loops]
     return dict(zip(loops, accumulate(counts, initial=0), strict=False))
 
 
 @cache
-def _sheet() -> Image.Image:
+def _load_sprite_sheet() -> Image.Image:
     with Image.open(CHARACTERS_FILE) as sheet:
         return sheet.convert("RGBA")
 
@@ -224,7 +228,7 @@ def load_sprite(cell: int) -> tuple[Image.Image, ...]:
     """Load a sprite as a mipmap pyramid for `render_pyramid`."""
     row, column = divmod(cell, COLUMNS)
     box = (column * CELL, row * CELL, (column + 1) * CELL, (row + 1) * CELL)
-    return build_pyramid(_sheet().crop(box))
+    return build_pyramid(_load_sprite_sheet().crop(box))
 
 
 @cache
@@ -233,8 +237,13 @@ def render_scene(scene: str, night: bool, resolution: int) -> NDArray[np.float32
     if not scene:
         return np.full((resolution, resolution, 3), 127.5, np.float32)
     with Image.open(SCENES_FILE) as sheet:
-        side, column = sheet.height // 2, SCENES.index(scene)
-        box = (column * side, night * side, (column + 1) * side, (night + 1) * side)
+        tile_size, column = sheet.height // 2, SCENES.index(scene)
+        box = (
+            column * tile_size,
+            night * tile_size,
+            (column + 1) * tile_size,
+            (night + 1) * tile_size,
+        )
         size = (resolution, resolution)
         small = sheet.convert("RGB").crop(box).resize(size, Image.Resampling.BOX)
         return np.asarray(small).astype(np.float32)
@@ -243,30 +252,31 @@ def render_scene(scene: str, night: bool, resolution: int) -> NDArray[np.float32
 def compute_track(name: str, acts: Sequence[Act], frames: int = 16) -> Track:
     """Compute the track of a character performing `acts`, the first of which starts at frame 0.
 
-    Without a direction, the character keeps its previous one, starting with right. Each caption
-    therefore maps to one clip, which is much faster to learn. The animation advances with distance
-    rather than time, so each sprite appears at the same grid offsets at every speed.
+    If an act has no direction, the character keeps facing the same way (initially right). Each
+    caption therefore maps to a single clip, which speeds up training considerably. The animation
+    advances with distance rather than time, so each sprite appears at the same grid offsets at
+    every speed.
 
     Raises KeyError if the character cannot perform one of the actions.
     """
-    figure = CHARACTERS[name]
+    character = CHARACTERS[name]
     facing = 1
     x, lift = 0, 0
     growth = {"nearer": -10, "away": 6}.get(acts[0].action, 0)
-    floor = -_ABOVE_GROUND if figure.place == "air" else 0
+    floor = -_ABOVE_GROUND if character.place == "air" else 0
     if acts[0].action in _HEIGHTS:
         lift = floor if acts[0].action == "rise" else 16
     rows = []
     ends = [*(act.start for act in acts[1:]), frames]
     for act, end in zip(acts, ends, strict=True):
-        if act.action not in figure.actions:
+        if act.action not in character.actions:
             raise KeyError(act.action)
         facing = {"left": -1, "right": 1, "": facing}[act.direction]
         speed = (0.5, 1.0, 2.0)[SPEEDS.index(act.speed)]
-        move, has_sprites = get_move(figure, act.action), act.action in figure.moves
+        move, has_sprites = get_move(character, act.action), act.action in character.moves
         step = move.step if has_sprites else int(bool(act.direction))
         rate = min(speed, 2 / max(1, step))  # running is already the top speed
-        count, start_lift, start_x = figure.loops[move.loop], lift, x
+        count, start_lift, start_x = character.loops[move.loop], lift, x
         for frame in range(act.start, end):
             time = frame - act.start
             steps = int(time * rate)
@@ -284,7 +294,7 @@ def compute_track(name: str, acts: Sequence[Act], frames: int = 16) -> Track:
             )
             phase = 0 if act.action in _AT_REST else move.pace * steps % count
             cell = get_loop_offsets()[name, move.loop] + phase
-            size = _SIZE * move.scale * 1.05**growth
+            size = _SPRITE_SIZE * move.scale * 1.05**growth
             x = start_x + facing * step * steps
             height = lift + move.lift + pose.lift
             rows.append((x, height, size, facing * pose.angle, -facing * pose.width, cell))
@@ -294,7 +304,7 @@ def compute_track(name: str, acts: Sequence[Act], frames: int = 16) -> Track:
     xs, lifts, sizes, angle, widths, cells = map(np.array, zip(*rows, strict=True))
     # Center the clip as if the first act lasted throughout, so later acts do not affect its path.
     offset = SHIFT * round(total_distance / 2 / SHIFT)
-    heights = _center_heights(figure, sizes) - lifts
+    heights = _compute_center_heights(character, sizes) - lifts
     positions = (16 + xs - offset) * GRID
     return Track(positions, heights * GRID, sizes, angle, widths, cells.astype(np.int64))
 
@@ -342,20 +352,20 @@ def get_move(figure: Character, action: str) -> Move:
     return default_move
 
 
-def _center_heights(figure: Character, sizes: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return the y position of the character's center in each frame, before lift, in `GRID`."""
+def _compute_center_heights(figure: Character, sizes: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return the y position of the character's center per frame, in `GRID` units without lift."""
     if figure.place != "ground":
         return np.full(len(sizes), float(_CENTER_HEIGHTS[figure.place]))
     # Distant characters stand closer to the horizon.
-    feet = _HORIZON + (_GROUND - _HORIZON) * np.clip(sizes / _SIZE, 0.4, None)
-    feet = np.where(np.abs(sizes / _SIZE - 1) < 0.21, _GROUND, feet)
-    return feet - _FEET * sizes / GRID
+    feet = _HORIZON + (_GROUND - _HORIZON) * np.clip(sizes / _SPRITE_SIZE, 0.4, None)
+    feet = np.where(np.abs(sizes / _SPRITE_SIZE - 1) < 0.21, _GROUND, feet)
+    return feet - _FEET_OFFSET * sizes / GRID
 
 
 def render(track: Track, scene: str, night: bool, resolution: int) -> NDArray[np.uint8]:
     """Render all frames of a clip: (F, H, W, 3)."""
-    figures = [
+    sprites = [
         render_pyramid(load_sprite(int(cell)), x, y, size, angle, resolution, width)
         for cell, x, y, size, angle, width in track.poses()
     ]
-    return compose(render_scene(scene, night, resolution), np.stack(figures))
+    return compose(render_scene(scene, night, resolution), np.stack(sprites))

@@ -56,10 +56,10 @@ class ToyClip:
 
 
 def is_held_out_pair(figure: str, action: str) -> bool:
-    """Return True for the (character, action) pairs that training never samples, about one in nine.
+    """Return True if a (character, action) pair is held out from training (about one in nine).
 
     Only actions that look the same for every character are held out. Actions with dedicated sprites
-    are not, and neither are rising and landing, which users often ask for.
+    are always trained, as are rising and landing, which users often request.
     """
     if (
         action not in RIGID_ACTIONS
@@ -80,8 +80,8 @@ def sample_toy_clip(
 ) -> ToyClip:
     """Sample a clip of a random character.
 
-    Usually the caption names the action. In some clips only the motion prompts do, and in a few no
-    prompt does, in which case the character performs its default action.
+    The caption usually names the action. In some clips, only the motion prompts name the action. In
+    a few clips, no prompt names an action, and the character performs its default action.
 
     Args:
         rng: Source of all randomness.
@@ -93,31 +93,31 @@ def sample_toy_clip(
     """
     length = 16 if still else frames
     names = weight_characters(figures, people_weight=5)
-    figure = names[rng.integers(len(names))]
-    acts = sample_acts(figure, length, rng, _P_ACT_COUNTS, _P_QUARTERS)
+    character = names[rng.integers(len(names))]
+    acts = sample_acts(character, length, rng, _P_ACT_COUNTS, _P_QUARTERS)
     # One draw selects which prompts name the action: none (below 0.04), only the motion prompts
     # (below 0.25), the caption and separate motion prompts (below 0.5), or one shared caption.
     prompt_mode = 1.0 if alone else rng.random()
     if prompt_mode < 0.04:
-        acts = (Act(next(iter(CHARACTERS[figure].moves))),)
-    named_scene = sample_scene(figure, acts, rng) if rng.random() < 0.85 else ""
-    scene, night = named_scene or get_default_scene(figure, acts), bool(rng.random() < 0.2)
-    track = compute_track(figure, acts, length)
+        acts = (Act(next(iter(CHARACTERS[character].moves))),)
+    named_scene = sample_scene(character, acts, rng) if rng.random() < 0.85 else ""
+    scene, night = named_scene or get_default_scene(character, acts), bool(rng.random() < 0.2)
+    track = compute_track(character, acts, length)
     if still:
         frame = int(rng.integers(length))
         track = track[frame : frame + 1]
         last = max(index for index, act in enumerate(acts) if act.start <= frame)
         acts = (replace(acts[last], start=0),)
     writer = CaptionWriter(rng)
-    caption = writer.caption(figure, acts if prompt_mode > 0.25 else (), named_scene, night)
+    caption = writer.caption(character, acts if prompt_mode > 0.25 else (), named_scene, night)
     motions = tuple(
-        (act.start, writer.motion(*swap_subject(figure, act, names, rng))) for act in acts
+        (act.start, writer.motion(*swap_subject(character, act, names, rng))) for act in acts
     )
     return ToyClip(
         frames=render(track, "" if alone else scene, night, resolution),
         caption=caption,
         motions=motions if 0.04 < prompt_mode < 0.5 else ((0, caption),),
-        figure=figure,
+        figure=character,
         acts=acts,
         scene=scene,
         night=night,
@@ -152,7 +152,7 @@ def sample_acts(
 def swap_subject(
     figure: str, act: Act, names: list[str], rng: np.random.Generator
 ) -> tuple[str, Act]:
-    """Return the character and act for a motion prompt, sometimes with another character.
+    """Return the character and act for a motion prompt, sometimes substituting another character.
 
     This teaches the model that a motion prompt determines the action but not the character.
     """
@@ -168,20 +168,21 @@ def swap_subject(
 def _sample_act(name: str, start: int, is_last: bool, rng: np.random.Generator) -> Act:
     """Sample an act that is not held out, with a bias toward the default action.
 
-    Only the first act may start in the sky, and only the last may end in the sky or at another
-    size. Otherwise the model would have to learn every action at many heights and sizes.
+    Only the first act may start in the sky, and only the last may end in the sky or at a different
+    size. Without this restriction, the model would have to learn every action at many heights and
+    sizes.
     """
-    figure = CHARACTERS[name]
+    character = CHARACTERS[name]
     excluded = (FIRST_ONLY_ACTIONS if start else ()) + (() if is_last else LAST_ONLY_ACTIONS)
     allowed = [
         action
-        for action in figure.actions
+        for action in character.actions
         if not is_held_out_pair(name, action) and action not in excluded
     ]
     # Oversample actions that change the size or width, and those with unique sprites.
     allowed += [action for action in ("nearer", "away", "turn") if action in allowed]
-    allowed += 2 * [action for action in allowed if _has_unique_sprites(figure, action)]
-    default_action = next(iter(figure.moves))
+    allowed += 2 * [action for action in allowed if _has_unique_sprites(character, action)]
+    default_action = next(iter(character.moves))
     action = default_action if rng.random() < 0.2 else allowed[rng.integers(len(allowed))]
     direction = sample_direction(name, action, rng)
     speed = ""
@@ -213,13 +214,13 @@ def sample_direction(name: str, action: str, rng: np.random.Generator) -> Direct
 
 def sample_scene(name: str, acts: tuple[Act, ...], rng: np.random.Generator) -> str:
     """Sample a scene, with a bias toward scenes that suit the character."""
-    place = CHARACTERS[name].place
-    swims = place == "water" or any(act.action == "swim" for act in acts)
+    habitat = CHARACTERS[name].place
+    swims = habitat == "water" or any(act.action == "swim" for act in acts)
     if swims and rng.random() < 0.8:
         return "sea"
-    if place == "air" and rng.random() < 0.25:
+    if habitat == "air" and rng.random() < 0.25:
         return "sky"
     while True:
         scene = SCENES[rng.integers(len(SCENES))]
-        if place != "ground" or scene not in ("sky", "sea", "space") or rng.random() < 0.4:
+        if habitat != "ground" or scene not in ("sky", "sea", "space") or rng.random() < 0.4:
             return scene

@@ -65,26 +65,27 @@ def identify_scene(frames: NDArray[np.uint8]) -> tuple[Scene, str, bool]:
         The downscaled video with its background, the scene's name, and whether it is night.
 
     Raises:
-        EvaluationError: If the video has another shape or is smaller than 32x32.
+        EvaluationError: If the video has an invalid shape or is smaller than 32x32.
     """
     pixels = read_pixels(frames)
     candidates = [(name, night) for name in SCENES for night in (False, True)]
     name, night = min(
-        candidates, key=lambda scene: np.minimum(np.abs(pixels - _backdrop(*scene)), 0.2).mean()
+        candidates,
+        key=lambda scene: np.minimum(np.abs(pixels - _render_backdrop(*scene)), 0.2).mean(),
     )
-    return Scene(pixels, _backdrop(name, night), name), name, night
+    return Scene(pixels, _render_backdrop(name, night), name), name, night
 
 
 def find_character(scene: Scene) -> CharacterMatch:
     """Find the character whose explained fraction, summed over all frames, is highest."""
-    windows = extract_windows(compute_frame_features(scene, COARSE), scene.centres, REACH[COARSE])
+    windows = extract_windows(compute_frame_features(scene, COARSE), scene.centers, REACH[COARSE])
     coarse = {name: _score_poses(windows, name).max(2) for name in CHARACTERS}  # (F, V * V) each
     ranking = sorted(coarse, key=lambda name: -np.clip(coarse[name].max(1), 0, None).sum())
-    factors = compute_frame_features(scene, SIDE)
+    features = compute_frame_features(scene, SIDE)
     matches = []
     for name in ranking[:CANDIDATES]:
-        centers = _shift_centers(scene.centres, coarse[name].argmax(1), COARSE)
-        matches.append(match_character(name, factors, centers))
+        centers = _shift_centers(scene.centers, coarse[name].argmax(1), COARSE)
+        matches.append(match_character(name, features, centers))
     return max(matches, key=lambda match: float(np.clip(match.share, 0, None).sum()))
 
 
@@ -117,7 +118,7 @@ def _shift_centers(
 
 def _score_poses(windows: Floats, name: str) -> Floats:
     """Score every pose in every window: (F, V, V, N, N, 9) -> (F, V * V, P)."""
-    (rows, columns), features = _pose_features(name, windows.shape[3])
+    (rows, columns), features = _compute_pose_features(name, windows.shape[3])
     cropped = windows[:, :, :, rows, columns].reshape(-1, features.shape[1])
     return (cropped @ features.T).reshape(len(windows), -1, len(features))
 
@@ -125,13 +126,13 @@ def _score_poses(windows: Floats, name: str) -> Floats:
 @cache
 def _list_poses(name: str, resolution: int) -> Sequence[Pose]:
     """List a character's poses. The coarse search uses only every second sprite of a loop."""
-    figure, step = CHARACTERS[name], 1 + (resolution == COARSE)
-    turning_loop = get_move(figure, "turn").loop
+    character, step = CHARACTERS[name], 1 + (resolution == COARSE)
+    turning_loop = get_move(character, "turn").loop
     poses = []
-    for loop, length in figure.loops.items():
+    for loop, length in character.loops.items():
         first = get_loop_offsets()[name, loop]
         widths = (*WIDTHS, *NARROW) if loop == turning_loop else WIDTHS
-        tilts = {0.0} | {move.tilt for move in figure.moves.values() if move.loop == loop}
+        tilts = {0.0} | {move.tilt for move in character.moves.values() if move.loop == loop}
         poses += [
             (cell, size, -np.sign(width) * tilt, width)
             for cell in range(first, first + length, step)
@@ -143,7 +144,7 @@ def _list_poses(name: str, resolution: int) -> Sequence[Pose]:
 
 
 @cache  # about 350 MB for all characters
-def _pose_features(name: str, resolution: int) -> tuple[tuple[slice, slice], Floats]:
+def _compute_pose_features(name: str, resolution: int) -> tuple[tuple[slice, slice], Floats]:
     """Return the bounding box of all centered poses, and their features (P, h * w * 9) inside it.
 
     Features are zero outside the box, so cropping halves the cost without changing the scores.
@@ -160,6 +161,6 @@ def _pose_features(name: str, resolution: int) -> tuple[tuple[slice, slice], Flo
 
 
 @cache
-def _backdrop(scene: str, night: bool) -> Floats:
+def _render_backdrop(scene: str, night: bool) -> Floats:
     """Render an empty scene: (SIDE, SIDE, 3) in [0, 1]."""
     return np.asarray(average_pool(render_scene(scene, night, 2 * SIDE)[None], SIDE)[0] / 255)
