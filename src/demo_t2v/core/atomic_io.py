@@ -33,7 +33,7 @@ _MAX_NAME_LENGTH: Final = 100
 
 
 def describe_broken_link(file: Path) -> str:
-    """Describe the broken symlink at `file` or one of its parents. Return "" if there is none."""
+    """Describe a broken symlink at `file` or any of its parents, or return "" if none exists."""
     for path in (file, *file.parents):
         if os.path.islink(path) and not os.path.exists(path):  # noqa: PTH110, PTH114 (never raise)
             location = "" if path == file else f" at {path}"
@@ -98,7 +98,7 @@ def unique_suffix() -> str:
 
 @contextmanager
 def temporary_path(path: Path, suffix: str = "") -> Iterator[Path]:
-    """Yield a temporary path next to `path`, and delete it both before and after the block.
+    """Yield a temporary path next to `path`. The temporary path is cleared on entry and exit.
 
     `suffix` is added to the name and must differ between processes that may write `path`
     concurrently. Write failures inside the block are re-raised as an OSError that names `path`.
@@ -110,7 +110,7 @@ def temporary_path(path: Path, suffix: str = "") -> Iterator[Path]:
     try:
         yield partial
     except Exception as error:
-        if code := _write_errno(error, partial):
+        if code := _get_write_errno(error, partial):
             raise OSError(code, os.strerror(code), str(path)) from error
         raise
     finally:
@@ -118,8 +118,8 @@ def temporary_path(path: Path, suffix: str = "") -> Iterator[Path]:
             _remove(partial)
 
 
-def _write_errno(error: Exception, partial: Path) -> int:
-    """Return the errno if `error` concerns `partial` or a full disk, and 0 otherwise."""
+def _get_write_errno(error: Exception, partial: Path) -> int:
+    """Return the errno of a failed write to `partial` or of a disk error, or 0 for other errors."""
     if isinstance(error, OSError) and error.errno:
         code, filename = error.errno, str(error.filename or "")
     else:  # Rust libraries such as safetensors only report the errno in the message
@@ -132,7 +132,7 @@ def remove_stale_temp_files(folder: Path) -> None:
     """Delete temporary files left behind by killed processes, once they are a day old."""
     with temporary_path(folder / "now", unique_suffix()) as new:
         new.touch()
-        now = new.stat().st_mtime  # the file system's clock may differ from ours
+        now = new.stat().st_mtime  # the file system's clock may differ from the local clock
         for partial in folder.glob(".*.partial"):
             with suppress(FileNotFoundError):  # another process may be cleaning up too
                 if now - partial.stat().st_mtime > 24 * 3600:
@@ -168,7 +168,7 @@ def atomic_write(path: Path, *, new_folder: bool = False, replaced: str = "") ->
 
 
 def rename(partial: Path, path: Path, replaced: str = "") -> None:
-    """Move a file or folder to `path`, replacing what is there.
+    """Move a file or folder to `path`, overwriting the destination if it exists.
 
     If both paths are folders, they are merged: entries with the same name are replaced, old files
     that match the glob pattern `replaced` are deleted, and everything else is kept.
@@ -189,8 +189,8 @@ def rename(partial: Path, path: Path, replaced: str = "") -> None:
 def rename_to_new(partial: Path, path: Path) -> bool:
     """Move a file or non-empty folder to `path`, or return False if `path` already exists.
 
-    If several processes race, exactly one succeeds on any file system, because a file claims its
-    name with an exclusive create first.
+    If several processes race, exactly one succeeds on any file system, because the destination of a
+    file is first reserved with an exclusive create.
     """
     is_folder = partial.is_dir()
     try:
@@ -295,7 +295,7 @@ def sync_all(path: Path) -> None:
 
 
 def make_readable(new: Iterable[Path]) -> None:
-    """Give owner-only files the default permissions of the umask, skipping folders and symlinks.
+    """Reset owner-only files to the default (umask) permissions, skipping folders and symlinks.
 
     This is needed because safetensors writes files that only their owner can read.
     """
@@ -315,7 +315,7 @@ def _is_private(path: Path) -> bool:
 
 
 def sync(path: Path) -> None:
-    """Flush a file to disk, or a folder's entries if the file system supports that."""
+    """Flush a file or folder to disk. Folders are flushed only if the file system supports it."""
     is_folder = path.is_dir()
     mode = os.O_RDONLY if is_folder or os.name == "posix" else os.O_RDWR
     with suppress(OSError) if is_folder else nullcontext():  # fails on Windows and some shares

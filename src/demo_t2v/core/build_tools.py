@@ -32,7 +32,7 @@ def check_compiler(device: str) -> None:
 
 
 def check_extension_compiler(what: str) -> None:
-    """Raise UserError if torch cannot build the C++ extension that the feature `what` needs."""
+    """Raise UserError if torch cannot build C++ extensions. `what` names the feature in errors."""
     _check_tools("C++", "CXX", ("c++",), what)  # same as torch.utils.cpp_extension
 
 

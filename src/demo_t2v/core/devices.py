@@ -30,17 +30,17 @@ _DTYPES: Final = {"Half": "float16", "BFloat16": "bfloat16", "Float": "float32"}
 def resolve_device(device: str, dtype: str) -> tuple[str, str]:
     """Resolve the `device` and `dtype` options to concrete names, such as `cuda:0` and `float16`.
 
-    The device `auto` selects the available accelerator and falls back to the CPU. An accelerator
-    without an index is assigned one based on the local rank. The dtype `auto` selects float16 on
+    The device `auto` selects the available accelerator and falls back to the CPU. If no device
+    index is given, the index is derived from the local rank. The dtype `auto` selects float16 on
     accelerators and float32 on the CPU. Raises UserError if the device is unavailable.
     """
-    accelerator = _accelerator()
+    accelerator = _get_accelerator_type()
     if device == "auto":
         device = accelerator or "cpu"
     kind, _, index = device.partition(":")
-    count = _device_count(kind)
+    count = _count_devices(kind)
     if not count or int(index or 0) >= count:
-        indices = range(_device_count(accelerator)) if accelerator else ()
+        indices = range(_count_devices(accelerator)) if accelerator else ()
         available = ["cpu", *(f"{accelerator}:{index}" for index in indices)]
         raise UserError(
             f"Device {device} is not available. Available devices: {', '.join(available)}."
@@ -67,7 +67,7 @@ def use_process_device() -> None:
 
 
 def trains_on_cpu() -> bool:
-    """Return whether training runs on the CPU, as it must for multi-process runs on MPS."""
+    """Return whether training runs on the CPU. Multi-process runs on MPS fall back to the CPU."""
     kind = process_device().partition(":")[0]
     return kind == "cpu" or (kind == "mps" and world_size() > 1)
 
@@ -97,10 +97,10 @@ def get_name_and_memory(device: str) -> tuple[str, int]:
         return str(properties.name), int(properties.total_memory)
     if hasattr(module, "recommended_max_memory"):  # MPS can use part of the system RAM
         return "Apple GPU", int(module.recommended_max_memory())
-    return "CPU", _system_memory()
+    return "CPU", _get_system_memory()
 
 
-def _system_memory() -> int:
+def _get_system_memory() -> int:
     """Return the total system RAM in bytes."""
     if hasattr(os, "sysconf"):
         return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
@@ -112,7 +112,7 @@ def _system_memory() -> int:
 def peak_memory(device: torch.device) -> int:
     """Return this process's peak memory usage in bytes.
 
-    This is the peak allocation on the accelerator if it tracks one, and the peak RSS otherwise.
+    This is the accelerator's peak allocation, or the peak RSS if the device has no such statistic.
     Returns 0 on Windows, where the RSS is not available.
     """
     import torch
@@ -156,7 +156,7 @@ def as_device_error(error: BaseException) -> UserError | None:
     return None
 
 
-def _accelerator() -> str | None:
+def _get_accelerator_type() -> str | None:
     """Return the type of the available accelerator, if any."""
     import torch  # slow to import
 
@@ -164,7 +164,7 @@ def _accelerator() -> str | None:
     return device.type if device else None
 
 
-def _device_count(kind: str) -> int:
+def _count_devices(kind: str) -> int:
     """Return the number of available devices of the given type."""
     import torch
 
@@ -172,6 +172,6 @@ def _device_count(kind: str) -> int:
         return 1
     try:
         module: Any = torch.get_device_module(kind)
-    except RuntimeError:  # an unknown type, or one that cannot compute, such as meta
+    except RuntimeError:  # an unknown device type, or a non-compute device such as meta
         return 0
     return int(module.device_count()) if module.is_available() else 0

@@ -1,7 +1,7 @@
 """Installation hints for error messages.
 
-The hints never tell pip to install this package by name: it is not on PyPI, so anyone could
-register that name.
+The hints never suggest installing this package by name, because the package is not on PyPI and
+anyone could register its name there.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ _COMPONENT_FILES: Final = (
 
 
 class RepositoryError(UserError):
-    """Raised when a repository does not exist or the user cannot access it."""
+    """Raised when a repository does not exist or is not accessible to the user."""
 
 
 @dataclass(frozen=True)
@@ -61,15 +61,15 @@ class Repository:
     options: Mapping[str, Any] = field(default_factory=dict)
 
     def download(self, files: Sequence[str]) -> Path:
-        """Download any of `files` that are not cached yet, and return the snapshot folder.
+        """Download the given files, skipping cached ones, and return the snapshot folder.
 
         Errors from `huggingface_hub` are propagated.
         """
         with ThreadPoolExecutor(_THREADS) as pool:
-            paths = list(pool.map(self._client(), files))
+            paths = list(pool.map(self._make_downloader(), files))
         return Path(paths[0]).parents[files[0].count("/")]
 
-    def _client(self, **options: Any) -> Callable[[str], Any]:
+    def _make_downloader(self, **options: Any) -> Callable[[str], Any]:
         """Return `hf_hub_download` bound to this repository and commit."""
         options = {**self.options, **options, "revision": self.commit}
         return partial(hub.hf_hub_download, self.name, **options)
@@ -77,10 +77,10 @@ class Repository:
     def missing_bytes(self, files: Iterable[str]) -> int:
         """Return the total size of the given files that are not cached yet."""
         with ThreadPoolExecutor(_THREADS) as pool:
-            downloads = pool.map(self._client(dry_run=True), files)
+            downloads = pool.map(self._make_downloader(dry_run=True), files)
             return sum(file.file_size or 0 for file in downloads if file.will_download)
 
-    def count_values(self, file: str) -> int:
+    def count_parameters(self, file: str) -> int:
         """Count the tensor elements in a safetensors file by downloading only its header."""
         url = hub.hf_hub_url(self.name, file, revision=self.commit)
         token = self.options.get("token")
@@ -107,7 +107,7 @@ def download(
 ) -> Path:
     """Download selected files of a repository and return the snapshot folder in the Hub cache.
 
-    If the download fails, a cached snapshot is used instead, provided that it is complete.
+    If the download fails and a complete snapshot is cached, the cached snapshot is returned.
 
     Args:
         name: The repository ID.
@@ -133,8 +133,8 @@ def download(
         if cached is not None:
             return cached
         check_certificates()
-        reason = _reason(error)
-        if _is_refusal(error):
+        reason = _summarize_error(error)
+        if _is_inaccessible(error):
             raise RepositoryError(
                 f"{name} is neither a local folder nor a Hugging Face Hub repository that you "
                 f"can access ({reason})."
@@ -163,7 +163,7 @@ def check_certificates() -> None:
 
 
 def cached_folder(name: str, options: Mapping[str, Any]) -> Path | None:
-    """Return the cached, possibly incomplete, snapshot of a revision, or None if there is none."""
+    """Return a revision's cached snapshot, which may be incomplete, or None if it is not cached."""
     kwargs = {key: options[key] for key in ("revision", "cache_dir") if key in options}
     try:
         return Path(hub.snapshot_download(name, local_files_only=True, allow_patterns=[], **kwargs))
@@ -174,8 +174,8 @@ def cached_folder(name: str, options: Mapping[str, Any]) -> Path | None:
 def _record_revision(folder: Path, revision: str) -> None:
     """Record the commit that a branch points to, so that the snapshot can be found offline.
 
-    `huggingface_hub` would do this before downloading, so an interrupted download would hide the
-    last complete snapshot.
+    `huggingface_hub` would record the commit before downloading, so an interrupted download would
+    hide the last complete snapshot.
     """
     ref = folder.parents[1] / "refs" / revision
     if revision != folder.name and not (ref.is_file() and ref.read_text() == folder.name):
@@ -185,14 +185,14 @@ def _record_revision(folder: Path, revision: str) -> None:
                 partial_file.write_text(folder.name)
 
 
-def _reason(error: Exception) -> str:
+def _summarize_error(error: Exception) -> str:
     """Summarize a download error in one line."""
     if isinstance(error, hub.errors.HfHubHTTPError):
         return f"{error.response.status_code} {error.response.reason_phrase}"
     return (str(error).strip().splitlines() or [type(error).__name__])[0]
 
 
-def _is_refusal(error: Exception) -> bool:
+def _is_inaccessible(error: Exception) -> bool:
     """Return whether the error means that the repository is missing or inaccessible."""
     if isinstance(error, hub.errors.HfHubHTTPError):
         return error.response.status_code in (401, 403, 404, 410, 451)
@@ -213,7 +213,9 @@ def _list_repository(
             "the server's response is not valid JSON; check HF_ENDPOINT and your proxy settings"
         ) from None
     except hub.errors.HfHubHTTPError as error:
-        probed = _probe_repository(name, names, timeout, options) if _is_refusal(error) else None
+        probed = (
+            _probe_repository(name, names, timeout, options) if _is_inaccessible(error) else None
+        )
         if probed is None:
             raise
         return probed

@@ -63,8 +63,8 @@ def set_default_environment() -> None:
 def exit_process(code: int) -> NoReturn:
     """Exit with `code`, skipping interpreter shutdown in multi-process runs.
 
-    Process group threads may still hold tensors. Releasing one during interpreter shutdown aborts
-    the process (pytorch/pytorch#179291), which the launcher would report as a failure.
+    Process group threads may still hold tensors. Freeing a tensor during interpreter shutdown
+    aborts the process (pytorch/pytorch#179291), which the launcher would report as a failure.
     """
     if world_size() == 1:
         gc.freeze()  # skip the slow final garbage collection

@@ -12,7 +12,7 @@ def lazy_exports(package: str, exports: Mapping[str, Collection[str]]) -> Callab
 
     Args:
         package: The `__name__` of the package.
-        exports: The exported names, by the full name of the module that defines them.
+        exports: Maps the full name of each module to the names exported from that module.
     """
 
     def lookup(name: str) -> Any:

@@ -38,7 +38,7 @@ def quoted(value: object) -> str:
 
 
 def suggest(name: str, known: Sequence[str], aliases: Iterable[str] = ()) -> str:
-    """Return a hint for an unknown name: the closest match, or else the list of valid names."""
+    """Suggest the closest match for an unknown name, or list the valid names if none is close."""
     similar = get_close_matches(name, [*known, *aliases], n=1)
     return f"did you mean {similar[0]}?" if similar else f"expected one of: {', '.join(known)}"
 
@@ -61,8 +61,8 @@ def silence_library_logs() -> None:
     The filtered warnings are:
 
     - Unused weights, reported when a text encoder is loaded from a full CLIP checkpoint.
-    - Missing weights, which `DemoPipeline.from_pretrained` and `load_network` raise errors for.
-    - DeepSpeed's warning about a missing GPU, triggered by importing it while saving.
+    - Missing weights, which `DemoPipeline.from_pretrained` and `load_network` report as errors.
+    - DeepSpeed's warning about a missing GPU, logged when saving a model imports DeepSpeed.
     - The diffusers warning about half precision on the CPU, which `check_dtype` has already tested.
     - The transformers notice about falling back to Pillow when torchvision is not installed.
     """

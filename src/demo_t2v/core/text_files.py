@@ -38,7 +38,7 @@ _CODE_PAGES: Final = (
 )
 """Candidate Windows code pages, most common first. The order breaks ties."""
 _SAMPLE_BYTES: Final = 20_000
-"""Number of bytes on each side of an invalid byte that are used to detect the code page."""
+"""Number of bytes sampled before and after an invalid byte to detect the code page."""
 _FENCED: Final = re.compile(r"^(```|~~~)[^\n]*\n(.*?)(?:^\1|\Z)", re.DOTALL | re.MULTILINE)
 _TRAILING_COMMA: Final = re.compile(r",\s*(?=[\]}])")
 _VALUE: Final = re.compile(r"[^\s,]")
@@ -47,7 +47,7 @@ _NON_JSON: Final = re.compile(
     r'("(?:[^"\\]|\\.)*")|//.*|^[ \t]*#.*|/\*[\s\S]*?\*/|,(?=\s*[\]}])', re.MULTILINE
 )
 """Matches a JSON string (group 1), a comment or a trailing comma."""
-_JSON_CAUSES: Final = {
+_JSON_HINTS: Final = {
     "Invalid \\": "Backslashes in strings must be doubled.",
     "Unterminated": "The string has no closing quote.",
 }
@@ -67,14 +67,14 @@ def read_text(file: Path) -> str:
 def read_json(file: Path) -> Any:
     """Parse a JSON file. Raises UserError if it is unreadable or invalid."""
     text = read_text(file)
-    with _json_errors(text, str(file)):
+    with _convert_json_errors(text, str(file)):
         return json.loads(text)
 
 
 def strip_code_fence(text: str) -> str:
     """Extract the content of a Markdown code fence, preserving line numbers.
 
-    Text copied from a chatbot often includes such a fence. Text without one is returned unchanged.
+    Text copied from a chatbot often includes such a fence. Unfenced text is returned unchanged.
     """
     match = _FENCED.search(text)
     return "\n" * text.count("\n", 0, match.start(2)) + match[2] if match else text
@@ -92,7 +92,7 @@ def open_text(stream: BinaryIO, name: str, newline: str | None = "") -> TextIO:
 
 
 def describe_wrong_format(start: bytes) -> str:
-    """Return an error message if the leading bytes show an RTF, PDF, HTML or LFS file, else ""."""
+    """Return an error message for the header of an RTF, PDF, HTML or LFS file, or "" otherwise."""
     start = start.removeprefix(codecs.BOM_UTF8).lstrip().lower()
     return next((message for mark, message in _WRONG_FORMATS.items() if start.startswith(mark)), "")
 
@@ -160,14 +160,14 @@ def parse_json_values(text: str, name: str) -> Iterator[Any]:
     # Strip comments, but keep newlines so that line numbers in errors stay correct.
     text = _NON_JSON.sub(lambda match: match[1] or "\n" * match[0].count("\n"), text)
     end = 0
-    with _json_errors(text, name):
+    with _convert_json_errors(text, name):
         while start := _VALUE.search(text, end):
             value, end = json.JSONDecoder().raw_decode(text, start.start())
             yield value
 
 
 @contextmanager
-def _json_errors(text: str, name: str) -> Iterator[None]:
+def _convert_json_errors(text: str, name: str) -> Iterator[None]:
     """Convert JSON decoding errors to a UserError with the location and a hint."""
     try:
         yield
@@ -177,7 +177,7 @@ def _json_errors(text: str, name: str) -> Iterator[None]:
         comma = _TRAILING_COMMA.match(text, error.pos)  # Python 3.13 points at the comma itself
         start = comma.end() if comma else error.pos
         snippet = text[start:].partition("\n")[0].strip()[:40] or "end of file"
-        cause = next((_JSON_CAUSES[key] for key in _JSON_CAUSES if error.msg.startswith(key)), "")
+        cause = next((_JSON_HINTS[key] for key in _JSON_HINTS if error.msg.startswith(key)), "")
         if error.msg.startswith("Invalid control"):
             snippet = text[:start].rpartition("\n")[2][-40:]
             is_tab = text[start] == "\t"

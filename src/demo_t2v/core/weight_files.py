@@ -32,7 +32,7 @@ def find_weight_file(
     Args:
         source: A file, a folder or a Hub repository ID.
         weight_name: The file name to look for in a folder or repository.
-        what: The kind of weights, such as "LoRA", for error messages.
+        what: Name of the weight type in error messages, such as "LoRA".
         error: The exception class to raise if the file does not exist.
         other_names: Fallback file names.
         beside: Additional files to download from a repository.
@@ -44,11 +44,11 @@ def find_weight_file(
     """
     path = Path(source)
     names = (weight_name, *other_names)
-    file = _first_existing(path, names) if path.is_dir() else path
+    file = _find_first_existing(path, names) if path.is_dir() else path
     if file.is_file():
         return file
     hint = f"a file, a folder that contains {weight_name}, or a Hub repository (org/name)"
-    if latest := _find_trained(path, names):
+    if latest := _find_latest_trained_folder(path, names):
         hint = str(latest)
     missing = error(f"{file}: No such {what}. Use {hint}.")
     is_repo_id = (
@@ -67,26 +67,28 @@ def find_weight_file(
         folder = download(
             str(source),
             choose,
-            lambda folder: _first_existing(folder, names).is_file(),
+            lambda folder: _find_first_existing(folder, names).is_file(),
             (*names, *beside),
             **options,
         )
     except RepositoryError:
         raise missing from None
-    return _first_existing(folder, names)
+    return _find_first_existing(folder, names)
 
 
-def _find_trained(path: Path, names: Sequence[str]) -> Path | None:
-    """Return the latest folder with one of `names` in the training run that `path` belongs to.
+def _find_latest_trained_folder(path: Path, names: Sequence[str]) -> Path | None:
+    """Return a training run's latest output folder that contains one of the files in `names`.
 
     `path` may be the run folder, or a checkpoint that the run has since deleted.
     """
     run = path.parents[1] if path.parent.name == "checkpoints" else path
     folders = (run / "final", *sorted(run.glob("checkpoints/[0-9]*"), reverse=True))
-    return next((folder for folder in folders if _first_existing(folder, names).is_file()), None)
+    return next(
+        (folder for folder in folders if _find_first_existing(folder, names).is_file()), None
+    )
 
 
-def _first_existing(folder: Path, names: Sequence[str]) -> Path:
+def _find_first_existing(folder: Path, names: Sequence[str]) -> Path:
     """Return the first of `names` that exists in `folder`, defaulting to the first name."""
     return next((folder / name for name in names if (folder / name).is_file()), folder / names[0])
 
@@ -111,12 +113,12 @@ def save_tensors(file: Path, tensors: Mapping[str, Tensor], metadata: Mapping[st
 def has_same_weights(one: Path, other: Path) -> bool:
     """Return whether two safetensors files are identical apart from header key order."""
     try:
-        return _read_header(one) == _read_header(other)
+        return _read_header_and_data(one) == _read_header_and_data(other)
     except (ValueError, OverflowError):  # corrupt file
         return False
 
 
-def _read_header(file: Path) -> tuple[Any, bytes]:
+def _read_header_and_data(file: Path) -> tuple[Any, bytes]:
     """Return the parsed header of a safetensors file and the raw tensor data."""
     with file.open("rb") as stream:
         header = json.loads(stream.read(int.from_bytes(stream.read(8), "little")))

@@ -12,14 +12,14 @@ VIDEOS: Final = frozenset(
 """Common video extensions, in lowercase."""
 IMAGE_EXTENSIONS: Final = (".png", ".jpg", ".jpeg", ".webp", ".bmp")
 """Common image extensions, in lowercase."""
-_OTHER_VIDEOS: Final = frozenset(
+_RARE_VIDEO_EXTENSIONS: Final = frozenset(
     (".3gp", ".asf", ".flv", ".m2ts", ".mts", ".mxf", ".vob", ".wmv", ".y4m")
 )
 TABLES: Final = frozenset(
     (".csv", ".json", ".jsonl", ".ods", ".parquet", ".tsv", ".xls", ".xlsm", ".xlsx")
 )
 """Table extensions, in lowercase."""
-_ANIMATABLE: Final = (".png", ".webp")
+_ANIMATABLE_EXTENSIONS: Final = (".png", ".webp")
 """Extensions of image formats that support animation."""
 Kind = Literal["video", "picture"]
 
@@ -27,15 +27,21 @@ Kind = Literal["video", "picture"]
 def media_type_from_extension(name: str) -> Kind | None:
     """Return the media type implied by a file extension, or None if it is ambiguous or unknown."""
     extension = os.path.splitext(name)[1].lower()  # noqa: PTH122 (faster than Path)
-    if extension in VIDEOS or extension in _OTHER_VIDEOS:
+    if extension in VIDEOS or extension in _RARE_VIDEO_EXTENSIONS:
         return "video"
-    return "picture" if extension in IMAGE_EXTENSIONS and extension not in _ANIMATABLE else None
+    return (
+        "picture"
+        if extension in IMAGE_EXTENSIONS and extension not in _ANIMATABLE_EXTENSIONS
+        else None
+    )
 
 
 def strip_media_extension(name: str) -> str:
     """Strip a video or image extension. Other names, such as the folder `shot.2`, are unchanged."""
     stem, extension = os.path.splitext(name)  # noqa: PTH122 (may be a path from another OS)
-    return stem if extension.lower() in {*VIDEOS, *_OTHER_VIDEOS, *IMAGE_EXTENSIONS} else name
+    return (
+        stem if extension.lower() in {*VIDEOS, *_RARE_VIDEO_EXTENSIONS, *IMAGE_EXTENSIONS} else name
+    )
 
 
 def has_common_extension(file: Path) -> bool:

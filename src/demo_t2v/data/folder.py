@@ -22,7 +22,7 @@ from demo_t2v.data.file_types import strip_media_extension as strip_media_extens
 from demo_t2v.data.video.decoding import is_video_file
 from demo_t2v.data.video.images import is_read_by_pillow
 
-_TEXTS: Final = TABLES | {
+_TEXT_EXTENSIONS: Final = TABLES | {
     ".caption",
     ".html",
     ".log",
@@ -34,13 +34,13 @@ _TEXTS: Final = TABLES | {
     ".yaml",
     ".yml",
 }
-_DATA: Final = frozenset(
+_DATA_EXTENSIONS: Final = frozenset(
     (".flac", ".gz", ".m4a", ".mp3", ".npy", ".npz", ".pt", ".pth", ".safetensors", ".tar", ".wav")
 ) | {".zip"}
-_FORMATS: Final = frozenset(
+_PILLOW_FORMATS: Final = frozenset(
     ("AVIF", "BMP", "HEIF", "JPEG", "JPEG2000", "MPO", "PNG", "PPM", "TIFF", "WEBP")
 )
-"""Pillow formats that we accept. Some other formats have no signature and match arbitrary data."""
+"""Accepted Pillow formats. Some other formats have no signature and match arbitrary data."""
 _HEADER_BYTES: Final = 1 << 16
 """Number of bytes read to detect animation. A color profile may precede the animation marker."""
 _SYSTEM_NAMES: Final = {
@@ -88,21 +88,21 @@ def is_system_file(name: str) -> bool:
 
 
 def kind(file: Path) -> Kind | None:
-    """Classify a file as a video or image by extension, or by content if that is ambiguous.
+    """Classify a file as a video or image, reading its content if the extension is ambiguous.
 
     Animated images count as videos. Returns None for any other file.
     """
     if media_type := media_type_from_extension(file.name):
         return media_type
     extension = file.suffix.lower()
-    if extension in _TEXTS or extension in _DATA:
+    if extension in _TEXT_EXTENSIONS or extension in _DATA_EXTENSIONS:
         return None
     start = _read_start(file)
     if _is_animated(start):
         return "video"
     if extension in IMAGE_EXTENSIONS:
         return "picture"
-    return _identify(file) if b"\0" in start else None  # only binary files can be media
+    return _detect_media_type(file) if b"\0" in start else None  # only binary files can be media
 
 
 def find_clips(files: Sequence[Path]) -> list[Path]:
@@ -139,10 +139,10 @@ def _is_animated(start: bytes) -> bool:
     return start[4:12] == b"ftypavis" or (start[8:16] == b"WEBPVP8X" and bool(start[20] & 2))
 
 
-def _identify(file: Path) -> Kind | None:
+def _detect_media_type(file: Path) -> Kind | None:
     try:
         with Image.open(file) as image:
-            if image.format in _FORMATS:
+            if image.format in _PILLOW_FORMATS:
                 return "picture"
     except (OSError, SyntaxError, ValueError, struct.error, Image.DecompressionBombError):
         pass
@@ -151,7 +151,11 @@ def _identify(file: Path) -> Kind | None:
 
 def log_unused(folder: Path, files: Sequence[Path]) -> None:
     """Warn once per process about unused files in a folder, not counting text files."""
-    names = [str(file.relative_to(folder)) for file in files if file.suffix.lower() not in _TEXTS]
+    names = [
+        str(file.relative_to(folder))
+        for file in files
+        if file.suffix.lower() not in _TEXT_EXTENSIONS
+    ]
     if names and rank() == 0:
         _log_once(
             f"Ignoring {len(names):,} unused file{'s' * (len(names) > 1)} in {folder}: "

@@ -19,24 +19,26 @@ from demo_t2v.data.file_types import TABLES as TABLES
 from demo_t2v.data.table_formats import as_rows, read_json, read_parquet, read_workbook, read_yaml
 
 _SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "pipes"}
-_WORKBOOK: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
+_WORKBOOK_SIGNATURES: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 _JSON: Final = re.compile(r'\s*[\[{]\s*["\'\[{\]}]')
 """Matches the start of JSON or a Python list, but not a prompt such as `{big|small} car`."""
 _NON_DATA: Final = re.compile(r"\s*+(#(?=[\s#]|$)|//(?!\S*/)|```|~~~|[|+:=*_\s-]{3,}$)")
 """Matches a comment, heading, code fence or horizontal rule."""
-_DASHES: Final = re.compile(r"(?=[|:+\s]*[=-])[|:+=\s-]+$")
+_HEADER_SEPARATOR: Final = re.compile(r"(?=[|:+\s]*[=-])[|:+=\s-]+$")
 """Matches the separator line under the header of a Markdown table."""
 _BULLETS: Final = (
     r"[-*+>\xb7\u2013\u2014\u2022\u2023\u25a0-\u25ff\u2610-\u2612\u2713\u2714\uf0b7]|o(?=\t)"
 )
 """Bullets used by editors, note apps and word processors (including private-use glyphs)."""
-_MARKER: Final = re.compile(
+_LIST_MARKER: Final = re.compile(
     rf"(?:{_BULLETS}|(?:[Pp]rompt )?\(?(\d{{1,6}})(?:[.):]|(?=\t)))\s+(?:\[[ xX]\]\s+)?"
 )
 """Matches the bullet, number or checkbox in front of a list item."""
 _BOLD: Final = re.compile(r"\*\*(\S.*?)\*\*")
 """Matches bold text in Markdown."""
-_CLIP: Final = re.compile(r"\.(avi|gif|jpe?g|m4v|mkv|mov|mp4|png|webm|webp)\s*$", re.IGNORECASE)
+_MEDIA_FILE_NAME: Final = re.compile(
+    r"\.(avi|gif|jpe?g|m4v|mkv|mov|mp4|png|webm|webp)\s*$", re.IGNORECASE
+)
 """Matches a video or image file name, which indicates a data row rather than a header."""
 _IN_QUOTES: Final = re.compile(
     r"""(?:"((?:[^"]|"")+)"|'([^']+)'|[\u201c\u201e\xab]([^\u201c-\u201e\xab\xbb]+)[\u201c\u201d\xbb]),?"""
@@ -90,9 +92,9 @@ class Table:
     """Name of the table in messages."""
     columns: Sequence[TableColumn]
     free: bool = False
-    """Allow unquoted delimiters in the first requested column if it is the table's last column."""
+    """Allow unquoted delimiters in `columns[0]`, provided that it comes last in the table."""
     listed: bool = False
-    """Treat text without a header as a list, with one value of the first column per line."""
+    """Read text without a header as a plain list in which each line is a value of `columns[0]`."""
     name_unused: bool = False
     """Warn about columns that are not used."""
     others: Sequence[TableColumn] = ()
@@ -105,7 +107,7 @@ class Table:
         UserError if the table is unreadable, lacks a required column, or has a row with too many
         cells.
         """
-        for row in self._rows(stream):
+        for row in self._parse_rows(stream):
             if not any(map(_SHEET_ERROR.fullmatch, map(str, row.cells))):
                 yield row
                 continue
@@ -132,13 +134,13 @@ class Table:
                 cells = [None if index in errors else cell for index, cell in enumerate(row.cells)]
                 yield row._replace(cells=cells)
 
-    def _rows(self, stream: BinaryIO) -> Iterator[Row]:
+    def _parse_rows(self, stream: BinaryIO) -> Iterator[Row]:
         start = stream.read(4)
         stream.seek(0)
-        if start in _WORKBOOK:
-            return self._sheet(read_workbook(stream, self.name))
+        if start in _WORKBOOK_SIGNATURES:
+            return self._parse_sheet(read_workbook(stream, self.name))
         if start == b"PAR1":
-            return self._objects(read_parquet(stream, self.name))
+            return self._parse_mappings(read_parquet(stream, self.name))
         text = open_text(stream, self.name)
         first = text.read(1000)
         text.seek(0)
@@ -147,30 +149,30 @@ class Table:
             first = text.read(1000)
             text.seek(0)
         if self.name.lower().endswith((".yaml", ".yml")):
-            return self._objects(self._unwrap(read_yaml(text, self.name)))
+            return self._parse_mappings(self._unwrap_records(read_yaml(text, self.name)))
         is_json = self.name.lower().endswith((".json", ".jsonl"))
         if is_json or _JSON.match(first) or (not self.listed and first.lstrip()[:1] in ("{", "[")):
-            return self._objects(self._unwrap(read_json(text, self.name)))
-        return self._delimited(text)
+            return self._parse_mappings(self._unwrap_records(read_json(text, self.name)))
+        return self._parse_delimited(text)
 
     def _strip_fences(self, text: str) -> TextIO:
         """Extract a table from code fences, preserving line numbers. Plain lists are unchanged."""
         inner = strip_code_fence(text)
         head = inner.splitlines(keepends=True)[:_MAX_HEADER_ROWS]
-        is_table = not self.listed or _JSON.match(inner) or self._header(head)[0] is not None
+        is_table = not self.listed or _JSON.match(inner) or self._find_header(head)[0] is not None
         return io.StringIO(inner if is_table else text, newline="")
 
-    def _find(self, header: Iterable[Any]) -> list[int | None]:
+    def _find_columns(self, header: Iterable[Any]) -> list[int | None]:
         """Return the header index of each requested column. Earlier columns take precedence."""
-        names = [normal(_text(cell)) for cell in header]
-        found = _column_indices(names, self.columns)
+        names = [normal(_format_cell(cell)) for cell in header]
+        found = _match_columns(names, self.columns)
         return (
             found
-            if self._is_complete(found)
-            else _column_indices(names, self.others or self.columns)
+            if self._has_required_columns(found)
+            else _match_columns(names, self.others or self.columns)
         )
 
-    def _is_complete(self, found: Sequence[int | None]) -> bool:
+    def _has_required_columns(self, found: Sequence[int | None]) -> bool:
         pairs = zip(self.columns, found, strict=True)
         return not any(column.required and index is None for column, index in pairs)
 
@@ -178,35 +180,38 @@ class Table:
         """Raise UserError if a required column is missing, and warn about unused columns."""
         for column, index in zip(self.columns, found, strict=True):
             if column.required and index is None:
-                names, needed = ", ".join(filter(None, map(_text, header))), f"`{column.names[0]}`"
+                names, needed = (
+                    ", ".join(filter(None, map(_format_cell, header))),
+                    f"`{column.names[0]}`",
+                )
                 if not names:
                     raise UserError(f"{self.name} is empty. It must have a {needed} column.")
                 raise UserError(
                     f"{self.name} has no {needed} column. Found these columns: {names:.100}"
                 )
-        unused = [_text(cell) for index, cell in enumerate(header) if index not in found]
+        unused = [_format_cell(cell) for index, cell in enumerate(header) if index not in found]
         if self.name_unused and any(unused) and rank() == 0:
             names = ", ".join(f"`{cell}`" for cell in unused if cell)
             _log.warning("%s: Ignoring unused columns: %s", self.name, names)
 
-    def _objects(self, rows: Iterable[Mapping[str, Any]]) -> Iterator[Row]:
+    def _parse_mappings(self, rows: Iterable[Mapping[str, Any]]) -> Iterator[Row]:
         """Yield rows from mappings of column names to values."""
         indices: dict[tuple[str, ...], list[int | None]] = {}
         for number, row in enumerate(rows, start=1):
             header = tuple(row)
             if header not in indices:
-                indices[header] = self._find(header)
+                indices[header] = self._find_columns(header)
                 if number == 1:
                     self._check_header(header, indices[header])
             # pandas writes NaN for empty cells
             values = [None if cell != cell else cell for cell in row.values()]
-            cells = _pick(values, indices[header])
+            cells = _select_cells(values, indices[header])
             yield Row(f"{self.name}, row {number}", cells, number)
 
-    def _unwrap(self, rows: Iterator[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-        """Yield records, unwrapping an outer object that holds a list, columns, or keyed rows."""
+    def _unwrap_records(self, rows: Iterator[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+        """Yield records, unwrapping an outer object that holds a list, columns or rows by ID."""
         first = next(rows, {})
-        found = _pick([*first.values()], self._find(first))
+        found = _select_cells([*first.values()], self._find_columns(first))
         pairs = zip(self.columns, found, strict=True)
         is_row = all(isinstance(cell, str) for column, cell in pairs if column.required)
         if first and not any(found) and all(_is_named_row(*item) for item in first.items()):
@@ -226,48 +231,50 @@ class Table:
             yield first
         yield from rows
 
-    def _sheet(self, rows: Sequence[Sequence[Any]]) -> Iterator[Row]:
+    def _parse_sheet(self, rows: Sequence[Sequence[Any]]) -> Iterator[Row]:
         """Yield the rows of a worksheet."""
-        filled = [(line, row) for line, row in enumerate(rows, start=1) if any(map(_text, row))]
-        headers = [self._find(row) for _, row in filled[:_MAX_HEADER_ROWS]]
-        first = next((n for n, found in enumerate(headers) if self._is_complete(found)), 0)
+        filled = [
+            (line, row) for line, row in enumerate(rows, start=1) if any(map(_format_cell, row))
+        ]
+        headers = [self._find_columns(row) for _, row in filled[:_MAX_HEADER_ROWS]]
+        first = next((n for n, found in enumerate(headers) if self._has_required_columns(found)), 0)
         header = filled[first][1] if filled else ()
-        found = self._find(header)
+        found = self._find_columns(header)
         self._check_header(header, found)
         comments: list[int] = []
         for number, (line, row) in enumerate(filled[first + 1 :], start=1):
-            if _NON_DATA.match(" ".join(filter(None, map(_text, row)))):
+            if _NON_DATA.match(" ".join(filter(None, map(_format_cell, row)))):
                 comments.append(line)
                 continue
-            yield Row(f"{self.name}, row {number} (line {line})", _pick(row, found), number)
+            yield Row(f"{self.name}, row {number} (line {line})", _select_cells(row, found), number)
         self._warn_about_comments(comments)
 
-    def _delimited(self, text: TextIO) -> Iterator[Row]:
+    def _parse_delimited(self, text: TextIO) -> Iterator[Row]:
         """Yield the rows of comma-, semicolon-, tab- or pipe-delimited text."""
         head = [*islice(text, _MAX_HEADER_ROWS)]
-        index, delimiter, header = self._header(head)
+        index, delimiter, header = self._find_header(head)
         # a sentence, not a column name
         is_text = _count_filled(header) == 1 and " " in "".join(header).strip()
         if index is None and (self.listed or (self.free and is_text)):
             if not self.listed and rank() == 0:
                 _log.warning("%s has no header, so each line is read as one entry.", self.name)
-            yield from self._list([*head, *text])
+            yield from self._parse_list([*head, *text])
             return
-        found = self._find(header)
+        found = self._find_columns(header)
         self._check_header(header, found)
         offset = 0 if index is None else index + 1
         merge_extra = self.free and found[0] == len(header) - 1
         names = [*map(normal, header)]
         number = 0
         comments: list[int] = []
-        for line, cells, record in _records(
+        for line, cells, record in _read_csv_records(
             chain(head[offset:], text), delimiter, self.name, offset
         ):
             if not "".join(cells).strip():
                 continue
             number += 1
             where = f"{self.name}, row {number} (line {line})"
-            if delimiter == "|" and _DASHES.match(record[0]):
+            if delimiter == "|" and _HEADER_SEPARATOR.match(record[0]):
                 continue
             # header repeated in concatenated files
             if header[-1] in cells[-1] and [*map(normal, cells)] == names:
@@ -278,10 +285,14 @@ class Table:
                 continue
             while len(cells) > len(header) and not cells[-1].strip():
                 cells.pop()
-            was_split = len(cells) <= len(header) and self.free and _looks_split(record, delimiter)
+            was_split = (
+                len(cells) <= len(header)
+                and self.free
+                and _has_unquoted_delimiter(record, delimiter)
+            )
             if len(cells) > len(header) and merge_extra:
                 cells[len(header) - 1 :] = [
-                    delimiter.join(_split(record, delimiter)[len(header) - 1 :])
+                    delimiter.join(_split_record(record, delimiter)[len(header) - 1 :])
                 ]
             if len(cells) > len(header):
                 raise UserError(
@@ -290,13 +301,13 @@ class Table:
                 )
             if was_split and rank() == 0:
                 _log.warning(
-                    "%s: %s was read as the `%s` column. If it is part of the preceding text, "
-                    "put that text in quotes.",
+                    "%s: %s was read as the `%s` column. If it belongs to the previous cell, "
+                    "put the whole cell in quotes.",
                     where,
                     quoted(cells[-1]),
                     header[len(cells) - 1].strip(),
                 )
-            yield Row(where, _pick(cells, found), number)
+            yield Row(where, _select_cells(cells, found), number)
         self._warn_about_comments(comments)
 
     def _warn_about_comments(self, lines: Sequence[int]) -> None:
@@ -308,7 +319,7 @@ class Table:
                 "%s: Skipped %s %s, starting at line %d.", self.name, count, kinds, lines[0]
             )
 
-    def _header(self, lines: Sequence[str]) -> tuple[int | None, str, list[str]]:
+    def _find_header(self, lines: Sequence[str]) -> tuple[int | None, str, list[str]]:
         """Find the header and return its line index, delimiter and column names.
 
         If no line has all required names, the index is None and the names are a best guess. A
@@ -322,31 +333,31 @@ class Table:
             if declared := re.fullmatch(r'"?sep=(.)"?\s*', line, re.IGNORECASE):
                 delimiters = [declared[1]]
                 continue
-            candidates = [_split([line], delimiter) for delimiter in delimiters]
+            candidates = [_split_record([line], delimiter) for delimiter in delimiters]
             for delimiter, cells in zip(delimiters, candidates, strict=True):
-                found = self._find(cells)
+                found = self._find_columns(cells)
                 is_exact = normal(cells[found[0] or 0]) == self.columns[0].names[0]
-                if self._is_complete(found) and (
+                if self._has_required_columns(found) and (
                     is_exact or not self.listed or None not in found[:2]
                 ):
                     return index, delimiter, cells
-                if len(cells) == len(self.columns) == 2 and _CLIP.search(cells[0]):
+                if len(cells) == len(self.columns) == 2 and _MEDIA_FILE_NAME.search(cells[0]):
                     return -1, delimiter, [column.names[0] for column in self.columns]
             names = names if is_title else max([names, *candidates], key=_count_filled)
             if _count_filled(names) > 1 and not self.listed:
                 break
         return None, ",", names
 
-    def _list(self, lines: Iterable[str]) -> Iterator[Row]:
+    def _parse_list(self, lines: Iterable[str]) -> Iterator[Row]:
         """Yield one row per line of a plain list, stripping bullets, numbers and quotes.
 
-        Comments, headings and code fences are skipped. So are lines that end in a colon and
-        introduce an item or a fence, and prose that is separated from the only list by a blank
-        line.
+        Comments, headings and code fences are skipped, as are lines that end in a colon and
+        introduce an item or a fence. If the text contains a single list, surrounding prose is also
+        skipped, provided that a blank line separates the prose from the list.
         """
         filled = [(line, text) for line, text in enumerate(lines, start=1) if text.strip()]
         texts = [_BOLD.sub(r"\1", text.strip()) for _, text in filled]
-        starts = [_MARKER.match(text) for text in texts]
+        starts = [_LIST_MARKER.match(text) for text in texts]
         numbers = [int(start[1]) for start in starts if start and start[1]]
         if any(current not in (1, before + 1) for before, current in pairwise([0, *numbers])):
             starts = [start if start and not start[1] else None for start in starts]
@@ -356,7 +367,7 @@ class Table:
             index
             for index, text in enumerate(texts[:-1])
             if text.endswith(":")
-            and (starts[index + 1] or index + 1 in comments or self._find([text])[0] == 0)
+            and (starts[index + 1] or index + 1 in comments or self._find_columns([text])[0] == 0)
         }
         items = [index for index, start in enumerate(starts) if start]
         prose = {index for index, start in enumerate(starts) if not start} - comments
@@ -380,12 +391,12 @@ class Table:
 
 
 def _is_named_row(key: Any, value: Any) -> bool:
-    """Return True if an object entry is a row keyed by ID (a number or file name for strings)."""
+    """Return True if a JSON entry is a row: an object, or a string keyed by number or file name."""
     is_id = re.fullmatch(r"\d+|.+\.\w{2,4}", str(key))
     return isinstance(value, dict) or (isinstance(value, str) and is_id is not None)
 
 
-def _column_indices(names: Sequence[str], columns: Iterable[TableColumn]) -> list[int | None]:
+def _match_columns(names: Sequence[str], columns: Iterable[TableColumn]) -> list[int | None]:
     found: list[int | None] = []
     for column in columns:
         indices = [names.index(name) for name in column.names if name in names]
@@ -393,20 +404,20 @@ def _column_indices(names: Sequence[str], columns: Iterable[TableColumn]) -> lis
     return found
 
 
-def _pick(cells: Sequence[Any], indices: Iterable[int | None]) -> list[Any]:
+def _select_cells(cells: Sequence[Any], indices: Iterable[int | None]) -> list[Any]:
     length = len(cells)
     return [None if index is None or index >= length else cells[index] for index in indices]
 
 
-def _text(cell: Any) -> str:
+def _format_cell(cell: Any) -> str:
     return "" if cell is None else str(cell).strip()
 
 
 def _count_filled(cells: Iterable[Any]) -> int:
-    return sum(bool(_text(cell)) for cell in cells)
+    return sum(bool(_format_cell(cell)) for cell in cells)
 
 
-def _split(record: Iterable[str], delimiter: str) -> list[str]:
+def _split_record(record: Iterable[str], delimiter: str) -> list[str]:
     """Split one record into cells, keeping surrounding spaces and curly quotes."""
     try:
         return next(csv.reader(record, delimiter=delimiter), []) or [""]
@@ -414,7 +425,7 @@ def _split(record: Iterable[str], delimiter: str) -> list[str]:
         return [""]
 
 
-def _records(
+def _read_csv_records(
     lines: Iterable[str], delimiter: str, name: str, offset: int
 ) -> Iterator[tuple[int, list[str], list[str]]]:
     r"""Yield (last line number, cells, raw lines) for each CSV record.
@@ -446,7 +457,7 @@ def _records(
             return
         except csv.Error as error:
             where = f"{name}, line {offset + reader.line_num}"
-            if literal := _literal(record, delimiter):
+            if literal := _split_with_literal_quotes(record, delimiter):
                 yield offset + reader.line_num, literal, record
                 continue
             if "field limit" in str(error):
@@ -460,7 +471,7 @@ def _records(
         yield offset + reader.line_num, cells, record
 
 
-def _literal(record: Sequence[str], delimiter: str) -> list[str] | None:
+def _split_with_literal_quotes(record: Sequence[str], delimiter: str) -> list[str] | None:
     """Split a line in which quotes after a space are literal text, as in `1, "Hi" he says`."""
     try:
         (cells,) = csv.reader(record, delimiter=delimiter, strict=True)
@@ -469,7 +480,7 @@ def _literal(record: Sequence[str], delimiter: str) -> list[str] | None:
     return cells
 
 
-def _looks_split(record: Sequence[str], delimiter: str) -> bool:
+def _has_unquoted_delimiter(record: Sequence[str], delimiter: str) -> bool:
     """Detect a sentence split by an unquoted delimiter: only the last cell starts with a space."""
     line = record[0]
     if (

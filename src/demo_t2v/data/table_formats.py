@@ -52,13 +52,13 @@ def read_workbook(stream: BinaryIO, name: str) -> list[list[Any]]:
 
 def read_json(text: TextIO, name: str) -> Iterator[dict[str, Any]]:
     """Yield rows from a JSON array or a sequence of objects. A bare string becomes a `prompt`."""
-    values = _json_values(text, name)
+    values = _iter_json_values(text, name)
     rows = chain.from_iterable(value if isinstance(value, list) else [value] for value in values)
     yield from as_rows(rows, name)
 
 
 def as_rows(values: Iterable[Any], name: str) -> Iterator[dict[str, Any]]:
-    """Yield each value as a dict, wrapping strings as `prompt`. Raises UserError otherwise."""
+    """Yield dicts unchanged and strings as `{"prompt": ...}`. Raises UserError for other types."""
     for number, row in enumerate(values, start=1):
         row = {"prompt": row} if isinstance(row, str) else row
         if not isinstance(row, dict):
@@ -76,7 +76,7 @@ def read_yaml(text: TextIO, name: str) -> Iterator[dict[str, Any]]:
         yield from as_rows(content if isinstance(content, list) else [content], name)
 
 
-def _json_values(text: TextIO, name: str) -> Iterator[Any]:
+def _iter_json_values(text: TextIO, name: str) -> Iterator[Any]:
     """Yield consecutive JSON values, each of which may span several lines."""
     for line_index, line in enumerate(text):
         if not line.strip():

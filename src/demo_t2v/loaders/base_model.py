@@ -24,13 +24,15 @@ from demo_t2v.loaders.model_folder import BUILT_IN, WEIGHT_NAME, network_files
 
 METADATA_KEY: Final = "demo_t2v_base_model"
 CUSTOM: Final = "custom"
-"""Recorded for a base that is not built in. Its path is private and is never stored."""
+"""The name recorded for a custom base model. For privacy, the model's path is never stored."""
 NAME_FILE: Final = "built_in.txt"
 """The file in which a cached, self-contained copy of a built-in model stores the model's name."""
 MIN_COSINE: Final = 0.99
-"""Minimum cosine similarity of one model's empty-prompt embeddings; allows for bfloat16."""
+"""Minimum cosine similarity at which two empty-prompt embeddings count as coming from the same
+model. The margin allows for bfloat16 rounding.
+"""
 
-_ATTRIBUTE: Final = "_demo_t2v_base_model"
+_BASE_MODEL_ATTRIBUTE: Final = "_demo_t2v_base_model"
 _FILE_NAMES: Final = (WEIGHT_NAME, "adapter_model.safetensors", TOKEN_WEIGHT_NAME)
 _MAX_HEADER_BYTES: Final = 16 << 20
 # `tiny` has the shapes of `toys`, but it is newer than every file without a recorded base. The
@@ -60,14 +62,14 @@ def built_in_base(path: Path) -> str | None:
 
     Returns:
         A key of `BUILT_IN`, or None if the base is not built in or the file is missing or
-        unreadable. Nothing is downloaded, and reporting a bad file is left to the loaders.
+        unreadable. Nothing is downloaded, and invalid files are reported later by the loaders.
     """
     base = read_base(path)
     return base.name if base is not None and base.name in BUILT_IN else None
 
 
 def read_base(path: Path) -> TrainedOn | None:
-    """Read or infer the base of a LoRA or motion token; return None if it is unknown."""
+    """Read or infer the base model of a LoRA or motion token. Returns None for an unknown base."""
     with suppress(OSError, ValueError, LookupError, TypeError, AttributeError, struct.error):
         if path.is_dir():
             path = next((path / name for name in _FILE_NAMES if (path / name).is_file()), path)
@@ -98,17 +100,17 @@ def identify_folder(folder: Path) -> str:
 
 
 def set_base_model(unet: Any, folder: Path) -> None:
-    """Tag a UNet with the model it was loaded from, so that LoRAs saved from it record a base."""
-    setattr(unet, _ATTRIBUTE, identify_folder(folder))
+    """Tag a UNet with the name of its source model, which saved LoRAs record as their base."""
+    setattr(unet, _BASE_MODEL_ATTRIBUTE, identify_folder(folder))
 
 
 def get_base_model(unet: Any) -> str | None:
     """Return the name set by `set_base_model`, or None for a UNet that was built in Python."""
-    return getattr(unet, _ATTRIBUTE, None)
+    return getattr(unet, _BASE_MODEL_ATTRIBUTE, None)
 
 
 def base_metadata(name: str | None) -> dict[str, str]:
-    """Return the safetensors metadata that records `name` as the base; empty for None."""
+    """Return safetensors metadata that records the base model, or `{}` if `name` is None."""
     return {} if name is None else {METADATA_KEY: name}
 
 
@@ -125,11 +127,13 @@ def is_other_model(base: TrainedOn | None, model: str | None) -> bool:
 
 def have_same_shapes(first: str, second: str) -> bool:
     """Return True if both names are built-in models whose weights have identical shapes."""
-    return {first, second} <= BUILT_IN.keys() and _layer_shapes(first) == _layer_shapes(second)
+    return {first, second} <= BUILT_IN.keys() and _read_layer_shapes(first) == _read_layer_shapes(
+        second
+    )
 
 
 def describe_mismatch(kind: str, base: TrainedOn, model: str | None) -> str:
-    """Return an error message for a `kind` of file ("LoRA") that does not fit the loaded model."""
+    """Return the error message for a base model mismatch. `kind` is "LoRA" or "motion token"."""
     return (
         f"This {kind} was trained on {_describe_base(base)} and does not fit "
         f"{_describe_model(model)}. {_suggest_fix(base)}"
@@ -139,7 +143,7 @@ def describe_mismatch(kind: str, base: TrainedOn, model: str | None) -> str:
 def warn_if_other_model(
     source: str | Path, kind: str, base: TrainedOn | None, model: str | None
 ) -> None:
-    """Warn if a `kind` of file ("LoRA") fits the loaded model but was trained on another one."""
+    """Warn if a LoRA or motion token fits the loaded model but was trained on a different model."""
     if base is not None and is_other_model(base, model):
         _log.warning(
             "%s: This %s was trained on %s, so it may not work as intended with %s. %s",
@@ -175,7 +179,7 @@ def _read_header(file: Path) -> tuple[dict[str, Any], int]:
             raise ValueError("not a safetensors file") from None
 
 
-def _layer_shapes(model: str) -> dict[str, list[int]]:
+def _read_layer_shapes(model: str) -> dict[str, list[int]]:
     """Return a built-in model's weight shapes by layer, with `_` for `.` as in kohya's keys."""
     shapes = {}
     for component in ("unet", "content_encoder", "motion_encoder"):
@@ -201,7 +205,7 @@ def _infer_lora_base(header: Mapping[str, Any]) -> str | None:
         return shape[1:] == weight[1:] if matrix in ("A", "down") else shape[0] == weight[0]
 
     for model in _LEGACY_LORA_BASES if matrices else ():
-        weights = _layer_shapes(model)
+        weights = _read_layer_shapes(model)
         if all(fits(weights.get(layer), which, entry["shape"]) for layer, which, entry in matrices):
             return model
     return None

@@ -125,8 +125,8 @@ def write_adapter(
 ) -> None:
     """Save a LoRA to `folder`. The same LoRA always produces the same bytes.
 
-    `networks` maps component names to the models that contain the LoRA. If `weights` is given,
-    these tensors are saved instead of the models' current ones; their keys start with the component
+    `networks` maps component names to the models that contain the LoRA. If `weights` is given, it
+    is saved instead of the models' current weights, and its keys must start with the component
     name. The file records the base model if the UNet was tagged by `base_model.set_base_model`.
     """
     from peft.utils import get_peft_model_state_dict
@@ -156,7 +156,7 @@ def load_adapter(
 ) -> None:
     """Load a LoRA into `networks`, which maps component names to models or None.
 
-    `options` are forwarded to `lora_files.adapter_file`. Logs a warning if the LoRA fits but was
+    `options` are forwarded to `lora_files.find_lora_file`. Logs a warning if the LoRA fits but was
     trained on another base model.
 
     Raises:
@@ -178,7 +178,7 @@ def load_adapter(
                 )
             if module is not None and matrices:
                 peft_settings = select_component(component, settings)
-                config, shapes = _peft_config(module, matrices, peft_settings)
+                config, shapes = _build_peft_config(module, matrices, peft_settings)
                 adapters.append((module, matrices, config))
                 expected |= {f"{component}.{key}": shape for key, shape in shapes.items()}
         check_state_dict(tensors, expected)
@@ -205,7 +205,7 @@ def require_peft() -> None:
         raise UserError(f"LoRA support requires peft. Install it with: {install_command('lora')}")
 
 
-def _peft_config(
+def _build_peft_config(
     module: nn.Module, tensors: Mapping[str, Tensor], settings: Mapping[str, Any]
 ) -> tuple[Any, dict[str, Shape]]:
     """Return a component's peft config and the expected shapes, computed on the meta device."""

@@ -37,7 +37,7 @@ from demo_t2v.models.unet import DemoUNet
 
 METADATA: Final = "lora_adapter_metadata"
 """The metadata key under which diffusers stores the peft settings."""
-_OTHER_NAMES: Final = ("adapter_model.safetensors", "unet_lora.pt")  # peft, T2V-Turbo
+_FALLBACK_FILE_NAMES: Final = ("adapter_model.safetensors", "unet_lora.pt")  # peft, T2V-Turbo
 _PEFT_SETTINGS: Final = "adapter_config.json"
 _PEFT_PREFIX: Final = "base_model.model."
 _KOHYA_PREFIX: Final = "lora_unet_"
@@ -58,13 +58,13 @@ def find_lora_file(
         UserError: If the LoRA does not exist.
         ConnectionError: If the Hub is unreachable.
     """
-    names = weight_name, *_OTHER_NAMES, _PEFT_SETTINGS
+    names = weight_name, *_FALLBACK_FILE_NAMES, _PEFT_SETTINGS
     first, *others, settings = (str(PurePosixPath(subfolder or "", name)) for name in names)
     return find_weight_file(source, first, "LoRA", UserError, others, [settings], **options)
 
 
 def list_adaptable_layers(network: nn.Module) -> list[str]:
-    """Return the names of the linear and convolution layers, which are the ones LoRA can adapt."""
+    """Return the names of all layers that LoRA can adapt (linear and convolution layers)."""
     kinds = nn.Linear | nn.Conv2d | nn.Conv3d
     return [name for name, layer in network.named_modules() if isinstance(layer, kinds)]
 
@@ -84,7 +84,7 @@ def read_adapter(
         return "state dict", *_infer_settings(dict(source))
     file = find_lora_file(source, weight_name, **options)
     if file.suffix == ".pt" and unet is not None:
-        return str(file), *_read_list(file, unet)
+        return str(file), *_read_t2v_turbo_lora(file, unet)
     try:
         with safe_open(file, framework="pt") as stored:
             tensors = {name: stored.get_tensor(name) for name in stored.keys()}  # noqa: SIM118
@@ -98,14 +98,16 @@ def read_adapter(
             f"{file}: The `{METADATA}` metadata must be a JSON object of peft settings."
         )
     if any(_PEFT_PREFIX in name for name in tensors):
-        settings = settings or _peft_settings(file, any(n.startswith("unet.") for n in tensors))
+        settings = settings or _read_peft_settings(
+            file, any(n.startswith("unet.") for n in tensors)
+        )
         tensors = {f"unet.{name.rpartition(_PEFT_PREFIX)[2]}": w for name, w in tensors.items()}
     if unet is not None and any(name.startswith(_KOHYA_PREFIX) for name in tensors):
-        tensors = _from_kohya(tensors, unet)
+        tensors = _convert_kohya_keys(tensors, unet)
     return str(file), *((tensors, settings) if settings else _infer_settings(tensors))
 
 
-def _peft_settings(file: Path, saved_by_diffusers: bool) -> dict[str, Any]:
+def _read_peft_settings(file: Path, saved_by_diffusers: bool) -> dict[str, Any]:
     """Read a peft file's `adapter_config.json`, which diffusers may put one level up or omit."""
     settings_file = file.with_name(_PEFT_SETTINGS)
     if saved_by_diffusers and not settings_file.is_file():
@@ -122,7 +124,7 @@ def _peft_settings(file: Path, saved_by_diffusers: bool) -> dict[str, Any]:
     return {f"unet.{key}": value for key, value in settings.items()}
 
 
-def _from_kohya(tensors: Mapping[str, Tensor], unet: DemoUNet) -> dict[str, Tensor]:
+def _convert_kohya_keys(tensors: Mapping[str, Tensor], unet: DemoUNet) -> dict[str, Tensor]:
     """Convert kohya keys to diffusers keys, keeping unknown layer names."""
     with torch.device("meta"):
         layers = list_adaptable_layers(type(unet).from_config(unet.config))
@@ -175,7 +177,7 @@ def _build_settings(ranks: Mapping[str, int], alphas: Mapping[str, float]) -> di
     return settings
 
 
-def _read_list(file: Path, unet: DemoUNet) -> tuple[dict[str, Tensor], dict[str, Any]]:
+def _read_t2v_turbo_lora(file: Path, unet: DemoUNet) -> tuple[dict[str, Tensor], dict[str, Any]]:
     """Read a T2V-Turbo tensor list and return its named tensors and settings."""
     try:
         tensors = torch.load(file, map_location="cpu", weights_only=True)
@@ -195,7 +197,7 @@ def _name_tensors(tensors: Sequence[Tensor], unet: DemoUNet) -> dict[str, Tensor
     DemoUNet has no guidance scale embedding, so the tensors of that layer are skipped with a
     warning.
     """
-    layers = _diffusers_layers(unet)
+    layers = _get_diffusers_layer_shapes(unet)
     if len(tensors) != 2 * len(layers):
         layers.pop(_GUIDANCE_EMBEDDING)
     if len(tensors) != 2 * len(layers):
@@ -222,7 +224,7 @@ def _name_tensors(tensors: Sequence[Tensor], unet: DemoUNet) -> dict[str, Tensor
     return named
 
 
-def _diffusers_layers(unet: DemoUNet) -> dict[str, torch.Size]:
+def _get_diffusers_layer_shapes(unet: DemoUNet) -> dict[str, torch.Size]:
     """Return the layer names and weight shapes of the equivalent diffusers UNet, in order."""
     from diffusers import UNet3DConditionModel  # slow to import and rarely needed
 

@@ -1,6 +1,4 @@
-"""LoRA methods of `DemoPipeline`. The `lora` module, which handles the files, is imported on
-demand.
-"""
+"""LoRA methods of `DemoPipeline`. File handling is in `lora`, which is imported on demand."""
 
 from __future__ import annotations
 
@@ -79,7 +77,7 @@ class LoraMixin(LoraBaseMixin):
         adapter_name: str | None = None,
         weight_name: str = WEIGHT_NAME,
     ) -> None:
-        """Save one LoRA, including all its components and the name of a built-in base model.
+        """Save a LoRA with all its components, recording the base model's name if it is built in.
 
         Args:
             save_directory: The folder to write to.
@@ -102,10 +100,10 @@ class LoraMixin(LoraBaseMixin):
         write_adapter(Path(save_directory), networks, None, name, weight_name)
 
     def fuse_lora(self, components: list[str] | None = None, **options: Any) -> None:
-        """Merge the active LoRAs into the base weights, with diffusers options such as
-        `lora_scale`.
+        """Merge the active LoRAs into the base weights.
 
-        Call `unload_lora_weights` afterward to save the result as a regular model.
+        `options`, such as `lora_scale`, are forwarded to diffusers. To save the result as a regular
+        model, call `unload_lora_weights` after fusing.
         """
         super().fuse_lora(components or self._lora_loadable_modules, **options)
 

@@ -1,7 +1,7 @@
 """The layout of model folders, and checks that a folder is complete.
 
-diffusers and transformers silently replace missing weights with random ones and a missing tokenizer
-with an empty one. The functions in this module raise ModelError instead.
+diffusers and transformers silently replace missing weights with random values, and a missing
+tokenizer with an empty tokenizer. The functions in this module raise ModelError instead.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ BUILT_IN: Final[Mapping[str, Path]] = {
 }
 """The built-in models by name."""
 _SHARED_WEIGHTS: Final = {BUILT_IN["sprites-base"] / "vae": Path("..", "model", "vae")}
-"""Built-in components whose weights are stored only once, and their path relative to the model."""
+"""Maps built-in components that share weights to the weights' path, relative to the model folder.
+"""
 DEFAULT_MODEL: Final = "tiny"
 CUSTOM_CLASSES: Final[Mapping[str, str]] = {
     "DemoUNet": "demo_t2v.models.unet",
@@ -59,7 +60,7 @@ _Weights = Mapping[str | None, list[Path]]
 """A component's weight files by variant."""
 _WEIGHTS: Final = re.compile(r"[^.]+?(\.(?P<variant>[^.]+?))?(-\d+-of-\d+)?\.(safetensors|bin)")
 OLD_DIFFUSERS: Final = [int(part) for part in version("diffusers").split(".")[:2]] < [0, 40]
-"""True for diffusers versions before 0.40, such as the one SGLang requires."""
+"""True for diffusers versions before 0.40, such as the version that SGLang requires."""
 DTYPE: Final = "torch_dtype" if OLD_DIFFUSERS else "dtype"
 """The name of the dtype argument of diffusers' `from_pretrained`."""
 
@@ -143,12 +144,12 @@ def check_files(folder: Path, index: Mapping[str, Any], without: Collection[str]
         if "Tokenizer" in kind:
             check_tokenizer(folder / name)
             continue
-        files = [folder / name / file for file in _config_names(kind)]
+        files = [folder / name / file for file in _get_config_names(kind)]
         if not any(file.is_file() for file in files):
             raise ModelError(f"{files[0]} is missing, so the model folder is incomplete.")
 
 
-def _config_names(kind: str) -> Sequence[str]:
+def _get_config_names(kind: str) -> Sequence[str]:
     """Return the possible config file names for a component class."""
     if "Scheduler" in kind:
         return ("scheduler_config.json",)
@@ -183,14 +184,15 @@ def check_tokenizer(folder: Path) -> None:
 
 
 def load_network(kind: Any, folder: Path, **options: Any) -> Any:
-    """Load a component with `kind.from_pretrained`, selecting its variant (`fp16`) if it has just
-    one.
+    """Load a component with `kind.from_pretrained`.
+
+    If the weights exist in only one variant, such as `fp16`, that variant is selected.
 
     Raises:
         ModelError: If the folder cannot be loaded or a weight is missing.
     """
     folder = weights_folder(folder)
-    variant = _only_variant([_group_weights(folder.glob("*"))])
+    variant = _find_sole_variant([_group_weights(folder.glob("*"))])
     if "dtype" in options and hasattr(kind, "load_config"):  # a diffusers model
         options[DTYPE] = options.pop("dtype")
     try:
@@ -218,17 +220,17 @@ def init_arguments(network: Any) -> dict[str, Any]:
 
 def infer_variant(folder: Path) -> str | None:
     """Return a model's variant (`fp16`) if one of its components exists only in that variant."""
-    return _only_variant(_group_weights(network.glob("*")) for network in folder.glob("*/"))
+    return _find_sole_variant(_group_weights(network.glob("*")) for network in folder.glob("*/"))
 
 
-def _only_variant(networks: Iterable[_Weights]) -> str | None:
+def _find_sole_variant(networks: Iterable[_Weights]) -> str | None:
     variants = {variant for weights in networks if len(weights) == 1 for variant in weights}
     return min(filter(None, variants), default=None)
 
 
 def network_files(folder: Path) -> list[Path]:
     """Return the weight file or shards that `load_network` reads."""
-    return weight_files(folder, _only_variant([_group_weights(folder.glob("*"))]))
+    return weight_files(folder, _find_sole_variant([_group_weights(folder.glob("*"))]))
 
 
 def weight_files(folder: Path, variant: str | None) -> list[Path]:
@@ -242,7 +244,7 @@ def has_weights(folder: Path, without: Collection[str] = ()) -> bool:
     Components listed in `without` are not checked.
     """
     if not (folder / "model_index.json").is_file():
-        return (folder / "config.json").is_file() and _has_shards(network_files(folder))
+        return (folder / "config.json").is_file() and _has_all_shards(network_files(folder))
     variant = infer_variant(folder)
     try:
         index = json.loads((folder / "model_index.json").read_text(encoding="utf-8"))
@@ -251,13 +253,13 @@ def has_weights(folder: Path, without: Collection[str] = ()) -> bool:
         return False
     networks = (config.parent for config in folder.glob("*/config.json"))
     return all(
-        _has_shards(weight_files(network, variant))
+        _has_all_shards(weight_files(network, variant))
         for network in networks
         if network.name not in without
     )
 
 
-def _has_shards(files: Sequence[Path]) -> bool:
+def _has_all_shards(files: Sequence[Path]) -> bool:
     """Return True if `files` is a single weight file or a complete set of shards."""
     shards = re.search(r"-of-(\d+)\.", files[0].name) if files else None
     return len(files) >= (int(shards[1]) if shards else 1)
@@ -290,7 +292,7 @@ def unused_weights(names: Iterable[str], variant: str | None = None) -> list[str
     for file in map(Path, names):
         networks.setdefault(file.parent, []).append(file)
     weights = [_group_weights(files) for files in networks.values()]
-    variant = variant or _only_variant(weights)
+    variant = variant or _find_sole_variant(weights)
     return [
         file.as_posix()
         for network in weights
@@ -299,7 +301,7 @@ def unused_weights(names: Iterable[str], variant: str | None = None) -> list[str
 
 
 def check_missing(folder: Path, missing: list[str]) -> None:
-    """Raise ModelError if `missing` lists any tensors absent from a component's files."""
+    """Raise ModelError if `missing`, the list of tensors absent from `folder`, is not empty."""
     if missing:
         raise ModelError(
             f"{folder}: {len(missing)} tensors are missing ({', '.join(missing[:10])}). Download "

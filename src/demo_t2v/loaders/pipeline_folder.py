@@ -46,7 +46,7 @@ from demo_t2v.loaders.model_folder import (
 if TYPE_CHECKING:
     from demo_t2v.core.hub import Repository
 
-_IMPORT: Final = '''"""{name} for diffusers' from_pretrained with trust_remote_code=True."""
+_STUB: Final = '''"""{name} for diffusers' from_pretrained with trust_remote_code=True."""
 
 try:
     from {module} import {source}
@@ -184,7 +184,7 @@ class FolderMixin(DownloadMixin):
 
     @classmethod
     def _dict_from_json_file(cls, json_file: str | Path, **options: Any) -> dict[str, Any]:
-        """Read the index, replacing references to the folder's Python files with this package."""
+        """Read the index, resolving custom classes to this package, not to the folder's files."""
         index: dict[str, Any] = super()._dict_from_json_file(  # type: ignore[misc]
             json_file, **options
         )
@@ -196,7 +196,7 @@ class FolderMixin(DownloadMixin):
         return index
 
     def save_config(self, save_directory: str | Path, **options: Any) -> None:
-        """Save the index as in diffusers, plus `EXTRA_FILES` and the files of `write_imports`."""
+        """Save `model_index.json`, `EXTRA_FILES` and the import stubs from `write_imports`."""
         super().save_config(save_directory, **options)  # type: ignore[misc]
         folder = Path(save_directory)
         write_imports(folder)
@@ -227,7 +227,7 @@ def write_imports(folder: Path) -> None:
 def write_import(file: Path, module: str, name: str, source: str | None = None) -> None:
     """Write a Python file that exports `name` from `module`, imported as `source` if given."""
     file.parent.mkdir(parents=True, exist_ok=True)
-    text = _IMPORT.format(name=name, module=module, source=source or name, repository=repository())
+    text = _STUB.format(name=name, module=module, source=source or name, repository=repository())
     file.write_text(text, encoding="utf-8")
 
 

@@ -23,7 +23,7 @@ _ADAPTED_VERSION: Final = 2  # increment when the way adapted models are merged 
 _MIN_CACHED_BYTES: Final = 32 << 20
 """Hashes are cached for files of at least this many bytes."""
 _MIN_AGE_SECONDS: Final = 2.0
-"""Minimum file age in seconds for caching a hash; a quick second write may not change the mtime."""
+"""Minimum age in seconds of a file whose hash is cached. Rapid writes may share an mtime."""
 
 
 def cache() -> Path:
@@ -39,13 +39,13 @@ def get_cached_folder(name: str, write: Callable[[Path], object]) -> Path:
     folder = cache() / name
     if not folder.exists():
         folder.parent.mkdir(parents=True, exist_ok=True)
-        with _locked(folder):  # only one process writes
+        with _acquire_lock(folder):  # only one process writes
             if not folder.exists():
                 write(folder)
     return folder
 
 
-def _locked(folder: Path) -> AbstractContextManager[object]:
+def _acquire_lock(folder: Path) -> AbstractContextManager[object]:
     """Acquire a file lock, falling back to a soft lock on file systems without locking."""
     try:
         return FileLock(folder.with_suffix(".lock")).acquire()
@@ -72,14 +72,14 @@ def fingerprint(folder: Path, base: Path | None = None) -> str:
         files |= {component / file.name: file for file in shared}
     for path, file in sorted(files.items()):
         try:
-            content = _file_hash(file)
+            content = _hash_file(file)
         except OSError as error:
             raise ModelError(f"{file} cannot be read ({describe_os_error(error, file)}).") from None
         combined.update(f"{path.relative_to(folder).as_posix()} {content}\n".encode())
     return combined.hexdigest()[:16]
 
 
-def _file_hash(file: Path) -> str:
+def _hash_file(file: Path) -> str:
     """Return a file's SHA-256, using the cache for large files when possible."""
     stat = file.stat()
     if stat.st_size < _MIN_CACHED_BYTES or not stat.st_mtime_ns:  # the file system has no mtimes

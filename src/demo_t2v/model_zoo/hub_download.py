@@ -28,7 +28,7 @@ from demo_t2v.model_zoo.readers import read_object
 
 _log = logging.getLogger(__name__)
 _LARGE_DOWNLOAD_BYTES: Final = 1 << 30
-"""Downloads larger than this many bytes are announced."""
+"""Size in bytes above which a download is logged."""
 
 
 def download(
@@ -78,23 +78,25 @@ def download(
 
 
 def _check_resources(repository: Repository, weights: Sequence[str], precision: str) -> None:
-    """Announce a large download, and raise ModelError if disk space or memory is insufficient."""
+    """Raise ModelError if disk space or memory is insufficient, and log large downloads."""
     name, missing = repository.name, repository.missing_bytes(weights)
     folder = Path(hub.constants.HF_HUB_CACHE)
     while not folder.exists():
         folder = folder.parent
-    _require(name, f"disk space in {folder}", missing, shutil.disk_usage(folder).free)
+    _check_capacity(name, f"disk space in {folder}", missing, shutil.disk_usage(folder).free)
     if missing <= _LARGE_DOWNLOAD_BYTES:
         return
-    values = sum(repository.count_values(file) for file in weights if file.endswith("safetensors"))
+    values = sum(
+        repository.count_parameters(file) for file in weights if file.endswith("safetensors")
+    )
     size = values * ITEM_BYTES[precision]
     capacities = (get_name_and_memory(device)[1] for device in {"cpu", process_device()})
-    _require(name, f"memory in {precision}", size, sum(capacities))
+    _check_capacity(name, f"memory in {precision}", size, sum(capacities))
     message = "%s: Downloading %.1f GB of weights, which need %.1f GB of memory."
     _log.warning(message, name, missing / 1e9, size / 1e9)
 
 
-def _require(name: str, resource: str, needed: int, available: int) -> None:
+def _check_capacity(name: str, resource: str, needed: int, available: int) -> None:
     if needed > available:
         raise ModelError(
             f"The weights of {name} need {needed / 1e9:.1f} GB of {resource}, but only "

@@ -38,15 +38,15 @@ RESERVE: Final[Mapping[str, int]] = {"cpu": 512 << 20, "gpu": 768 << 20}
 about 400 MiB. The GPU value, for the driver context and library workspaces, is an unmeasured guess.
 """
 OVERHEAD: Final[Mapping[str, float]] = {"cpu": 2.3, "gpu": 1.15}
-"""Device bytes per byte of live tensors. On the CPU, `sprites` uses 2.2, from 4 frames at 64x64 up
-to four 16-frame videos at 128x128, because convolutions reorder tensors and the allocator retains
-memory. The GPU value is a guess.
+"""Ratio of device memory usage to the size of the live tensors. On the CPU, convolutions reorder
+tensors and the allocator retains memory, so the ratio for `sprites` is 2.2 for workloads from 4
+frames at 64x64 up to four 16-frame videos at 128x128. The GPU value is a guess.
 """
 
 
 @dataclass(frozen=True)
 class Plan:
-    """An execution plan: what is kept off the device, and how many frames are decoded at once."""
+    """An execution plan: the offloading strategy and the number of frames decoded at once."""
 
     decode_chunk_size: int
     drop_text: bool = False
@@ -78,8 +78,8 @@ def plans(decode_chunk_size: int, device: str, networks: Networks | None = None)
     """Yield all plans that decode at most `decode_chunk_size` frames at once, fastest first.
 
     Wan and LTX-Video decode whole videos and encode all prompts up front. Devices that share memory
-    with the CPU have no offloading plans. No plan lowers the precision, which is much slower on
-    CPUs without native support.
+    with the CPU have no offloading plans. No plan uses half precision to save memory, because it is
+    much slower on CPUs without native support.
     """
     chunks = [decode_chunk_size, *(size for size in (4, 1) if size < decode_chunk_size)]
     whole = not (DEMO if networks is None else spec_for_networks(networks)).decodes_in_chunks
@@ -121,7 +121,10 @@ def fastest_plan(
     device: str,
     limit: int,
 ) -> tuple[Plan, int]:
-    """Return the fastest plan that fits in `limit` bytes and its peak, or raise ModelError."""
+    """Return the fastest plan that fits in `limit` bytes, and its estimated peak memory.
+
+    Raises ModelError if no plan fits.
+    """
     candidates = plans(decode_chunk_size, device, networks)
     peaks = [(plan, peak(networks, request, plan, device)) for plan in candidates]
     for plan, need in peaks:
@@ -158,7 +161,7 @@ def select_plan(model: ModelInfo, config: ResolvedConfig, videos: int) -> tuple[
 
 
 def limit_to_device(model: ModelInfo, config: ResolvedConfig, videos: int) -> ResolvedConfig:
-    """Set `max_memory` to the device's memory if the model would not fit otherwise.
+    """Set `max_memory` to the device's capacity if the default plan would run out of memory.
 
     The config is returned unchanged if it already controls memory use or if no plan fits.
     """
@@ -214,7 +217,7 @@ def format_size(size: int) -> str:
 def _read_network(folder: Path, kind: str) -> Network:
     files = weight_files(folder, infer_variant(folder.parent))
     sizes = [
-        size for file in files if file.suffix == ".safetensors" for size in _tensor_sizes(file)
+        size for file in files if file.suffix == ".safetensors" for size in _read_tensor_sizes(file)
     ]
     if not sizes:
         raise ModelError(f"{folder} has no *.safetensors files, so its size cannot be determined.")
@@ -222,7 +225,7 @@ def _read_network(folder: Path, kind: str) -> Network:
     return Network(folder.name, kind, sum(sizes), max(sizes), config)
 
 
-def _tensor_sizes(file: Path) -> Iterator[int]:
+def _read_tensor_sizes(file: Path) -> Iterator[int]:
     """Yield the element count of each tensor in a safetensors file, reading only the header."""
     try:
         with safe_open(file, "np") as stored:

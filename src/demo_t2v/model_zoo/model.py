@@ -51,7 +51,7 @@ _CONVERTER_FLOW_SHIFT: Final = 3.0
 
 @dataclass(frozen=True)
 class ModelInfo:
-    """Describes a model by its configs. Use `resolve` to look one up by name."""
+    """Describes a model based on its config files. Use `resolve` to look up a model by name."""
 
     index: Mapping[str, Any]
     """The contents of `model_index.json`."""
@@ -68,7 +68,7 @@ class ModelInfo:
 
     @classmethod
     def read(cls, name: str, folder: Path, demo_only: bool = False) -> Self:
-        """Read the configs in a model folder. Raises ModelError as `check_pipeline_class` does."""
+        """Read a model folder's configs. Raises ModelError if `check_pipeline_class` fails."""
         index = read_object(folder / "model_index.json")
         check_pipeline_class(name, index, demo_only)
         if base := base_folder(folder, index):
@@ -100,12 +100,12 @@ class ModelInfo:
 
     @property
     def is_demo(self) -> bool:
-        """True for a DEMO model. Prefer the fields of `spec` to branching on this."""
+        """True for a DEMO model. Prefer checking the fields of `spec` where possible."""
         return self.spec is DEMO
 
     @property
     def has_motion(self) -> bool:
-        """True if the model accepts motion prompts; a DEMO base model does not."""
+        """True if the model accepts motion prompts. False for a DEMO base model."""
         return bool(self.denoiser.get("motion", True))
 
     @property
@@ -121,7 +121,7 @@ class ModelInfo:
 
     @property
     def side_step(self) -> int:
-        """The number of pixels that height and width must be a multiple of."""
+        """The value, in pixels, by which the height and width must be divisible."""
         return self.spec.size_multiple(self.denoiser, self.autoencoder)
 
     @property
@@ -151,12 +151,12 @@ class ModelInfo:
 
     @cached_property
     def fingerprint(self) -> str:
-        """Sixteen hex digits that identify the model's files. Raises ModelError."""
+        """A 16-digit hex hash of the model's files. Raises ModelError if a file is unreadable."""
         return fingerprint(self.folder, self.base)
 
     @cached_property
     def speed_calibration(self) -> SpeedCalibration | None:
-        """The calibration for `speed`, if the model has one. Raises SpeedError."""
+        """The model's speed calibration, if any. Raises SpeedError if the file is invalid."""
         return SpeedCalibration.read(self.components)
 
     def complete(self, config: InferenceConfig) -> ResolvedConfig:
@@ -180,7 +180,7 @@ class ModelInfo:
                     f"{' or '.join(sorted(families))} model."
                 )
             log_once(f"`{key}` has no effect with this model.")
-        defaults, preset = self.defaults, self._preset(config)
+        defaults, preset = self.defaults, self._resolve_preset(config)
         values = {
             "height": defaults.side,
             "width": defaults.width or defaults.side,
@@ -196,11 +196,11 @@ class ModelInfo:
         if "fps" not in config.model_fields_set:
             changes["fps"] = defaults.fps
         resolved: ResolvedConfig = load(ResolvedConfig, None, (), config.model_dump() | changes)
-        self._check(resolved)
-        return resolved.model_copy(update={"flow_shift": self._flow_shift(resolved)})
+        self._validate_config(resolved)
+        return resolved.model_copy(update={"flow_shift": self._resolve_flow_shift(resolved)})
 
-    def _flow_shift(self, config: ResolvedConfig) -> float | None:
-        """Return the flow shift to apply, or None to keep the scheduler's.
+    def _resolve_flow_shift(self, config: ResolvedConfig) -> float | None:
+        """Return the flow shift to apply, or None to keep the scheduler's value.
 
         A scheduler whose shift differs from the converter's default was tuned on purpose and is
         kept.
@@ -211,7 +211,7 @@ class ModelInfo:
             shift = self.defaults.flow_shift_at(config.height, config.width)
         return None if shift == stored else shift
 
-    def _preset(self, config: InferenceConfig) -> Preset:
+    def _resolve_preset(self, config: InferenceConfig) -> Preset:
         """Return the config's preset (`balanced` by default), or raise ConfigError."""
         if config.preset is None:
             return PRESETS["balanced"]
@@ -230,7 +230,7 @@ class ModelInfo:
             return Preset(steps=PRESETS[config.preset].steps)
         return PRESETS[config.preset]
 
-    def _check(self, config: ResolvedConfig) -> None:
+    def _validate_config(self, config: ResolvedConfig) -> None:
         """Raise ConfigError for an unsupported scheduler, size, window or guidance."""
         if config.scheduler not in (None, *self.schedulers):
             names = ", ".join(self.schedulers)

@@ -131,7 +131,8 @@ def _convert_cached(name: str, to_train: bool) -> Path:
 def resolve_component(name: str, *kinds: str) -> Path:
     """Return the folder of a single component, given a folder or repository with a `config.json`.
 
-    `kinds` are the types accepted by `check_component`. Raises ModelError or ConnectionError.
+    `kinds` are the types accepted by `check_component`. Raises ModelError if the component is
+    missing or has another type, and ConnectionError if the Hub is unreachable.
     """
     folder = Path(name)
     check = partial(check_component, name, kinds=kinds)

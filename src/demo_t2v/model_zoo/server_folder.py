@@ -32,15 +32,15 @@ from demo_t2v.model_zoo.readers import read_object
 from demo_t2v.pipeline import DemoPipeline
 
 _log = logging.getLogger(__name__)
-_TEXTS: Final = ("*.json", "*.txt", "*.model")
+_TEXT_FILE_PATTERNS: Final = ("*.json", "*.txt", "*.model")
 
 
 def write_server_folder(model: Path, folder: Path) -> None:
     """Write a model folder that SGLang and vLLM-Omni can load.
 
-    The weights are hard-linked from `model`, or copied if linking fails. Variants are dropped from
-    the file names because SGLang does not request one. An adapted model is saved with merged
-    weights. Raises UserError if `folder` exists or is inside `model`.
+    The weights are hard-linked from `model`, or copied if linking fails. Variant suffixes are
+    removed from the file names because SGLang does not request a variant. An adapted model is saved
+    with merged weights. Raises UserError if `folder` exists or is inside `model`.
     """
     if folder.resolve().is_relative_to(model.resolve()):
         raise UserError(f"{folder} is inside the model folder. Choose a location outside it.")
@@ -57,7 +57,7 @@ def write_server_folder(model: Path, folder: Path) -> None:
         if base_folder(model, index):
             silence_library_logs()
             DemoPipeline.from_pretrained(model, dtype=torch.float32).save_pretrained(partial)
-        _write_class(partial, class_name(index))
+        _write_pipeline_class(partial, class_name(index))
     if copied:
         _log.warning(
             "%s: Copied %.1f MB of weights because hard links to %s could not be created.",
@@ -73,8 +73,8 @@ def _write_component(source: Path, target: Path, variant: str | None) -> int:
     weights = weight_files(source, variant)
     suffix = f".{variant}" if variant else ""
     for file in weights:
-        copied += _link(file, target / file.name.replace(suffix, "", 1))
-    for file in (file for pattern in _TEXTS for file in source.glob(pattern)):
+        copied += _link_or_copy(file, target / file.name.replace(suffix, "", 1))
+    for file in (file for pattern in _TEXT_FILE_PATTERNS for file in source.glob(pattern)):
         text = file.read_bytes()
         if ".index." in file.name:  # the shard index
             if not weights or weights[0].name.encode() not in text:
@@ -84,7 +84,7 @@ def _write_component(source: Path, target: Path, variant: str | None) -> int:
     return copied
 
 
-def _link(source: Path, target: Path) -> int:
+def _link_or_copy(source: Path, target: Path) -> int:
     """Hard-link a file, falling back to a copy, and return the number of bytes copied."""
     try:
         os.link(source.resolve(), target)  # files in the Hub cache are symlinks
@@ -94,7 +94,7 @@ def _link(source: Path, target: Path) -> int:
     return 0
 
 
-def _write_class(folder: Path, kind: str) -> None:
+def _write_pipeline_class(folder: Path, kind: str) -> None:
     """Write `pipeline.py` and store its class in the index as a plain string."""
     if motion_pipeline := motion_class(kind):
         kind = motion_pipeline

@@ -11,12 +11,12 @@ from demo_t2v.data.errors import ClipError
 from demo_t2v.data.folder import format_examples
 
 MIN_TRIED: Final = 100
-"""Samples required before the bad-video fraction is tested. Also limits the retries per clip."""
+"""Minimum sample count before the bad-video limit is enforced, and maximum retries per clip."""
 _MAX_TRACKED_KEYS: Final = 10_000
-"""Maximum number of keys kept for deduplication. In larger datasets, repeats are rare before the
-bad-video fraction is known, and millions of keys would use too much memory.
+"""Maximum number of keys kept for deduplication. In larger datasets, videos rarely repeat before
+the bad-video fraction is known, and storing millions of keys would use too much memory.
 """
-_FULL_COVERAGE_DRAWS: Final = 10
+_FULL_COVERAGE_ATTEMPTS: Final = 10
 """Mean number of samples per video after which we assume that every video has been seen."""
 _EVIDENCE_THRESHOLD: Final = 20.0
 """Log-likelihood ratio, in nats, required to abort (a false alarm rate of 1 in 500 million)."""
@@ -24,7 +24,7 @@ _EVIDENCE_THRESHOLD: Final = 20.0
 
 @dataclass
 class BadVideos:
-    """Per-process tally of attempted videos and the reasons why some of them failed.
+    """Tracks how many videos this process has tried to read, and why each bad video failed.
 
     Each video is counted once, even if it is sampled repeatedly. The limit is enforced from the
     100th sample onward.
@@ -71,10 +71,10 @@ class BadVideos:
         if self.on_bad:
             self.on_bad(line)
         if self._draws >= MIN_TRIED:
-            self.judge()
+            self.check_limit()
         return line
 
-    def judge(self) -> None:
+    def check_limit(self) -> None:
         """Raise ClipError if there is clear evidence that too many videos are bad."""
         if self._exceeds_limit():
             raise ClipError(
@@ -84,13 +84,13 @@ class BadVideos:
             )
 
     def _exceeds_limit(self) -> bool:
-        """Test whether the whole dataset, rather than an unlucky sample, exceeds the limit.
+        """Test whether the bad-video fraction exceeds the limit by more than sampling noise.
 
         By the Chernoff bound, if a fraction q of the dataset is bad, a sample of n videos has a bad
         fraction p > q with probability at most exp(-n KL(p, q)). See Hoeffding (1963), Theorem 1
         and, for sampling without replacement, Section 6.
         """
-        total = self.tried if self._draws > _FULL_COVERAGE_DRAWS * self.tried else self.total
+        total = self.tried if self._draws > _FULL_COVERAGE_ATTEMPTS * self.tried else self.total
         if total is not None and self.failed > self.max_share * total:
             return True
         observed, allowed = self.failed / max(1, self.tried), self.max_share

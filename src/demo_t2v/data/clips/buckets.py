@@ -22,7 +22,7 @@ from demo_t2v.data.video.sampling import Shape as Shape
 
 
 class VideoMetadata(NamedTuple):
-    """File properties that determine the shape and number of its clips."""
+    """Properties of a video or image that determine the shape and number of its clips."""
 
     aspect: float
     """Display aspect ratio (width / height)."""
@@ -44,16 +44,16 @@ class Buckets:
     lengths: Sequence[int] = ()
 
     @property
-    def vary(self) -> bool:
+    def has_variable_shape(self) -> bool:
         """True if the clip shape depends on the video."""
         return self.multiple > 0 or bool(self.lengths)
 
     def shape(self, file: Path) -> Shape:
-        """Return the bucket shape that crops the file the least. An image is a one-frame clip.
+        """Return the bucket shape that needs the least cropping. An image is a one-frame clip.
 
         Raises VideoError or OSError if the file cannot be read.
         """
-        return self.shape_of(self.measure(file))
+        return self.select_shape(self.measure(file))
 
     def measure(self, file: Path, *, with_aspect: bool = False) -> VideoMetadata:
         """Read the metadata of a video or image. Raises VideoError or OSError on failure.
@@ -63,25 +63,25 @@ class Buckets:
         """
         if kind(file) == "picture":
             return VideoMetadata(read_image_aspect(file) if self.multiple else 1.0, 1, Fraction(0))
-        if self.vary or with_aspect:
+        if self.has_variable_shape or with_aspect:
             return VideoMetadata(*measure(file, self.sampling))
         return VideoMetadata(1.0, *measure_length(file, self.sampling))
 
-    def shape_of(self, file: VideoMetadata) -> Shape:
+    def select_shape(self, file: VideoMetadata) -> Shape:
         """Return the clip shape for a file with the given metadata."""
         frames = self.frames(file.frames, file.rate) if file.rate else 1
         return Shape(frames, *self.size(file.aspect))
 
     @cached_property
     def sizes(self) -> list[tuple[int, int]]:
-        """All (height, width) buckets: the square, plus the largest for each shorter side."""
+        """All (height, width) buckets: the square and the largest size for each short edge."""
         side, step = self.sampling.resolution, self.multiple
         shorter = range(step, side, step) if step else ()
         wide = [(short, side**2 // short // step * step) for short in shorter]
         return [(side, side), *wide, *((width, height) for height, width in wide)]
 
     def size(self, aspect: float) -> tuple[int, int]:
-        """Return the (height, width) bucket that crops the least at the given aspect ratio."""
+        """Return the (height, width) bucket that needs the least cropping for an aspect ratio."""
         return max(
             self.sizes, key=lambda size: (visible_fraction(aspect, *size), size[0] * size[1])
         )
@@ -89,8 +89,8 @@ class Buckets:
     def frames(self, total: int, rate: Fraction) -> int:
         """Return the longest clip length that a video of `total` frames at `rate` fps can fill.
 
-        A length qualifies if the clip plays at full speed. If the video is too short for every
-        length, the shortest one is returned.
+        A length qualifies if the clip needs no frame rate above `sampling.fps`. If the video is too
+        short for every length, the shortest length is returned.
         """
         lengths = sorted({*self.lengths, self.sampling.frames})
         rates = {n: replace(self.sampling, frames=n).clip_rate(total, rate) for n in lengths}

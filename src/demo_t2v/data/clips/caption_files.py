@@ -84,9 +84,9 @@ def read_folder(folder: Path, path_column: str, caption_column: str) -> Iterator
         named = set[str]()
         for key, caption in rows:
             key = moved.get(key, key)
-            named |= _name_variants(PureWindowsPath(key).name)
+            named |= _get_name_variants(PureWindowsPath(key).name)
             yield key, caption
-        log_unused(folder, [clip for clip in clips if not _name_variants(clip.name) & named])
+        log_unused(folder, [clip for clip in clips if not _get_name_variants(clip.name) & named])
         return
     if not captions and folder not in parents and all(_find_table(p, tables) for p in parents):
         for parent in parents:  # splits of a Hugging Face dataset
@@ -150,11 +150,11 @@ def _index_by_name(clip_paths: Iterable[str], start: int = 0) -> dict[str, str]:
 
 
 def _read_sidecars(clips: Iterable[Path], files: Iterable[Path]) -> dict[Path, str]:
-    """Read the sidecar caption file of each clip that has one.
+    """Read the sidecar caption files of the clips, skipping clips without such a file.
 
     `dog.mp4.txt` and `dog.txt.txt` are accepted too, since hidden file extensions cause such names.
     """
-    # Both extensions are common. .txt sorts last, so it wins if both files exist.
+    # Both extensions are common. .txt sorts last and takes precedence if both files exist.
     texts = [file for file in files if file.suffix.lower() in (".caption", ".txt")]
     exact = {file.with_suffix(""): file for file in texts}
     loose = {(file.parent, _normalize(file.stem)): file for file in texts}
@@ -176,13 +176,13 @@ def _normalize(name: str) -> str:
     return normalize("NFC", name).casefold().strip()
 
 
-def _name_variants(name: str) -> set[str]:
+def _get_name_variants(name: str) -> set[str]:
     """Return the normalized file name with and without its extension."""
     return {_normalize(name), _normalize(strip_media_extension(name))}
 
 
 def _find_table(folder: Path, files: Iterable[Path]) -> Path | None:
-    """Find the folder's caption table. Among several, prefer `metadata` or `captions`."""
+    """Find the folder's caption table, preferring a file named `metadata` or `captions`."""
     top_level = [file for file in files if file.parent == folder]
     tables = [
         file

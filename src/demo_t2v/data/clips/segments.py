@@ -27,7 +27,7 @@ class SegmentedClips:
         return len(self._rows)
 
     def clip(self, index: int, seed: int) -> CaptionedClip:
-        """Return clip `index`, or a clip from another video if that video is bad."""
+        """Return clip `index`. If its video is unusable, return a clip from another video."""
         row = int(self._rows[index])
         return self.videos.clip(row, seed, index - int(self._offsets[row]))
 
@@ -37,6 +37,6 @@ class SegmentedClips:
         return range(*np.searchsorted(self._rows, (row, row + 1)).tolist())
 
     def shapes(self) -> list[Shape | None]:
-        """Return the shape of each clip, or None if its video is missing or bad."""
+        """Return the shape of each clip, with None for clips of missing or unusable videos."""
         shapes = self.videos.shapes()
         return [shapes[row] for row in self._rows.tolist()]

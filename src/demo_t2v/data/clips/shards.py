@@ -5,7 +5,7 @@ object has `key` and `caption` fields. Shards from other tools may store the cap
 `<number>.txt` instead.
 
 Shards are read with Hugging Face `datasets`, which distributes samples across nodes and can resume
-mid-epoch. We rejected the alternatives because litdata requires torchvision, mosaicml-streaming
+mid-epoch. The alternatives are unsuitable: litdata requires torchvision, mosaicml-streaming
 pins an older transformers, and webdataset cannot save its state.
 """
 
@@ -47,7 +47,7 @@ def write_shards(clips: VideoClips, folder: Path, *, megabytes: float = 64, seed
     Args:
         clips: The dataset to pack.
         folder: Output folder. It is created atomically once all shards are written.
-        megabytes: Minimum size of each shard except the last. A shard is buffered in memory.
+        megabytes: Minimum size of each shard except the last. Shards are buffered in memory.
         seed: Seed for shuffling the videos.
 
     Returns:
@@ -164,7 +164,7 @@ class ShardedClips:
         self.epoch = 0
         self._seed, self._threads = seed, threads
         files = [shards] if shards.is_file() else shard_files(shards)
-        self._stream = _open([str(file) for file in files], seed, rank, world_size)
+        self._stream = _open_stream([str(file) for file in files], seed, rank, world_size)
         self._position: Mapping[str, Any] | None = None
 
     def __iter__(self) -> Iterator[CaptionedClip]:
@@ -180,7 +180,7 @@ class ShardedClips:
             except (ClipError, VideoError, OSError) as error:
                 skipped.append(self.bad.add(sample["__key__"], error))
                 continue
-            yield CaptionedClip(frames, _caption(sample), _key(sample), tuple(skipped))
+            yield CaptionedClip(frames, _get_caption(sample), _get_key(sample), tuple(skipped))
             skipped.clear()
         self.epoch, self._position = self.epoch + 1, None
 
@@ -193,43 +193,45 @@ class ShardedClips:
         self.epoch, self._position = state["epoch"], state["place"]
 
     def _prefetch(self) -> Iterator[tuple[Mapping[str, Any], dict[str, Any], Future[Any]]]:
-        """Yield (sample, stream position after it, future of its frames), decoding ahead."""
+        """Decode samples in the background and yield (sample, resume position, frames future)."""
         pending: deque[tuple[Mapping[str, Any], dict[str, Any], Future[Any]]] = deque()
         with ThreadPoolExecutor(self._threads) as pool:
-            for sample in self._samples():
+            for sample in self._iter_samples():
                 future = pool.submit(self._decode, sample, self.epoch)
                 pending.append((sample, self._stream.state_dict(), future))
                 if len(pending) > 2 * self._threads:
                     yield pending.popleft()
             yield from pending
 
-    def _samples(self) -> Iterator[Mapping[str, Any]]:
+    def _iter_samples(self) -> Iterator[Mapping[str, Any]]:
         try:
             yield from self._stream
         except tarfile.TarError as error:
             raise ClipError(f"{self.bad.where}: A shard is corrupt ({error}).") from None
 
     def _decode(self, sample: Mapping[str, Any], epoch: int) -> np.ndarray[Any, np.dtype[np.uint8]]:
-        if not _caption(sample):
+        if not _get_caption(sample):
             expected = "`caption` in its JSON" if sample["json"] else ".txt caption file"
             raise ClipError(f"The sample has no {expected}.")
         if not sample["mp4"]:
             raise ClipError("The sample has no .mp4 file.")
-        rng = np.random.default_rng([self._seed, epoch, zlib.crc32(_key(sample).encode("utf-8"))])
+        rng = np.random.default_rng(
+            [self._seed, epoch, zlib.crc32(_get_key(sample).encode("utf-8"))]
+        )
         return sample_video(io.BytesIO(sample["mp4"]), self.sampling, rng)
 
 
-def _caption(sample: Mapping[str, Any]) -> str:
+def _get_caption(sample: Mapping[str, Any]) -> str:
     """Return the sample's caption from its JSON or text file, or "" if there is none."""
     return str((sample["json"] or {}).get("caption") or (sample["txt"] or "").strip())
 
 
-def _key(sample: Mapping[str, Any]) -> str:
+def _get_key(sample: Mapping[str, Any]) -> str:
     """Return the key from the sample's JSON, falling back to its name in the shard."""
     return str((sample["json"] or {}).get("key") or sample["__key__"])
 
 
-def _open(files: list[str], seed: int, rank: int, world_size: int) -> IterableDataset:
+def _open_stream(files: list[str], seed: int, rank: int, world_size: int) -> IterableDataset:
     """Open this node's samples, keyed by file extension, with shards shuffled by `seed`."""
     try:
         from datasets import Features, Value, load_dataset

@@ -24,8 +24,8 @@ from demo_t2v.data.video.images import read_still
 from demo_t2v.data.video.reading import sample_video
 from demo_t2v.data.video.sampling import Sampling
 
-_MAX_DRAWS: Final = 100_000
-"""Maximum number of rows tried for one clip. Most videos in a table may be missing."""
+_MAX_ATTEMPTS: Final = 100_000
+"""Maximum number of rows tried per clip. The limit is high because most videos may be missing."""
 MAX_INSPECTED_VIDEOS: Final = 500
 """Number of videos opened to summarize a dataset."""
 _MAX_CHECKED_ROWS: Final = 10_000
@@ -42,7 +42,7 @@ class VideoClips:
     open.
 
     Missing, corrupt and too-short videos are deterministically replaced with other videos. `bad`
-    tracks the corrupt and too-short ones per process, and `missing()` reports the missing ones.
+    tracks corrupt and too-short videos per process, and `missing()` reports missing videos.
 
     Args:
         captions: A caption table, or a folder that contains both videos and captions.
@@ -60,8 +60,8 @@ class VideoClips:
         split: Split long videos into several clips (see `pieces`).
 
     Raises:
-        ClipError: If the captions cannot be read. Sampling also raises it if more than
-            `max_bad_share` of the videos, or 100 in a row, are bad.
+        ClipError: If the captions cannot be read. Also raised during sampling if the fraction of
+            unusable videos exceeds `max_bad_share`, or if 100 consecutive videos are unusable.
     """
 
     def __init__(
@@ -88,7 +88,7 @@ class VideoClips:
         self._shapes: dict[int, Shape] = {}
         self._segment_counts: dict[int, int] = {}
         """Segment counts of the videos that have more than one segment."""
-        self._squares = [Shape(length, resolution, resolution) for length in (frames, 1)]
+        self._square_shapes = [Shape(length, resolution, resolution) for length in (frames, 1)]
         """Square clip shapes for videos and for images."""
         self.bad = BadVideos(str(captions), max_bad_share)
         self.folder = videos
@@ -122,7 +122,7 @@ class VideoClips:
 
         Long tables are checked at evenly spaced rows. Raises ClipError if every video is missing.
         """
-        rows = self._checked_rows(range(len(self)))
+        rows = self._select_rows_to_check(range(len(self)))
         keys = [self._keys[row] for row in rows]
         missing_keys = [key for key in keys if key and not find_video(self.folder, key).is_file()]
         if not missing_keys:
@@ -140,7 +140,7 @@ class VideoClips:
         Long tables are checked at evenly spaced rows.
         """
         found = {}
-        for row in self._checked_rows(rows):
+        for row in self._select_rows_to_check(rows):
             with suppress(OSError):
                 stat = find_video(self.folder, self._keys[row]).stat()
                 found[self._keys[row]] = [stat.st_size, int(stat.st_mtime)]
@@ -152,7 +152,7 @@ class VideoClips:
         texts = [column[row] for row in rows for column in columns]
         return zlib.crc32("\0".join(texts).encode("utf-8", "surrogatepass"))
 
-    def _checked_rows(self, rows: range) -> range:
+    def _select_rows_to_check(self, rows: range) -> range:
         step = -(-len(self) // _MAX_CHECKED_ROWS)
         return range(-(-rows.start // step) * step, rows.stop, step)
 
@@ -171,7 +171,7 @@ class VideoClips:
             try:
                 _, file, caption = self.video(row)
                 metadata = self.buckets.measure(file, with_aspect=True)
-                frames = self.buckets.shape_of(metadata).frames
+                frames = self.buckets.select_shape(metadata).frames
                 replace(self.sampling, frames=frames).indices(metadata.frames, metadata.rate, None)
             except FileNotFoundError:
                 continue  # reported by `missing`
@@ -182,49 +182,49 @@ class VideoClips:
                 bad.count(name)
                 self._metadata[row] = metadata
                 usable.append((caption, metadata))
-        bad.judge()
+        bad.check_limit()
         return usable
 
     def of_same_video(self, index: int) -> range:
-        """Return the rows that share a video with `index`. Each row has a separate video."""
+        """Return the rows that use the same video as row `index`, which is only that row."""
         return range(index, index + 1)
 
     def pieces(self, row: int) -> int:
         """Return the number of segments needed to cover a row's video.
 
-        The result is 1 if `split` is off, or if the video is missing, bad, or at most two clips
-        long.
+        The result is 1 if `split` is off, or if the video is missing, unusable, or at most two
+        clips long.
         """
         if self.split:
             with suppress(ClipError, VideoError, OSError):
-                self._measure(row)
+                self._cache_row_layout(row)
         return self._segment_counts.get(row, 1)
 
-    def _measure(self, row: int) -> None:
+    def _cache_row_layout(self, row: int) -> None:
         """Compute and cache the shape and number of a row's clips."""
         if row not in self._shapes:
             found = self._metadata.get(row) or self.buckets.measure(self.video(row)[1])
-            self._shapes[row] = self.buckets.shape_of(found)
+            self._shapes[row] = self.buckets.select_shape(found)
             if (pieces := self.pieces_of(found)) > 1:
                 self._segment_counts[row] = pieces
 
     def pieces_of(self, file: VideoMetadata) -> int:
         """Return the number of segments for a file with the given metadata."""
-        frames = self.buckets.shape_of(file).frames
+        frames = self.buckets.select_shape(file).frames
         whole = replace(self.sampling, frames=frames)
         return whole.pieces(file.frames, file.rate) if self.split else 1
 
     def shapes(self) -> list[Shape | None]:
-        """Return the clip shape of each row, or None if its video is missing or bad.
+        """Return the clip shape of each row, with None for missing or unusable videos.
 
-        With bucketing, this opens every file and raises ClipError if too many are bad.
+        With bucketing, this opens every file and raises ClipError if too many videos are unusable.
         """
-        if not self.buckets.vary:
-            return [self._square(row) for row in range(len(self))]
+        if not self.buckets.has_variable_shape:
+            return [self._get_square_shape(row) for row in range(len(self))]
         for row in range(len(self)):
             name = self.name(row)
             try:
-                self._measure(row)
+                self._cache_row_layout(row)
                 self.bad.count(name)
             except FileNotFoundError:
                 pass  # reported by `missing`
@@ -237,7 +237,7 @@ class VideoClips:
             )
         return [self._shapes.get(row) for row in range(len(self))]
 
-    def _square(self, row: int) -> Shape:
+    def _get_square_shape(self, row: int) -> Shape:
         """Return a row's clip shape when bucketing is off.
 
         There may be millions of rows, so a file is opened only if its extension is ambiguous.
@@ -245,31 +245,33 @@ class VideoClips:
         key = self._keys[row]
         media_type = media_type_from_extension(key) if "." in key else "video"
         media_type = media_type or kind(find_video(self.folder, key))
-        return self._squares[media_type == "picture"]
+        return self._square_shapes[media_type == "picture"]
 
     def clip(self, index: int, seed: int, piece: int = 0) -> CaptionedClip:
-        """Sample a clip from row `index`, or from another row if that video is bad.
+        """Sample a clip from row `index`, falling back to another row if the video is unusable.
 
         Args:
             index: Row of the caption table.
             seed: Non-negative seed for the start frame and for replacement rows.
-            piece: Index of the segment, if the video is split into several.
+            piece: Index of the segment, if the video is split into segments.
 
         Returns:
             The clip and its caption.
 
         Raises:
-            ClipError: If too many videos are bad.
+            ClipError: If too many videos are unusable.
             IndexError: If `index` is out of range.
         """
         skipped: list[str] = []
         bad = 0
         shape: Shape | None = None
-        for row in self._candidates(index, seed):
+        for row in self._iter_candidate_rows(index, seed):
             try:
                 key, file, caption = self.video(row)
                 row_shape = self._shapes.get(row) or (
-                    self.buckets.shape(file) if self.buckets.vary else self._square(row)
+                    self.buckets.shape(file)
+                    if self.buckets.has_variable_shape
+                    else self._get_square_shape(row)
                 )
                 shape = shape or row_shape
                 if row_shape.frames < shape.frames:
@@ -303,13 +305,13 @@ class VideoClips:
         sampling = replace(self.sampling, frames=shape.frames, size=size, piece=piece)
         return sample_video(file, sampling, rng)
 
-    def _candidates(self, index: int, seed: int) -> Iterator[int]:
+    def _iter_candidate_rows(self, index: int, seed: int) -> Iterator[int]:
         """Yield `index`, then random rows, so that neighbors of bad rows are not oversampled."""
         if not 0 <= index < len(self):
             raise IndexError(f"Row {index} is out of range for a dataset with {len(self)} rows.")
         yield index
         rng = np.random.default_rng([seed, index, len(self)])
-        for _ in range(_MAX_DRAWS // MIN_TRIED):
+        for _ in range(_MAX_ATTEMPTS // MIN_TRIED):
             yield from rng.integers(len(self), size=MIN_TRIED - 1).tolist()
 
 

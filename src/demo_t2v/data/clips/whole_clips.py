@@ -31,9 +31,9 @@ _SPREAD_FPS: Final = 1e-3
 def read_whole_clip(source: Path, frames: int, resolution: int) -> NDArray[np.uint8]:
     """Read `frames` evenly spaced frames as a uint8 RGB array (F, resolution, resolution, 3).
 
-    The first and last frames are included. Images in a folder are sorted naturally. Frames
-    are resized so that the short side equals `resolution`, then center-cropped. Raises a VideoError
-    that names the source if it is missing, cannot be decoded, or has too few frames.
+    The first and last frames are included. Images in a folder are sorted naturally. Frames are
+    resized so that the shorter edge equals `resolution`, then center-cropped. Raises VideoError if
+    the source is missing, cannot be decoded, or has too few frames. The message names the source.
     """
     sampling = Sampling(frames, _SPREAD_FPS, resolution)
     return read_clip(source, sampling, Fraction(1))[0]
@@ -89,27 +89,27 @@ def _sample_images(
 ) -> tuple[Frames, float]:
     """Sample a clip from a sequence of images and return it with its frame rate."""
     if sampling is None:
-        frames = [np.asarray(_open(image)) for image in images]
+        frames = [np.asarray(_load_image(image)) for image in images]
         if len({frame.shape for frame in frames}) > 1:
             raise VideoError("The frames have different sizes.")
         return np.stack(frames), float(rate)
     indices = sampling.indices(len(images), rate, rng)
     size = sampling.resolution, sampling.resolution
     # keep only one full-size image in memory
-    opened = (_open(images[index]) for index in indices)
+    opened = (_load_image(images[index]) for index in indices)
     squares = [ImageOps.fit(image, size, Image.Resampling.BOX) for image in opened]
     clip = np.stack([np.asarray(square) for square in squares])
     return clip, sampling.clip_rate(len(images), rate)
 
 
-def _open(image: Path | Frames) -> Image.Image:
+def _load_image(image: Path | Frames) -> Image.Image:
     return read_picture(image) if isinstance(image, Path) else Image.fromarray(image)
 
 
 def list_frames(folder: Path) -> list[Path]:
-    """List a folder's PNG files, or all of its images if it has none, in natural order.
+    """List a folder's PNG files in natural order, or all its images if there are no PNG files.
 
-    Raises a VideoError, which does not name the folder, if there are no images.
+    Raises VideoError if there are no images. The message does not name the folder.
     """
     files = [file for file in folder.iterdir() if not is_system_file(file.name)]
     images = natural_sort(file for file in files if kind(file) == "picture")

@@ -1,6 +1,6 @@
 """Frame-accurate video decoding by timestamp.
 
-The duration is derived from the first and last packets. The container's own value is unreliable
+The duration is derived from the first and last packets. The duration in the container is unreliable
 with edit lists, longer audio tracks, start offsets, interrupted recordings and live streams.
 """
 
@@ -26,7 +26,7 @@ from demo_t2v.data.errors import prefix_errors as prefix_errors
 
 _MAX_REORDER: Final = 32
 """Maximum frame reordering between decode and presentation order. H.264 allows 16."""
-_MAX_VIDEO_LENGTH: Final = 10**6
+_MAX_VIDEO_SECONDS: Final = 10**6
 """Seek offset in seconds that is large enough to land on the last keyframe."""
 
 
@@ -35,7 +35,7 @@ _PROBE_POSITIONS: Final = (0.17, 0.41, 0.62, 0.93)
 because concatenated files of equal length can look monotonic at regular intervals.
 """
 _SPLICE_WINDOW: Final = 3
-"""Number of packets before an MPEG-TS splice point, one of which FFmpeg flags as corrupt."""
+"""Number of packets before an MPEG-TS splice point that FFmpeg may falsely flag as corrupt."""
 
 
 @contextmanager
@@ -72,7 +72,7 @@ def local_name(file: Path) -> str:
 
 
 def open_video(source: Path | BinaryIO) -> tuple[InputContainer, av.VideoStream]:
-    """Open a container and its main video stream, ignoring cover art. Raises VideoError."""
+    """Open a container and its main video stream (not cover art). Raises VideoError on failure."""
     try:
         container = av.open(local_name(source) if isinstance(source, Path) else source, "r")
     except av.error.InvalidDataError:
@@ -81,20 +81,20 @@ def open_video(source: Path | BinaryIO) -> tuple[InputContainer, av.VideoStream]
                 if problem := describe_wrong_format(file.read(100)):
                     raise VideoError(problem) from None
         raise
-    if stream := _main_stream(container):
+    if stream := _find_main_stream(container):
         return container, stream
     container.close()
     raise VideoError("The file has no video stream.")
 
 
 def is_video_file(file: Path) -> bool:
-    """Check by content whether a file is a video. Still images and text files are not."""
+    """Return whether a file's content is a video, as opposed to a still image or text."""
     # The first bytes identify the format. By default, FFmpeg would probe 1 MB of unknown files.
     options = {"formatprobesize": "4096"}
     try:
         with av.open(local_name(file), "r", container_options=options) as container:
             still = container.format.name.endswith(("_pipe", "image2", "tty"))
-            return not still and _main_stream(container) is not None
+            return not still and _find_main_stream(container) is not None
     except av.error.FFmpegError:
         return False
 
@@ -109,7 +109,7 @@ def create_decoder(stream: av.VideoStream) -> av.VideoCodecContext:
     return decoder
 
 
-def _main_stream(container: InputContainer) -> av.VideoStream | None:
+def _find_main_stream(container: InputContainer) -> av.VideoStream | None:
     for stream in (container.streams.best("video"), *container.streams.video):
         if isinstance(stream, av.VideoStream) and not stream.disposition & Disposition.attached_pic:
             return stream
@@ -123,8 +123,8 @@ class VideoReader:
         first: Timestamp of the first frame.
         last: Timestamp of the last frame.
         time_base: Duration of one timestamp unit in seconds.
-        rate: Frame rate reported by the container, which may be a guess or None. GIFs report none,
-            so their mean rate is used.
+        rate: Frame rate reported by the container, which may be a guess or None. GIFs report no
+            frame rate, so their mean rate is used.
 
     Raises:
         VideoError: If the file is not a video.
@@ -139,12 +139,12 @@ class VideoReader:
         # AVI stores no presentation timestamps, and FFmpeg does not reconstruct them for these
         # codecs, so frames are numbered in decode order.
         kind = (self._container.format.name, self.stream.codec_context.name)
-        self._numbered = kind in (("avi", "h264"), ("avi", "hevc"))
+        self._uses_decode_order = kind in (("avi", "h264"), ("avi", "hevc"))
         self._ignore_timestamps = False
         try:
-            self._ignore_timestamps = kind[0] == "mpegts" and self._timestamps_reset()
-            self.first = self._find_first()
-            self.last = self._find_last()
+            self._ignore_timestamps = kind[0] == "mpegts" and self._has_timestamp_reset()
+            self.first = self._find_first_timestamp()
+            self.last = self._find_last_timestamp()
             if kind[0] == "gif":
                 seconds = (self.last - self.first) * self.time_base
                 self.rate = mean_rate(self.count(), seconds, self.time_base) or self.rate
@@ -163,11 +163,11 @@ class VideoReader:
 
     def count(self) -> int:
         """Count the displayed frames by reading the whole file without decoding it."""
-        return sum(map(_is_shown, self._packets()))
+        return sum(map(_is_displayed, self._iter_packets()))
 
     def frames(self) -> Iterator[av.VideoFrame]:
         """Decode all frames in order."""
-        return chain.from_iterable(map(self._decoder.decode, self._packets()))
+        return chain.from_iterable(map(self._decoder.decode, self._iter_packets()))
 
     def frames_at(self, ticks: list[int]) -> Iterator[av.VideoFrame]:
         """Yield the frame displayed at each of `ticks`, which must increase and be >= `first`."""
@@ -193,8 +193,8 @@ class VideoReader:
         self._decoder.thread_count = 1  # parallelism comes from the data loader workers
         self._at_start = True
 
-    def _packets(self, tick: int | None = None) -> Iterator[Packet[av.VideoStream]]:
-        """Iterate over packets from a keyframe near `tick`, or from the start if it is None.
+    def _iter_packets(self, tick: int | None = None) -> Iterator[Packet[av.VideoStream]]:
+        """Iterate over packets from a keyframe near `tick`, or from the start if `tick` is None.
 
         Unseekable files are also read from the start. Containers seek in decode order, so the
         keyframe may be displayed after `tick`.
@@ -213,7 +213,7 @@ class VideoReader:
         packets = self._container.demux(self.stream)
         return _clear_splice_flags(packets) if self._container.format.name == "mpegts" else packets
 
-    def _timestamps_reset(self) -> bool:
+    def _has_timestamp_reset(self) -> bool:
         """Detect MPEG-TS timestamps that jump backward, as in files concatenated with `cat`.
 
         Recordings can be long, so only a few packets are read.
@@ -226,31 +226,35 @@ class VideoReader:
         self._at_start = False
         return any(later < time for time, later in pairwise(times))
 
-    def _time(self, packet: Packet[av.VideoStream]) -> int | None:
+    def _get_timestamp(self, packet: Packet[av.VideoStream]) -> int | None:
         if self._ignore_timestamps:
             return None
-        return packet.dts if self._numbered else packet.pts
+        return packet.dts if self._uses_decode_order else packet.pts
 
-    def _find_first(self) -> int:
+    def _find_first_timestamp(self) -> int:
         """Return the timestamp of the first decodable frame."""
-        packets = dropwhile(lambda packet: not packet.is_keyframe, self._packets())
+        packets = dropwhile(lambda packet: not packet.is_keyframe, self._iter_packets())
         keyframe = next(packets, None)
         if keyframe is None:
             raise VideoError("The video has no decodable frames.")
-        start = self._time(keyframe)
+        start = self._get_timestamp(keyframe)
         if start is None:  # raw streams have no timestamps
-            self._numbered, self.rate = True, self.rate or Fraction(25)
+            self._uses_decode_order, self.rate = True, self.rate or Fraction(25)
             self.time_base = 1 / self.rate
             return 0
-        shown = map(self._time, filter(_is_shown, chain([keyframe], packets)))
+        shown = map(self._get_timestamp, filter(_is_displayed, chain([keyframe], packets)))
         times = [time for time in islice(shown, _MAX_REORDER) if time is not None]
         return max(start, min(times, default=start))
 
-    def _find_last(self) -> int:
+    def _find_last_timestamp(self) -> int:
         """Return the last frame's timestamp, scanning from the last keyframe if possible."""
-        after_all = self.first + int(_MAX_VIDEO_LENGTH / self.time_base)
+        after_all = self.first + int(_MAX_VIDEO_SECONDS / self.time_base)
         for tick in (after_all, None):
-            shown = [(p.is_keyframe, self._time(p)) for p in self._packets(tick) if _is_shown(p)]
+            shown = [
+                (p.is_keyframe, self._get_timestamp(p))
+                for p in self._iter_packets(tick)
+                if _is_displayed(p)
+            ]
             times = [time for _, time in shown if time is not None]
             if times:
                 break
@@ -260,8 +264,8 @@ class VideoReader:
         if begins_with_keyframe:
             return max(times)
         # A byte-based seek landed in the middle of reordered frames.
-        before = filter(_is_shown, self._packets(max(times) - int(1 / self.time_base)))
-        return max(time for time in map(self._time, before) if time is not None)
+        before = filter(_is_displayed, self._iter_packets(max(times) - int(1 / self.time_base)))
+        return max(time for time in map(self._get_timestamp, before) if time is not None)
 
     def _decode_before(self, ticks: list[int]) -> Iterator[tuple[int, av.VideoFrame]]:
         """Yield (timestamp, frame) pairs, starting at or before the first tick."""
@@ -277,8 +281,8 @@ class VideoReader:
 
     def _decode(self, ticks: list[int], start: int | None) -> Iterator[tuple[int, av.VideoFrame]]:
         """Decode from a keyframe onward, skipping non-reference frames that are not needed."""
-        packets = dropwhile(lambda packet: not packet.is_keyframe, self._packets(start))
-        context, interval = self._decoder, self._interval()
+        packets = dropwhile(lambda packet: not packet.is_keyframe, self._iter_packets(start))
+        context, interval = self._decoder, self._get_frame_interval()
         times: deque[int] = deque(maxlen=_MAX_REORDER)
         shown: int | None = None
         broken = False
@@ -289,10 +293,10 @@ class VideoReader:
             if broken and packet.size:
                 raise VideoError("The video is corrupt: a packet is incomplete.")
             if shown is None:
-                shown = (self._time(packet) or 0) - interval
+                shown = (self._get_timestamp(packet) or 0) - interval
             context.skip_frame = "DEFAULT"
-            if packet.pts is not None and not packet.is_discard and not self._numbered:
-                # Stored durations can be wrong, so treat a frame as visible until the next one.
+            if packet.pts is not None and not packet.is_discard and not self._uses_decode_order:
+                # Stored durations can be wrong, so assume a frame lasts until the next frame.
                 until = min((time for time in times if time > packet.pts), default=None)
                 tick = bisect_left(ticks, packet.pts)
                 if until is not None and (tick == len(ticks) or ticks[tick] >= until):
@@ -301,11 +305,11 @@ class VideoReader:
             for frame in context.decode(packet):
                 if frame.is_corrupt:
                     raise VideoError("The video is corrupt: a frame cannot be decoded.")
-                known = None if self._numbered else frame.pts
+                known = None if self._uses_decode_order else frame.pts
                 shown = shown + interval if known is None else known
                 yield shown, frame
 
-    def _interval(self) -> int:
+    def _get_frame_interval(self) -> int:
         """Return the frame interval to assume for frames without timestamps."""
         return max(1, round(1 / (self.rate or Fraction(25)) / self.time_base))
 
@@ -328,6 +332,6 @@ def _clear_splice_flags(
     yield from waiting
 
 
-def _is_shown(packet: Packet[av.VideoStream]) -> bool:
+def _is_displayed(packet: Packet[av.VideoStream]) -> bool:
     """Return True if the packet holds a displayed frame. Edit lists can hide frames."""
     return packet.size > 0 and not packet.is_discard and not packet.is_corrupt

@@ -40,7 +40,7 @@ def read_picture(file: Path) -> Image.Image:
     message includes the file name but not its folder.
     """
     try:
-        with _pillow_errors(file.name), Image.open(file) as image:
+        with _convert_pillow_errors(file.name), Image.open(file) as image:
             return _to_display_rgb(image)
     except VideoError:
         with file.open("rb") as stream:
@@ -92,9 +92,11 @@ class AnimatedImageReader:
     pixel_aspect: Final = 1.0
 
     def __init__(self, source: Path | BinaryIO) -> None:
-        with _pillow_errors():
+        with _convert_pillow_errors():
             self._image = Image.open(source)
-            self.times = [self._time(frame) for frame in range(getattr(self._image, "n_frames", 1))]
+            self.times = [
+                self._read_timestamp(frame) for frame in range(getattr(self._image, "n_frames", 1))
+            ]
         self.first, self.last = self.times[0], self.times[-1]
         seconds = (self.last - self.first) * self.time_base
         self.rate = mean_rate(len(self.times), seconds, self.time_base) or Fraction(25)
@@ -114,12 +116,12 @@ class AnimatedImageReader:
     def frames_at(self, ticks: list[int]) -> Iterator[av.VideoFrame]:
         """Yield the frame displayed at each of `ticks`, which must be >= `first`."""
         for tick in ticks:
-            with _pillow_errors():
+            with _convert_pillow_errors():
                 self._image.seek(bisect_right(self.times, tick) - 1)
                 pixels = np.asarray(_to_display_rgb(self._image))
             yield av.VideoFrame.from_ndarray(pixels, format="rgb24")
 
-    def _time(self, frame: int) -> int:
+    def _read_timestamp(self, frame: int) -> int:
         self._image.seek(frame)
         self._image.load()
         return int(self._image.info.get("timestamp", 0))
@@ -142,9 +144,10 @@ def _to_display_rgb(image: Image.Image) -> Image.Image:
 
 
 def _guess_white_level(mode: str, gray: NDArray[np.float64]) -> float:
-    """Guess the white level of a 32-bit grayscale image, since the file does not store it.
+    """Guess the white level of a 32-bit grayscale image, which the file does not store.
 
-    Common ranges are 0 to 1 and the 8-, 16- and 32-bit integers. Floats may overshoot white.
+    Common ranges are [0, 1] and those of 8-, 16- and 32-bit integers. Floating-point values may
+    exceed the white level.
     """
     headroom, scales = (
         (8, (1.0, 2.0**8, 2.0**16)) if mode == "F" else (1, (2.0**8, 2.0**16, 2.0**31))
@@ -170,7 +173,7 @@ def _to_srgb(image: Image.Image) -> Image.Image:
 
 
 @contextmanager
-def _pillow_errors(label: str = "The file") -> Iterator[None]:
+def _convert_pillow_errors(label: str = "The file") -> Iterator[None]:
     """Convert Pillow errors to VideoError, letting I/O errors propagate."""
     try:
         yield

@@ -26,7 +26,7 @@ def apply_palette(
     colors.push(None)
     for frame in chain([first], pictures, [None]):
         source.push(frame)
-        yield from _pull(sink)
+        yield from _pull_frames(sink)
 
 
 def compute_palette(pictures: Iterator[av.VideoFrame]) -> av.VideoFrame:
@@ -40,7 +40,7 @@ def compute_palette(pictures: Iterator[av.VideoFrame]) -> av.VideoFrame:
     graph.configure()
     for frame in chain([first], pictures, [None]):
         source.push(frame)
-    (palette,) = _pull(sink)
+    (palette,) = _pull_frames(sink)
     return palette
 
 
@@ -54,7 +54,7 @@ def _add_source(graph: av.filter.Graph, frame: av.VideoFrame) -> av.filter.conte
     )
 
 
-def _pull(sink: av.filter.context.FilterContext) -> Iterator[av.VideoFrame]:
+def _pull_frames(sink: av.filter.context.FilterContext) -> Iterator[av.VideoFrame]:
     """Yield the frames that the filter graph has finished."""
     with suppress(BlockingIOError, EOFError):
         while True:

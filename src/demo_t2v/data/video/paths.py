@@ -16,10 +16,10 @@ def find_video(folder: Path, key: str) -> Path:
     if "\\" in key and not (folder / key).exists():
         key = key.replace("\\", "/")
     for name in Path(key).parts[:-1]:
-        forms = [folder / form for form in _forms(name)]
+        forms = [folder / form for form in _list_unicode_forms(name)]
         folder = next(filter(Path.is_dir, forms), forms[0])
     name = Path(key).name
-    for form in _forms(name):
+    for form in _list_unicode_forms(name):
         suffix = Path(form).suffix
         stem = form.removesuffix(suffix)
         suffixes = (suffix, f"{suffix}.mp4", f"{suffix}.MP4", suffix.lower(), suffix.upper())
@@ -29,6 +29,6 @@ def find_video(folder: Path, key: str) -> Path:
     return folder / f"{name}.mp4"
 
 
-def _forms(name: str) -> list[str]:
+def _list_unicode_forms(name: str) -> list[str]:
     """Return the distinct original, NFC and NFD forms of a name."""
     return [*dict.fromkeys([name, normalize("NFC", name), normalize("NFD", name)])]

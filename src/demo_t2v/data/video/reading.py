@@ -45,8 +45,8 @@ def read_video(file: Path) -> tuple[NDArray[np.uint8], float]:
         VideoError: If the file is not a video or its frames differ in size.
         OSError: If the file cannot be read.
     """
-    with prefix_errors(file), ffmpeg_errors(), closing(_open(file)) as video:
-        frames = [*_rgb_frames(video)]
+    with prefix_errors(file), ffmpeg_errors(), closing(_open_reader(file)) as video:
+        frames = [*_iter_rgb_frames(video)]
         if not frames or not video.rate:
             raise VideoError("The video has no frames.")
         if len({frame.shape for frame in frames}) > 1:
@@ -57,10 +57,10 @@ def read_video(file: Path) -> tuple[NDArray[np.uint8], float]:
 def decode_frames(source: BinaryIO) -> Iterator[NDArray[np.uint8]]:
     """Yield the frames (H, W, 3) of an open file one at a time, processed as in `read_video`.
 
-    Raises a VideoError, which does not name the file, if decoding fails.
+    Raises VideoError if decoding fails. The message does not name the file.
     """
-    with ffmpeg_errors(), closing(_open(source)) as video:
-        yield from _rgb_frames(video)
+    with ffmpeg_errors(), closing(_open_reader(source)) as video:
+        yield from _iter_rgb_frames(video)
 
 
 def sample_video(
@@ -106,8 +106,8 @@ def sample_clip(
             message does not name the file.
         OSError: If the file cannot be read.
     """
-    with ffmpeg_errors(), closing(_open(source)) as video:
-        total, rate = _length(video, sampling)
+    with ffmpeg_errors(), closing(_open_reader(source)) as video:
+        total, rate = _get_frame_count_and_rate(video, sampling)
         # Aim at the middle of each frame so that timestamp rounding cannot select its neighbor.
         middles = [(index + Fraction(1, 2)) / rate for index in sampling.indices(total, rate, rng)]
         ticks = [video.first + int(time / video.time_base) for time in middles]
@@ -123,9 +123,9 @@ def sample_clip(
 
 
 def measure_length(source: Path, sampling: Sampling) -> tuple[int, Fraction]:
-    """Return a video's frame count and rate without decoding. Raises the errors of `measure`."""
-    with ffmpeg_errors(), closing(_open(source)) as video:
-        return _length(video, sampling)
+    """Return a video's frame count and rate without decoding. See `measure` for the exceptions."""
+    with ffmpeg_errors(), closing(_open_reader(source)) as video:
+        return _get_frame_count_and_rate(video, sampling)
 
 
 def measure(source: Path, sampling: Sampling) -> tuple[float, int, Fraction]:
@@ -133,28 +133,35 @@ def measure(source: Path, sampling: Sampling) -> tuple[float, int, Fraction]:
 
     Raises VideoError if the file is not a video, or OSError if it cannot be read.
     """
-    with ffmpeg_errors(), closing(_open(source)) as video:
+    with ffmpeg_errors(), closing(_open_reader(source)) as video:
         frame = next(video.frames_at([video.first]))
         aspect = frame.width * video.pixel_aspect / frame.height
-        return (1 / aspect if _is_rotated_90(frame) else aspect, *_length(video, sampling))
+        return (
+            1 / aspect if _is_rotated_90(frame) else aspect,
+            *_get_frame_count_and_rate(video, sampling),
+        )
 
 
-def _open(source: Path | BinaryIO) -> VideoReader | AnimatedImageReader:
+def _open_reader(source: Path | BinaryIO) -> VideoReader | AnimatedImageReader:
     return AnimatedImageReader(source) if is_read_by_pillow(source) else VideoReader(source)
 
 
-def _rgb_frames(video: VideoReader | AnimatedImageReader) -> Iterator[NDArray[np.uint8]]:
+def _iter_rgb_frames(video: VideoReader | AnimatedImageReader) -> Iterator[NDArray[np.uint8]]:
     """Yield every frame as a display-ready RGB array (H, W, 3)."""
     scaler = VideoReformatter()  # reused, since `to_ndarray` would create one per frame
     for frame in video.frames():
-        yield _to_display(scaler.reformat(_flatten_alpha(frame), **_RGB).to_ndarray(), frame)
+        yield _prepare_for_display(
+            scaler.reformat(_flatten_alpha(frame), **_RGB).to_ndarray(), frame
+        )
 
 
-def _length(video: VideoReader | AnimatedImageReader, sampling: Sampling) -> tuple[int, Fraction]:
+def _get_frame_count_and_rate(
+    video: VideoReader | AnimatedImageReader, sampling: Sampling
+) -> tuple[int, Fraction]:
     """Return a video's frame count and frame rate.
 
-    Frames are counted exactly for short or low-rate videos, where a clip may need all of them.
-    Otherwise the count is estimated from the container's frame rate.
+    Frames are counted exactly for short or low-rate videos, where a clip may need every frame. For
+    other videos, the count is estimated from the container's frame rate.
     """
     seconds = (video.last - video.first) * video.time_base
     rate = video.rate
@@ -173,7 +180,7 @@ def _resize_and_crop(
     height, width = max(rows, round(columns / aspect)), max(columns, round(rows * aspect))
     scaled = scaler.reformat(_flatten_alpha(frame), width, height, **_SCALING)
     top, left = (height - rows) // 2, (width - columns) // 2
-    return _to_display(scaled.to_ndarray()[top : top + rows, left : left + columns], frame)
+    return _prepare_for_display(scaled.to_ndarray()[top : top + rows, left : left + columns], frame)
 
 
 def _flatten_alpha(frame: av.VideoFrame) -> av.VideoFrame:
@@ -193,7 +200,7 @@ def _is_rotated_90(frame: av.VideoFrame) -> bool:
     return round(frame.rotation / 90) % 2 == 1
 
 
-def _to_display(rgb: NDArray[Any], frame: av.VideoFrame) -> NDArray[np.uint8]:
+def _prepare_for_display(rgb: NDArray[Any], frame: av.VideoFrame) -> NDArray[np.uint8]:
     """Convert the pixels to SDR and apply the frame's rotation metadata."""
     curve = getattr(frame, "color_trc", 0)  # not exposed by PyAV 16
     rotated: NDArray[np.uint8] = np.rot90(to_sdr(rgb, curve), round(frame.rotation / 90))

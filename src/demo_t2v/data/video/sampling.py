@@ -58,18 +58,18 @@ class Sampling:
     def indices(self, total: int, rate: Fraction, rng: np.random.Generator | None) -> list[int]:
         """Choose the clip's frame indices in a video of `total` frames at `rate` fps.
 
-        Frames are 1/fps seconds apart, rounded down to an index. If the video is too short for
-        that, they are spread over its whole length, and if its rate is below `fps`, they are
-        consecutive. The start is random, or 0 if `rng` is None.
+        Frames are 1/fps seconds apart, rounded down to an index. If the video is too short for this
+        spacing, the frames are spread over the whole video. If the video's frame rate is below
+        `fps`, consecutive frames are used. The start frame is random, or 0 if `rng` is None.
 
-        A video with fewer frames than a clip raises VideoError unless `repeat_frames` is set, in
-        which case frames are repeated evenly. No frame is repeated otherwise.
+        Frames are repeated, evenly, only if the video has fewer frames than a clip and
+        `repeat_frames` is set. Without `repeat_frames`, such a video raises VideoError.
         """
         if total < (1 if self.repeat_frames else self.frames):
             raise VideoError(
                 f"The video has {total} frame{'s' * (total != 1)}, but a clip needs {self.frames}."
             )
-        step = self._step(total, rate)
+        step = self._compute_stride(total, rate)
         latest = int(total - 1 - (self.frames - 1) * step)
         if self.piece is not None and (pieces := self.pieces(total, rate)) > 1:
             phase = rng.random() if rng else 0.0  # shared by all segments to keep them contiguous
@@ -79,7 +79,7 @@ class Sampling:
         return [start + int(number * step) for number in range(self.frames)]
 
     def pieces(self, total: int, rate: Fraction) -> int:
-        """Return the number of clips that cover a video, or 1 if it is at most two clips long."""
+        """Return the number of clips that cover a video, or 1 for videos up to two clips long."""
         length = self.frames * max(rate / Fraction(self.fps), Fraction(1))
         return math.ceil(total / length) + 1 if total > 2 * length else 1
 
@@ -88,11 +88,11 @@ class Sampling:
 
         The result is `fps` unless the video is too short or has a lower frame rate.
         """
-        step = self._step(total, rate)
+        step = self._compute_stride(total, rate)
         found = float(rate / step) if step else self.fps
         return self.fps if math.isclose(found, self.fps, rel_tol=_RATE_TOLERANCE) else found
 
-    def _step(self, total: int, rate: Fraction) -> Fraction:
+    def _compute_stride(self, total: int, rate: Fraction) -> Fraction:
         """Return the stride between sampled frames, in source frames."""
         step, gaps = max(rate / Fraction(self.fps), Fraction(1)), self.frames - 1
         return Fraction(total - 1, gaps) if gaps * step > total - 1 else step

@@ -107,11 +107,11 @@ def _encode(
         assert isinstance(stream, av.VideoStream)
         stream.height, stream.width = frames.shape[1:3]
         stream.pix_fmt = pixels
-        av_frames = _with_timestamps(frames, fps)
+        av_frames = _add_timestamps(frames, fps)
         if format == "gif":
-            av_frames = apply_palette(av_frames, compute_palette(_with_timestamps(frames, fps)))
+            av_frames = apply_palette(av_frames, compute_palette(_add_timestamps(frames, fps)))
         else:
-            av_frames = _as_bt709(av_frames, stream)
+            av_frames = _convert_to_bt709(av_frames, stream)
         for av_frame in av_frames:
             container.mux(stream.encode(av_frame))
         container.mux(stream.encode())
@@ -130,14 +130,14 @@ def check_format(format: str, fps: int, height: int, width: int) -> None:  # noq
         raise VideoError(f"GIF supports at most {_MAX_GIF_FPS} fps, but got {fps}.")
 
 
-def _with_timestamps(frames: FrameSequence, fps: int | Fraction) -> Iterator[av.VideoFrame]:
+def _add_timestamps(frames: FrameSequence, fps: int | Fraction) -> Iterator[av.VideoFrame]:
     for index, frame in enumerate(frames):
         av_frame = av.VideoFrame.from_ndarray(np.ascontiguousarray(frame), format="rgb24")
         av_frame.pts, av_frame.time_base = index, 1 / Fraction(fps)
         yield av_frame
 
 
-def _as_bt709(
+def _convert_to_bt709(
     av_frames: Iterator[av.VideoFrame], stream: av.VideoStream
 ) -> Iterator[av.VideoFrame]:
     """Convert frames to BT.709, which players expect, and tag the stream accordingly."""

@@ -57,13 +57,13 @@ def describe_licenses(files: HubFiles) -> Iterator[str]:
         terms = "CC BY-NC 4.0 (no commercial use)"
         if repository == DEMO_REPOSITORY:
             terms = (
-                f"{_stated_license(repository)}. The weights derive from the base model, so its "
+                f"{_fetch_license(repository)}. The weights derive from the base model, so its "
                 "license also applies"
             )
         yield f"{repository} license: {terms}."
 
 
-def _stated_license(repository: str) -> str:
+def _fetch_license(repository: str) -> str:
     try:
         card = HfApi().model_info(repository, timeout=hub.FALLBACK_TIMEOUT).card_data
     except Exception as error:  # the download itself reports network errors
@@ -84,7 +84,9 @@ def download(files: HubFiles) -> Iterator[Path]:
         DownloadError: If a download fails.
     """
     check_disk_space(
-        Path(constants.HF_HUB_CACHE), _missing_bytes(files), "Set HF_HOME to use another disk."
+        Path(constants.HF_HUB_CACHE),
+        _count_missing_bytes(files),
+        "Set HF_HOME to use another disk.",
     )
     for repository, names in files.items():
         for name in names:
@@ -102,7 +104,7 @@ def download(files: HubFiles) -> Iterator[Path]:
 
 
 def check_disk_space(folder: Path, missing: int, remedy: str) -> None:
-    """Announce a download of `missing` bytes, or raise UserError if it does not fit on the disk."""
+    """Raise UserError if `missing` bytes do not fit on the disk, or else log the download size."""
     while not folder.exists():
         folder = folder.parent
     free = shutil.disk_usage(folder).free
@@ -115,8 +117,8 @@ def check_disk_space(folder: Path, missing: int, remedy: str) -> None:
         _log.warning("Downloading %.1f GB to %s.", missing / 1e9, folder)
 
 
-def _missing_bytes(files: HubFiles) -> int:
-    """Return the total size of the uncached files, or 0 if the Hub does not report it."""
+def _count_missing_bytes(files: HubFiles) -> int:
+    """Return the total size of the uncached files, or 0 if the Hub does not report sizes."""
     missing = 0
     for repository, names in files.items():
         for name in names:
@@ -150,20 +152,19 @@ def downloaded(repository: str) -> OfficialFiles:
                     f"{model}`."
                 )
             found[name] = Path(cached)
-    return OfficialFiles.of(found[DEMO if model == "demo" else BASE], found)
+    return OfficialFiles.from_unet_file(found[DEMO if model == "demo" else BASE], found)
 
 
 def stored(files: str) -> str:
-    """Replace missing paths in a comma-separated list with files from a `git clone` or the Hub
-    cache.
+    """Resolve missing paths in a comma-separated list to files in a Git clone or the Hub cache.
 
-    This lets configs from the official code find their weights. Only paths in one of the official
-    folder names are replaced, because other paths may refer to a different model.
+    This lets configs from the official code find their weights. A path is replaced only if its
+    parent folder has an official name, because other paths may refer to a different model.
     """
-    return ",".join(map(_find_stored, files.split(",")))
+    return ",".join(map(_find_local_copy, files.split(",")))
 
 
-def _find_stored(file: str) -> str:
+def _find_local_copy(file: str) -> str:
     path = Path(file)
     for repository, folders in FOLDERS.items():
         if path.parent.name not in folders or path.exists():

@@ -53,13 +53,13 @@ def export(source: Path, out: Path, clip: Path | None = None, base: Path | None 
         ModelError: If the model's architecture or noise schedule differs from the official one.
             Nothing is written in that case.
     """
-    trained, encoder = _read(source, base)
+    trained, encoder = _read_source_weights(source, base)
     try:
         with torch.device("meta"):
             unet = infer_denoiser(trained)
         denoiser = denoiser_to_original(trained, unet)
     except StateDictError as error:
-        raise _export_error(source, error) from None
+        raise _make_export_error(source, error) from None
     files: dict[str, Any]
     if not unet.config.motion:
         files = {BASE: denoiser}
@@ -71,14 +71,14 @@ def export(source: Path, out: Path, clip: Path | None = None, base: Path | None 
             )
         files = {
             DEMO: {"unet_state_dict": denoiser},
-            MOTION_ENCODER: _motion_encoder(source, encoder, clip),
+            MOTION_ENCODER: _build_motion_encoder_state(source, encoder, clip),
         }
     with atomic_write(out, new_folder=True) as folder:
         for name, content in files.items():
             torch.save(content, folder / name)
 
 
-def _read(source: Path, base: Path | None) -> tuple[_Weights, _Weights]:
+def _read_source_weights(source: Path, base: Path | None) -> tuple[_Weights, _Weights]:
     """Return the UNet and motion encoder weights. A base model has no motion encoder weights."""
     folder = source / "final" if (source / "final").is_dir() else source
     if (folder / "unet").is_dir():
@@ -109,18 +109,21 @@ def _read(source: Path, base: Path | None) -> tuple[_Weights, _Weights]:
     check_noise_schedule(base / "scheduler" / "scheduler_config.json")
     # Training initializes a base model's motion encoder from its content encoder.
     base_encoder = read_weights(base / "motion_encoder") or read_weights(base / "content_encoder")
-    return _complete(denoiser, read_weights(base / "unet")), _complete(encoder, base_encoder)
+    return _fill_frozen_weights(denoiser, read_weights(base / "unet")), _fill_frozen_weights(
+        encoder, base_encoder
+    )
 
 
-def _complete(trained: _Weights, base: _Weights) -> _Weights:
-    """Fill in untrained tensors from `base`, cast to the trained dtype. Empty if nothing was
-    trained.
+def _fill_frozen_weights(trained: _Weights, base: _Weights) -> _Weights:
+    """Add the frozen tensors from `base`, cast to the dtype of the trained tensors.
+
+    Returns an empty dict if `trained` is empty.
     """
     dtype = next((tensor.dtype for tensor in trained.values()), None)
     return {name: base[name].to(dtype) for name in base if dtype} | dict(trained)
 
 
-def _motion_encoder(source: Path, trained: _Weights, clip: Path) -> _Weights:
+def _build_motion_encoder_state(source: Path, trained: _Weights, clip: Path) -> _Weights:
     """Build `motion_encoder.pth` from the trained text tower and OpenCLIP's text head."""
     original = read_torch_file(clip)
     missing = [name for name in HEAD if name not in original]
@@ -130,11 +133,11 @@ def _motion_encoder(source: Path, trained: _Weights, clip: Path) -> _Weights:
     try:
         check_state_dict(encoder, get_shapes(text_tower(original)))
     except StateDictError as error:
-        raise _export_error(source, error) from None
+        raise _make_export_error(source, error) from None
     return encoder | {name: original[name] for name in HEAD}
 
 
-def _export_error(source: Path, error: StateDictError) -> ModelError:
+def _make_export_error(source: Path, error: StateDictError) -> ModelError:
     is_checkpoint = (source / "state.json").is_file()
     hint = " Checkpoints hold only the trained weights, so pass --base." if is_checkpoint else ""
     return ModelError(

@@ -98,14 +98,13 @@ class OfficialFiles:
             raise ModelError(f"{path} lists {len(others) + 1} files, but a model has at most four.")
         names = (AUTOENCODER, CLIP, MOTION_ENCODER)
         listed = {name: Path(file) for name, file in zip(names, others, strict=False) if file}
-        return cls.of(denoiser, _companion_files(denoiser) | listed)
+        return cls.from_unet_file(denoiser, _locate_companion_files(denoiser) | listed)
 
     @classmethod
-    def of(cls, denoiser: Path, companions: Mapping[str, Path]) -> OfficialFiles:
-        """Combine a UNet file with the `companions` it needs, which are keyed by official file
-        name.
+    def from_unet_file(cls, denoiser: Path, companions: Mapping[str, Path]) -> OfficialFiles:
+        """Create an instance from a UNet file and the other files that the model needs.
 
-        Raises ModelError as `find` does.
+        `companions` maps official file names to paths. Raises the same errors as `find`.
         """
         state = read_torch_file(denoiser)
         motion = has_motion(state)
@@ -158,7 +157,7 @@ def _find_denoiser(folder: Path) -> Path | None:
     return None
 
 
-def _companion_files(denoiser: Path) -> dict[str, Path]:
+def _locate_companion_files(denoiser: Path) -> dict[str, Path]:
     """Return the expected paths of the files that a UNet needs, whether or not they exist."""
     unet_folder = denoiser.parent
     step_encoder = unet_folder / f"{denoiser.stem}_{MOTION_ENCODER}"
@@ -179,7 +178,7 @@ def _companion_files(denoiser: Path) -> dict[str, Path]:
 
 
 def remedy(file: Path) -> str:
-    """Return a sentence on how to replace a missing or invalid file, for error messages."""
+    """Return an error message hint that explains how to replace a missing or invalid file."""
     present = file.is_file()
     if file.name not in NAMES:
         return " Download it again." if present else ""
@@ -200,7 +199,7 @@ def read_torch_file(file: Path) -> dict[str, Tensor]:
     For a Lightning checkpoint, the model's state dict is returned. Raises ModelError if the file is
     missing, corrupt or contains anything other than tensors.
     """
-    content = _load(file)
+    content = _load_checkpoint(file)
     for key in _STATE_DICT_KEYS:
         if isinstance(content, dict) and isinstance(content.get(key), dict):
             content = content[key]
@@ -238,7 +237,7 @@ def read_weights(folder: Path) -> dict[str, Tensor]:
     return tensors
 
 
-def _load(file: Path) -> Any:
+def _load_checkpoint(file: Path) -> Any:
     if not file.is_file():
         raise ModelError(f"{file} does not exist.{remedy(file)}")
     replaced: list[Any] = [(_Placeholder, name) for name in _PLACEHOLDER_GLOBALS]

@@ -70,8 +70,9 @@ class _Download:
 
     @classmethod
     def plan(cls, repository: str, file: Path) -> _Download:
-        """Query the Hub for the file size. When offline, an existing file is assumed to be
-        complete.
+        """Query the Hub for the file size and determine how much remains to be downloaded.
+
+        When offline, an existing file is assumed to be complete.
         """
         present = file.stat().st_size if file.is_file() else 0
         try:
@@ -88,7 +89,10 @@ class _Download:
         return cls(repository, file, partial, size, size - downloaded)
 
     def finish(self) -> None:
-        """Copy the file from the Hub cache, or resume its download (the Hub client cannot)."""
+        """Copy the file from the Hub cache, or download it.
+
+        Unlike the Hub client, this method resumes partial downloads.
+        """
         if self.partial is None:
             return
         self.file.parent.mkdir(exist_ok=True)

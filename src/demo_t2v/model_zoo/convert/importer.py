@@ -78,7 +78,7 @@ class SourceNetwork:
     """A component to convert and the source of its tensors."""
 
     network: Any
-    """Provides the class and config only; its weights are not used."""
+    """The model that provides the class and config. Its weights are not used."""
     file: Path
     """The source file or folder, for error messages."""
     read: Callable[[], Mapping[str, Tensor]]
@@ -98,8 +98,8 @@ def convert(
 ) -> None:
     """Convert official checkpoints to a DemoPipeline folder.
 
-    DEMO is saved with its official negative prompt. The base model is saved with an empty one, as
-    in its original pipeline.
+    DEMO is saved with its official negative prompt. The base model is saved with an empty negative
+    prompt, as in its original pipeline.
 
     Args:
         source: Official files, their folder, their repository ID (after `demo-t2v download`), or a
@@ -115,24 +115,24 @@ def convert(
         ModelError: If the source is invalid. Nothing is written in that case.
         UserError: If `out` exists.
     """
-    sources = _open(source)
+    sources = _open_source(source)
     negative_prompt = NEGATIVE_PROMPT if "motion_encoder" in sources else ""
     if start_motion:
         if "motion_encoder" in sources:
             raise ModelError(
                 f"{sources['unet'].file} already has a motion branch. Remove --start-motion."
             )
-        sources = _with_motion(sources)
+        sources = _add_motion_branch(sources)
     elif not image_tower:
         sources.pop("clip", None)
     write_pipeline(sources, out, dtype, negative_prompt)
 
 
-def _open(source: Path | OfficialFiles) -> SourceNetworks:
+def _open_source(source: Path | OfficialFiles) -> SourceNetworks:
     if isinstance(source, Path) and source.as_posix() in PUBLISHED and not source.exists():
         source = downloaded(source.as_posix())
     if isinstance(source, OfficialFiles):
-        return _open_published(source)
+        return _open_official(source)
     if (source / "model_index.json").is_file():
         return _open_diffusers(source)
     files = OfficialFiles.find(source)
@@ -148,10 +148,10 @@ def _open(source: Path | OfficialFiles) -> SourceNetworks:
             f"{source} contains neither official .pth files nor a diffusers text-to-video-ms-1.7b "
             "model."
         )
-    return _open_published(files)
+    return _open_official(files)
 
 
-def _open_published(files: OfficialFiles) -> SourceNetworks:
+def _open_official(files: OfficialFiles) -> SourceNetworks:
     """Open the components in official files, inferring their sizes from the tensors."""
     denoiser, vae, clip = files.denoiser, files.autoencoder, files.clip
     sources = {
@@ -178,7 +178,8 @@ def _open_file(
 ) -> SourceNetwork:
     """Open one official file, building its model with `infer` and renaming its keys with `key_map`.
 
-    `names` are the official file names for this component. Raises ModelError for any other content.
+    `names` are the official file names for this component. Raises ModelError if the file contains a
+    different component.
     """
     state = read_torch_file(file)
     try:
@@ -212,9 +213,11 @@ def _open_diffusers(folder: Path) -> SourceNetworks:
         check_noise_schedule(scheduler)
     if not network_files(folder / "unet"):
         raise ModelError(f"{folder / 'unet'} contains no weights.")
-    unet = _diffusers_denoiser(folder / "unet")
+    unet = _build_unet_from_diffusers(folder / "unet")
     vae = load_network(AutoencoderKL, folder / "vae")
-    encoder, encoder_state = _with_last_layer(load_network(CLIPTextModel, folder / "text_encoder"))
+    encoder, encoder_state = _append_identity_layer(
+        load_network(CLIPTextModel, folder / "text_encoder")
+    )
 
     def read_denoiser() -> Mapping[str, Tensor]:
         state = read_weights(folder / "unet")
@@ -228,7 +231,7 @@ def _open_diffusers(folder: Path) -> SourceNetworks:
     }
 
 
-def _diffusers_denoiser(folder: Path) -> DemoUNet:
+def _build_unet_from_diffusers(folder: Path) -> DemoUNet:
     """Build a DemoUNet without a motion branch from a `UNet3DConditionModel` config."""
     sizes = read_object(folder / "config.json")
     keys = ["block_out_channels", "layers_per_block", "cross_attention_dim", "attention_head_dim"]
@@ -246,7 +249,7 @@ def _diffusers_denoiser(folder: Path) -> DemoUNet:
     return unet
 
 
-def _with_last_layer(original: CLIPTextModel) -> tuple[CLIPTextModel, dict[str, Tensor]]:
+def _append_identity_layer(original: CLIPTextModel) -> tuple[CLIPTextModel, dict[str, Tensor]]:
     """Return a meta-device encoder with one extra all-zero layer, and its state dict."""
     layers = original.config.num_hidden_layers
     sizes = {**original.config.to_dict(), "num_hidden_layers": layers + 1, "pad_token_id": 0}
@@ -260,7 +263,7 @@ def _with_last_layer(original: CLIPTextModel) -> tuple[CLIPTextModel, dict[str, 
     return encoder, original.state_dict() | zeros
 
 
-def _with_motion(sources: SourceNetworks) -> SourceNetworks:
+def _add_motion_branch(sources: SourceNetworks) -> SourceNetworks:
     """Add a motion branch initialized from the content transformers and content encoder."""
     base = sources["unet"]
     with torch.device("meta"):
@@ -311,7 +314,7 @@ def write_pipeline(
         pipeline.tokenizer.save_pretrained(folder / "tokenizer")
         pipeline.scheduler.save_pretrained(folder / "scheduler")
         for name, source in sources.items():
-            _write_network(source, folder / name, dtype, bar.update)
+            _write_component(source, folder / name, dtype, bar.update)
         if "clip" in sources:
             side = sources["clip"].network.config.vision_config.image_size
             preprocessing = ImagePreprocessing(side, side, OPENAI_CLIP_MEAN, OPENAI_CLIP_STD)
@@ -341,7 +344,7 @@ def check_noise_schedule(file: Path) -> None:
             )
 
 
-def _write_network(
+def _write_component(
     source: SourceNetwork,
     folder: Path,
     dtype: ConvertedDtype | None,

@@ -86,7 +86,7 @@ _INPUT_AND_OUTPUT: Final = {
     "conv_norm_out": "out.0",
     "conv_out": "out.2",
 }
-_LAYER: Final = ("resnets", "attentions", "motion_attentions", "temp_attentions")
+_LAYER_MODULES: Final = ("resnets", "attentions", "motion_attentions", "temp_attentions")
 """The modules of a layer, in the official order. Only DEMO has motion transformers."""
 
 
@@ -127,8 +127,8 @@ def _infer_denoiser(
 ) -> DemoUNet:
     """Build a UNet from the shapes of three named weights.
 
-    They are the input convolution, the first transformer's input projection, and the first
-    cross-attention key projection.
+    `names` identifies the input convolution, the first transformer's input projection, and the
+    first cross-attention key projection.
     """
     missing = [name for name in names if name not in state or state[name].ndim < 2]
     if missing:
@@ -151,7 +151,7 @@ def denoiser_from_original(state: Mapping[str, Tensor], unet: DemoUNet) -> dict[
     Raises StateDictError if a tensor is missing, unexpected or has the wrong shape.
     """
     ours, names = get_shapes(unet.state_dict()), original_names(unet)
-    check_state_dict(state, {names[n]: _original_shape(n, shape) for n, shape in ours.items()})
+    check_state_dict(state, {names[n]: _get_official_shape(n, shape) for n, shape in ours.items()})
     return {name: state[names[name]].reshape(shape) for name, shape in ours.items()}
 
 
@@ -159,12 +159,12 @@ def denoiser_to_original(state: Mapping[str, Tensor], unet: DemoUNet) -> dict[st
     """Convert a state dict of `unet` to the official keys and shapes."""
     ours, names = get_shapes(unet.state_dict()), original_names(unet)
     check_state_dict(state, ours)
-    return {names[n]: w.reshape(_original_shape(n, ours[n])) for n, w in state.items()}
+    return {names[n]: w.reshape(_get_official_shape(n, ours[n])) for n, w in state.items()}
 
 
 def original_names(unet: DemoUNet) -> dict[str, str]:
     """Map each parameter name of `unet` to its official name."""
-    modules = _original_modules(unet)
+    modules = _map_official_modules(unet)
     names = {}
     for name in unet.state_dict():
         # Find the longest module prefix in the table; the rest of the name is the same in both.
@@ -175,23 +175,27 @@ def original_names(unet: DemoUNet) -> dict[str, str]:
     return names
 
 
-def _original_modules(unet: DemoUNet) -> dict[str, str]:
+def _map_official_modules(unet: DemoUNet) -> dict[str, str]:
     """Map each module of `unet` that has parameters to its official name."""
     modules = dict(_INPUT_AND_OUTPUT)
     layers: dict[str, list[str]] = {}
     number = 1
     for level, down in enumerate(unet.down_blocks):
         for index in range(len(down.resnets)):
-            layers[f"input_blocks.{number}"] = _layer(unet, f"down_blocks.{level}", index)
+            layers[f"input_blocks.{number}"] = _list_layer_modules(
+                unet, f"down_blocks.{level}", index
+            )
             number += 1
         if hasattr(down, "downsamplers"):
             modules[f"down_blocks.{level}.downsamplers.0.conv"] = f"input_blocks.{number}.op"
             number += 1
-    layers["middle_block"] = [*_layer(unet, "mid_block", 0), "mid_block.resnets.1"]
+    layers["middle_block"] = [*_list_layer_modules(unet, "mid_block", 0), "mid_block.resnets.1"]
     number = 0
     for level, up in enumerate(unet.up_blocks):
         for index in range(len(up.resnets)):
-            layers[f"output_blocks.{number}"] = _layer(unet, f"up_blocks.{level}", index)
+            layers[f"output_blocks.{number}"] = _list_layer_modules(
+                unet, f"up_blocks.{level}", index
+            )
             number += 1
         if hasattr(up, "upsamplers"):
             layers[f"output_blocks.{number - 1}"].append(f"up_blocks.{level}.upsamplers.0")
@@ -206,13 +210,17 @@ def _original_modules(unet: DemoUNet) -> dict[str, str]:
     return modules
 
 
-def _layer(unet: DemoUNet, block: str, index: int) -> list[str]:
+def _list_layer_modules(unet: DemoUNet, block: str, index: int) -> list[str]:
     """Return the module names of one layer, in the official order."""
     lists = unet.get_submodule(block)
-    return [f"{block}.{kind}.{index}" for kind in _LAYER if len(getattr(lists, kind, ())) > index]
+    return [
+        f"{block}.{kind}.{index}"
+        for kind in _LAYER_MODULES
+        if len(getattr(lists, kind, ())) > index
+    ]
 
 
-def _original_shape(name: str, shape: Shape) -> Shape:
+def _get_official_shape(name: str, shape: Shape) -> Shape:
     """Return the official shape of the DemoUNet parameter `name`.
 
     The official code implements the temporal transformers' (C, C) projections as 1D convolutions.

@@ -74,17 +74,17 @@ def export_adapter(
         for name, tensor in shared.items()
     }
     try:
-        layers = _layers(tensors, unet)
+        layers = _get_layer_ranks(tensors, unet)
     except StateDictError as error:
         raise UserError(f"{label} is not a LoRA for the ModelScopeT2V UNet. {error}") from None
     settings = select_component("unet", settings)
     with atomic_write(out, new_folder=True) as folder:
         _write_for_peft(folder, tensors, [*layers], settings)
-        scales = {layer: _alpha(layer, rank, settings) for layer, rank in layers.items()}
-        save_file(_for_comfyui(tensors, scales, unet), folder / "comfyui.safetensors")
+        scales = {layer: _compute_alpha(layer, rank, settings) for layer, rank in layers.items()}
+        save_file(_convert_to_comfyui(tensors, scales, unet), folder / "comfyui.safetensors")
 
 
-def _layers(tensors: Mapping[str, Tensor], unet: DemoUNet) -> dict[str, int]:
+def _get_layer_ranks(tensors: Mapping[str, Tensor], unet: DemoUNet) -> dict[str, int]:
     """Return the rank of each adapted layer, or raise StateDictError if `unet` does not match."""
     weights, ranks, expected = dict(unet.named_parameters()), dict[str, int](), dict[str, Shape]()
     for layer in dict.fromkeys(name.partition(".lora_")[0] for name in tensors):
@@ -107,7 +107,7 @@ def _write_for_peft(
     (folder / "adapter_config.json").write_text(json.dumps(config, indent=1), encoding="utf-8")
 
 
-def _alpha(layer: str, rank: int, settings: Mapping[str, Any]) -> float:
+def _compute_alpha(layer: str, rank: int, settings: Mapping[str, Any]) -> float:
     """Return a layer's effective alpha, so that its update is scaled by alpha / rank."""
     patterns = settings.get("alpha_pattern") or {}
     default = settings.get("lora_alpha", rank)
@@ -115,7 +115,7 @@ def _alpha(layer: str, rank: int, settings: Mapping[str, Any]) -> float:
     return float(next(found, default)) * (rank**0.5 if settings.get("use_rslora") else 1)
 
 
-def _for_comfyui(
+def _convert_to_comfyui(
     tensors: Mapping[str, Tensor], scales: Mapping[str, float], unet: DemoUNet
 ) -> dict[str, Tensor]:
     names, state = original_names(unet), dict[str, Tensor]()

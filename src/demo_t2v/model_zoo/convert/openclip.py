@@ -67,7 +67,7 @@ def infer_text_encoder(state: Mapping[str, Tensor]) -> CLIPTextModel:
 
     Raises StateDictError if the tensors belong to another model.
     """
-    return CLIPTextModel(CLIPTextConfig(**_text_sizes(state)))
+    return CLIPTextModel(CLIPTextConfig(**_infer_text_config(state)))
 
 
 def infer_clip(state: Mapping[str, Tensor]) -> CLIPModel:
@@ -75,10 +75,10 @@ def infer_clip(state: Mapping[str, Tensor]) -> CLIPModel:
 
     Raises StateDictError if the tensors belong to another model.
     """
-    text = _text_sizes(state)
+    text = _infer_text_config(state)
     names = ("visual.conv1.weight", "visual.positional_embedding", "text_projection")
-    patches, positions, projection = _shapes(state, names)
-    vision = _tower_sizes("visual.", state, patches[0], heads=patches[0] // 80)
+    patches, positions, projection = _get_required_shapes(state, names)
+    vision = _infer_tower_config("visual.", state, patches[0], heads=patches[0] // 80)
     side = patches[2] * math.isqrt(positions[0] - 1)
     vision |= {"image_size": side, "patch_size": patches[2]}
     return CLIPModel(
@@ -86,20 +86,22 @@ def infer_clip(state: Mapping[str, Tensor]) -> CLIPModel:
     )
 
 
-def _text_sizes(state: Mapping[str, Tensor]) -> dict[str, Any]:
-    embedding, positions = _shapes(state, ("token_embedding.weight", "positional_embedding"))
+def _infer_text_config(state: Mapping[str, Tensor]) -> dict[str, Any]:
+    embedding, positions = _get_required_shapes(
+        state, ("token_embedding.weight", "positional_embedding")
+    )
     tokens, width = embedding
     ends = {"bos_token_id": tokens - 2, "eos_token_id": tokens - 1, "pad_token_id": 0}
     sizes = {"vocab_size": tokens, "max_position_embeddings": positions[0]}
-    return _tower_sizes("", state, width, heads=width // 64) | sizes | ends
+    return _infer_tower_config("", state, width, heads=width // 64) | sizes | ends
 
 
-def _tower_sizes(
+def _infer_tower_config(
     prefix: str, state: Mapping[str, Tensor], width: int, heads: int
 ) -> dict[str, Any]:
     layer = re.compile(re.escape(f"{prefix}transformer.resblocks.") + r"(\d+)\.")
     found = [int(match[1]) for match in map(layer.match, state) if match]
-    (hidden,) = _shapes(state, (f"{prefix}transformer.resblocks.0.mlp.c_fc.bias",))
+    (hidden,) = _get_required_shapes(state, (f"{prefix}transformer.resblocks.0.mlp.c_fc.bias",))
     return {
         "hidden_size": width,
         "intermediate_size": hidden[0],
@@ -109,7 +111,7 @@ def _tower_sizes(
     }
 
 
-def _shapes(state: Mapping[str, Tensor], names: tuple[str, ...]) -> list[torch.Size]:
+def _get_required_shapes(state: Mapping[str, Tensor], names: tuple[str, ...]) -> list[torch.Size]:
     missing = [name for name in names if name not in state]
     if missing:
         raise StateDictError(f"Not an OpenCLIP checkpoint: it has no {', '.join(missing)}.")
@@ -151,8 +153,8 @@ def _from_openclip(state: Mapping[str, Tensor], target: Mapping[str, Tensor]) ->
     check_state_dict(state, get_shapes(expected))
     converted = {}
     for name in target:
-        tensor = state[_openclip_name(name)]
-        index = _qkv_index(name)
+        tensor = state[_to_openclip_name(name)]
+        index = _get_qkv_index(name)
         if index is not None:
             tensor = tensor.chunk(3)[index]
         converted[name] = tensor.T if name in _TRANSPOSED else tensor
@@ -164,22 +166,22 @@ def to_openclip(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
     converted: dict[str, Tensor] = {}
     qkv_parts: dict[str, dict[int, Tensor]] = {}
     for name, tensor in state.items():
-        index = _qkv_index(name)
+        index = _get_qkv_index(name)
         if index is None:
-            converted[_openclip_name(name)] = tensor.T if name in _TRANSPOSED else tensor
+            converted[_to_openclip_name(name)] = tensor.T if name in _TRANSPOSED else tensor
         else:
-            qkv_parts.setdefault(_openclip_name(name), {})[index] = tensor
+            qkv_parts.setdefault(_to_openclip_name(name), {})[index] = tensor
     joined = {name: torch.cat([qkv[n] for n in range(3)]) for name, qkv in qkv_parts.items()}
     return converted | joined
 
 
-def _openclip_name(name: str) -> str:
+def _to_openclip_name(name: str) -> str:
     for pattern, replacement in _RULES:
         name = re.sub(pattern, replacement, name)
     return name
 
 
-def _qkv_index(name: str) -> int | None:
-    """Return the position of a query, key or value in OpenCLIP's fused tensor, or None."""
+def _get_qkv_index(name: str) -> int | None:
+    """Return a weight's index in OpenCLIP's fused QKV tensor, or None for non-QKV weights."""
     found = re.search(r"\bself_attn\.([qkv])_proj\.", name)
     return "qkv".index(found[1]) if found else None
