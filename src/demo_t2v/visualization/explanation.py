@@ -1,4 +1,4 @@
-"""Shows what moves in a video and how the motion prompt affects it (`demo-t2v explain`).
+"""Visualizes a video's motion and the effect of the motion prompt (`demo-t2v explain`).
 
 The attention maps show how strongly DEMO's motion transformers attend to the [eot] token of the
 motion prompt (arXiv 2410.24219, eq. 3), averaged over layers and timesteps.
@@ -54,7 +54,7 @@ class Explanation:
     attention: NDArray[np.float32]
     """Motion attention of shape (F, h, w), in [0, 1]."""
     difference: NDArray[np.float32]
-    """Absolute change caused by a second motion prompt, of shape (F, h', w')."""
+    """Absolute difference between the results of the two motion prompts, of shape (F, h', w')."""
     other_frames: Frames | None
     """The video generated with the second motion prompt, or None for an input video."""
 
@@ -111,14 +111,14 @@ def read_clip(file: Path, config: ResolvedConfig) -> Frames:
 def explain_prompt(
     runner: Runner, job: Job, against: str | None, on_progress: OnProgress | None = None
 ) -> Explanation:
-    """Generate the job's video twice with the same seed, the second time with `against`.
+    """Generate two videos from the same seed, with the job's motion prompt and with `against`.
 
     `against` is a motion prompt or timeline string; None selects the negative prompt. The
     difference is computed on pixels in [0, 1] and averaged over the color channels. Errors from
     either generation propagate to the caller.
     """
-    frames, attention = _generate(runner, job, on_progress)
-    second, _ = _generate(runner, with_motion(job, against), on_progress)
+    frames, attention = _generate_with_attention(runner, job, on_progress)
+    second, _ = _generate_with_attention(runner, with_motion(job, against), on_progress)
     difference = np.abs(frames.astype(np.float32) - second).mean(axis=-1) / 255
     return Explanation(frames, attention, difference, second)
 
@@ -136,7 +136,7 @@ def explain_video(runner: Runner, frames: Frames, job: Job, against: str | None)
     maps: list[Tensor] = []
     differences = []
     with torch.no_grad():
-        latents = _encode(runner, frames)
+        latents = _encode_video(runner, frames)
         generator = torch.Generator("cpu").manual_seed(job.seed)
         noise = torch.randn(latents.shape, generator=generator).to(latents)
         first_denoiser = _build_denoiser(runner, job, len(frames), maps)
@@ -157,8 +157,8 @@ def explain_video(runner: Runner, frames: Frames, job: Job, against: str | None)
 def with_motion(job: Job, against: str | None) -> Job:
     """Return a copy of the job with the motion prompt `against`.
 
-    None selects the negative prompt, which is often empty. The speed is dropped for the negative
-    prompt and for an empty prompt.
+    If `against` is None, the negative prompt, which is often empty, is used as the motion prompt.
+    The job's speed is cleared if `against` is None or empty.
     """
     if against:
         return replace(job, motion=against)
@@ -169,7 +169,7 @@ def draw_explanation(explanation: Explanation, title: str, against: str) -> Imag
     """Draw the figure that `demo-t2v explain` saves.
 
     Below `title`, the rows show the video, its optical flow, the motion attention, the video for
-    the motion prompt `against` (if one was generated) and the difference between the two.
+    the motion prompt `against` (if one was generated) and the difference heatmap.
     """
     frames = explanation.frames
     indices = spread_indices(len(frames) - 1, min(COLUMNS, len(frames) - 1))
@@ -197,7 +197,7 @@ def draw_explanation(explanation: Explanation, title: str, against: str) -> Imag
     return image_grid([[grid], [draw_color_bar("Heatmaps: row minimum", "row maximum")]], GAP)
 
 
-def _generate(
+def _generate_with_attention(
     runner: Runner, job: Job, on_progress: OnProgress | None
 ) -> tuple[Frames, NDArray[np.float32]]:
     """Generate the job's frames and motion attention (F, h, w)."""
@@ -210,7 +210,7 @@ def _generate(
     return frames, attention
 
 
-def _encode(runner: Runner, frames: Frames) -> Tensor:
+def _encode_video(runner: Runner, frames: Frames) -> Tensor:
     """Encode a video into latents of shape (1, C, F, h, w)."""
     vae = runner.pipeline.vae
     video = torch.from_numpy(frames[None]).to(vae.device)
@@ -223,7 +223,7 @@ def _build_denoiser(
     """Build a denoiser conditioned on the job's prompts, without CFG."""
     arguments = prompt_arguments([job], runner.config, {}, runner.pipeline.speed_calibration)
     texts = arguments | {"negative_prompt": None}
-    states, _ = runner.pipeline.encode_prompt(**texts, num_frames=num_frames)
+    embeddings, _ = runner.pipeline.encode_prompt(**texts, num_frames=num_frames)
     return runner.pipeline.prepare_denoiser(
-        states, None, ContentMotionGuidance(), runner.config.motion_strength, attention
+        embeddings, None, ContentMotionGuidance(), runner.config.motion_strength, attention
     )

@@ -51,17 +51,17 @@ def gif_data_uri(frames: Frames, fps: float) -> str:
 
 
 def draw_flow(videos: Sequence[Frames], labels: Sequence[str] = ()) -> Image.Image:
-    """Draw one row of frames with optical flow arrows per video.
+    """Draw each video as a row of frames overlaid with optical flow arrows.
 
     Args:
         videos: Videos of shape (F, H, W, 3), with at least two frames each.
-        labels: One heading per video. If given, the figure also has frame numbers and a legend.
-            Otherwise it is an RGBA grid with transparent gaps.
+        labels: One heading per video. With labels, the image also has frame numbers and a legend.
+            Without labels, the image is an RGBA grid with transparent gaps.
     """
     if not labels:
-        rows = [draw_flow_row(frames, _sample_frames(len(frames) - 1)) for frames in videos]
-        return _transparent_grid(rows)
-    indices = _sample_frames(len(videos[0]) - 1, _FIGURE_COLUMNS)
+        rows = [draw_flow_row(frames, _select_frame_indices(len(frames) - 1)) for frames in videos]
+        return _draw_transparent_grid(rows)
+    indices = _select_frame_indices(len(videos[0]) - 1, _FIGURE_COLUMNS)
     rows = [draw_flow_row(frames, indices, _FIGURE_HEIGHT) for frames in videos]
     legend = _render_text("Arrows: optical flow to the next frame. Longer means faster.")
     return _compose_figure(rows, labels, indices, legend)
@@ -70,18 +70,20 @@ def draw_flow(videos: Sequence[Frames], labels: Sequence[str] = ()) -> Image.Ima
 def draw_attention(
     frames: Frames, attention: Sequence[NDArray[np.float32]], labels: Sequence[str] = ()
 ) -> Image.Image:
-    """Draw one row of frames with a heatmap overlay per attention map.
+    """Draw each attention map as a heatmap over a row of video frames.
 
     Args:
         frames: The video, of shape (F, H, W, 3).
         attention: Attention maps of shape (F, h, w). Each row is normalized separately.
-        labels: One heading per map. If given, the figure also has frame numbers, the value range of
-            each row and a color bar. Otherwise it is an RGBA grid with transparent gaps.
+        labels: One heading per map. With labels, the image also has frame numbers, the value range
+            of each row and a color bar. Without labels, it is an RGBA grid with transparent gaps.
     """
     if not labels:
-        indices = _sample_frames(len(frames))
-        return _transparent_grid([draw_heatmap_row(frames, maps, indices) for maps in attention])
-    indices = _sample_frames(len(frames), _FIGURE_COLUMNS)
+        indices = _select_frame_indices(len(frames))
+        return _draw_transparent_grid(
+            [draw_heatmap_row(frames, maps, indices) for maps in attention]
+        )
+    indices = _select_frame_indices(len(frames), _FIGURE_COLUMNS)
     rows = [draw_heatmap_row(frames, maps, indices, _FIGURE_HEIGHT) for maps in attention]
     headings = [
         f"{label} (attention {format_range(maps)})"
@@ -96,8 +98,8 @@ def draw_flow_row(
 ) -> list[Image.Image]:
     """Draw the optical flow to the next frame as arrows on the frames at `indices`.
 
-    The last frame has no flow, so `indices` must not include it. Arrow length grows with the
-    displacement, but is clamped so that arrows stay visible and do not pile up.
+    The last frame has no flow, so `indices` must exclude that frame. Arrow length grows with
+    the displacement, but is clamped so that arrows stay visible and do not overlap.
     """
     clip = rearrange(torch.from_numpy(frames), "f h w c -> 1 c f h w").float() / 127.5 - 1
     flow = video_flow(lucas_kanade, clip)[0].numpy()  # (F-1, 2, H, W), in pixels
@@ -141,11 +143,11 @@ def resize_to_height(frame: NDArray[np.uint8], height: int = HEIGHT) -> Image.Im
     return Image.fromarray(frame).resize((width, height))
 
 
-def _sample_frames(num_frames: int, columns: int = COLUMNS) -> list[int]:
+def _select_frame_indices(num_frames: int, columns: int = COLUMNS) -> list[int]:
     return spread_indices(num_frames, min(columns, num_frames))
 
 
-def _transparent_grid(rows: Sequence[Sequence[Image.Image]]) -> Image.Image:
+def _draw_transparent_grid(rows: Sequence[Sequence[Image.Image]]) -> Image.Image:
     return image_grid(rows, GAP, "RGBA", "#0000")
 
 

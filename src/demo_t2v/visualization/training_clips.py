@@ -1,4 +1,4 @@
-"""Previews the clips that a training run will see."""
+"""Renders a contact sheet of preprocessed training clips."""
 
 from __future__ import annotations
 

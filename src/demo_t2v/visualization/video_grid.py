@@ -45,9 +45,10 @@ def write_sheet(grid: Grid, folder: OutputFolder, jobs: Sequence[Job]) -> Path:
 
 @dataclass(frozen=True)
 class VideoGrid:
-    """A frame sequence that tiles `videos`, given row by row with the same shape (F, H, W, 3).
+    """A frame sequence that tiles several videos into a labeled grid.
 
-    Frames are rendered lazily during iteration. `rows` and `columns` are the labels. The width and
+    `videos` holds one sequence of videos per row, and all videos have the same shape (F, H, W, 3).
+    `rows` and `columns` are the labels. Frames are rendered lazily during iteration. The width and
     height are padded to even numbers, as H.264 requires.
     """
 
@@ -62,22 +63,24 @@ class VideoGrid:
     @property
     def shape(self) -> tuple[int, int, int, int]:
         """The shape (F, H, W, 3) of the tiled video."""
-        empty = [Image.new("RGB", self._cell)] * len(self.rows) * len(self.columns)
-        width, height = self._draw(empty).size
+        empty = [Image.new("RGB", self._cell_size)] * len(self.rows) * len(self.columns)
+        width, height = self._draw_frame(empty).size
         return len(self), height, width, 3
 
     def __iter__(self) -> Iterator[NDArray[np.uint8]]:
         for frames in zip(*chain(*self.videos), strict=True):
-            yield np.asarray(self._draw([resize_frame(frame, self._cell) for frame in frames]))
+            yield np.asarray(
+                self._draw_frame([resize_frame(frame, self._cell_size) for frame in frames])
+            )
 
-    def _draw(self, images: Sequence[Image.Image]) -> Image.Image:
+    def _draw_frame(self, images: Sequence[Image.Image]) -> Image.Image:
         """Render one frame of the grid from its cells, given in row-major order."""
         rows = zip(self.rows, split_batches(images, len(self.columns)), strict=True)
         sheet = draw_labeled_grid(list(rows), self.columns)
         return ImageOps.expand(sheet, (0, 0, sheet.width % 2, sheet.height % 2), "white")
 
     @property
-    def _cell(self) -> tuple[int, int]:
+    def _cell_size(self) -> tuple[int, int]:
         """The width and height of one cell."""
         _, height, width, _ = self.videos[0][0].shape
         cell = cell_height(height, max(len(self.rows), len(self.columns)))

@@ -12,7 +12,7 @@ from demo_t2v.config.values import Interval
 from demo_t2v.core.errors import UserError
 
 RANDOM_SEED: Final = -1
-"""Requests a random seed, as an empty seed field does."""
+"""Sentinel value for a random seed, equivalent to an empty seed field."""
 
 
 class RequestError(UserError):
@@ -29,7 +29,7 @@ class Field(Protocol):
     def check(self, name: str, value: Any) -> Any:
         """Convert a form value to an option value, or raise a RequestError that mentions `name`."""
 
-    def shown(self, value: Any) -> Any:
+    def to_form_value(self, value: Any) -> Any:
         """Convert an option value to the value displayed in the form."""
 
 
@@ -55,14 +55,14 @@ class NumberField:
             raise RequestError(f"{name} must be {expected}.")
         return int(number)
 
-    def shown(self, value: Any) -> Any:
+    def to_form_value(self, value: Any) -> Any:
         """Return the number unchanged."""
         return value
 
 
 @dataclass(frozen=True)
 class Seed(NumberField):
-    """A seed that JavaScript can represent exactly. If empty, a random 32-bit seed is used."""
+    """A seed field limited to JavaScript's safe integers. Empty means a random 32-bit seed."""
 
     def check(self, name: str, value: Any) -> Any:
         """Validate the seed, or sample a new one if the field is empty."""
@@ -71,7 +71,7 @@ class Seed(NumberField):
             return secrets.randbelow(2**32)
         return super().check(name, value)
 
-    def shown(self, value: Any) -> Any:
+    def to_form_value(self, value: Any) -> Any:
         """Return the seed, or None (an empty field) for a random seed."""
         return None if value == RANDOM_SEED else value
 
@@ -95,14 +95,14 @@ class Choice:
             raise RequestError(f"{name} must be one of: {', '.join(self.choices)}.")
         return None if value == self.none else str(value)
 
-    def shown(self, value: str | None) -> str:
+    def to_form_value(self, value: str | None) -> str:
         """Return the dropdown entry for an option value."""
         return self.none if value is None else value
 
 
 @dataclass(frozen=True)
 class ImageField:
-    """The path of an uploaded image. It is optional unless `needed` is True."""
+    """A field that holds the path of an uploaded image, which is required if `needed` is True."""
 
     needed: bool
     start: None = None
@@ -113,14 +113,14 @@ class ImageField:
             raise RequestError(f"{name} is required for this model. Upload the first frame.")
         return None if value is None else str(value)
 
-    def shown(self, value: str | None) -> str | None:
+    def to_form_value(self, value: str | None) -> str | None:
         """Return the path, or None if the file has been deleted."""
         return value if value is not None and Path(value).is_file() else None
 
 
 @dataclass(frozen=True)
 class IntervalField:
-    """A guidance interval entered as text, such as `0.3-1`."""
+    """A text field for a guidance interval, such as `0.3-1`."""
 
     start: Interval
 
@@ -133,6 +133,6 @@ class IntervalField:
             raise RequestError(f"{name}: {str(error).rpartition(f'{key}: ')[2]}") from None
         return interval
 
-    def shown(self, value: Interval) -> str:
+    def to_form_value(self, value: Interval) -> str:
         """Format an interval as text."""
         return "{:g}-{:g}".format(*value)

@@ -76,7 +76,9 @@ class Generation:
         if grid := self.request.grid:
             files: tuple[VideoFiles, ...] = (self._write_grid(grid, videos),)
         else:
-            files = tuple(self._write(number, frames) for number, frames in enumerate(videos))
+            files = tuple(
+                self._write_video_files(number, frames) for number, frames in enumerate(videos)
+            )
         result = GenerationResult(
             request=self.request,
             folder=self.folder,
@@ -120,7 +122,7 @@ class Generation:
     def _after_step(self, batch: int, batches: int, step: Step) -> None:
         self._check_cancelled()
         if self.request.tab == "attention" and step.number in recorded_steps(step.total):
-            self.attention.append(self._motion_attention(step))
+            self.attention.append(self._compute_motion_attention(step))
             self._attention_labels.append(f"After step {step.number} of {step.total}")
         previews: tuple[str, ...] = ()
         if (
@@ -133,8 +135,8 @@ class Generation:
         self.on_update(StepUpdate(done, step.total * batches, previews))
 
     @torch.no_grad()
-    def _motion_attention(self, step: Step) -> NDArray[np.float32]:
-        """Compute the motion attention (F, h, w) for the next step in an extra pass without CFG.
+    def _compute_motion_attention(self, step: Step) -> NDArray[np.float32]:
+        """Compute the next step's motion attention (F, h, w) in an extra forward pass without CFG.
 
         Passing `output_attention` to the pipeline instead would change the video through rounding
         and would rule out feature caching.
@@ -166,10 +168,10 @@ class Generation:
         frames = (videos * 255).round().byte().cpu().numpy()  # (B, F', H, W, 3)
         return tuple(gif_data_uri(video, self.config.fps / stride) for video in frames)
 
-    def _write(self, number: int, frames: NDArray[np.uint8]) -> VideoFiles:
+    def _write_video_files(self, number: int, frames: NDArray[np.uint8]) -> VideoFiles:
         self._check_cancelled()
         job = Job("demo", self.request.prompt, number, self.request.seed)
-        mp4, gif = (self.folder / file_name(job, kind) for kind in ("mp4", "gif"))
+        mp4, gif = (self.folder / file_name(job, extension) for extension in ("mp4", "gif"))
         write_video(frames, mp4, self.config.fps, "mp4")
         write_video(frames, gif, self.config.fps, "gif")
         return VideoFiles(mp4, gif)
@@ -202,7 +204,7 @@ class Generation:
 def recorded_steps(steps: int) -> list[int]:
     """Return the 1-based steps after which attention is recorded.
 
-    These are at about 25%, 50% and 75% of `steps`, plus the second-to-last step.
+    Attention is recorded at about 25%, 50% and 75% of `steps`, and at the second-to-last step.
     """
     quarters = {max(1, round(steps * quarter / 4)) for quarter in (1, 2, 3)}
     return sorted(quarters | {max(1, steps - 1)})

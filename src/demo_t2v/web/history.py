@@ -66,7 +66,10 @@ class History:
     results: tuple[GenerationResult, ...] = ()
 
     def add(self, result: GenerationResult) -> History:
-        """Return a new history with `result` added, deleting results beyond `HISTORY_LENGTH`."""
+        """Return a new history that starts with `result`.
+
+        If the history exceeds `HISTORY_LENGTH`, the oldest results and their files are deleted.
+        """
         results = (result, *self.results)
         History(results[HISTORY_LENGTH:]).delete_files()
         return History(results[:HISTORY_LENGTH])

@@ -1,5 +1,5 @@
 // Keeps the visitor key, the open tab and the form in sessionStorage, because Gradio reloads the page
-// after a lost connection. A fresh navigation clears them, since it may be a different person.
+// after a lost connection. A fresh navigation clears the stored values, because the user may have changed.
 (() => {
   let tab = {};
   try {

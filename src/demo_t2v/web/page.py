@@ -41,14 +41,14 @@ _RESUME_VIDEOS: Final = """(...inputs) => {
     }
     return inputs;
 }"""
-_CLICK_START: Final = """() => {
+_CLICK_SUBMIT: Final = """() => {
     [...document.querySelectorAll('.start')].find(button => button.offsetParent)?.click();
     return [];
 }"""
 _SHOW_RESULT: Final = "(...inputs) => { showResult(false); return inputs; }"
 _STOPPING: Final = """() => '<p role="status">Stopping…</p>'"""
 _FILE_LIFETIME: Final = 24 * 3600
-"""Seconds after which the server deletes a file. It checks once per hour."""
+"""Seconds after which the server deletes a file. The cleanup runs once per hour."""
 _QUEUE_POSITION_LOST: Final = (
     "The connection was lost while your request was queued. Submit it again."
 )
@@ -74,7 +74,7 @@ def build_page(session: GenerationSession, max_queue: int = 20) -> gr.Blocks:
         delete_cache=(3600, _FILE_LIFETIME),
     )
     with blocks:
-        Page(session).connect_reloads(blocks)
+        Page(session).connect_reload_events(blocks)
     blocks.queue(max_size=max_queue, default_concurrency_limit=1)
     return blocks
 
@@ -95,11 +95,11 @@ class Page:
             prompts = [layout.prompt, layout.motion_prompt]
             tab.select(shown, None, prompts, **UNQUEUED)
         for box in (layout.prompt, layout.motion_prompt):
-            box.submit(None, js=_CLICK_START)
+            box.submit(None, js=_CLICK_SUBMIT)
         if selectable:
             self._connect_model_selector()
         self._connect_preset()
-        self._connect_runs()
+        self._connect_submit_buttons()
         if "decompose" in session.limits.tabs:
             layout.timeline.connect(
                 layout.prompt,
@@ -112,7 +112,7 @@ class Page:
             [layout.prompt.change, layout.motion_prompt.change, layout.model.change],
             self.hint,
             [layout.prompt, layout.motion_prompt, layout.model],
-            [layout.hint, layout.nearest],
+            [layout.hint, layout.suggestion_button],
             trigger_mode="always_last",
             **UNQUEUED,
         )
@@ -123,23 +123,25 @@ class Page:
             [layout.handles[name] for name in BRANCH_GUIDANCE_FIELDS],
             js="scale => [scale, scale]",
         )
-        sides = [layout.settings[name] for name in ("width", "height")]
-        layout.image.upload(session.limits.picture_size, layout.image, sides, **UNQUEUED)
+        size_fields = [layout.settings[name] for name in ("width", "height")]
+        layout.image.upload(
+            session.limits.compute_video_size, layout.image, size_fields, **UNQUEUED
+        )
         if session.vocabulary:
             layout.surprise.visible = True
             layout.surprise.click(
-                self._surprise,
+                self._sample_random_prompt,
                 [layout.prompt, layout.model],
                 layout.prompt,
                 **UNQUEUED,
             )
-            layout.nearest.click(
+            layout.suggestion_button.click(
                 lambda prompt: session.vocabulary.nearest(prompt)[0],
                 layout.prompt,
                 layout.prompt,
                 **UNQUEUED,
             )
-        loaded = [
+        load_outputs = [
             layout.tabs,
             layout.preset,
             *layout.inputs,
@@ -155,11 +157,13 @@ class Page:
                 clicks,
                 self._load_clicked_example,
                 layout.model,
-                loaded,
+                load_outputs,
                 js=_SHOW_RESULT,
                 **UNQUEUED,
             )
-        layout.gallery.select(self.load_result, layout.visitor, loaded, js=_SHOW_RESULT, **UNQUEUED)
+        layout.gallery.select(
+            self.load_result, layout.visitor, load_outputs, js=_SHOW_RESULT, **UNQUEUED
+        )
         self._update_gallery(layout.history_tab.select)
         layout.last_seed.click(
             lambda key: self.visitors[key].history.last_seed(),
@@ -168,10 +172,10 @@ class Page:
             **UNQUEUED,
         )
 
-    def connect_reloads(self, blocks: gr.Blocks) -> None:
+    def connect_reload_events(self, blocks: gr.Blocks) -> None:
         """Restore the UI after a reload, for example after a lost connection.
 
-        The browser tab stores the form and the visitor key. The server stores everything else.
+        The browser tab stores the form and the visitor key. The server stores all other state.
         """
         layout = self.layout
         form = [
@@ -200,7 +204,7 @@ class Page:
             self.enter,
             [layout.visitor, layout.opened_tab, *timeline],
             [
-                layout.follows,
+                layout.poll_timer,
                 layout.image,
                 layout.tabs,
                 layout.prompt,
@@ -213,12 +217,12 @@ class Page:
         )
         blocks.unload(self.leave)
 
-    def _surprise(self, prompt: str, selection: str | None) -> str:
+    def _sample_random_prompt(self, prompt: str, selection: str | None) -> str:
         vocabulary = self.session.get_model(selection).vocabulary
         return sample_prompt(vocabulary, prompt) if vocabulary else prompt
 
     def hint(self, prompt: str, motion_prompt: str, selection: str | None = None) -> list[Any]:
-        """Warn about unknown words while the user types, and offer a known prompt."""
+        """Warn about unknown words while the user types, and suggest a known prompt."""
         if self.session.selectable:
             return [self._preview_routing(prompt, motion_prompt, selection), gr.skip()]
         vocabulary = self.session.vocabulary
@@ -235,7 +239,7 @@ class Page:
         return [printable_html(text) or motion, gr.Button(visible=bool(text))]
 
     def _preview_routing(self, prompt: str, motion_prompt: str, selection: str | None) -> str:
-        """Render the model choice and substitutions that submitting these prompts would cause."""
+        """Render a preview of the model choice and prompt substitutions for these prompts."""
         limits = self.session.get_model(selection).limits
 
         def render(motion: str) -> str:
@@ -269,7 +273,7 @@ class Page:
             results = self._render_update(visitor.work.last)
         if visitor.waits:  # Gradio drops queued requests when their page unloads
             visitor.waits = False
-            results[:3] = layout.results.failed(_QUEUE_POSITION_LOST)[:3]
+            results[:3] = layout.results.show_error(_QUEUE_POSITION_LOST)[:3]
         return [
             gr.Timer(active=visitor.work is not None and visitor.work.is_running),
             gr.skip() if is_known else None,  # a restarted server has lost the uploaded image
@@ -287,7 +291,7 @@ class Page:
     def run(
         self, tab: Tab, key: str, *form: Any, selection: str | None = None
     ) -> Iterator[list[Any]]:
-        """Generate the request in a submitted form and stream updates of the results panel."""
+        """Generate videos for a submitted form and stream updates to the results panel."""
         visitor = self.visitors[key]
         try:
             request = self.session.get_model(selection).limits.read_form(
@@ -299,10 +303,10 @@ class Page:
             request = self.session.route(request, selection)
         except Exception as error:
             visitor.waits = False
-            yield self.layout.results.failed(error_message(error))
+            yield self.layout.results.show_error(error_message(error))
             return
         previews: tuple[str, ...] = ()
-        for update in visitor.start(partial(self.session.generate, request)).follow():
+        for update in visitor.start(partial(self.session.generate, request)).stream_updates():
             shown = update
             if isinstance(update, StepUpdate):
                 if update.previews is previews:  # already sent to the browser
@@ -313,12 +317,12 @@ class Page:
     def _submit(self, tab: Tab, key: str, selection: str | None, *form: Any) -> Iterator[list[Any]]:
         yield from self.run(tab, key, *form, selection=selection)
 
-    def follow(self, key: str) -> list[Any]:
+    def poll_generation(self, key: str) -> list[Any]:
         """Poll a generation that was already running when the page reloaded."""
         visitor = self.visitors[key]
         if visitor.work is None:  # stopped
             return [gr.Timer(active=False), *[gr.skip()] * (1 + len(self.layout.results.outputs))]
-        is_running, update = visitor.work.is_running, visitor.work.look()
+        is_running, update = visitor.work.is_running, visitor.work.poll()
         if is_running:
             return [gr.skip(), gr.skip(), *self._render_update(update)]
         return [gr.Timer(active=False), visitor.history.gallery(), *self._render_update(update)]
@@ -329,12 +333,12 @@ class Page:
         match update:
             case GenerationResult():
                 exists = update.files_exist
-                return panel.finished(update) if exists else panel.failed(_FILES_DELETED)
+                return panel.show_result(update) if exists else panel.show_error(_FILES_DELETED)
             case StepUpdate():
-                return panel.running(update)
+                return panel.show_progress(update)
             case None:
-                return panel.started()
-        return panel.failed(error_message(update))
+                return panel.show_started()
+        return panel.show_error(error_message(update))
 
     def load_result(self, key: str, selected: gr.SelectData) -> list[Any]:
         """Load the tab, settings and videos of a history entry."""
@@ -345,7 +349,9 @@ class Page:
         """Load an example's tab, settings and video."""
         model = self.session.get_model(selection)
         request = replace(example.request(model.limits), model=selection)
-        shown = self.layout.results.example(VideoFiles(example.file), request.command(model.config))
+        shown = self.layout.results.show_example(
+            VideoFiles(example.file), request.command(model.config)
+        )
         return [*self._load_form(request), *shown]
 
     def _load_clicked_example(self, selection: str | None, event: gr.EventData) -> list[Any]:
@@ -358,7 +364,7 @@ class Page:
         request = request.submitted or request
         limits = self.session.get_model(request.model).limits
         prompt, motion_prompt, *values = limits.form(request)
-        settings = [gr.Tabs(selected=request.tab), limits.preset_of(request)]
+        settings = [gr.Tabs(selected=request.tab), limits.find_request_preset(request)]
         if request.tab == "grid":
             rows = [gr.skip()] * (len(self.layout.timeline.outputs) + 1)
             boxes = [*_show_prompts("grid"), *values, prompt, motion_prompt]
@@ -394,8 +400,8 @@ class Page:
                 *(example_grid(model.config) if grid in grids else grid),
             ]
 
-        # `change` also fires after a reload or a click in the history, which bring their own
-        # settings. Only `input`, a click on the selector, resets the settings.
+        # `change` also fires after a reload or a click in the history, which restore their own
+        # settings. Only `input`, which fires on a click on the selector, resets the settings.
         descriptions = [layout.model_note, layout.compare_text]
         layout.model.change(
             show_model,
@@ -423,24 +429,24 @@ class Page:
         layout.preset.input(
             lambda selection, preset: get_model(selection).limits.preset_values(preset),
             [layout.model, layout.preset],
-            layout.sampling,
+            layout.sampling_inputs,
             **UNQUEUED,
         )
         gr.on(
             # `change` would fire with stale values when several fields are updated at once.
-            [component.input for component in layout.sampling],
+            [component.input for component in layout.sampling_inputs],
             lambda selection, *values: get_model(selection).limits.preset(*values),
-            [layout.model, *layout.sampling],
+            [layout.model, *layout.sampling_inputs],
             layout.preset,
             trigger_mode="always_last",
             **UNQUEUED,
         )
 
-    def _connect_runs(self) -> None:
+    def _connect_submit_buttons(self) -> None:
         """Connect the submit buttons and the Stop button."""
         layout = self.layout
         triggers: list[tuple[Tab, Any]] = [
-            (tab, start.click) for tab, start in layout.starts.items()
+            (tab, start.click) for tab, start in layout.submit_buttons.items()
         ]
         for text, button in layout.example_prompts:
             filled = button.click(None, None, layout.prompt, js=f"() => {json.dumps(text)}")
@@ -475,10 +481,10 @@ class Page:
                 **UNQUEUED,
             )
             runs.append(run)
-        layout.follows.tick(
-            self.follow,
+        layout.poll_timer.tick(
+            self.poll_generation,
             layout.visitor,
-            [layout.follows, layout.gallery, *layout.results.outputs],
+            [layout.poll_timer, layout.gallery, *layout.results.outputs],
             **UNQUEUED,
         )
         for run in runs:
@@ -491,7 +497,7 @@ class Page:
         stopped.then(
             self._on_stop,
             layout.visitor,
-            [layout.follows, *layout.results.status_outputs],
+            [layout.poll_timer, *layout.results.status_outputs],
             js=_RESUME_VIDEOS,
             **UNQUEUED,
         )
@@ -499,17 +505,17 @@ class Page:
     def _on_submit(self, tab: Tab, key: str) -> list[Any]:
         """Open the submitted tab and show the request as queued."""
         self.visitors[key].waits = True
-        return [gr.Tabs(selected=tab), *_show_prompts(tab), *self.layout.results.queued()]
+        return [gr.Tabs(selected=tab), *_show_prompts(tab), *self.layout.results.show_queued()]
 
     def _on_queue_full(self, key: str, status: str) -> list[Any]:
         """Report that the queue was full."""
         self.visitors[key].waits = False
-        return self.layout.results.refused(status)
+        return self.layout.results.show_queue_full(status)
 
     def _on_stop(self, key: str) -> list[Any]:
         """Cancel the visitor's generation."""
         self.visitors[key].stop()
-        return [gr.Timer(active=False), *self.layout.results.stopped()]
+        return [gr.Timer(active=False), *self.layout.results.show_stopped()]
 
     def _update_gallery(self, event: Any) -> None:
         options = {**UNQUEUED, "show_progress": "full"}

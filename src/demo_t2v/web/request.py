@@ -92,7 +92,7 @@ class FormSpec:
     def of(cls, pipeline: Any, config: InferenceConfig) -> FormSpec:
         """Build the form for a pipeline, allowing up to twice its default length and resolution.
 
-        Initial values come from `config` if set there, and from the model's defaults otherwise.
+        Initial values come from `config`. Options that it does not set use the model's defaults.
         """
         model = model_of(pipeline)
         defaults, latent, explicit = (
@@ -105,8 +105,8 @@ class FormSpec:
             "repeat_times": NumberField(1, MAX_VIDEOS, config.infer_dataset.repeat_times),
             "num_inference_steps": NumberField(1, max(100, 2 * defaults.steps), defaults.steps),
             "num_frames": NumberField(1 + latent, 2 * defaults.frames, defaults.frames, latent),
-            "width": _size_field(defaults.width or defaults.side, model.side_step),
-            "height": _size_field(defaults.side, model.side_step),
+            "width": _build_size_field(defaults.width or defaults.side, model.side_step),
+            "height": _build_size_field(defaults.side, model.side_step),
             "fps": NumberField(1, 30, config.fps if "fps" in explicit else defaults.fps),
             "guidance_scale": NumberField(1, 20, defaults.guidance, 0.5),
             "image": ImageField(model.needs_image),
@@ -122,12 +122,12 @@ class FormSpec:
             "bypass_guidance_scale": NumberField(0, 5, config.bypass_guidance_scale, 0.1),
         }
         if pipeline.speed_calibration is not None:
-            fields["speed"] = _speed_field(pipeline.speed_calibration)
+            fields["speed"] = _build_speed_field(pipeline.speed_calibration)
         has_presets = defaults.guidance > 1 and "preset" not in model.lacking
         return cls(
             fields,
             presets={name: _resolve_preset(model, name) for name in PRESETS if has_presets},
-            tabs=_supported_tabs(model),
+            tabs=_get_supported_tabs(model),
             hidden=[*model.lacking, *([] if model.takes_image else ["image"])],
             frames_per_latent=latent,
         )
@@ -138,38 +138,41 @@ class FormSpec:
         return [name for name in self.fields if name not in (*SETTINGS, *ADVANCED)]
 
     def values(self, **others: Any) -> list[Any]:
-        """Return the initial form values of all fields, overridden by name with `others`.
+        """Return the initial form values of all fields, with the overrides in `others` applied.
 
         Overriding `guidance_scale` also sets the `BRANCH_GUIDANCE_FIELDS` fields.
         """
         if "guidance_scale" in others:
             others = dict.fromkeys(BRANCH_GUIDANCE_FIELDS, others["guidance_scale"]) | others
-        return [field.shown(others.get(name, field.start)) for name, field in self.fields.items()]
+        return [
+            field.to_form_value(others.get(name, field.start))
+            for name, field in self.fields.items()
+        ]
 
     def form(self, request: GenerationRequest) -> tuple[Any, ...]:
         """Convert a request back to the form values that `read_form` accepts."""
         return (request.prompt, request.motion_prompt, *self.values(**request.options))
 
-    def picture_size(self, image: str) -> list[int]:
+    def compute_video_size(self, image: str) -> list[int]:
         """Compute the video width and height for an input image, as `generate --image` does."""
         width, height = (self.fields[name] for name in ("width", "height"))
         assert isinstance(width, NumberField)
         size = read_picture(Path(image)).size
-        sides = fit_size_to_aspect(
+        dimensions = fit_size_to_aspect(
             size[0] / size[1], int(width.start * height.start), int(width.step)
         )
-        return [min(side, int(width.high)) for side in reversed(sides)]
+        return [min(dimension, int(width.high)) for dimension in reversed(dimensions)]
 
     def preset_values(self, preset: PresetName) -> list[Any]:
         """Return the form values of the `SAMPLING` fields for a preset."""
         values = zip(SAMPLING, self.presets[preset], strict=True)
-        return [self.fields[name].shown(value) for name, value in values]
+        return [self.fields[name].to_form_value(value) for name, value in values]
 
     def preset(self, *values: Any) -> PresetName | None:
         """Return the preset that matches these values of the `SAMPLING` fields, if any."""
         return next((name for name in self.presets if self.preset_values(name) == [*values]), None)
 
-    def preset_of(self, request: GenerationRequest) -> PresetName | None:
+    def find_request_preset(self, request: GenerationRequest) -> PresetName | None:
         """Return the preset that matches a request, if any."""
         values = dict(zip(self.fields, self.form(request)[2:], strict=True))
         return self.preset(*(values[name] for name in SAMPLING))
@@ -231,8 +234,8 @@ class FormSpec:
                 )
                 self._check_timeline(motion_prompt, options)
             except MotionPromptError as error:
-                where = f"Motion prompt {number}: " if tab == "grid" else ""
-                raise RequestError(f"{where}{error}") from None
+                prefix = f"Motion prompt {number}: " if tab == "grid" else ""
+                raise RequestError(f"{prefix}{error}") from None
         return GenerationRequest(tab, content, motion, options)
 
     def _check_timeline(self, motion: MotionPrompt, options: Mapping[str, Any]) -> None:
@@ -243,8 +246,8 @@ class FormSpec:
             motion.latent_weights(latents, self.frames_per_latent, crossfade)
 
 
-def _supported_tabs(model: ModelInfo) -> Collection[Tab]:
-    """Select the tabs for a model. Some need motion prompts, and some also a motion branch."""
+def _get_supported_tabs(model: ModelInfo) -> Collection[Tab]:
+    """Return the tabs that a model supports. Some require motion prompts or a motion branch."""
     if not model.has_motion:
         return TABS[:1]
     return ("generate", "decompose", "grid") if "motion_strength" in model.lacking else TABS
@@ -256,12 +259,12 @@ def _resolve_preset(model: ModelInfo, preset: PresetName) -> tuple[Any, ...]:
     return tuple(getattr(config, name) for name in SAMPLING)
 
 
-def _size_field(size: int, step: int) -> NumberField:
+def _build_size_field(size: int, step: int) -> NumberField:
     """Build a width or height field with the default `size`."""
     return NumberField(min(2 * step, size), 2 * size, size, step)
 
 
-def _speed_field(calibration: SpeedCalibration) -> NumberField:
+def _build_speed_field(calibration: SpeedCalibration) -> NumberField:
     """Build the speed field, whose value is a multiple of the normal speed."""
     low, high = calibration.factors[0], calibration.factors[-1]
     return NumberField(math.ceil(low * 20) / 20, math.floor(high * 20) / 20, start=1.0, step=0.05)
@@ -321,16 +324,16 @@ class GenerationRequest:
 
     @property
     def strengths(self) -> list[float]:
-        """The motion strengths to generate: two for the Compare tab, otherwise one."""
+        """The motion strengths to generate: two for the Compare tab and one for other tabs."""
         return [0.0, 1.0] if self.tab == "compare" else [self.options.get("motion_strength", 1.0)]
 
     def config(self, base: InferenceConfig, strength: float) -> InferenceConfig:
         """Apply the request's settings to `base`, which provides the model and device."""
-        options = self._options() | {"motion_strength": strength}
+        options = self._get_config_options() | {"motion_strength": strength}
         del options["repeat_times"]
         return base.model_copy(update=options)
 
-    def _options(self) -> dict[str, Any]:
+    def _get_config_options(self) -> dict[str, Any]:
         """Return the options with the speed factor formatted as a `--speed` value."""
         speed = {"speed": f"{self.options['speed']:g}x"} if "speed" in self.options else {}
         return {**self.options, **speed}
@@ -338,11 +341,12 @@ class GenerationRequest:
     def command(self, base: InferenceConfig) -> str:
         """Format the shell commands that reproduce the videos, one line per motion strength."""
         return "\n".join(
-            " ".join(map(_quote, self._arguments(base, strength))) for strength in self.strengths
+            " ".join(map(_quote, self._build_cli_arguments(base, strength)))
+            for strength in self.strengths
         )
 
-    def _arguments(self, base: InferenceConfig, strength: float) -> Iterator[str]:
-        options, grid = self._options(), self.grid
+    def _build_cli_arguments(self, base: InferenceConfig, strength: float) -> Iterator[str]:
+        options, grid = self._get_config_options(), self.grid
         if grid:
             yield from ("demo-t2v", "grid")
             yield from (f"--content={_escape_prompt(text)}" for _, text in grid.columns)
@@ -368,7 +372,7 @@ class GenerationRequest:
 
 
 def _escape_prompt(prompt: str) -> str:
-    """Prefix a prompt that looks like a flag, key or file with a space, which the CLI strips."""
+    """Add a leading space if the prompt looks like a flag, key or file. The CLI strips it."""
     return f" {prompt}" if _AMBIGUOUS.match(prompt) else prompt
 
 

@@ -14,9 +14,9 @@ from demo_t2v.web.generation import COMPARE_LABELS, StepUpdate
 from demo_t2v.web.history import GenerationResult, VideoFiles
 from demo_t2v.web.request import MAX_VIDEOS
 
-_EXAMPLE: Final = "Example"
+_EXAMPLE_LABEL: Final = "Example"
 _QUEUED: Final = "Waiting in the queue…"
-_FIRST_STATUS: Final = "This is an example. Enter a prompt and click Generate."
+_INITIAL_STATUS: Final = "This is an example. Enter a prompt and click Generate."
 _EMPTY_STATUS: Final = "Your video will appear here."
 _EXAMPLE_STATUS: Final = "Loaded this example and its settings."
 
@@ -32,7 +32,7 @@ class _VideoOutput:
         with gr.Column(visible=bool(file), min_width=0, elem_classes="result") as self.column:
             self.video = gr.Video(
                 file,
-                label=_EXAMPLE,
+                label=_EXAMPLE_LABEL,
                 autoplay=True,
                 loop=True,
                 interactive=False,
@@ -63,14 +63,14 @@ class _VideoOutput:
 
 
 class ResultsPanel:
-    """The status line, videos, figure and command. Create it inside `gr.Blocks`.
+    """A panel with the status, videos, figure and CLI command. Create it inside `gr.Blocks`.
 
     The panel initially shows `example` and its `command`, if given. Its methods return Gradio
     updates for `outputs` or `status_outputs`.
     """
 
     def __init__(self, example: VideoFiles | None = None, command: str = "") -> None:
-        status = _status(_FIRST_STATUS if example else _EMPTY_STATUS)
+        status = _render_status(_INITIAL_STATUS if example else _EMPTY_STATUS)
         with gr.Row(elem_classes="progress"):
             self.status = gr.HTML(status, elem_classes="status", padding=False)
             self.stop = gr.Button("Stop", variant="stop", visible=False, scale=0, min_width=100)
@@ -93,7 +93,7 @@ class ResultsPanel:
 
     @property
     def status_outputs(self) -> list[gr.blocks.Block]:
-        """The components that `queued` and `stopped` update, in order."""
+        """The components that `show_queued` and `show_stopped` update, in order."""
         return [self.status, self.stop, self.preview]
 
     @property
@@ -102,15 +102,20 @@ class ResultsPanel:
         videos = [output for video in self.videos for output in video.outputs]
         return [*self.status_outputs, *videos, self.picture, self.command]
 
-    def queued(self) -> Updates:
+    def show_queued(self) -> Updates:
         """Show that the request is waiting in the queue."""
-        return [_waiting(), gr.Button(visible=True), _no_preview()]
+        return [_render_queued_status(), gr.Button(visible=True), _hide_preview()]
 
-    def started(self) -> Updates:
-        """Show that the generation has started but not finished a step yet."""
-        return [_status("Starting…"), gr.Button(visible=True), _no_preview(), *self.unchanged()]
+    def show_started(self) -> Updates:
+        """Show that the generation has started and is still on its first step."""
+        return [
+            _render_status("Starting…"),
+            gr.Button(visible=True),
+            _hide_preview(),
+            *self.keep_results(),
+        ]
 
-    def running(self, update: StepUpdate) -> Updates:
+    def show_progress(self, update: StepUpdate) -> Updates:
         """Show the progress bar and any new previews."""
         preview: Any = gr.skip()
         if update.previews:
@@ -119,9 +124,14 @@ class ResultsPanel:
                 for number, uri in enumerate(update.previews, start=1)
             )
             preview = gr.HTML(f'<div class="videos">{"".join(images)}</div>', visible=True)
-        return [_progress_bar(update), gr.Button(visible=True), preview, *self.unchanged()]
+        return [
+            _render_progress_bar(update),
+            gr.Button(visible=True),
+            preview,
+            *self.keep_results(),
+        ]
 
-    def finished(self, result: GenerationResult) -> Updates:
+    def show_result(self, result: GenerationResult) -> Updates:
         """Show the videos, figure and command of a result."""
         count = len(result.videos)
         text = f"{count} videos" if count > 1 else "1 video"
@@ -131,34 +141,36 @@ class ResultsPanel:
         status = f"{text} in {result.seconds:.1f} s · seed {result.request.seed}"
         if result.request.model:
             status += f" · {result.request.model}"
-        html = _status(status) + render_notes(result.request.notes)
+        html = _render_status(status) + render_notes(result.request.notes)
         return self._show_videos(
             html, result.videos, labels, result.command, _render_figure(result)
         )
 
-    def example(self, files: VideoFiles, command: str) -> Updates:
+    def show_example(self, files: VideoFiles, command: str) -> Updates:
         """Show an example video and its command."""
-        return self._show_videos(_status(_EXAMPLE_STATUS), [files], [_EXAMPLE], command)
+        return self._show_videos(
+            _render_status(_EXAMPLE_STATUS), [files], [_EXAMPLE_LABEL], command
+        )
 
-    def stopped(self) -> Updates:
+    def show_stopped(self) -> Updates:
         """Show that the user stopped the generation."""
         time.sleep(0.5)  # let any in-flight progress update arrive first
-        return [_status("Stopped."), gr.Button(visible=False), _no_preview()]
+        return [_render_status("Stopped."), gr.Button(visible=False), _hide_preview()]
 
-    def refused(self, status: str) -> Updates:
+    def show_queue_full(self, status: str) -> Updates:
         """Show that the queue was full.
 
-        Gradio reports a canceled request as the same kind of failure, so the current `status` HTML
-        is used to tell the two apart.
+        Gradio reports a full queue and a canceled request as the same failure, so the current
+        `status` HTML is used to distinguish them.
         """
         if _QUEUED not in status:
             return [gr.skip()] * len(self.outputs)
-        return self.failed("Too many requests are waiting. Try again later.")
+        return self.show_error("Too many requests are waiting. Try again later.")
 
-    def failed(self, message: str) -> Updates:
+    def show_error(self, message: str) -> Updates:
         """Show a one-line, plain-text error message."""
         alert = f'<p role="alert">{printable_html(message)}</p>'
-        return [alert, gr.Button(visible=False), _no_preview(), *self.unchanged()]
+        return [alert, gr.Button(visible=False), _hide_preview(), *self.keep_results()]
 
     def _show_videos(
         self,
@@ -168,7 +180,7 @@ class ResultsPanel:
         command: str,
         picture: str = "",
     ) -> Updates:
-        updates: Updates = [status, gr.Button(visible=False), _no_preview()]
+        updates: Updates = [status, gr.Button(visible=False), _hide_preview()]
         for number, output in enumerate(self.videos):
             if number < len(videos):
                 updates += output.show(videos[number], labels[number])
@@ -178,7 +190,7 @@ class ResultsPanel:
         updates.append(gr.Textbox(value=command, visible=True))
         return updates
 
-    def unchanged(self) -> Updates:
+    def keep_results(self) -> Updates:
         """Leave the videos, figure and command unchanged."""
         return [gr.skip()] * (len(self.outputs) - len(self.status_outputs))
 
@@ -188,23 +200,23 @@ def render_notes(notes: Sequence[str]) -> str:
     return "".join(f'<p role="note">{printable_html(note)}</p>' for note in notes)
 
 
-def _no_preview() -> Any:
+def _hide_preview() -> Any:
     return gr.update(visible=False, value="")
 
 
-def _waiting() -> str:
+def _render_queued_status() -> str:
     """Render the waiting status, to which Gradio appends the queue position."""
     return f'<p role="status" class="waiting">{_QUEUED}</p>'
 
 
-def _status(text: str) -> str:
+def _render_status(text: str) -> str:
     return f'<p role="status">{printable_html(text)}</p>'
 
 
-def _progress_bar(update: StepUpdate) -> str:
+def _render_progress_bar(update: StepUpdate) -> str:
     text = f"Step {update.step} of {update.total}"
     bar = f'<progress max="{update.total}" value="{update.step}" aria-label="{text}"></progress>'
-    return f"{_status(text)}{bar}"
+    return f"{_render_status(text)}{bar}"
 
 
 def _render_figure(result: GenerationResult) -> str:

@@ -1,7 +1,7 @@
 """Adapts requests to the built-in models offered by the model selector.
 
 Model choice and prompt substitution follow the same rules as the CLI (`inference.default_model`).
-The adapted request holds the model and prompts that are actually used, so its command line
+The adapted request contains the model and prompts that are actually used, so its command line
 reproduces the video.
 """
 
@@ -44,7 +44,7 @@ def route_request(
     config = request.config(InferenceConfig(), 1.0)
     model, notes = selection, list[str]()
     if selection == AUTO:
-        model, notes = _choose(request, config)
+        model, notes = _choose_request_model(request, config)
         if model != DEFAULT_MODEL:
             try:
                 request = _transfer_settings(request, limits[DEFAULT_MODEL], limits[model])
@@ -65,7 +65,9 @@ def route_request(
     )
 
 
-def _choose(request: GenerationRequest, config: InferenceConfig) -> tuple[str, list[str]]:
+def _choose_request_model(
+    request: GenerationRequest, config: InferenceConfig
+) -> tuple[str, list[str]]:
     """Return the model for a request and the reasons for the choice."""
     if request.tab != "grid":
         choice = choose_model(request.prompt, request.motion_prompt or None, config)
@@ -98,13 +100,15 @@ def _substitute_grid(
     columns = [substitute_prompt(model, prompt, motions[0], config).prompt for prompt in prompts]
     rows, notes = [], []
     for motion in motions:
-        known = [substitute_prompt(model, column, motion, config).motion for column in columns]
-        # All columns share the row, so keep its motion if any of their subjects can perform it.
-        row = motion if motion in known else known[0] or motion
+        substitutes = [
+            substitute_prompt(model, column, motion, config).motion for column in columns
+        ]
+        # All columns share the row, so keep the motion if any column's subject can perform it.
+        row = motion if motion in substitutes else substitutes[0] or motion
         rows.append(row)
         notes += [
             f"{model} was not trained on {quoted(column)} with the motion {quoted(row)}."
-            for column, nearest in zip(columns, known, strict=True)
+            for column, nearest in zip(columns, substitutes, strict=True)
             if nearest != row
         ]
     replacements = [

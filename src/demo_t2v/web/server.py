@@ -51,8 +51,10 @@ def open_session(
     if model_selector:
         # Load all models now: they are small, and ZeroGPU's workers do not keep what they load.
         for name in SELECTABLE_MODELS:
-            selectable[name] = _load(config.model_copy(update={"model": built_in_argument(name)}))
-    model = selectable.get(DEFAULT_MODEL) or _load(config)
+            selectable[name] = _load_model(
+                config.model_copy(update={"model": built_in_argument(name)})
+            )
+    model = selectable.get(DEFAULT_MODEL) or _load_model(config)
     pipeline, config = model.pipeline, model.config
     session = GenerationSession(pipeline, config, folder, decorate, selectable)
     set_sampler(pipeline, config)
@@ -60,8 +62,8 @@ def open_session(
     return session
 
 
-def _load(config: InferenceConfig) -> ServedModel:
-    """Load a model with its default scheduler and no cache, since each request sets both."""
+def _load_model(config: InferenceConfig) -> ServedModel:
+    """Load a model with its default scheduler and no feature cache. Each request sets both."""
     model = resolve(config.model, device=config.device, dtype=config.dtype)
     runner = Runner.load(model, config.model_copy(update={"scheduler": None, "cache": None}))
     return ServedModel.from_pipeline(runner.pipeline, config)
@@ -105,7 +107,7 @@ def serve(
         ConfigError: If the address is unavailable.
         ModelError: If the model cannot be loaded.
     """
-    port = _free_port(host, port)
+    port = _resolve_port(host, port)
     session = open_session(config, folder, model_selector=model_selector)
     page = build_page(session, max_queue)
     address = _launch(page, server_name=host, server_port=port, share=share, **options)
@@ -113,9 +115,8 @@ def serve(
     # Treat these signals like Ctrl-C, so that the temporary folder is cleaned up.
     for name in ("SIGTERM", "SIGHUP"):
         signum = getattr(signal, name, None)  # Windows has no SIGHUP
-        if (
-            signum is not None and signal.getsignal(signum) is not signal.SIG_IGN
-        ):  # keep nohup working
+        # Leave ignored signals unchanged, so that nohup keeps working.
+        if signum is not None and signal.getsignal(signum) is not signal.SIG_IGN:
             signal.signal(signum, signal.default_int_handler)
     try:
         threading.Event().wait()
@@ -127,8 +128,9 @@ def serve(
 def _launch(page: Blocks, server_name: str, share: bool, **options: Any) -> str:
     """Launch the app and return its public URL if `share` is set, otherwise its local URL.
 
-    Gradio polls its own server at startup, which must bypass any proxy, while the public link may
-    need one. `_frontend=False` skips a second check that times out after 3 s on a busy machine.
+    At startup, Gradio polls its own server. These requests must bypass any proxy, but creating the
+    public link may require the proxy. `_frontend=False` skips a second check that times out after
+    3 s on a busy machine.
     """
     hosts = ("localhost", "127.0.0.1", server_name) if share else ("*",)
     try:
@@ -152,8 +154,12 @@ def _launch(page: Blocks, server_name: str, share: bool, **options: Any) -> str:
     return str(public or local)
 
 
-def _free_port(host: str, port: int) -> int:
-    """Return `port`, or any free port for 0. Raises ConfigError if the address is unavailable."""
+def _resolve_port(host: str, port: int) -> int:
+    """Return `port`, or a free port if `port` is 0.
+
+    Raises:
+        ConfigError: If the address is unavailable.
+    """
     try:
         with socket.create_server((host, port)) as server:
             return int(server.getsockname()[1])

@@ -39,10 +39,10 @@ GenerateFunction = Callable[[GenerationRequest], Iterator[StepUpdate | Generatio
 
 def error_message(error: Exception) -> str:
     """Format an error for a visitor, on one line and without advice about CLI flags."""
-    return _FLAG_ADVICE.sub("", _describe(error))
+    return _FLAG_ADVICE.sub("", _describe_error(error))
 
 
-def _describe(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     if isinstance(error, gr.Error):  # raised by ZeroGPU or by `_generate_in_worker`
         return " ".join(str(error.message).split())
     if isinstance(error, (RequestError, ConfigError, ArithmeticError)):
@@ -74,7 +74,7 @@ class ServedModel:
 
 
 def _share_fields(models: Mapping[str, ServedModel]) -> dict[str, ServedModel]:
-    """Give all models the same fields, hiding any that a model lacks, so they share one form."""
+    """Give all models the same form fields, and hide the fields that a model does not support."""
     fields = {key: field for model in models.values() for key, field in model.limits.fields.items()}
     shared = {}
     for name, model in models.items():
@@ -119,7 +119,7 @@ class GenerationSession:
         self._folder = folder
         self._lock = threading.Lock()
         self._closed = threading.Event()
-        self._decorated = decorate(self._generate_in_worker) if decorate else self._generate
+        self._generate_function = decorate(self._generate_in_worker) if decorate else self._generate
 
     def get_model(self, selection: str | None) -> ServedModel:
         """Return the model for a selector entry. `AUTO` and None give the default model."""
@@ -143,7 +143,7 @@ class GenerationSession:
             ConfigError: If the model does not support the settings, such as the video size.
             ArithmeticError: If the computation overflows.
         """
-        return self._decorated(request)
+        return self._generate_function(request)
 
     def close(self) -> None:
         """Cancel the current and all future generations, and wait for the running step to end."""
@@ -174,12 +174,12 @@ class GenerationSession:
                     return
                 last = update
         finally:
-            stop.set()  # do not wait, because one step of a large model can take long
+            stop.set()  # do not wait, because one step of a large model can be slow
 
     def _generate_in_worker(
         self, request: GenerationRequest
     ) -> Iterator[StepUpdate | GenerationResult]:
-        """Run `_generate` in a ZeroGPU worker, which passes on only the messages of `gr.Error`."""
+        """Run `_generate` in a ZeroGPU worker, which forwards only `gr.Error` messages."""
         try:
             yield from self._generate(request)
         except Exception as error:
@@ -198,7 +198,7 @@ class GenerationSession:
 
         try:
             # A canceled generation keeps using the scheduler until its current step ends.
-            with self._lock, _result_folder(self._folder) as folder:
+            with self._lock, _create_result_folder(self._folder) as folder:
                 model = self.get_model(request.model)
                 model.pipeline.scheduler = model.scheduler
                 generation = Generation(
@@ -215,7 +215,7 @@ class GenerationSession:
 
 
 @contextmanager
-def _result_folder(parent: Path) -> Iterator[Path]:
+def _create_result_folder(parent: Path) -> Iterator[Path]:
     """Create a subfolder of `parent` and delete it if the block raises."""
     folder = Path(tempfile.mkdtemp(dir=parent))
     try:

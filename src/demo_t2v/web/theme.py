@@ -16,12 +16,12 @@ _SYSTEM_MONO: Final = ("ui-monospace", "monospace")
 def launch_options() -> dict[str, Any]:
     """Return the keyword arguments for `gr.Blocks.launch`.
 
-    They set the appearance and the upload limit, and prevent requests to third-party hosts.
+    They configure the appearance and upload limit, and prevent requests to third-party hosts.
     """
     folder = Path(__file__).parent
     script = (folder / "page.js").read_text(encoding="utf-8")
     return {
-        "theme": _theme(),
+        "theme": _build_theme(),
         "css_paths": [folder / "page.css"],
         "head": f"<script>{script}</script>",
         "allowed_paths": [
@@ -35,14 +35,14 @@ def launch_options() -> dict[str, Any]:
     }
 
 
-def _theme() -> gr.themes.Base:
+def _build_theme() -> gr.themes.Base:
     """Adapt Gradio's Soft theme with system fonts, plain labels and higher contrast."""
     theme = gr.themes.Soft(
         primary_hue="violet", neutral_hue="slate", font=_SYSTEM_FONTS, font_mono=_SYSTEM_MONO
     )
     labels = {
-        f"block_{kind}_{part}{mode}": value
-        for kind, fill in (("title", "transparent"), ("label", "*background_fill_primary"))
+        f"block_{element}_{part}{mode}": value
+        for element, fill in (("title", "transparent"), ("label", "*background_fill_primary"))
         for mode, text in (("", "*neutral_700"), ("_dark", "*neutral_200"))
         for part, value in (("text_color", text), ("background_fill", fill))
     }

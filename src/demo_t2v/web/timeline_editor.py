@@ -1,4 +1,4 @@
-"""An editor that keeps (frame, motion) rows in sync with the timeline in the motion prompt."""
+"""A timeline editor that keeps its (frame, motion) rows in sync with the motion prompt."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ MAX_ROWS: Final = 6
 
 # This runs in the browser, so a request submitted right after a keystroke sees the new timeline.
 # If there are no rows, the motion prompt is left unchanged.
-_WRITE_TEXT: Final = """(text, ...cells) => cells.flatMap((frame, i) => {
+_WRITE_TIMELINE: Final = """(text, ...cells) => cells.flatMap((frame, i) => {
     const motion = cells[i + 1];
     return i % 2 || (frame === null && !motion) ? [] : [`${frame ?? ''}: ${motion ?? ''}`];
 }).join('; ') || text"""
-# The first row starts as a copy of the prompt. Copies track the prompt unless it is empty.
-_FOLLOW_PROMPT: Final = """(prompt, copied, ...cells) => prompt ? [prompt, ...cells.map(
+# The first row starts as a copy of the prompt. Copies are updated unless the prompt is empty.
+_SYNC_PROMPT_COPIES: Final = """(prompt, copied, ...cells) => prompt ? [prompt, ...cells.map(
     (cell, i) => i % 2 && copied && cell === copied ? prompt : cell
 )] : []"""
 UNQUEUED: Final[dict[str, Any]] = {
@@ -45,7 +45,7 @@ class TimelineEditor:
     def __init__(self) -> None:
         self._rows: list[gr.Row] = []
         self._cells: list[gr.Number | gr.Textbox] = []
-        self._removals: list[gr.Button] = []
+        self._remove_buttons: list[gr.Button] = []
         self._errors: list[gr.HTML] = []
         for number in range(1, MAX_ROWS + 1):
             with gr.Row(visible=False, elem_classes="timeline-row") as row:
@@ -56,11 +56,11 @@ class TimelineEditor:
                     label=f"Motion {number}", show_label=number == 1, min_width=120, scale=5
                 )
                 self._cells += [frame, motion]
-                self._removals.append(gr.Button("Remove", size="sm", min_width=70, scale=0))
+                self._remove_buttons.append(gr.Button("Remove", size="sm", min_width=70, scale=0))
                 self._errors.append(gr.HTML(visible=False, elem_classes="row-error"))
             self._rows.append(row)
         self.copied = gr.Textbox(visible=False)  # the prompt text that rows were copied from
-        self._add = gr.Button("Add motion", size="sm")
+        self._add_button = gr.Button("Add motion", size="sm")
 
     @property
     def outputs(self) -> list[gr.blocks.Block]:
@@ -77,13 +77,15 @@ class TimelineEditor:
     ) -> None:
         """Sync the rows with the motion prompt in both directions and show errors inline."""
         cells, edited = self._cells, [*self.outputs, motion_prompt]
-        self._add.click(self._add_row, [prompt, motion_prompt, frames, *cells], edited, **UNQUEUED)
-        for number, button in enumerate(self._removals):
+        self._add_button.click(
+            self._add_row, [prompt, motion_prompt, frames, *cells], edited, **UNQUEUED
+        )
+        for number, button in enumerate(self._remove_buttons):
             button.click(partial(self._remove_row, number), cells, edited, **UNQUEUED)
         for cell in cells:  # `input` does not fire when text is pasted or deleted
-            cell.change(None, [motion_prompt, *cells], motion_prompt, js=_WRITE_TEXT)
+            cell.change(None, [motion_prompt, *cells], motion_prompt, js=_WRITE_TIMELINE)
         copies = [self.copied, *cells]
-        prompt.change(None, [prompt, *copies], copies, js=_FOLLOW_PROMPT)
+        prompt.change(None, [prompt, *copies], copies, js=_SYNC_PROMPT_COPIES)
         text = [motion_prompt, frames, fps, *cells]
         motion_prompt.blur(self._sync_rows, text, self.outputs, **UNQUEUED)
         # A single listener ensures that a stale response never overwrites a newer one.
@@ -98,31 +100,31 @@ class TimelineEditor:
         )
 
     def show(self, motion_prompt: str, num_frames: int, fps: float) -> list[Any]:
-        """Fill the rows from a timeline, or hide them for any other motion prompt."""
-        return _updates(parse_timeline_rows(motion_prompt, num_frames, fps))
+        """Fill the rows from a timeline, or hide them if the motion prompt is not a timeline."""
+        return _build_row_updates(parse_timeline_rows(motion_prompt, num_frames, fps))
 
     def _sync_rows(self, motion_prompt: str, num_frames: int, fps: float, *cells: Any) -> list[Any]:
-        """Refresh the rows from the motion prompt, unless they already match it."""
-        if motion_prompt == format_rows(_read(cells)):
+        """Refresh the rows from the motion prompt, unless they are already up to date."""
+        if motion_prompt == format_rows(_read_filled_rows(cells)):
             return [gr.skip()] * len(self.outputs)
         return self.show(motion_prompt, num_frames, fps)
 
     def _add_row(self, prompt: str, motion_prompt: str, frames: int, *cells: Any) -> list[Any]:
         """Add a row that starts in the middle of the last segment."""
-        rows = _read(cells) or [(0, motion_prompt or prompt)]
+        rows = _read_filled_rows(cells) or [(0, motion_prompt or prompt)]
         last = rows[-1][0] or 0
         rows = [*rows, ((last + frames + 1) // 2, "")][:MAX_ROWS]
-        return [*_updates(rows), format_rows(rows)]
+        return [*_build_row_updates(rows), format_rows(rows)]
 
     def _remove_row(self, number: int, *cells: Any) -> list[Any]:
         """Remove a row and rewrite the motion prompt."""
         pairs = [*cells[: 2 * number], *cells[2 * number + 2 :]]
-        rows = _read(pairs)
-        return [*_updates(rows), format_rows(rows)]
+        rows = _read_filled_rows(pairs)
+        return [*_build_row_updates(rows), format_rows(rows)]
 
     def _show_errors(self, frames: int, crossfade: float, *cells: Any) -> list[Any]:
         """Show the first validation error below its row and hide all other errors."""
-        error = find_row_error(_pairs(cells), frames, crossfade)
+        error = find_row_error(_group_cells(cells), frames, crossfade)
         return [
             gr.HTML(f'<p role="alert">{printable_html(error[1])}</p>', visible=True)
             if error and error[0] == number
@@ -168,14 +170,14 @@ def find_row_error(rows: Rows, num_frames: int, crossfade: float) -> tuple[int, 
     return None
 
 
-def _pairs(cells: Sequence[Any]) -> list[tuple[int | None, str]]:
+def _group_cells(cells: Sequence[Any]) -> list[tuple[int | None, str]]:
     """Group the cell values into rows, including empty rows."""
     return [(cells[i], cells[i + 1] or "") for i in range(0, len(cells), 2)]
 
 
-def _read(cells: Sequence[Any]) -> list[tuple[int | None, str]]:
+def _read_filled_rows(cells: Sequence[Any]) -> list[tuple[int | None, str]]:
     """Group the cell values into rows, dropping empty rows."""
-    return [row for row in _pairs(cells) if row != (None, "")]
+    return [row for row in _group_cells(cells) if row != (None, "")]
 
 
 def format_rows(rows: Rows) -> str:
@@ -183,7 +185,7 @@ def format_rows(rows: Rows) -> str:
     return "; ".join(f"{'' if start is None else start}: {motion}" for start, motion in rows)
 
 
-def _updates(rows: Rows) -> list[Any]:
+def _build_row_updates(rows: Rows) -> list[Any]:
     """Build the component updates that display `rows`."""
     padded = [*rows, *[(None, "")] * (MAX_ROWS - len(rows))]
     visibility = [gr.Row(visible=number < len(rows)) for number in range(MAX_ROWS)]

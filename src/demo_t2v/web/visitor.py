@@ -14,7 +14,7 @@ from demo_t2v.web.history import GenerationResult, History
 
 Update = StepUpdate | GenerationResult
 _UPDATE_INTERVAL: Final = 0.5
-"""Seconds between UI updates. Each update slows down the generation."""
+"""Seconds between UI updates. More frequent updates slow down the generation."""
 _DISCONNECT_TIMEOUT: Final = 60.0
 """Seconds for which a generation continues after its browser tab disconnects."""
 _VISITOR_LIFETIME: Final = 3600.0
@@ -28,13 +28,15 @@ class BackgroundGeneration:
     """
 
     def __init__(
-        self, generate: Callable[[], Iterator[Update]], keep: Callable[[GenerationResult], object]
+        self,
+        generate: Callable[[], Iterator[Update]],
+        keep: Callable[[GenerationResult], object],
     ) -> None:
         self.last: Update | Exception | None = None
         """The latest update with the most recent previews, or the final result or error."""
-        self._generate, self._keep = generate, keep
+        self._generate, self._on_result = generate, keep
         self._stopped = False
-        self._seen = time.monotonic()
+        self._last_polled = time.monotonic()
         # ZeroGPU reads the visitor's HTTP request from the Gradio event's context variables.
         context = copy_context()
         self._thread = threading.Thread(target=context.run, args=(self._run,), daemon=True)
@@ -49,18 +51,18 @@ class BackgroundGeneration:
         """Cancel the generation within two steps and discard its result."""
         self._stopped = True
 
-    def look(self) -> Update | Exception | None:
+    def poll(self) -> Update | Exception | None:
         """Return the latest update and reset the disconnect timeout."""
-        self._seen = time.monotonic()
+        self._last_polled = time.monotonic()
         return self.last
 
-    def follow(self) -> Iterator[Update | Exception | None]:
+    def stream_updates(self) -> Iterator[Update | Exception | None]:
         """Yield the latest update twice per second, and once more when the generation ends."""
         is_running = True
         while is_running:
             self._thread.join(_UPDATE_INTERVAL)
             is_running = self.is_running
-            yield self.look()
+            yield self.poll()
 
     def _run(self) -> None:
         previews: tuple[str, ...] = ()
@@ -70,9 +72,9 @@ class BackgroundGeneration:
                     if self._stopped:
                         History((update,)).delete_files()
                         return
-                    self._keep(update)
+                    self._on_result(update)
                     self.last = update
-                elif self._stopped or time.monotonic() - self._seen > _DISCONNECT_TIMEOUT:
+                elif self._stopped or time.monotonic() - self._last_polled > _DISCONNECT_TIMEOUT:
                     return
                 else:
                     previews = update.previews or previews
@@ -94,7 +96,7 @@ class Visitor:
 
     def start(self, generate: Callable[[], Iterator[Update]]) -> BackgroundGeneration:
         """Start a generation and add its result to the history when it finishes."""
-        self.work, self.waits = BackgroundGeneration(generate, self._keep), False
+        self.work, self.waits = BackgroundGeneration(generate, self._add_to_history), False
         return self.work
 
     def stop(self) -> None:
@@ -103,7 +105,7 @@ class Visitor:
             self.work.stop()
         self.work, self.waits = None, False
 
-    def _keep(self, result: GenerationResult) -> None:
+    def _add_to_history(self, result: GenerationResult) -> None:
         self.history = self.history.add(result)
 
 
@@ -112,7 +114,7 @@ class Visitors:
 
     def __init__(self) -> None:
         self._visitors: dict[str, Visitor] = {}
-        self._open: dict[str, str] = {}
+        self._open_sessions: dict[str, str] = {}
         """The visitor key of each open Gradio session. Every reload starts a new session."""
 
     def __contains__(self, key: str | None) -> bool:
@@ -126,15 +128,15 @@ class Visitors:
 
     def enter(self, key: str, session: str) -> None:
         """Register a Gradio session and discard visitors who left more than an hour ago."""
-        self._open[session] = key
-        for old, visitor in list(self._visitors.items()):
+        self._open_sessions[session] = key
+        for visitor_key, visitor in list(self._visitors.items()):
             if (
-                old not in self._open.values()
+                visitor_key not in self._open_sessions.values()
                 and time.monotonic() - visitor.seen > _VISITOR_LIFETIME
             ):
-                del self._visitors[old]
+                del self._visitors[visitor_key]
                 visitor.history.delete_files()
 
     def leave(self, session: str) -> None:
         """Record that a Gradio session has ended."""
-        _ = self[self._open.pop(session, None)]
+        _ = self[self._open_sessions.pop(session, None)]

@@ -17,7 +17,7 @@ _STARTUP_SECONDS: Final = 15.0
 _STEP_SECONDS: Final = 0.1
 """Fixed overhead per denoising step, in seconds."""
 _THROUGHPUT: Final = 1.5e16
-"""Assumed throughput in parameters times pixels per second. This is not measured.
+"""Assumed throughput in parameters times pixels per second. This value has not been measured.
 
 The official UNet has 1.7B parameters and needs 5.9 TFLOP for 16 frames at 256x256. The rate
 corresponds to 50 TFLOP/s, a fifth of the peak of half an RTX Pro 6000 Blackwell.
