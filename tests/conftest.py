@@ -79,7 +79,7 @@ def small_chunks() -> Iterator[None]:
     from demo_t2v.training.data import chunks
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(chunks, "CHUNK", 5)
+        patch.setattr(chunks, "CHUNK_SIZE", 5)
         yield
 
 
@@ -100,7 +100,7 @@ def stages(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("runs")
     base = f"base={folder}/base/final"
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(chunks, "CHUNK", 5)
+        patch.setattr(chunks, "CHUNK_SIZE", 5)
         run(load(folder, AUTOENCODER, "autoencoder"))
         run(load(folder, CLIP, "clip"))
         run(load(folder, DENOISER, "base"))

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.evaluation.synthetic.speed import KNOBS, calibrate
+from demo_t2v.evaluation.synthetic.speed import SPEED_CONTROL_VALUES, calibrate
 from demo_t2v.inference.runner import Runner
 from demo_t2v.model_zoo.resolve import resolve
 
@@ -32,7 +32,7 @@ def main() -> None:
     parser.add_argument("model", help="Built-in model name or model folder.")
     parser.add_argument("--across", type=int, default=4, help="Straight-motion videos per knob.")
     parser.add_argument("--others", type=int, default=4, help="Other videos per knob.")
-    parser.add_argument("--knobs", type=float, nargs="+", default=KNOBS)
+    parser.add_argument("--knobs", type=float, nargs="+", default=SPEED_CONTROL_VALUES)
     parser.add_argument("--device", default="auto")
     args = parser.parse_args()
     model = resolve(args.model)

@@ -42,7 +42,7 @@ from demo_t2v.data.clips import CaptionedClip
 from demo_t2v.data.video import Sampling
 from demo_t2v.evaluation.statistics import estimate_mean
 from demo_t2v.losses.objective import DenoiserBatch
-from demo_t2v.models.text import penultimate_states
+from demo_t2v.models.text import encode_penultimate_hidden_states
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.classifier import classify_video
@@ -126,7 +126,8 @@ class ClipTunedEncoderTask(MotionEncoderTask):
         """Add the mean squared drift of the embeddings to the pixel prediction loss."""
         error, figures = super().loss(batch)
         states, before = (
-            penultimate_states(encoder, batch[0]) for encoder in (self.encoder, self.before)
+            encode_penultimate_hidden_states(encoder, batch[0])
+            for encoder in (self.encoder, self.before)
         )
         return error + F.mse_loss(states, before), figures
 
@@ -137,7 +138,7 @@ class SingleEncoderTask(DenoiserTask):
     def content_states(self, batch: DenoiserBatch) -> Tensor:
         """Encode the content prompts into (B, L, D) with the trainable encoder."""
         assert self.condition.motion_encoder is not None
-        return penultimate_states(self.condition.motion_encoder, batch.content_ids)
+        return encode_penultimate_hidden_states(self.condition.motion_encoder, batch.content_ids)
 
     def pipeline(self) -> DemoPipeline:
         """Build a pipeline that uses the trained encoder for both prompts."""

@@ -26,7 +26,7 @@ import typer
 from pydantic import BaseModel
 
 from demo_t2v.cli import app
-from demo_t2v.cli.help import parameter_groups, usage_pieces
+from demo_t2v.cli.help import get_usage_parts, parameter_groups
 from demo_t2v.config import Option
 from demo_t2v.config.inference import flag, inference_options
 from demo_t2v.config.schema import get_aliases
@@ -160,7 +160,7 @@ def help_records(name: str) -> tuple[str, str, dict[str, str]]:
     for word in name.split():
         command = command.get_command(context, word)
         context = type(context)(command, info_name=word, parent=context)
-    usage = " ".join(["demo-t2v", name, *usage_pieces(command, context)])
+    usage = " ".join(["demo-t2v", name, *get_usage_parts(command, context)])
     options = dict(row for rows in parameter_groups(command, context).values() for row in rows)
     return usage, inspect.cleandoc(command.help or ""), options
 

@@ -23,7 +23,7 @@ import torch
 from numpy.typing import NDArray
 from PIL import Image, ImageDraw, ImageFont
 
-from demo_t2v.inference.runner import to_bytes
+from demo_t2v.inference.runner import to_uint8
 from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.pipeline import DemoPipeline
 
@@ -118,7 +118,7 @@ def make_videos(
 ) -> NDArray[np.uint8]:
     """Generate one video per prompt, (B, F, H, W, 3), using the same noise in every call."""
     generators = [torch.Generator().manual_seed(seed) for seed in range(len(prompts))]
-    return to_bytes(pipeline(list(prompts), generator=generators, **options).frames)
+    return to_uint8(pipeline(list(prompts), generator=generators, **options).frames)
 
 
 def draw_pairs(

@@ -30,7 +30,13 @@ from demo_t2v.data.video import write_video
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.loaders import pipeline_folder
-from demo_t2v.model_zoo.memory import RESERVE, peak, plans, read_networks, requested
+from demo_t2v.model_zoo.memory import (
+    RESERVE,
+    build_request,
+    estimate_peak_memory,
+    iter_plans,
+    read_networks,
+)
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.training.adapter import GPU_SETTINGS
@@ -57,8 +63,8 @@ def count_videos(folder: Path, size: Mapping[str, int]) -> Iterator[dict[str, An
         model.complete(requested_config),
         make_jobs([("1", "a dog runs")], 1, 0, requested_config),
     )
-    networks, request = read_networks(folder), requested(model, config, 1)
-    for plan in plans(config.decode_chunk_size, KIND, networks):
+    networks, request = read_networks(folder), build_request(model, config, 1)
+    for plan in iter_plans(config.decode_chunk_size, KIND, networks):
         gpu.reset_peak_memory_stats()
         runner = Runner.load(model, config, plan, jobs)
         if plan.offload == "model" and "transformer_2" in networks:
@@ -67,7 +73,7 @@ def count_videos(folder: Path, size: Mapping[str, int]) -> Iterator[dict[str, An
             runner.pipeline.enable_model_cpu_offload(device=KIND)
         done = runner.denoise(jobs)
         runner.decode(done.latents)
-        planned = peak(networks, request, plan, KIND) - RESERVE["gpu"]
+        planned = estimate_peak_memory(networks, request, plan, KIND) - RESERVE["gpu"]
         yield {"case": str(plan), "planned": planned, "counted": gpu.max_memory_allocated()}
         del runner, done
         gc.collect()
@@ -82,7 +88,7 @@ def build_on_gpu(network: Any, *sizes: Any) -> Any:
 
 def store_frozen_weights(*args: Any) -> None:
     """Convert the frozen weights, then reset the peak. Real runs do this before using the GPU."""
-    model_weights.store_frozen_weights(*args)
+    model_weights.cast_frozen_weights(*args)
     gpu.reset_peak_memory_stats()
 
 
@@ -90,7 +96,7 @@ def count_training(folder: Path) -> Iterator[dict[str, Any]]:
     """Yield the peak bytes of one LoRA training step for each GPU size preset."""
     write_video(np.zeros((16, 256, 256, 3), np.uint8), folder / "clip.mp4", 8, "mp4")
     os.chdir(folder)
-    denoiser.store_frozen_weights = store_frozen_weights
+    denoiser.cast_frozen_weights = store_frozen_weights
     towers = CLIPTextConfig.from_pretrained(folder / "motion_encoder")
     denoiser.make_denoiser = lambda *_: build_on_gpu(DemoUNet)
     denoiser.load_motion_encoder = lambda _: build_on_gpu(CLIPTextModel, towers)

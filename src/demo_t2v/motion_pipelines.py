@@ -11,8 +11,8 @@ from demo_t2v.backbones.ltx import (
 from demo_t2v.backbones.motion_prompts import (
     MotionPromptMixin,
     WeightedTexts,
+    add_motion_prompt_support,
     check_motion_arguments,
-    with_motion_prompts,
 )
 from demo_t2v.backbones.wan import WanImageToVideoMotionPipeline, WanMotionPipeline
 
@@ -24,6 +24,6 @@ __all__ = [
     "WanImageToVideoMotionPipeline",
     "WanMotionPipeline",
     "WeightedTexts",
+    "add_motion_prompt_support",
     "check_motion_arguments",
-    "with_motion_prompts",
 ]

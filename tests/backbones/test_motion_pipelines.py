@@ -33,8 +33,8 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.data.clips.whole_clips import read_frames
 from demo_t2v.diffusion.guidance import NEGATIVES, PROMPTS, Condition, make_guidance
 from demo_t2v.inference.pipeline_calls import get_pipeline_arguments, prepare
-from demo_t2v.model_zoo.memory import Plan, Request, activation_bytes, read_networks
-from demo_t2v.model_zoo.model import DIFFUSERS_MODELS, model_of
+from demo_t2v.model_zoo.memory import BatchSpec, Plan, activation_bytes, read_networks
+from demo_t2v.model_zoo.model import DIFFUSERS_MODELS, get_model_info
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.motion_pipelines import LTXMotionPipeline, WanMotionPipeline
 from demo_t2v.web.fields import RequestError
@@ -358,7 +358,7 @@ def test_both_wan_2_2_transformers_are_prepared(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr("demo_t2v.core.compiler.compile_blocks", compiled.append)
     parts = wan_components() | {"transformer_2": wan_transformer(), "boundary_ratio": 0.875}
     pipeline = WanMotionPipeline(**parts)
-    config = model_of(pipeline).complete(InferenceConfig(compile=True))
+    config = get_model_info(pipeline).complete(InferenceConfig(compile=True))
     prepare(pipeline, config)
     assert compiled == [parts["transformer"], parts["transformer_2"]]
     assert get_pipeline_arguments(pipeline, config)["guidance_scale_2"] == 3.0
@@ -367,7 +367,7 @@ def test_both_wan_2_2_transformers_are_prepared(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_ltx_receives_fps_and_decoder_noise(ltx: LTXMotionPipeline) -> None:
-    arguments = get_pipeline_arguments(ltx, model_of(ltx).complete(InferenceConfig(fps=8)))
+    arguments = get_pipeline_arguments(ltx, get_model_info(ltx).complete(InferenceConfig(fps=8)))
     decoding = {"decode_timestep": 0.05, "decode_noise_scale": 0.025}
     assert arguments == {"fps": 8, "output_type": "np"} | decoding
 
@@ -426,7 +426,7 @@ def test_cli_generates_with_wan(folder: Path) -> None:
 def test_memory_estimate_works_without_vae_scale_factors(folder: Path) -> None:
     """The Wan 2.1 VAE config omits the scale factors."""
     networks = read_networks(folder / "wan")
-    request = Request(batch=1, frames=81, height=480, width=832, predictions=2, item=2)
+    request = BatchSpec(batch=1, frames=81, height=480, width=832, predictions=2, item=2)
     factors = ("scale_factor_spatial", "scale_factor_temporal")
     config = {key: value for key, value in networks["vae"].config.items() if key not in factors}
     without = networks | {"vae": replace(networks["vae"], config=config)}

@@ -23,7 +23,7 @@ from demo_t2v.data.clips.whole_clips import read_frames
 from demo_t2v.diffusion.schedulers import make_flow_scheduler
 from demo_t2v.inference.pipeline_calls import get_pipeline_arguments
 from demo_t2v.loaders.model_folder import ModelError
-from demo_t2v.model_zoo.model import ModelInfo, model_of
+from demo_t2v.model_zoo.model import ModelInfo, get_model_info
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.motion_pipelines import (
     LTXConditionMotionPipeline,
@@ -179,7 +179,7 @@ def test_another_scheduler_keeps_the_shift(name: str) -> None:
     assert (scheduler.sigmas - 5 / 6).abs().min() < 0.01
     pipeline = WanMotionPipeline(**wan_components() | {"scheduler": scheduler})
     assert latents(pipeline, motion_prompt="rises").isfinite().all()
-    assert model_of(pipeline).complete(InferenceConfig()).flow_shift is None
+    assert get_model_info(pipeline).complete(InferenceConfig()).flow_shift is None
 
 
 @pytest.mark.parametrize("shift", [0.0, -1.0, float("nan"), float("inf")])
@@ -196,7 +196,7 @@ def test_ltx_video_rejects_flow_shift() -> None:
     ):
         latents(pipeline, flow_shift=3.0)
     with pytest.raises(ConfigError, match=r"ltx does not support `flow_shift`.* a Wan model"):
-        model_of(pipeline).complete(InferenceConfig(model="ltx", flow_shift=3.0))
+        get_model_info(pipeline).complete(InferenceConfig(model="ltx", flow_shift=3.0))
 
 
 @pytest.fixture(scope="module")
@@ -260,7 +260,7 @@ def test_web_ui_has_a_flow_shift_field(folder: Path, tmp_path: Path) -> None:
         values = limits.values(flow_shift=value, scheduler="unipc")
         request = limits.read_form("generate", "a car", "", *values)
         pipeline = session._pipeline
-        config = model_of(pipeline).complete(request.config(base, 1.0))
+        config = get_model_info(pipeline).complete(request.config(base, 1.0))
         assert (
             config.flow_shift == get_pipeline_arguments(pipeline, config).get("flow_shift") == shift
         )

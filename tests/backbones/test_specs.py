@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from demo_t2v import motion_pipelines
-from demo_t2v.backbones.activations import Network
+from demo_t2v.backbones.activations import ComponentInfo
 from demo_t2v.backbones.specs import (
     DEMO,
     SPECS,
@@ -17,7 +17,7 @@ from demo_t2v.backbones.specs import (
 )
 from demo_t2v.config import InferenceConfig
 from demo_t2v.loaders.model_folder import ModelError
-from demo_t2v.model_zoo.model import ModelInfo, model_of
+from demo_t2v.model_zoo.model import ModelInfo, get_model_info
 from demo_t2v.pipeline import DemoPipeline, DemoVideoPipeline
 from helpers.tiny_video_models import wan_components
 
@@ -32,13 +32,13 @@ def test_spec_names_existing_classes_and_options(spec: BackboneSpec) -> None:
 
 
 def test_loaded_pipelines_have_a_spec(tiny_pipeline: DemoPipeline) -> None:
-    assert model_of(DemoVideoPipeline(**tiny_pipeline.components)).spec is DEMO
-    assert model_of(motion_pipelines.WanMotionPipeline(**wan_components())).spec is WAN
+    assert get_model_info(DemoVideoPipeline(**tiny_pipeline.components)).spec is DEMO
+    assert get_model_info(motion_pipelines.WanMotionPipeline(**wan_components())).spec is WAN
 
 
 def test_unknown_class_never_falls_back_to_another_backbone() -> None:
     index = {"_class_name": "WanVACEPipeline"}
-    transformer = Network("transformer", "CogVideoXTransformer3DModel", 1, 1, {})
+    transformer = ComponentInfo("transformer", "CogVideoXTransformer3DModel", 1, 1, {})
     for lookup in (
         lambda: ModelInfo(index, {}, {}).defaults,
         lambda: ModelInfo(index, {}, {}).frames_per_latent,

@@ -18,7 +18,7 @@ from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.errors import UserError
 from demo_t2v.inference.jobs import Job, make_jobs
-from demo_t2v.inference.prompt_embeds import prompt_arguments
+from demo_t2v.inference.prompt_embeds import get_prompt_arguments
 from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.inference.workload import Workload
 from demo_t2v.pipeline import DemoPipeline
@@ -60,7 +60,7 @@ FORMS = {
 
 def received(config: InferenceConfig, job: Job) -> Any:
     """Return the motion prompt that the pipeline receives for a job."""
-    (motion,) = prompt_arguments([job], config, {}, None)["motion_prompt"]
+    (motion,) = get_prompt_arguments([job], config, {}, None)["motion_prompt"]
     return read_motion(motion)
 
 
@@ -140,7 +140,7 @@ def test_every_entry_point_parses_every_format(
 
 def test_documented_timeline_formats_are_equivalent() -> None:
     """Each row of the docs table pairs another tool's syntax with our equivalent."""
-    table = (ROOT / "docs/generation.md").read_text().partition("| from | as there |")[2]
+    table = (ROOT / "docs/generation.md").read_text().partition("| Tool | Its syntax |")[2]
     rows = [
         line.replace("\\|", "\0").split("|") for line in table.split("\n\n")[0].splitlines()[2:]
     ]

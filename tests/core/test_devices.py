@@ -26,7 +26,7 @@ from demo_t2v.inference.backends.ray_data import run_on_ray
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.loaders.model_folder import ModelError
-from demo_t2v.model_zoo.memory import plans
+from demo_t2v.model_zoo.memory import iter_plans
 from demo_t2v.model_zoo.resolve import load_pipeline, resolve
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
@@ -140,9 +140,9 @@ def test_device_is_probed_before_model_loading(fake_accelerators: Any, tiny_fold
 
 @no_gpu
 def test_shared_memory_devices_do_not_offload(fake_accelerators: Any, tiny_folder: Path) -> None:
-    assert [plan.offload for plan in plans(16, "mps:0")] == ["none"] * 4
+    assert [plan.offload for plan in iter_plans(16, "mps:0")] == ["none"] * 4
     for device in ("cuda:1", "xpu:0", "cuda"):
-        assert [plan.offload for plan in plans(16, device)][-2:] == ["model", "sequential"]
+        assert [plan.offload for plan in iter_plans(16, device)][-2:] == ["model", "sequential"]
     fake_accelerators("mps", 1)
     with pytest.raises(ModelError, match=r"dedicated memory\. Use `--offload none` on mps"):
         resolve(str(tiny_folder)).load("mps", offload="model")

@@ -11,7 +11,7 @@ from PIL import Image
 from demo_t2v.data.clips import ClipError, VideoClips
 from demo_t2v.data.clips.shards import shard_files
 from demo_t2v.data.clips.whole_clips import read_whole_clip
-from demo_t2v.data.folder import find_clips, kind, list_files
+from demo_t2v.data.folder import find_clips, get_media_type, list_files
 from demo_t2v.evaluation.videos import list_videos
 from helpers.numbered_videos import write_numbered
 
@@ -169,7 +169,7 @@ def test_unusual_folder_entries_are_handled(tmp_path: Path, video: bytes) -> Non
     (tmp_path / "circle").symlink_to(tmp_path)
     (tmp_path / "self.mp4").symlink_to("self.mp4")
     os.mkfifo(tmp_path / "pipe")
-    assert kind(tmp_path / "pipe") is None
+    assert get_media_type(tmp_path / "pipe") is None
     names = [os.fsencode(file.name) for file in find_clips(list_files(tmp_path))]
     assert names == [b"caf\xe9.mp4", b"empty.mp4", b"a.mp4", b"self.mp4", b"text.mp4"]
     write_file(tmp_path / "self.txt", b"itself")

@@ -12,9 +12,9 @@ import numpy as np
 import pytest
 from PIL import Image, ImageCms
 
-from demo_t2v.data.video import Sampling, measure, read_video, sample_video
+from demo_t2v.data.video import Sampling, probe_video, read_video, sample_video
 from demo_t2v.data.video.decoding import VideoError
-from demo_t2v.data.video.images import read_picture
+from demo_t2v.data.video.images import read_rgb_image
 
 WIDE = Image.new("RGBA", (64, 32), "red")
 WIDE.paste((0, 0, 255, 0), (32, 0, 64, 32))  # the right half is fully transparent blue
@@ -22,7 +22,7 @@ GRAY = np.repeat(np.array([[0, 65535]], np.uint16), 32, axis=1).repeat(32, axis=
 
 
 def assert_halves(file: Path, left: Any, right: Any) -> None:
-    pixels = np.asarray(read_picture(file), dtype=int)
+    pixels = np.asarray(read_rgb_image(file), dtype=int)
     assert pixels.shape == (32, 64, 3)
     assert np.abs(pixels[5, 5] - left).max() < 3
     assert np.abs(pixels[5, 60] - right).max() < 3
@@ -106,7 +106,7 @@ def test_heic_photo(tmp_path: Path) -> None:
         assert_halves(tmp_path / "a.jpg", (255, 0, 0), (0, 0, 255))
     else:
         with pytest.raises(VideoError, match=r"a\.jpg is a HEIC photo\. Save it as JPEG, or run"):
-            read_picture(tmp_path / "a.jpg")
+            read_rgb_image(tmp_path / "a.jpg")
 
 
 @pytest.mark.parametrize("content", [b"", b"no picture", "half"])
@@ -115,7 +115,7 @@ def test_corrupt_image_raises_a_clear_error(tmp_path: Path, content: Any) -> Non
     whole = (tmp_path / "whole.png").read_bytes()
     (tmp_path / "a.png").write_bytes(whole[: len(whole) // 2] if content == "half" else content)
     with pytest.raises(VideoError, match=r"^a\.png is truncated or is not a valid image\.$"):
-        read_picture(tmp_path / "a.png")
+        read_rgb_image(tmp_path / "a.png")
 
 
 def test_oversized_image_raises_a_clear_error(
@@ -124,7 +124,7 @@ def test_oversized_image_raises_a_clear_error(
     WIDE.save(tmp_path / "a.png")
     monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", 1000)
     with pytest.raises(VideoError, match=r"^a\.png has more than 2,000 pixels\. Downscale it"):
-        read_picture(tmp_path / "a.png")
+        read_rgb_image(tmp_path / "a.png")
 
 
 def moving_bar(clear: bool) -> list[Image.Image]:
@@ -140,7 +140,7 @@ def assert_moving_bar(file: Path, corner: Any) -> None:
     whole, fps = read_video(file)
     clip = sample_video(file, Sampling(frames=3, fps=5, resolution=64), None)
     assert (whole.shape, round(fps, 3)) == ((6, 64, 64, 3), 10)
-    assert measure(file, Sampling())[:2] == (1, 6)
+    assert probe_video(file, Sampling())[:2] == (1, 6)
     stored = io.BytesIO(file.read_bytes())  # as in a shard
     assert (sample_video(stored, Sampling(frames=3, fps=5, resolution=64), None) == clip).all()
     for frames, step in ((whole, 8), (clip, 16)):

@@ -119,8 +119,8 @@ def test_cache_from_an_earlier_release_keeps_its_clips(
     """Old caches have one clip per video, and features added later must use the same clips."""
     data: dict[str, Any] = {"type": "folder", "folder": str(clips), "sample_fps": 10}
     with monkeypatch.context() as earlier:
-        described = feature_cache.clip_descriptions
-        earlier.setattr(feature_cache, "clip_descriptions", lambda *given: described(*given)[1:])
+        described = feature_cache.compute_cache_keys
+        earlier.setattr(feature_cache, "compute_cache_keys", lambda *given: described(*given)[1:])
         earlier.setattr(VideoClips, "pieces", lambda *_: 1)
         before = encode_clips(configure(world, tmp_path, data, *LATENTS))
     files = {file: file.stat().st_mtime_ns for file in (tmp_path / "latents").iterdir()}

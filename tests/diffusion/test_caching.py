@@ -33,7 +33,7 @@ def shared(tiny_pipeline: DemoPipeline) -> DemoPipeline:
 @pytest.fixture
 def pipeline(shared: DemoPipeline, monkeypatch: pytest.MonkeyPatch) -> Iterator[DemoPipeline]:
     """A pipeline with caching disabled that allows `forecast` with only four steps."""
-    monkeypatch.setattr(caching, "FORECAST_STEPS", 2)
+    monkeypatch.setattr(caching, "MIN_FORECAST_INTERVALS", 2)
     yield shared
     shared.disable_cache()
 

@@ -16,9 +16,9 @@ from demo_t2v.config import SchedulerName
 from demo_t2v.diffusion.schedulers import (
     check_scheduler,
     disable_clipping_in_config,
+    get_step_kwargs,
     make_scheduler,
     set_timesteps,
-    step_options,
 )
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.convert.importer import modelscope_scheduler
@@ -221,6 +221,6 @@ def test_custom_timesteps_can_span_the_full_range() -> None:
 
 def test_invalid_eta_is_rejected() -> None:
     with pytest.raises(ValueError, match=r"EulerDiscreteScheduler does not support `eta`.* DDIM"):
-        step_options(EulerDiscreteScheduler(), None, 0.5)
+        get_step_kwargs(EulerDiscreteScheduler(), None, 0.5)
     with pytest.raises(ValueError, match=r"`eta` must be between 0 and 1, but is 2\.0"):
-        step_options(DDIMScheduler(), None, 2.0)
+        get_step_kwargs(DDIMScheduler(), None, 2.0)

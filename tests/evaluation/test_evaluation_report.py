@@ -16,7 +16,7 @@ from markdown_it import MarkdownIt
 from PIL import Image
 
 from demo_t2v.data.video import write_video
-from demo_t2v.evaluation.charts import ticks
+from demo_t2v.evaluation.charts import compute_ticks
 from demo_t2v.evaluation.distances import KERNEL
 from demo_t2v.evaluation.report.rendering import escape_latex
 from demo_t2v.evaluation.results import MetricResult, Results, read_results, save_results
@@ -303,9 +303,9 @@ def test_published_results_are_quoted_on_request(tmp_path):
 
 
 def test_an_axis_has_a_few_round_ticks():
-    assert ticks(-7, 32) == [0, 10, 20, 30]
+    assert compute_ticks(-7, 32) == [0, 10, 20, 30]
     for top in (0.3, 0.6, 1.0, 1.49, 3e-5, 700.0):
-        assert 3 <= len(ticks(0, top)) <= 6
+        assert 3 <= len(compute_ticks(0, top)) <= 6
 
 
 def test_results_without_sizes_and_files(tmp_path):

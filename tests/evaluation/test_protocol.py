@@ -12,7 +12,7 @@ import pytest
 
 from demo_t2v.config import ConfigError
 from demo_t2v.data.video import write_video
-from demo_t2v.evaluation.all_metrics import Networks, make_metrics
+from demo_t2v.evaluation.all_metrics import FeatureExtractorConfig, make_metrics
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.measurement import measure
 from demo_t2v.evaluation.protocol import (
@@ -31,7 +31,7 @@ from demo_t2v.evaluation.results import read_results
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
 from demo_t2v.evaluation.synthetic.scoring import sprite_score
 from demo_t2v.evaluation.videos import VideoClip, VideoSource
-from demo_t2v.inference.jobs import video_seed
+from demo_t2v.inference.jobs import derive_video_seed
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.renderer import render, sample_trajectory
@@ -99,7 +99,7 @@ def test_results_record_their_settings(workspace: Path, results_file: Path) -> N
     assert results.settings["generation"]["num_inference_steps"] == 1
     assert (results.subject, results.real) == ("model, num_inference_steps=1", "real")
     assert [(row["name"], row["seed"]) for row in results.videos] == [
-        (f"{key}-{words}-{repeat}.mp4", video_seed(7, key, repeat))
+        (f"{key}-{words}-{repeat}.mp4", derive_video_seed(7, key, repeat))
         for key, words in (("a", "a-car-falls"), ("b", "a-pear-grows"))
         for repeat in (0, 1)
     ]
@@ -212,8 +212,8 @@ def test_model_without_a_motion_branch_ignores_only_the_motion_column(
         runs.append(ProtocolRun.prepare(settings, {}, tmp_path / "out", model))
     first, second = runs[0].work.jobs
     assert not first.motion
-    assert (first.negative_prompt, first.seed) == ("rain", video_seed(5, "a", 0))
-    assert (second.negative_prompt, second.seed) == (None, video_seed(7, "b", 0))
+    assert (first.negative_prompt, first.seed) == ("rain", derive_video_seed(5, "a", 0))
+    assert (second.negative_prompt, second.seed) == (None, derive_video_seed(7, "b", 0))
     # Per-row seeds are part of the prompt hash.
     assert prompts_hash(runs[0].prompts) != prompts_hash(runs[1].prompts)
 
@@ -275,7 +275,7 @@ def test_bad_input_prints_a_one_line_error(workspace: Path, words: str, parts: l
 
 def test_hub_is_queried_only_once() -> None:
     with patch("huggingface_hub.HfApi.model_info", side_effect=OSError("no route")) as asked:
-        _, missing = make_metrics(Networks(clip="org/clip"), with_real=False)
+        _, missing = make_metrics(FeatureExtractorConfig(clip="org/clip"), with_real=False)
     problems = {each.name: each.not_computed for each in missing}
     for name in ("CLIPSIM", "CLIP temporal consistency"):
         assert "could not be downloaded from the Hub (no route)" in problems[name]

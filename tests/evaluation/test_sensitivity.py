@@ -10,7 +10,7 @@ import torch
 from PIL import Image
 from transformers import CLIPTextModel
 
-from demo_t2v.evaluation.charts import CHART_COLORS, GROUP, bar_chart
+from demo_t2v.evaluation.charts import CHART_COLORS, GROUP_WIDTH, bar_chart
 from demo_t2v.evaluation.sensitivity import mean_distances, measure_sensitivity
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.word_lists import WORD_LISTS, WordLists, read_word_lists
@@ -135,8 +135,10 @@ def test_bar_height_is_proportional_to_its_value():
     image = np.asarray(bar_chart(["a", "b\n(motion)", "c"], {"one": estimates}, "title"))
     color = [int(CHART_COLORS[0][start : start + 2], 16) for start in (1, 3, 5)]
     bars = (image == color).all(-1)[60:]  # below the legend
-    one, two, three = (bars[:, 80 + GROUP * index : 80 + GROUP * (index + 1)] for index in range(3))
-    heights = [group[:, GROUP // 5].sum() for group in (one, two)]
+    one, two, three = (
+        bars[:, 80 + GROUP_WIDTH * index : 80 + GROUP_WIDTH * (index + 1)] for index in range(3)
+    )
+    heights = [group[:, GROUP_WIDTH // 5].sum() for group in (one, two)]
     assert heights[0] == pytest.approx(2 * heights[1], abs=3)
     assert not three[:-1].sum(0).max() > 2
 

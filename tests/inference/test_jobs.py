@@ -18,7 +18,7 @@ from pyarrow import parquet
 from demo_t2v.conditioning.motion_text import read_motion
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import UserError
-from demo_t2v.inference.jobs import PromptRow, make_jobs, video_seed
+from demo_t2v.inference.jobs import PromptRow, derive_video_seed, make_jobs
 from demo_t2v.inference.prompt_files import read_prompts
 from helpers.program import ROOT
 
@@ -293,8 +293,8 @@ def test_seeds_depend_only_on_seed_id_and_repeat() -> None:
     many = make_jobs([("a", "x"), ("b", "z")], repeat=4, seed=5)
     assert [job.seed for job in few] == [job.seed for job in many[4:6]]
     assert len({job.seed for job in many}) == 8
-    assert video_seed(5, "b", 0) == 0xE079E5402D18  # golden value: seeds must stay stable
-    assert video_seed(6, "b", 0) != video_seed(5, "b", 0)
+    assert derive_video_seed(5, "b", 0) == 0xE079E5402D18  # golden value: seeds must stay stable
+    assert derive_video_seed(6, "b", 0) != derive_video_seed(5, "b", 0)
 
 
 @pytest.mark.parametrize(
@@ -321,8 +321,8 @@ def test_rows_can_set_seed_and_negative_prompt() -> None:
     largest = 2**63 - 1  # the same limit as --seed
     lines = ("prompt,Seed,negative prompt", f"a,{largest},blurry", "b,,", "c,nan,nan", "d,-,None")
     first, *others = make_jobs(read("a.csv", "\n".join(lines)), repeat=1, seed=3)
-    assert (first.seed, first.negative_prompt) == (video_seed(largest, "1", 0), "blurry")
-    assert [job.seed for job in others] == [video_seed(3, name, 0) for name in "234"]
+    assert (first.seed, first.negative_prompt) == (derive_video_seed(largest, "1", 0), "blurry")
+    assert [job.seed for job in others] == [derive_video_seed(3, name, 0) for name in "234"]
     assert [job.negative_prompt for job in others] == [None] * 3
 
 

@@ -15,7 +15,7 @@ from torch import nn
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
-from demo_t2v.model_zoo.memory import DENOISING, TEXT, Plan
+from demo_t2v.model_zoo.memory import DENOISING_COMPONENTS, TEXT_COMPONENTS, Plan
 from demo_t2v.model_zoo.resolve import load_pipeline, resolve
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
@@ -47,7 +47,7 @@ def test_dropping_text_encoders_is_bit_exact(tiny_folder: Path, scale: float) ->
     assert complete.prompt_embeds == {}
     assert isinstance(complete.pipeline.scheduler, DPMSolverMultistepScheduler)
     lean = Runner.load(model, config, Plan(16, drop_text=True), jobs)
-    assert [getattr(lean.pipeline, name) for name in TEXT] == [None, None]
+    assert [getattr(lean.pipeline, name) for name in TEXT_COMPONENTS] == [None, None]
     first, second = list(complete.videos(jobs)), list(lean.videos(jobs))
     assert [video.job for video in second] == jobs
     for one, other in zip(first, second, strict=True):
@@ -55,7 +55,10 @@ def test_dropping_text_encoders_is_bit_exact(tiny_folder: Path, scale: float) ->
 
 
 def test_load_skips_components_and_casts_the_rest(tiny_folder: Path) -> None:
-    for without, others in ((TEXT, DENOISING), (DENOISING, TEXT)):
+    for without, others in (
+        (TEXT_COMPONENTS, DENOISING_COMPONENTS),
+        (DENOISING_COMPONENTS, TEXT_COMPONENTS),
+    ):
         pipeline = resolve(str(tiny_folder)).load("cpu", "bfloat16", without=without)
         assert all(getattr(pipeline, name) is None for name in without)
         weights = [w for name in others for w in getattr(pipeline, name).parameters()]

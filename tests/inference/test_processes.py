@@ -24,9 +24,9 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.config import load as load_config
 from demo_t2v.core.atomic_io import digest
 from demo_t2v.inference.backends.processes import Coordinator
-from demo_t2v.inference.backends.ray_data import with_absolute_paths
+from demo_t2v.inference.backends.ray_data import make_paths_absolute
 from demo_t2v.inference.manifest import MANIFEST
-from demo_t2v.training.config import AnyTrainConfig, fit_device
+from demo_t2v.training.config import AnyTrainConfig, adapt_config_to_device
 from helpers import in_process
 from helpers.processes import children, command_line, compiles, needs_proc, started
 from helpers.program import (
@@ -265,13 +265,13 @@ def test_early_exit_of_a_rank_is_reported(workdir: Path, monkeypatch: pytest.Mon
 
 def test_actor_config_uses_absolute_paths(workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(workdir)
-    config = with_absolute_paths(InferenceConfig(pretrained="model", lora="six.jsonl"))
+    config = make_paths_absolute(InferenceConfig(pretrained="model", lora="six.jsonl"))
     model = str((workdir / "model").resolve())
     assert (config.model, config.lora) == (model, f"{workdir}/six.jsonl")
     on_the_hub = InferenceConfig(pretrained="org/name", lora="org/other")
-    assert with_absolute_paths(on_the_hub) == on_the_hub
+    assert make_paths_absolute(on_the_hub) == on_the_hub
     (workdir / "sprites").mkdir()  # the built-in model takes precedence
-    assert with_absolute_paths(InferenceConfig()).model == "sprites"
+    assert make_paths_absolute(InferenceConfig()).model == "sprites"
 
 
 @pytest.fixture(scope="module")
@@ -381,13 +381,13 @@ def test_launched_training_without_a_gpu(
     words = ["task=clip", "log_dir=a", "num_steps=1", "batch_size=1", "lr=1"]
     plain = load_config(AnyTrainConfig, None, words)
     fp16 = plain.model_copy(update={"mixed_precision": "fp16"})
-    assert fit_device(plain) is plain
+    assert adapt_config_to_device(plain) is plain
     assert not caplog.records
-    assert fit_device(fp16) == plain.model_copy(update={"mixed_precision": "no"})
+    assert adapt_config_to_device(fp16) == plain.model_copy(update={"mixed_precision": "no"})
     monkeypatch.setenv("RANK", "0")
-    assert fit_device(plain) is plain
+    assert adapt_config_to_device(plain) is plain
     monkeypatch.setenv("RANK", "1")
-    fit_device(fp16)
+    adapt_config_to_device(fp16)
     assert [record.getMessage() for record in caplog.records] == [
         "No GPU found. Training on the CPU in float32 instead of float16.",
         "No GPU found. Training on the CPU.",

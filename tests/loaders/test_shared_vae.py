@@ -13,7 +13,7 @@ from demo_t2v.model_zoo.memory import read_networks
 from demo_t2v.model_zoo.resolve import load_pipeline, resolve
 from demo_t2v.model_zoo.server_folder import write_server_folder
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.training.data.features import network_hash
+from demo_t2v.training.data.features import hash_model_folder
 
 BASE, SPRITES = BUILT_IN["sprites-base"], BUILT_IN["sprites"]
 
@@ -34,7 +34,7 @@ def test_vae_weights_are_stored_once() -> None:
 
 def test_stored_hashes_and_sizes_are_unchanged(released: Path) -> None:
     assert resolve("sprites-base").fingerprint == fingerprint(released) == "d67b9124abb4df91"
-    assert network_hash(component_folder(BASE, "vae")) == network_hash(released / "vae")
+    assert hash_model_folder(component_folder(BASE, "vae")) == hash_model_folder(released / "vae")
     assert read_networks(BASE) == read_networks(released)
 
 

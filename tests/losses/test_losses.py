@@ -12,9 +12,9 @@ from torch import Tensor
 from torch.testing import assert_close
 
 from demo_t2v.diffusion.noise import (
-    latents_and_noise,
     min_snr_weights,
     offset_noise,
+    recover_latents_and_noise,
     shifted_timesteps,
 )
 from demo_t2v.losses.motion import diffusion, regularization, text_motion, video_motion
@@ -255,7 +255,7 @@ SCHEDULE = torch.tensor([0.96, 0.64, 0.36, 0.04])  # a = 0.98, 0.8, 0.6, 0.2
 def test_latents_and_noise_match_the_formula(kind: Any, prediction: float) -> None:
     # a = 0.8, s = 0.6: a x0 + s epsilon = 0.8 * 2 + 0.6 * 5 = 4.6; a epsilon - s x0 = 2.8.
     predicted, noisy = torch.full((1, 1), prediction), torch.full((1, 1), 4.6)
-    latents, noise = latents_and_noise(predicted, noisy, torch.tensor([1]), SCHEDULE, kind)
+    latents, noise = recover_latents_and_noise(predicted, noisy, torch.tensor([1]), SCHEDULE, kind)
     assert_close(latents, torch.full((1, 1), 2.0))
     assert_close(noise, torch.full((1, 1), 5.0))
 
@@ -274,7 +274,7 @@ def test_unknown_prediction_type_is_rejected() -> None:
         min_snr_weights(torch.tensor([0]), SCHEDULE, "sample")  # type: ignore[arg-type]
     ones = torch.ones(1, 1)
     with pytest.raises(ValueError, match="epsilon or v_prediction, but is 'sample'"):
-        latents_and_noise(ones, ones, torch.tensor([0]), SCHEDULE, "sample")  # type: ignore[arg-type]
+        recover_latents_and_noise(ones, ones, torch.tensor([0]), SCHEDULE, "sample")  # type: ignore[arg-type]
 
 
 def test_shifted_timesteps_stay_in_range() -> None:

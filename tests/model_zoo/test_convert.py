@@ -23,7 +23,7 @@ from demo_t2v.model_zoo.convert.key_maps import autoencoder_from_original
 from demo_t2v.model_zoo.convert.openclip import to_openclip
 from demo_t2v.model_zoo.model import read_defaults
 from demo_t2v.model_zoo.resolve import resolve
-from demo_t2v.models.text import penultimate_states
+from demo_t2v.models.text import encode_penultimate_hidden_states
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
 from helpers.damage import spoil
@@ -243,7 +243,7 @@ def test_converted_diffusers_folder_matches_diffusers(reference: Path, tmp_path:
     assert relative_error(answer, expected) < 1e-4
     # The diffusers encoder's last layer is our penultimate layer.
     ids = loaded.tokenizer(["a dog runs"], padding="max_length", return_tensors="pt").input_ids
-    states = penultimate_states(loaded.content_encoder, ids)
+    states = encode_penultimate_hidden_states(loaded.content_encoder, ids)
     assert relative_error(states, text(input_ids=ids).last_hidden_state) < 1e-5
     assert equal_state_dicts(loaded.vae.state_dict(), tensors(reference / "vae"))
 

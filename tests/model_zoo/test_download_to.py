@@ -8,7 +8,7 @@ import pytest
 from huggingface_hub import constants
 
 from demo_t2v.model_zoo.convert import folder_download
-from demo_t2v.model_zoo.convert.download import stored
+from demo_t2v.model_zoo.convert.download import resolve_official_paths
 from helpers import in_process
 from helpers.http_server import refuse, serve
 from helpers.hub import FolderHub, hub_at
@@ -105,7 +105,7 @@ def test_config_paths_fall_back_to_a_clone_or_the_cache(
     clone = Path("models/DEMO/demo.pth")
     clone.parent.mkdir(parents=True)
     clone.touch()
-    found = stored(f"{demo},{cached},,{own}").split(",")
+    found = resolve_official_paths(f"{demo},{cached},,{own}").split(",")
     assert [found[0], *found[2:]] == [str(clone), "", own]  # `own` may be another model
     assert (
         Path(found[1]).read_bytes() == (hub.folder / "Ryan-PR/DEMO/motion_encoder.pth").read_bytes()

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from demo_t2v.loaders.model_folder import ModelError
-from demo_t2v.model_zoo.fingerprint import cache, fingerprint
+from demo_t2v.model_zoo.fingerprint import fingerprint, get_cache_root
 from demo_t2v.model_zoo.resolve import resolve
 
 LARGE = 40 << 20
@@ -62,7 +62,7 @@ def test_files_that_were_just_written_are_hashed_every_time(model: Path) -> None
 @pytest.mark.parametrize("content", [b"", b"[]", b"\xff", b'{"unet/large.safetensors": 1}'])
 def test_corrupt_cache_is_ignored(model: Path, content: bytes) -> None:
     first = fingerprint(model)
-    (file,) = (cache() / "fingerprints").iterdir()
+    (file,) = (get_cache_root() / "fingerprints").iterdir()
     file.write_bytes(content)
     assert fingerprint(model) == first
 

@@ -24,22 +24,22 @@ from demo_t2v.diffusion.caching import CacheConfig, CacheName, StepCache
 from demo_t2v.loaders.model_folder import BUILT_IN, ModelError
 from demo_t2v.model_zoo import memory as memory_plans
 from demo_t2v.model_zoo.memory import (
-    TEXT,
-    Network,
+    TEXT_COMPONENTS,
+    BatchSpec,
+    ComponentInfo,
     Plan,
-    Request,
     activation_bytes,
+    build_request,
+    estimate_peak_memory,
     fastest_plan,
     format_size,
+    iter_plans,
     limit_to_device,
-    peak,
-    plans,
     read_networks,
-    requested,
     select_plan,
 )
 from demo_t2v.model_zoo.resolve import resolve
-from demo_t2v.models.text import penultimate_states
+from demo_t2v.models.text import encode_penultimate_hidden_states
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
@@ -68,17 +68,17 @@ TEXT_SIZES = {
 
 def networks_of(
     unet: Any = TINY, vae: Any = SPRITES_VAE, text: Mapping[str, int] = TEXT_SIZES
-) -> dict[str, Network]:
+) -> dict[str, ComponentInfo]:
     """Describe components with these configs without allocating weights."""
     with torch.device("meta"):
         encoder = CLIPTextModel(CLIPTextConfig(**text))
         denoiser, decoder = DemoUNet.from_config(unet), AutoencoderKL.from_config(vae)
-    modules = dict.fromkeys(TEXT, (encoder, encoder.config.to_dict()))
+    modules = dict.fromkeys(TEXT_COMPONENTS, (encoder, encoder.config.to_dict()))
     modules |= {"unet": (denoiser, denoiser.config), "vae": (decoder, decoder.config)}
     networks = {}
     for name, (module, config) in modules.items():
         sizes = [weight.numel() for weight in module.parameters()]
-        networks[name] = Network(name, type(module).__name__, sum(sizes), max(sizes), config)
+        networks[name] = ComponentInfo(name, type(module).__name__, sum(sizes), max(sizes), config)
     return networks
 
 
@@ -107,7 +107,7 @@ def test_unet_estimate_bounds_actual_memory(
     config: dict[str, Any], batch: int, frames: int, height: int, width: int
 ) -> None:
     parts, pixels = networks_of(unet=config), factor(SPRITES_VAE)
-    request = Request(batch, frames, height * pixels, width * pixels, predictions=2, item=4)
+    request = BatchSpec(batch, frames, height * pixels, width * pixels, predictions=2, item=4)
     estimate = activation_bytes(parts, request, Plan(1))["unet"]
     with torch.device("meta"):
         unet = DemoUNet.from_config(config).eval()
@@ -125,7 +125,7 @@ def test_vae_estimate_bounds_actual_memory(
     tiny_pipeline: DemoPipeline, config: dict[str, Any], batch: int, chunk: int
 ) -> None:
     parts = networks_of(vae=config)
-    request = Request(batch, 4, 64, 128, predictions=1, item=4)
+    request = BatchSpec(batch, 4, 64, 128, predictions=1, item=4)
     with torch.device("meta"):
         vae = AutoencoderKL.from_config(config).eval()
         pipeline = changed(tiny_pipeline, vae=vae)
@@ -145,8 +145,8 @@ def test_text_encoder_estimate_bounds_actual_memory() -> None:
         encoder = CLIPTextModel(CLIPTextConfig(**TEXT_SIZES)).eval()
         ids = torch.zeros(8, 77, dtype=torch.long)
         with live_bytes() as counted:
-            penultimate_states(encoder, ids)
-    request = Request(4, 4, 32, 32, predictions=2, item=4)
+            encode_penultimate_hidden_states(encoder, ids)
+    request = BatchSpec(4, 4, 32, 32, predictions=2, item=4)
     estimate = activation_bytes(networks_of(), request, Plan(1))["content_encoder"]
     assert within(estimate, counted.peak)
 
@@ -165,22 +165,24 @@ def test_parameters_are_summed_across_shards(tiny_folder: Path, tmp_path: Path) 
         read_networks(folder)
 
 
-REQUEST = Request(batch=1, frames=16, height=256, width=256, predictions=2, item=2)
+REQUEST = BatchSpec(batch=1, frames=16, height=256, width=256, predictions=2, item=2)
 
 
 @pytest.fixture(scope="module")
-def published() -> dict[str, Network]:
+def published() -> dict[str, ComponentInfo]:
     """Components with the official sizes and OpenCLIP text towers."""
     tower = {"hidden_size": 1024, "intermediate_size": 4096, "num_hidden_layers": 24}
     return networks_of(FULL, STABLE_DIFFUSION, {**TEXT_SIZES, **tower})
 
 
-def test_long_video_needs_little_more_memory_than_one_window(published: dict[str, Network]) -> None:
+def test_long_video_needs_little_more_memory_than_one_window(
+    published: dict[str, ComponentInfo],
+) -> None:
     window, sprites = replace(REQUEST, window=16), read_networks(BUILT_IN["sprites"])
     for networks, device in product((published, sprites), ("cpu", "cuda")):
-        for plan in plans(16, device):
-            long = peak(networks, replace(window, frames=256), plan, device)
-            assert long <= 1.2 * peak(networks, window, plan, device)
+        for plan in iter_plans(16, device):
+            long = estimate_peak_memory(networks, replace(window, frames=256), plan, device)
+            assert long <= 1.2 * estimate_peak_memory(networks, window, plan, device)
 
 
 @pytest.mark.parametrize("name", ["deep", "forecast"])
@@ -191,14 +193,14 @@ def test_feature_cache_estimate_is_exact(
     options = {"num_frames": 7, "num_inference_steps": 3, "guidance_scale": 3.0}
     pipeline, made = changed(tiny_pipeline), list[StepCache]()
     start = pipeline.start_cache
-    monkeypatch.setattr(caching, "FORECAST_STEPS", 1)
+    monkeypatch.setattr(caching, "MIN_FORECAST_INTERVALS", 1)
     monkeypatch.setattr(pipeline, "start_cache", lambda *a: made.append(start(*a)) or made[0])
     pipeline.enable_cache(CacheConfig(name))
     latents_of(pipeline, **options)
     features = [each for one in made[0]._passes.values() for _, each in one._history]
     config = InferenceConfig(cache=name, device="cpu", **options)
     model = resolve(str(tiny_folder))
-    request = requested(model, model.complete(config), 1)
+    request = build_request(model, model.complete(config), 1)
     with_cache, without = (
         activation_bytes(read_networks(tiny_folder), each, Plan(1))["unet"]
         for each in (request, replace(request, cached=0))
@@ -206,11 +208,11 @@ def test_feature_cache_estimate_is_exact(
     assert sum(each.nbytes for each in features) == with_cache - without
 
 
-def test_the_fastest_plan_that_fits_is_chosen(published: dict[str, Network]) -> None:
+def test_the_fastest_plan_that_fits_is_chosen(published: dict[str, ComponentInfo]) -> None:
     """A slower plan never needs more memory."""
     for device in ("cpu", "cuda"):
-        order = list(plans(16, device))
-        peaks = [peak(published, REQUEST, plan, device) for plan in order]
+        order = list(iter_plans(16, device))
+        peaks = [estimate_peak_memory(published, REQUEST, plan, device) for plan in order]
         assert peaks == sorted(peaks, reverse=True)
         assert peaks[-1] < peaks[0]
         for need in peaks:
@@ -223,11 +225,11 @@ def test_the_fastest_plan_that_fits_is_chosen(published: dict[str, Network]) -> 
 
 def test_plans_never_exceed_the_requested_chunk_size() -> None:
     for asked in (1, 2, 4, 5, 16):
-        chunks = [plan.decode_chunk_size for plan in plans(asked, "cpu")]
+        chunks = [plan.decode_chunk_size for plan in iter_plans(asked, "cpu")]
         assert chunks[0] == asked
         assert chunks == sorted(chunks, reverse=True)
-        assert all(plan.offload == "none" for plan in plans(asked, "cpu"))
-        assert len(set(plans(asked, "cuda"))) == len(list(plans(asked, "cuda")))
+        assert all(plan.offload == "none" for plan in iter_plans(asked, "cpu"))
+        assert len(set(iter_plans(asked, "cuda"))) == len(list(iter_plans(asked, "cuda")))
 
 
 @pytest.mark.parametrize(
@@ -333,8 +335,10 @@ def test_low_device_memory_sets_max_memory(place: Path, monkeypatch: pytest.Monk
     """The limit is not set if the user controls memory use or if no plan fits."""
     model = resolve(str(place / "model"))
     config = model.complete(InferenceConfig(device="cpu"))
-    networks, request = read_networks(model.folder), requested(model, config, 3)
-    whole, *_, least = (peak(networks, request, plan, "cpu") for plan in plans(16, "cpu"))
+    networks, request = read_networks(model.folder), build_request(model, config, 3)
+    whole, *_, least = (
+        estimate_peak_memory(networks, request, plan, "cpu") for plan in iter_plans(16, "cpu")
+    )
     for memory, limit in ((whole, None), (whole - 1, whole - 1), (least, least), (least - 1, None)):
         monkeypatch.setattr(
             memory_plans, "get_name_and_memory", lambda _, size=memory: ("CPU", size)

@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from demo_t2v.config import InferenceConfig, load
-from demo_t2v.inference.backends.ray_data import with_absolute_paths
+from demo_t2v.inference.backends.ray_data import make_paths_absolute
 from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo.convert import importer
 from demo_t2v.model_zoo.convert.files import OfficialFiles, read_torch_file
@@ -68,7 +68,7 @@ def test_model_name_resolves_to_official_files(
     assert found is not None
     assert [file.absolute() for file in found] == [checkout / file for file in files]
     # Ray actors run in another folder.
-    config = with_absolute_paths(InferenceConfig(pretrained=name))
+    config = make_paths_absolute(InferenceConfig(pretrained=name))
     assert config.model == ",".join(str(checkout / file) for file in files)
 
 

@@ -25,7 +25,7 @@ from demo_t2v.model_zoo.convert.openclip import (
     to_openclip,
 )
 from demo_t2v.models.state_dicts import StateDictError
-from demo_t2v.models.text import penultimate_states, token_ids
+from demo_t2v.models.text import encode_penultimate_hidden_states, tokenize_prompts
 from demo_t2v.models.tokenizer import OpenCLIPTokenizer
 from demo_t2v.training.data.features import load_tokenizer
 from helpers.golden import DATA, make_input, recorded, relative_error, weight
@@ -53,7 +53,7 @@ def test_converted_towers_match_golden_values(openclip_state: dict[str, Tensor])
     ids = golden["ids"]
     towers = both(input_ids=ids, pixel_values=make_input("images", (2, 3, 28, 28)))
     outputs = {
-        "penultimate": penultimate_states(encoder, ids),
+        "penultimate": encode_penultimate_hidden_states(encoder, ids),
         "last": encoder(input_ids=ids).last_hidden_state,
         "text": towers.text_embeds,
         "image": towers.image_embeds,
@@ -87,7 +87,9 @@ def test_token_ids_match_openclip() -> None:
     """The expected IDs come from SimpleTokenizer in open_clip 3.3.0."""
     tokens = json.loads((DATA / "openclip_tokens.json").read_text(encoding="utf-8"))
     settings = CLIPTextConfig(pad_token_id=0)
-    assert token_ids(clip_tokenizer(), list(tokens), settings).tolist() == list(tokens.values())
+    assert tokenize_prompts(clip_tokenizer(), list(tokens), settings).tolist() == list(
+        tokens.values()
+    )
 
 
 def test_text_is_cleaned_as_in_openclip(tmp_path: Path) -> None:

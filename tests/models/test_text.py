@@ -9,7 +9,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from transformers import CLIPTokenizer
 
-from demo_t2v.models.text import TextConditioner, penultimate_states
+from demo_t2v.models.text import TextConditioner, encode_penultimate_hidden_states
 from demo_t2v.pipeline import DemoPipeline
 from helpers.tiny_networks import CAPTIONS
 
@@ -43,7 +43,7 @@ def test_embeddings_are_the_normalized_penultimate_hidden_states(
     weights = encoder.final_layer_norm
     mean, variance = hidden.mean(-1, keepdim=True), hidden.var(-1, keepdim=True, correction=0)
     expected = (hidden - mean) / (variance + weights.eps).sqrt() * weights.weight + weights.bias
-    states = penultimate_states(encoder, ids)
+    states = encode_penultimate_hidden_states(encoder, ids)
     torch.testing.assert_close(states, expected, rtol=1e-4, atol=1e-5)
     last = encoder(input_ids=ids).last_hidden_state
     assert not torch.allclose(states, last, atol=1e-2)

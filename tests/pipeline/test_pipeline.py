@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.inference.modular_blocks import DemoBlocks
-from demo_t2v.model_zoo.model import model_of, read_defaults
+from demo_t2v.model_zoo.model import get_model_info, read_defaults
 from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.pipeline import DemoPipeline
 from helpers.pipelines import (
@@ -97,7 +97,7 @@ def test_saved_pipeline_keeps_its_defaults(
     again = DemoPipeline(**loaded.components)
     for one in (loaded, again):
         assert {name: one.config[name] for name in defaults} == defaults
-    assert model_of(loaded).defaults == read_defaults(tmp_path)
+    assert get_model_info(loaded).defaults == read_defaults(tmp_path)
     assert torch.equal(latents_of(loaded, PROMPTS), expected)
     for option in ({"negative_prompt": ""}, {"guidance_interval": (0.0, 1.0)}):
         assert differ(latents_of(loaded, PROMPTS, **option), expected)
@@ -109,7 +109,7 @@ def test_saved_pipeline_keeps_its_defaults(
     index = json.loads(file.read_text())
     del index["negative_prompt"], index["guidance_interval"]
     file.write_text(json.dumps(index))
-    older = model_of(load_saved(tmp_path)).defaults
+    older = get_model_info(load_saved(tmp_path)).defaults
     assert older == read_defaults(tmp_path)
     assert (older.negative_prompt, older.guidance_interval) == ("", (0.0, 1.0))
 

@@ -10,7 +10,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from demo_t2v.core import extras
-from demo_t2v.core.extras import install_command, repository
+from demo_t2v.core.extras import get_repository_url, install_command
 from helpers.program import ROOT
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -37,7 +37,7 @@ def test_repository_url_comes_from_package_metadata(
     )
     (tmp_path / "demo_t2v-9.dist-info/METADATA").write_text(fields)
     monkeypatch.syspath_prepend(tmp_path)
-    assert repository() == "https://x.org/a"
+    assert get_repository_url() == "https://x.org/a"
 
 
 def test_install_command_in_an_uninstalled_clone(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -47,7 +47,7 @@ def test_install_command_in_an_uninstalled_clone(monkeypatch: pytest.MonkeyPatch
     for function in ("requires", "metadata"):
         monkeypatch.setattr(extras, function, find_nothing)
     assert install_command("train", "raft") == "pip install -e '.[train,raft]'"
-    assert repository() == "its repository"
+    assert get_repository_url() == "its repository"
 
 
 def test_nothing_installs_this_package_by_its_name() -> None:

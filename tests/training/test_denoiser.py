@@ -368,4 +368,7 @@ def test_missing_official_files_resolve_to_the_download_cache(
     cached = {"VQGAN_autoencoder.pth": "/cache/VQGAN_autoencoder.pth"}
     monkeypatch.setattr(download, "try_to_load_from_cache", lambda _, name: cached.get(name))
     files = f"{here},models/modelscopet2v/VQGAN_autoencoder.pth,models/other.bin"
-    assert download.stored(files) == f"{here},/cache/VQGAN_autoencoder.pth,models/other.bin"
+    assert (
+        download.resolve_official_paths(files)
+        == f"{here},/cache/VQGAN_autoencoder.pth,models/other.bin"
+    )

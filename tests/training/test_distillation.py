@@ -19,11 +19,11 @@ from safetensors.torch import load_file
 from demo_t2v.config import ConfigError
 from demo_t2v.core.errors import UserError
 from demo_t2v.diffusion.distillation import (
-    clean_target,
+    compute_distillation_target,
     distillation_loss,
+    make_student_scheduler,
     next_alpha_bar,
-    solve,
-    student_scheduler,
+    solve_ode,
 )
 from demo_t2v.diffusion.schedulers import check_scheduler, make_scheduler, set_timesteps
 from demo_t2v.inference.manifest import read_manifest
@@ -44,7 +44,7 @@ STUDENT = {"num_inference_steps": 2, "guidance_scale": 1, "distillation": {"solv
 
 
 def test_student_timesteps_are_evenly_spaced_below_the_highest_noise_level() -> None:
-    scheduler = student_scheduler(NOISE, 0.8, 4)
+    scheduler = make_student_scheduler(NOISE, 0.8, 4)
     check_scheduler(scheduler)
     scheduler.set_timesteps(4)
     assert scheduler.timesteps.tolist() == [799, 599, 399, 199]
@@ -54,13 +54,13 @@ def test_student_timesteps_are_evenly_spaced_below_the_highest_noise_level() -> 
         *(scheduler.alphas_cumprod[t].item() for t in (599, 399, 199)),
         1,
     ]
-    uneven = student_scheduler(NOISE, 0.8, 3)
+    uneven = make_student_scheduler(NOISE, 0.8, 3)
     set_timesteps(uneven, 3, None, torch.device("cpu"))
     assert uneven.timesteps.tolist() == [797, 531, 265]
     uneven.set_timesteps(3)  # as in training
     assert uneven.timesteps.tolist() == [797, 531, 265]
     with pytest.raises(ValueError, match=r"must be linear or scaled_linear.*squaredcos_cap_v2"):
-        student_scheduler({**NOISE, "beta_schedule": "squaredcos_cap_v2"}, 0.8, 4)
+        make_student_scheduler({**NOISE, "beta_schedule": "squaredcos_cap_v2"}, 0.8, 4)
 
 
 def gaussian_velocity(scheduler: Any, deviation: float) -> Any:
@@ -82,19 +82,19 @@ def gaussian_velocity(scheduler: Any, deviation: float) -> Any:
 def test_target_solves_the_ode_for_gaussian_data(step: int) -> None:
     """The flow of N(0, d^2) scales x by the ratio of the standard deviations at both ends."""
     deviation, solver_steps = 0.7, 50
-    scheduler = student_scheduler(NOISE, 0.8, 4)
+    scheduler = make_student_scheduler(NOISE, 0.8, 4)
     scheduler.set_timesteps(4)
     solver = make_scheduler("dpm++", scheduler.config)
     solver.set_timesteps(4 * solver_steps)
     latents = torch.linspace(-2, 2, 5)
     predict = gaussian_velocity(scheduler, deviation)
-    solution = solve(predict, latents, solver, step * solver_steps, solver_steps)
+    solution = solve_ode(predict, latents, solver, step * solver_steps, solver_steps)
     timestep = scheduler.timesteps[step]
     alpha_bar, following = scheduler.alphas_cumprod[timestep], next_alpha_bar(scheduler, step)
     spread = [math.sqrt(a * deviation**2 + 1 - a) for a in (alpha_bar.item(), following.item())]
     torch.testing.assert_close(solution, latents * spread[1] / spread[0], rtol=0.01, atol=0)
     # A student that predicts the target lands on the teacher's solution.
-    target = clean_target(latents, solution, alpha_bar, following)
+    target = compute_distillation_target(latents, solution, alpha_bar, following)
     velocity = (alpha_bar.sqrt() * latents - target) / (1 - alpha_bar).sqrt()
     after = scheduler.step(velocity, timestep, latents).prev_sample
     torch.testing.assert_close(after, solution, rtol=1e-4, atol=1e-5)

@@ -27,7 +27,7 @@ from demo_t2v.training.logging import RunLogger, WeightsAndBiases
 from demo_t2v.training.sample_videos import (
     PREVIEW_FPS,
     Preview,
-    SampleVideos,
+    PreviewGenerator,
     make_previews,
 )
 from demo_t2v.training.tasks import make_task
@@ -211,7 +211,7 @@ def test_previews_are_saved_with_and_without_sharding(tiny_folder: Path, tmp_pat
     for name in names[4:]:
         (config.log_dir / "samples" / name).unlink()
     sharded = config.model_copy(update={"deepspeed_config": zero(tmp_path)})
-    shown = SampleVideos(make_task(config), sharded).after(5)
+    shown = PreviewGenerator(make_task(config), sharded).after(5)
     assert [step for step, _ in shown] == [8, 8]  # the last checkpoint
     assert samples(config) == previews
 
@@ -242,9 +242,9 @@ def test_previews_of_repeated_steps_are_moved_aside(tmp_path: Path) -> None:
     folder.mkdir(parents=True)
     for name in ("00000000-a", "00000004-a", "00000008-a", "my-own"):
         (folder / f"{name}.mp4").touch()
-    assert not [*SampleVideos(SimpleNamespace(), config).begin(4)]  # type: ignore[arg-type]
+    assert not [*PreviewGenerator(SimpleNamespace(), config).begin(4)]  # type: ignore[arg-type]
     assert {file.stem for file in folder.glob("*.mp4")} == {"00000000-a", "00000004-a", "my-own"}
-    assert not [*SampleVideos(SimpleNamespace(), config).begin(0)]  # type: ignore[arg-type]
+    assert not [*PreviewGenerator(SimpleNamespace(), config).begin(0)]  # type: ignore[arg-type]
     assert {file.stem for file in folder.glob("*.mp4")} == {"my-own"}
     assert len([*(folder / "old").iterdir()]) == 3
 

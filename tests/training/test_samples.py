@@ -22,7 +22,7 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.data.clips import ClipError
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from demo_t2v.losses.optical_flow import lucas_kanade, resize_flow, video_flow
-from demo_t2v.models.text import penultimate_states
+from demo_t2v.models.text import encode_penultimate_hidden_states
 from demo_t2v.synthetic.sprites.clips import SpriteClips
 from demo_t2v.synthetic.sprites.sampling import sample_sprite_clip
 from demo_t2v.training.data import samples as data_samples
@@ -73,7 +73,7 @@ def test_sample_features_match_the_model_outputs(world: Path, tmp_path: Path) ->
     with torch.no_grad():
         latents = (0.7 * vae.encode(pixels).latent_dist.mean).transpose(0, 1)
         flow = video_flow(lucas_kanade, pixels.transpose(0, 1)[None])[0]
-        states = penultimate_states(content, sample.tokens[None])[0]
+        states = encode_penultimate_hidden_states(content, sample.tokens[None])[0]
         image = whole.get_image_features(pixel_values=pixels[2:3]).pooler_output[0]
     expected = {"latents": latents, "flow": flow, "content": states, "image": image}
     for name, tensor in expected.items():

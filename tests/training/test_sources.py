@@ -17,7 +17,7 @@ import pytest
 from demo_t2v.config import ConfigError
 from demo_t2v.data.clips import CaptionedClip, ClipError, VideoClips
 from demo_t2v.data.clips.shards import ShardedClips, write_shards
-from demo_t2v.training.data.chunks import clip_descriptions, open_chunks
+from demo_t2v.training.data.chunks import compute_cache_keys, open_chunks
 from demo_t2v.training.data.feature_cache import encode_clips
 from demo_t2v.training.data.sources import open_source
 from helpers import program
@@ -72,7 +72,7 @@ def test_custom_dataset_receives_repeat_frames(importable: Path, tmp_path: Path)
 
 def test_legacy_cache_key_is_still_accepted(world: Path, tmp_path: Path) -> None:
     config = configure(world, tmp_path, "webvid")
-    known = json.loads(clip_descriptions(config, open_chunks(config))[-1])[0]
+    known = json.loads(compute_cache_keys(config, open_chunks(config))[-1])[0]
     assert known.keys() == {
         "data_seed", "type", "video_dir", "path_column", "caption_column", "sample_fps", "captions"
     }  # fmt: skip

@@ -18,7 +18,7 @@ from demo_t2v.visualization.explanation import (
     draw_explanation,
     explain_prompt,
     explain_video,
-    with_motion,
+    replace_motion_prompt,
 )
 from demo_t2v.visualization.frame_overlays import draw_attention, draw_flow
 from helpers import in_process
@@ -49,9 +49,11 @@ def test_frames_match_generate(runner):
 
 def test_second_motion_defaults_to_the_negative_prompt():
     job = replace(JOB, motion="it falls", negative_prompt="snow", speed="1.4x")
-    assert with_motion(job, None) == replace(job, motion="snow", speed=None)
-    assert with_motion(job, "") == replace(job, motion="", speed=None)
-    assert with_motion(job, "0: rises; 2: falls") == replace(job, motion="0: rises; 2: falls")
+    assert replace_motion_prompt(job, None) == replace(job, motion="snow", speed=None)
+    assert replace_motion_prompt(job, "") == replace(job, motion="", speed=None)
+    assert replace_motion_prompt(job, "0: rises; 2: falls") == replace(
+        job, motion="0: rises; 2: falls"
+    )
 
 
 def test_input_video_keeps_its_frames(runner):

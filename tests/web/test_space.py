@@ -17,7 +17,7 @@ import pytest
 import yaml
 from packaging.requirements import Requirement
 
-from demo_t2v.model_zoo.memory import Network
+from demo_t2v.model_zoo.memory import ComponentInfo
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.web import zero_gpu
 from demo_t2v.web.request import SETTINGS, GenerationRequest
@@ -75,7 +75,7 @@ def test_built_in_models_request_little_gpu_time():
 
 
 def test_gpu_time_grows_with_the_request(monkeypatch):
-    official = Network("unet", "DemoUNet", 1_684_862_980, 0, {})
+    official = ComponentInfo("unet", "DemoUNet", 1_684_862_980, 0, {})
     monkeypatch.setattr(zero_gpu, "read_networks", lambda _: {"unet": official})
     model = resolve("sprites")
     seconds = zero_gpu.estimate_gpu_seconds(model, REQUEST)

@@ -14,7 +14,7 @@ from urllib.request import Request, urlopen
 import gradio as gr
 import pytest
 
-from demo_t2v.web.proxies import without_proxies
+from demo_t2v.web.proxies import bypass_proxies
 from helpers import in_process
 from helpers.processes import started
 from helpers.program import COMMAND, ENVIRONMENT, PYTHON, assert_one_line
@@ -130,7 +130,7 @@ def test_share_through_a_socks_proxy_requires_socksio(
 def test_proxies_are_restored(monkeypatch):
     monkeypatch.setenv("NO_PROXY", "example.org")
     monkeypatch.delenv("no_proxy", raising=False)
-    with without_proxies("localhost", "127.0.0.1"):
+    with bypass_proxies("localhost", "127.0.0.1"):
         assert os.environ["NO_PROXY"] == "example.org,localhost,127.0.0.1"
     assert os.environ["NO_PROXY"] == "example.org"
     assert "no_proxy" not in os.environ

@@ -21,7 +21,7 @@ from demo_t2v.data.video import read_video
 from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.web import generation, visitor
 from demo_t2v.web.examples import example_videos
-from demo_t2v.web.generation import StepUpdate, recorded_steps
+from demo_t2v.web.generation import StepUpdate, select_attention_steps
 from demo_t2v.web.history import HISTORY_LENGTH, GenerationResult, History
 from demo_t2v.web.page import Page
 from demo_t2v.web.request import SETTINGS, GenerationRequest
@@ -185,7 +185,7 @@ def test_grid_is_generated_in_batches(page, results):
 
 
 def test_attention_leaves_the_video_unchanged(session):
-    assert [recorded_steps(steps) for steps in (1, 3, 16)] == [[1], [1, 2], [4, 8, 12, 15]]
+    assert [select_attention_steps(steps) for steps in (1, 3, 16)] == [[1], [1, 2], [4, 8, 12, 15]]
     for steps, rows in ((1, 1), (2, 2)):
         request = modify(REQUEST, tab="attention", num_inference_steps=steps)
         _, result = generate_all(session, request)

@@ -1,4 +1,4 @@
-"""Training data API of early releases, superseded by `open_samples` and `clip_descriptions`."""
+"""Training data API of early releases, superseded by `open_samples` and `compute_cache_keys`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from demo_t2v.data.clips.source import ClipSource
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.video.sampling import Shape
 from demo_t2v.training.config import DenoiserTrainConfig
-from demo_t2v.training.data.chunks import Chunks, clip_descriptions
+from demo_t2v.training.data.chunks import Chunks, compute_cache_keys
 from demo_t2v.training.data.feature_cache import FeatureCache
 from demo_t2v.training.data.features import FeatureExtractor
 from demo_t2v.training.data.order import ClipOrder
@@ -18,7 +18,7 @@ from demo_t2v.training.data.samples import ClipSamples, OrderedSamples, Sample, 
 
 def describe_clips(config: DenoiserTrainConfig, chunks: Chunks) -> str:
     """Return a string that identifies the set of training clips."""
-    return clip_descriptions(config, chunks)[0]
+    return compute_cache_keys(config, chunks)[0]
 
 
 def clip_shapes(config: DenoiserTrainConfig, source: ClipSource) -> Sequence[Shape | None]:

@@ -11,13 +11,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-TEXT: Final = ("content_encoder", "motion_encoder")
-DENOISING: Final = ("unet", "vae")
+TEXT_COMPONENTS: Final = ("content_encoder", "motion_encoder")
+DENOISING_COMPONENTS: Final = ("unet", "vae")
 ITEM_BYTES: Final[Mapping[str, int]] = {"float32": 4, "bfloat16": 2, "float16": 2}
 
 
 @dataclass(frozen=True)
-class Network:
+class ComponentInfo:
     """A model component: its class, total parameter count, largest tensor size and config."""
 
     name: str
@@ -27,12 +27,12 @@ class Network:
     config: Mapping[str, Any]
 
 
-Networks = Mapping[str, Network]
+ComponentInfos = Mapping[str, ComponentInfo]
 """A model's components by folder name."""
 
 
 @dataclass(frozen=True)
-class Request:
+class BatchSpec:
     """The dimensions of one batch of videos, used to estimate memory.
 
     `height` and `width` are in pixels, and `item` is the size of one tensor element in bytes.
@@ -62,17 +62,19 @@ class Request:
         return min(self.window or self.frames, self.frames)
 
 
-def estimate_demo(networks: Networks, request: Request, decode_chunk_size: int) -> dict[str, int]:
+def estimate_demo_activations(
+    networks: ComponentInfos, request: BatchSpec, decode_chunk_size: int
+) -> dict[str, int]:
     """Estimate the activation memory of each DEMO component, in bytes."""
     pixels = request.height * request.width
     active = {}
-    for name in TEXT:
+    for name in TEXT_COMPONENTS:
         if name in networks:
             config = networks[name].config
             width, layers = config["hidden_size"], config["num_hidden_layers"]
             per_token = (layers + 6) * width + 3 * config["intermediate_size"]
             active[name] = request.rows * config["max_position_embeddings"] * per_token
-    unet, vae = (networks[name].config for name in DENOISING)
+    unet, vae = (networks[name].config for name in DENOISING_COMPONENTS)
     positions = pixels // 4 ** (len(vae["block_out_channels"]) - 1)
     working = request.frames_per_pass * _count_peak_unet_values(unet)
     cached = request.cached * _get_first_two_widths(unet)[0]
@@ -88,7 +90,9 @@ def estimate_demo(networks: Networks, request: Request, decode_chunk_size: int) 
     return sizes
 
 
-def estimate_wan(networks: Networks, request: Request, _decode_chunk_size: int) -> dict[str, int]:
+def estimate_wan_activations(
+    networks: ComponentInfos, request: BatchSpec, _decode_chunk_size: int
+) -> dict[str, int]:
     """Estimate the activation memory of each Wan component, in bytes."""
     vae = networks["vae"].config  # Wan 2.1 lacks the keys that are read with `get`
     stride = vae.get("scale_factor_spatial", 8) * networks["transformer"].config["patch_size"][1]
@@ -98,14 +102,16 @@ def estimate_wan(networks: Networks, request: Request, _decode_chunk_size: int) 
     return _estimate_dit_activations(networks, request, stride, 4, per_pixel)
 
 
-def estimate_ltx(networks: Networks, request: Request, _decode_chunk_size: int) -> dict[str, int]:
+def estimate_ltx_activations(
+    networks: ComponentInfos, request: BatchSpec, _decode_chunk_size: int
+) -> dict[str, int]:
     """Estimate the activation memory of each LTX-Video component, in bytes."""
     return _estimate_dit_activations(networks, request, 32, 8, 35 * request.frames)
 
 
 def _estimate_dit_activations(
-    networks: Networks,
-    request: Request,
+    networks: ComponentInfos,
+    request: BatchSpec,
     pixels_per_token_side: int,
     frames_per_latent: int,
     vae_values_per_pixel: float,

@@ -19,7 +19,7 @@ from diffusers.utils.torch_utils import randn_tensor
 from torch import Tensor
 
 from demo_t2v.backbones.guided_transformer import GuidedTransformer, TextInputs
-from demo_t2v.backbones.motion_prompts import MotionPromptMixin, with_motion_prompts
+from demo_t2v.backbones.motion_prompts import MotionPromptMixin, add_motion_prompt_support
 from demo_t2v.conditioning.pipeline_inputs import (
     as_list,
 )
@@ -90,7 +90,7 @@ class LTXImageToVideoMotionPipeline(_LTXMixin, LTXImageToVideoPipeline):  # type
     """diffusers' `LTXImageToVideoPipeline` (LTX-Video) with motion prompts."""
 
     diffusers_class = "LTXPipeline"  # text-to-video and image-to-video share one checkpoint
-    __call__ = with_motion_prompts(_call_ltx_image_to_video)
+    __call__ = add_motion_prompt_support(_call_ltx_image_to_video)
 
     def prepare_latents(self, image: Tensor | None = None, *args: Any) -> Any:
         """Prepare the latents as in diffusers, after casting the image to the VAE's dtype."""
@@ -117,7 +117,7 @@ class LTXMotionPipeline(_LTXMixin, LTXPipeline):  # type: ignore[misc]
 
     diffusers_class = "LTXPipeline"
     image_to_video_class = LTXImageToVideoMotionPipeline
-    __call__ = with_motion_prompts(_call_ltx_text_to_video)
+    __call__ = add_motion_prompt_support(_call_ltx_text_to_video)
 
 
 @contextmanager
@@ -171,4 +171,4 @@ class LTXConditionMotionPipeline(_LTXMixin, LTXConditionPipeline):  # type: igno
     """
 
     diffusers_class = "LTXConditionPipeline"
-    __call__ = with_motion_prompts(_call_ltx_condition)
+    __call__ = add_motion_prompt_support(_call_ltx_condition)

@@ -298,7 +298,7 @@ class MotionPromptMixin(DownloadMixin):
         }
 
 
-def with_motion_prompts(call: Callable[..., Any]) -> Callable[..., Any]:
+def add_motion_prompt_support(call: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a diffusers pipeline's `__call__` so that it accepts `DemoPipeline`'s motion arguments.
 
     Without any of the following arguments, the call behaves exactly as in diffusers.

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, get_args
 
 from demo_t2v.backbones import activations
-from demo_t2v.backbones.activations import Networks, Request
+from demo_t2v.backbones.activations import BatchSpec, ComponentInfos
 from demo_t2v.config.inference import SchedulerName
 from demo_t2v.diffusion.guidance import ALL_NOISE_LEVELS, Interval, Scale
 from demo_t2v.loaders.model_folder import ModelError, class_name
@@ -133,7 +133,7 @@ class BackboneSpec:
     # Memory
     decodes_in_chunks: bool = False
     """If False, the pipeline call encodes the prompts and decodes the whole video itself."""
-    activation_bytes: Callable[[Networks, Request, int], dict[str, int]]
+    activation_bytes: Callable[[ComponentInfos, BatchSpec, int], dict[str, int]]
     """Estimates each component's activation memory in bytes, given the decode chunk size."""
 
 
@@ -222,7 +222,7 @@ DEMO: Final = BackboneSpec(
     motion_pipeline=None,
     denoiser="unet",
     denoiser_class="DemoUNet",
-    networks=(*activations.TEXT, *activations.DENOISING),
+    networks=(*activations.TEXT_COMPONENTS, *activations.DENOISING_COMPONENTS),
     has_motion_encoder=True,
     half_dtype="float16",
     defaults=_demo_defaults,
@@ -234,7 +234,7 @@ DEMO: Final = BackboneSpec(
     flow_matching=False,
     schedulers=get_args(SchedulerName),
     decodes_in_chunks=True,
-    activation_bytes=activations.estimate_demo,
+    activation_bytes=activations.estimate_demo_activations,
 )
 WAN: Final = BackboneSpec(
     pipeline_class="WanPipeline",
@@ -252,7 +252,7 @@ WAN: Final = BackboneSpec(
     supports_image=_is_wan_ti2v,
     unsupported_options=_DEMO_OPTIONS,
     check_denoiser=_check_wan_denoiser,
-    activation_bytes=activations.estimate_wan,
+    activation_bytes=activations.estimate_wan_activations,
 )
 WAN_IMAGE_TO_VIDEO: Final = replace(
     WAN,
@@ -279,7 +279,7 @@ LTX: Final = BackboneSpec(
     supports_image=lambda _index: True,
     # The LTX pipelines compute their own noise levels.
     unsupported_options=(*_DEMO_OPTIONS, "flow_shift", "scheduler"),
-    activation_bytes=activations.estimate_ltx,
+    activation_bytes=activations.estimate_ltx_activations,
 )
 LTX_CONDITION: Final = replace(  # LTX-Video 0.9.7 and later
     LTX, pipeline_class="LTXConditionPipeline", motion_pipeline="LTXConditionMotionPipeline"
@@ -318,7 +318,7 @@ def spec_for_pipeline(pipeline: Any) -> BackboneSpec:
     return get_spec({"_class_name": getattr(pipeline, "diffusers_class", type(pipeline).__name__)})
 
 
-def spec_for_networks(networks: Networks) -> BackboneSpec:
+def spec_for_networks(networks: ComponentInfos) -> BackboneSpec:
     """Return the first spec whose denoiser class is among `networks`.
 
     Raises:
@@ -341,6 +341,6 @@ def frame_rate(index: Config) -> int:
     return get_spec(index).fps(index)
 
 
-def motion_class(kind: str) -> str | None:
+def get_motion_pipeline_name(kind: str) -> str | None:
     """Return the name of the motion pipeline that extends the diffusers class `kind`."""
     return get_spec({"_class_name": kind}).motion_pipeline

@@ -11,7 +11,7 @@ from diffusers.pipelines.wan.pipeline_wan_i2v import WanImageToVideoPipeline
 from torch import Tensor
 
 from demo_t2v.backbones.guided_transformer import TextInputs
-from demo_t2v.backbones.motion_prompts import MotionPromptMixin, with_motion_prompts
+from demo_t2v.backbones.motion_prompts import MotionPromptMixin, add_motion_prompt_support
 
 _I2V_TEXT_LENGTH: Final = 512  # fixed text length of the Wan 2.1 I2V transformer
 
@@ -46,7 +46,7 @@ class WanImageToVideoMotionPipeline(_WanMixin, WanImageToVideoPipeline):  # type
     """
 
     diffusers_class = "WanImageToVideoPipeline"
-    __call__ = with_motion_prompts(WanImageToVideoPipeline.__call__)
+    __call__ = add_motion_prompt_support(WanImageToVideoPipeline.__call__)
 
     def encode_texts(self, texts: list[str], length: int) -> TextInputs:
         # diffusers treats everything before the last 512 tokens as image tokens.
@@ -97,4 +97,4 @@ class WanMotionPipeline(_WanMixin, WanPipeline):  # type: ignore[misc]
 
     diffusers_class = "WanPipeline"
     image_to_video_class = WanImageToVideoMotionPipeline
-    __call__ = with_motion_prompts(WanPipeline.__call__)
+    __call__ = add_motion_prompt_support(WanPipeline.__call__)

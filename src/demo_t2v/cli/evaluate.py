@@ -20,7 +20,7 @@ from demo_t2v.config import load
 from demo_t2v.config.inference import schema_options
 from demo_t2v.core.atomic_io import check_writable
 from demo_t2v.evaluation.errors import EvaluationError
-from demo_t2v.evaluation.protocol import Networks
+from demo_t2v.evaluation.protocol import FeatureExtractorConfig
 from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL, built_in_folder
 from demo_t2v.model_zoo.resolve import resolve
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from demo_t2v.evaluation.synthetic.prompts import SpritePrompt
     from demo_t2v.evaluation.synthetic.score import Report
 
-_NETWORKS: Final = schema_options(Networks)
+_NETWORKS: Final = schema_options(FeatureExtractorConfig)
 evaluate = typer.Typer(
     cls=ProtocolGroup,
     no_args_is_help=True,
@@ -239,7 +239,9 @@ def videos(
     settings: dict[str, Any] = {"frames": frames, "fps": fps, "resolution": resolution}
     if fingerprint := find_common_model(files):
         settings["fingerprint"] = fingerprint
-    networks: Networks = load(Networks, None, (), collect_explicit_options(options, _NETWORKS))
+    networks: FeatureExtractorConfig = load(
+        FeatureExtractorConfig, None, (), collect_explicit_options(options, _NETWORKS)
+    )
     metrics, not_computed = make_metrics(networks, with_real=bool(real_files))
     compared = [metric for metric in metrics if metric.needs_real]
     with progress("files", len(files) + len(real_files)) as bar:

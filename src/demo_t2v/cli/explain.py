@@ -18,9 +18,9 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import log_once
 from demo_t2v.inference.built_in_limits import express_speed_in_words, warn_about_size
 from demo_t2v.inference.default_model import (
-    built_in_argument,
     choose_base_model,
     choose_model,
+    get_built_in_model_option,
     substitute_prompt,
 )
 from demo_t2v.inference.jobs import check_prompt, make_jobs, motion_text
@@ -57,11 +57,11 @@ def explain(
     **options: Any,
 ) -> None:
     """Visualize optical flow, motion attention and the effect of a second motion prompt."""
-    from demo_t2v.data.folder import kind
+    from demo_t2v.data.folder import get_media_type
 
     file = Path(source)
     is_file = os.path.exists(source)  # noqa: PTH110 - a prompt may be too long for Path.exists
-    video = file if is_file or kind(file) == "video" else None
+    video = file if is_file or get_media_type(file) == "video" else None
     text = _resolve_prompt(source, video, prompt)
     requested: InferenceConfig = load(InferenceConfig, None, (), collect_explicit_options(options))
     if "model" not in requested.model_fields_set:
@@ -107,7 +107,7 @@ def _choose_model_and_prompts(
     second = substitute_prompt(model.name, first.prompt, against, config)
     for line in filter(None, (model.reason, first.message, second.message)):
         log_once(line)
-    changes: dict[str, Any] = {"model": built_in_argument(model.name)}
+    changes: dict[str, Any] = {"model": get_built_in_model_option(model.name)}
     if first.motion != motion:
         changes |= {"motion": None, "motion_prompt": first.motion}
     return config.model_copy(update=changes), first.prompt, second.motion

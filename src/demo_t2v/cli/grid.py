@@ -72,7 +72,7 @@ def grid(
 
 def _write_sheet(grid: Grid, work: Workload, overwrite: bool) -> dict[str, str]:
     """Write the contact sheet next to the videos."""
-    from demo_t2v.visualization.video_grid import write_sheet  # imports PyAV
+    from demo_t2v.visualization.video_grid import write_grid_video  # imports PyAV
 
-    file = save_sheet(work.folder, work.jobs, partial(write_sheet, grid), overwrite)
+    file = save_sheet(work.folder, work.jobs, partial(write_grid_video, grid), overwrite)
     return {"grid": str(file)}

@@ -33,7 +33,7 @@ Row = tuple[str, str]
 def format_help(command: Any, ctx: Any, formatter: Any) -> None:
     """Write the help of `command` to a Click formatter. Replaces `Command.format_help`."""
     width = max(_MIN_WIDTH, min(shutil.get_terminal_size().columns, _MAX_WIDTH))
-    usage = " ".join([ctx.command_path, *usage_pieces(command, ctx)])
+    usage = " ".join([ctx.command_path, *get_usage_parts(command, ctx)])
     blocks = [_wrap(usage, width, "Usage: ", " " * len("Usage: "))]
     description = inspect.cleandoc(command.help or "")
     blocks += [_wrap(paragraph, width) for paragraph in description.split("\n\n") if paragraph]
@@ -48,7 +48,7 @@ def format_help(command: Any, ctx: Any, formatter: Any) -> None:
     formatter.write("\n\n".join("\n".join(lines) for lines in blocks) + "\n")
 
 
-def usage_pieces(command: Any, ctx: Any) -> list[str]:
+def get_usage_parts(command: Any, ctx: Any) -> list[str]:
     """Return the parts of the usage line that follow the command name."""
     arguments = [_format_argument_name(p) for p in command.get_params(ctx) if _is_argument(p)]
     subcommand = ["COMMAND [ARGS]..."] if hasattr(command, "commands") else []

@@ -15,7 +15,13 @@ from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.devices import get_name_and_memory, resolve_device
 from demo_t2v.inference.default_model import select_default_model
-from demo_t2v.model_zoo.memory import format_size, peak, plans, read_networks, requested
+from demo_t2v.model_zoo.memory import (
+    build_request,
+    estimate_peak_memory,
+    format_size,
+    iter_plans,
+    read_networks,
+)
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.model_zoo.resolve import resolve
 
@@ -46,12 +52,12 @@ def _build_report(model: ModelInfo, config: InferenceConfig) -> dict[str, Any]:
     """Build a JSON-serializable report. Sizes are in bytes."""
     vocabulary = Vocabulary.read(model.components)
     networks = read_networks(model.folder)
-    request = requested(model, model.complete(config), config.batch_size)
+    request = build_request(model, model.complete(config), config.batch_size)
     device, dtype = resolve_device(config.device, config.dtype)
     name, memory = get_name_and_memory(device)
     peaks = [
-        (plan, peak(networks, request, plan, device))
-        for plan in plans(config.decode_chunk_size, device, networks)
+        (plan, estimate_peak_memory(networks, request, plan, device))
+        for plan in iter_plans(config.decode_chunk_size, device, networks)
     ]
     return {
         "model": config.model,

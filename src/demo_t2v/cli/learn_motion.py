@@ -14,15 +14,15 @@ from demo_t2v.conditioning.motion_words import check_name
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.messages import log_once, quoted
 from demo_t2v.inference.default_model import (
-    SECOND_MODEL,
+    FALLBACK_MODEL,
     ModelChoice,
-    built_in_argument,
     choose_model,
+    get_built_in_model_option,
     substitute_prompt,
 )
 from demo_t2v.inference.routing import find_video_model
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
-from demo_t2v.model_zoo.fingerprint import cache
+from demo_t2v.model_zoo.fingerprint import get_cache_root
 from demo_t2v.model_zoo.resolve import resolve
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ def learn_motion(
         base: InferenceConfig = load(InferenceConfig, None, (), collect_explicit_options(options))
         settings = drop_none(num_steps=steps, num_vectors=vectors, lr=lr)
         settings |= {"name": name, "content": content, "seed": base.seed}
-        settings["log_dir"] = cache() / "motion-words"
+        settings["log_dir"] = get_cache_root() / "motion-words"
         config: MotionWordTrainConfig = load(MotionWordTrainConfig, None, (), settings)
         if "model" not in base.model_fields_set:
             base, config = _choose_model_and_content(base, config, clips)
@@ -95,8 +95,8 @@ def _choose_model_and_content(
     from demo_t2v.training.motion_words import has_interrupted_run  # imports torch
 
     # Before version 0.6, every run without --model used `sprites`.
-    if has_interrupted_run(config, resolve(SECOND_MODEL), clips):
-        model = ModelChoice(SECOND_MODEL, f"Resuming an interrupted run with {SECOND_MODEL}.")
+    if has_interrupted_run(config, resolve(FALLBACK_MODEL), clips):
+        model = ModelChoice(FALLBACK_MODEL, f"Resuming an interrupted run with {FALLBACK_MODEL}.")
     elif config.content:
         model = choose_model(config.content)
         content = substitute_prompt(model.name, config.content, f"<{config.name}>")
@@ -107,4 +107,4 @@ def _choose_model_and_content(
         model = find_video_model(clips[0]) or ModelChoice(DEFAULT_MODEL)
     if model.reason:
         log_once(model.reason)
-    return base.model_copy(update={"model": built_in_argument(model.name)}), config
+    return base.model_copy(update={"model": get_built_in_model_option(model.name)}), config

@@ -18,7 +18,7 @@ from demo_t2v.cli.terminal import limit_repeated_warnings, one_line_errors, prog
 from demo_t2v.cli.videos import is_override, make_videos, read_settings
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import flag, inference_options
-from demo_t2v.config.schema import is_key
+from demo_t2v.config.schema import resembles_key
 from demo_t2v.core.errors import UserError
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ def _generate(
 def _split_prompt_and_options(line: str) -> tuple[str, list[str]]:
     """Split a line into the prompt, which needs no quotes, and the option arguments after it."""
     for word in re.finditer(r"\S+", line):
-        is_key_and_value = is_override(word[0]) and is_key(
+        is_key_and_value = is_override(word[0]) and resembles_key(
             word[0].partition("=")[0], InferenceConfig
         )
         if _FLAG.match(word[0]) or is_key_and_value:

@@ -75,10 +75,10 @@ def train(
         from demo_t2v.training.config import (
             AnyTrainConfig,
             DenoiserTrainConfig,
+            adapt_config_to_device,
             find_models,
-            fit_device,
         )
-        from demo_t2v.training.config.denoiser import generate_command
+        from demo_t2v.training.config.denoiser import build_generate_command
         from demo_t2v.training.requirements import check_requirements
         from demo_t2v.training.run_lock import lock_run
 
@@ -106,7 +106,7 @@ def train(
             from demo_t2v.training.distributed.deepspeed_config import apply_deepspeed_config
 
             settings = apply_deepspeed_config(settings, world_size())
-        settings = fit_device(settings)
+        settings = adapt_config_to_device(settings)
         if clips and isinstance(settings, DenoiserTrainConfig) and rank() == 0:
             from demo_t2v.visualization.training_clips import write_clip_sheet
 
@@ -136,7 +136,8 @@ def train(
                 logger.log(line)  # also generates any previews that are due
         if isinstance(requested, DenoiserTrainConfig) and not requested.stills and rank() == 0:
             typer.echo(
-                f"To generate a video, run: {shlex.join(generate_command(requested))}", err=True
+                f"To generate a video, run: {shlex.join(build_generate_command(requested))}",
+                err=True,
             )
 
 

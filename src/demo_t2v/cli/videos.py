@@ -14,11 +14,11 @@ from demo_t2v.cli.options import collect_explicit_options
 from demo_t2v.cli.reporting import report_progress
 from demo_t2v.cli.terminal import progress
 from demo_t2v.config import InferenceConfig, load
-from demo_t2v.config.schema import is_key
+from demo_t2v.config.schema import resembles_key
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import quoted
 from demo_t2v.inference.jobs import (
-    FILES,
+    PROMPT_FILE_EXTENSIONS,
     Job,
     check_prompt,
     make_jobs,
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 _KEY: Final = re.compile(r"[+~]*[A-Za-z_][\w-]*(\.[\w-]+)*", re.ASCII)
 _LONG_DASH: Final = re.compile("[\u2013\u2014]-*([a-z][a-z-]*(=.*)?)", re.DOTALL)
 _CURLY_QUOTES: Final = ("\u201c", "\u201d", "\u201e")
-_FILE_OPTIONS: Final = dict.fromkeys(FILES, "--prompts") | dict.fromkeys(
+_FILE_OPTIONS: Final = dict.fromkeys(PROMPT_FILE_EXTENSIONS, "--prompts") | dict.fromkeys(
     (".yaml", ".yml"), "--config"
 )
 
@@ -78,7 +78,7 @@ def is_override(word: str) -> bool:
     key, equals, _ = word.partition("=")
     if not equals or not _KEY.fullmatch(key) or key == "prompt":
         return False
-    return len(word.split()) == 1 or is_key(key, InferenceConfig)
+    return len(word.split()) == 1 or resembles_key(key, InferenceConfig)
 
 
 def _split_prompt_and_overrides(

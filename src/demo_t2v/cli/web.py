@@ -16,7 +16,7 @@ from demo_t2v.core.extras import install_command
 from demo_t2v.core.hub import check_certificates
 from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.model_zoo.resolve import resolve
-from demo_t2v.web.proxies import without_proxies
+from demo_t2v.web.proxies import bypass_proxies
 
 
 @add_config_options(
@@ -71,7 +71,7 @@ def web(
         os.environ["GRADIO_TEMP_DIR"] = folder
         try:
             # Importing Gradio creates an HTTP client for each configured proxy, which can fail.
-            with without_proxies("*"):
+            with bypass_proxies("*"):
                 from demo_t2v.web.server import serve
         except ModuleNotFoundError as error:
             if error.name != "gradio":

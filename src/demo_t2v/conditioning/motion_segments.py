@@ -11,11 +11,11 @@ from demo_t2v.conditioning.blend import Blend
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
 
 
-def segment_texts(motion: MotionPrompt) -> list[str]:
+def get_segment_texts(motion: MotionPrompt) -> list[str]:
     """Return the plain prompts in `motion`, in order."""
     if isinstance(motion, str):
         return [motion]
-    return [text for part in motion.prompts for text in segment_texts(part)]
+    return [text for part in motion.prompts for text in get_segment_texts(part)]
 
 
 def rewrite_segments(motion: MotionPrompt, rewrite: Callable[[str], str]) -> str:

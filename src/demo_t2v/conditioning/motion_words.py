@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 WEIGHT_NAME: Final = "motion_word.safetensors"
 """Default file name in a local folder or Hub repository."""
-MAX_NAME: Final = 64
+MAX_NAME_LENGTH: Final = 64
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]+", re.ASCII)
 _MOTION_TOKEN: Final = re.compile(rf"<({_NAME.pattern})>", re.ASCII)
 
@@ -32,9 +32,10 @@ class MotionWordError(UserError):
 
 def check_name(name: str) -> None:
     """Raise MotionWordError unless `name` is a valid motion token name."""
-    if not _NAME.fullmatch(name) or len(name) > MAX_NAME:
+    if not _NAME.fullmatch(name) or len(name) > MAX_NAME_LENGTH:
         raise MotionWordError(
-            f"Invalid motion token name {quoted(name[:MAX_NAME])}. Use 1 to {MAX_NAME} ASCII "
+            f"Invalid motion token name {quoted(name[:MAX_NAME_LENGTH])}. "
+            f"Use 1 to {MAX_NAME_LENGTH} ASCII "
             "letters, digits, hyphens or underscores."
         )
 
@@ -74,7 +75,7 @@ def check_motion_tokens(
             check_motion_prompt(text, names)
 
 
-def plain_text(motion: MotionPrompt, names: Collection[str]) -> str:
+def extract_plain_text(motion: MotionPrompt, names: Collection[str]) -> str:
     """Join all text in a motion prompt, removing the motion tokens in `names`.
 
     The pronoun in phrases such as `it rises` is also removed, since it only refers to the subject

@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from demo_t2v.conditioning.grammar import Grammar
-from demo_t2v.conditioning.motion_segments import rewrite_segments, segment_texts
+from demo_t2v.conditioning.motion_segments import get_segment_texts, rewrite_segments
 from demo_t2v.conditioning.prompt_parser import TRAVEL_ACTIONS, Motion, ParsedPrompt, parse_prompt
 from demo_t2v.conditioning.timeline import MotionPrompt
-from demo_t2v.conditioning.vocabulary import Vocabulary, tokens
+from demo_t2v.conditioning.vocabulary import Vocabulary, tokenize
 from demo_t2v.core.messages import quoted
 
 _MAX_WORDS: Final = 30
@@ -48,7 +48,7 @@ class PromptRewriter:
     def rewrite(self, prompt: str, motion: MotionPrompt | None = None) -> Substitution:
         """Return the closest content prompt and motion prompt that the model supports."""
         content = parse_prompt(prompt)
-        texts = [] if motion is None else segment_texts(motion)
+        texts = [] if motion is None else get_segment_texts(motion)
         editable = [text for text in texts if text.strip() and not _MOTION_TOKEN.search(text)]
         reasons: list[str] = []
         character = self._choose_character(content, [*map(parse_prompt, editable)], reasons)
@@ -120,7 +120,7 @@ class PromptRewriter:
                     f"{quoted(motion.direction)}."
                 )
         reasons += problems
-        if self._unknown_words(text) or not 0 < len(tokens(text)) <= _MAX_WORDS:
+        if self._unknown_words(text) or not 0 < len(tokenize(text)) <= _MAX_WORDS:
             return False
         if grammar.accepts_any_phrase:
             return not parsed.has_other_characters

@@ -71,7 +71,7 @@ class Vocabulary:
         words: dict[str, None] = {}
         prompts: dict[str, None] = {}
         for caption in captions:
-            words |= dict.fromkeys(tokens(caption))
+            words |= dict.fromkeys(tokenize(caption))
             if len(words) > MAX_WORDS:
                 return None
             if len(prompts) < MAX_PROMPTS:
@@ -123,7 +123,7 @@ class Vocabulary:
     @cached_property
     def _known_texts(self) -> dict[str, set[str]]:
         """The set of words in each known prompt and each phrase in `parts`."""
-        return {text: set(tokens(text)) for text in chain(self.prompts, *self.parts)}
+        return {text: set(tokenize(text)) for text in chain(self.prompts, *self.parts)}
 
     @cached_property
     def _subject_actions(self) -> list[list[str]]:
@@ -132,12 +132,12 @@ class Vocabulary:
         If all characters share the same actions, the slot holds only the character.
         """
         texts = self.parts[0] if self.parts else ()
-        clips = ([word for word in tokens(text) if word not in _STOP_WORDS] for text in texts)
+        clips = ([word for word in tokenize(text) if word not in _STOP_WORDS] for text in texts)
         return [clip for clip in clips if clip]
 
     def unknown(self, prompt: str) -> list[str]:
         """Return the words and symbols in `prompt` that are not in the vocabulary, in order."""
-        return [word for word in dict.fromkeys(tokens(prompt)) if word not in self._words]
+        return [word for word in dict.fromkeys(tokenize(prompt)) if word not in self._words]
 
     def nearest(self, prompt: str) -> tuple[str, bool]:
         """Find the known prompt that is most similar to `prompt`.
@@ -154,11 +154,11 @@ class Vocabulary:
         characters = {clip[0] for clip in self._subject_actions}
         counts = Counter(chain(*self._known_texts.values()))
         wanted = {
-            word for token in tokens(prompt) for word in self._find_equivalents(token)
+            word for token in tokenize(prompt) for word in self._find_equivalents(token)
         } - _STOP_WORDS
 
         def similarity(text: str) -> float:
-            words = self._known_texts.get(text) or set(tokens(text))
+            words = self._known_texts.get(text) or set(tokenize(text))
             return sum((1 + 9 * (word in characters)) / counts[word] for word in wanted & words)
 
         parts = [max(wordings, key=similarity) for wordings in self.parts]
@@ -176,7 +176,7 @@ class Vocabulary:
             character = look_up((name,)).get("character")
             if character and self._words.isdisjoint((name, singular)):
                 singular = character.concept
-            yield from tokens(singular)
+            yield from tokenize(singular)
             yield name
 
     def find_unseen_combination(self, prompt: str) -> list[str]:
@@ -184,7 +184,7 @@ class Vocabulary:
 
         This detects multiple characters, and actions that the character cannot perform.
         """
-        wanted = {word for token in tokens(prompt) for word in self._find_equivalents(token)}
+        wanted = {word for token in tokenize(prompt) for word in self._find_equivalents(token)}
         characters = {clip[0] for clip in self._subject_actions} & wanted
         possible = {
             word for clip in self._subject_actions if clip[0] in characters for word in clip[1:]
@@ -196,7 +196,7 @@ class Vocabulary:
     def describe(self, prompt: str) -> str:
         """Return a warning about unknown words or combinations in `prompt` (empty if none)."""
         unknown, combination = self.unknown(prompt), self.find_unseen_combination(prompt)
-        if not prompt.strip() or (not unknown and not combination and tokens(prompt)):
+        if not prompt.strip() or (not unknown and not combination and tokenize(prompt)):
             return ""
         shown = ", ".join(unknown[:_MAX_WORDS_SHOWN]) + ", ..." * (len(unknown) > _MAX_WORDS_SHOWN)
         if unknown:
@@ -227,6 +227,6 @@ class Vocabulary:
                 _log.warning("%s", message if len(self._logged) <= _MAX_WARNINGS else summary)
 
 
-def tokens(text: str) -> list[str]:
+def tokenize(text: str) -> list[str]:
     """Split a text into lowercase words and symbols."""
     return _TOKEN.findall(text.lower())

@@ -163,7 +163,7 @@ def normalize_key(name: object) -> str:
     return str(name).lower().replace("-", "_")
 
 
-def is_key(name: str, kind: Any) -> bool:
+def resembles_key(name: str, kind: Any) -> bool:
     """Return whether `name` equals or closely resembles a key of `kind`."""
     return bool(get_close_matches(name, key_names(kind), n=1))
 

@@ -26,7 +26,7 @@ def install_command(*extras: str) -> str:
     return shlex.join(["pip", "install", *packages])
 
 
-def repository() -> str:
+def get_repository_url() -> str:
     """Return the repository URL from the package metadata, falling back to "its repository"."""
     try:
         (url, *_) = metadata(_NAME).get_all("Project-URL") or [""]

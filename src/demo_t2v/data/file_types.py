@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 from typing import Final, Literal
 
-VIDEOS: Final = frozenset(
+VIDEO_EXTENSIONS: Final = frozenset(
     (".mp4", ".webm", ".gif", ".mov", ".avi", ".mkv", ".m4v", ".mpg", ".mpeg", ".ogv", ".ts")
 )
 """Common video extensions, in lowercase."""
@@ -15,19 +15,19 @@ IMAGE_EXTENSIONS: Final = (".png", ".jpg", ".jpeg", ".webp", ".bmp")
 _RARE_VIDEO_EXTENSIONS: Final = frozenset(
     (".3gp", ".asf", ".flv", ".m2ts", ".mts", ".mxf", ".vob", ".wmv", ".y4m")
 )
-TABLES: Final = frozenset(
+TABLE_EXTENSIONS: Final = frozenset(
     (".csv", ".json", ".jsonl", ".ods", ".parquet", ".tsv", ".xls", ".xlsm", ".xlsx")
 )
 """Table extensions, in lowercase."""
 _ANIMATABLE_EXTENSIONS: Final = (".png", ".webp")
 """Extensions of image formats that support animation."""
-Kind = Literal["video", "picture"]
+MediaType = Literal["video", "picture"]
 
 
-def media_type_from_extension(name: str) -> Kind | None:
+def media_type_from_extension(name: str) -> MediaType | None:
     """Return the media type implied by a file extension, or None if it is ambiguous or unknown."""
     extension = os.path.splitext(name)[1].lower()  # noqa: PTH122 (faster than Path)
-    if extension in VIDEOS or extension in _RARE_VIDEO_EXTENSIONS:
+    if extension in VIDEO_EXTENSIONS or extension in _RARE_VIDEO_EXTENSIONS:
         return "video"
     return (
         "picture"
@@ -40,10 +40,12 @@ def strip_media_extension(name: str) -> str:
     """Strip a video or image extension. Other names, such as the folder `shot.2`, are unchanged."""
     stem, extension = os.path.splitext(name)  # noqa: PTH122 (may be a path from another OS)
     return (
-        stem if extension.lower() in {*VIDEOS, *_RARE_VIDEO_EXTENSIONS, *IMAGE_EXTENSIONS} else name
+        stem
+        if extension.lower() in {*VIDEO_EXTENSIONS, *_RARE_VIDEO_EXTENSIONS, *IMAGE_EXTENSIONS}
+        else name
     )
 
 
 def has_common_extension(file: Path) -> bool:
     """Return True if the file has a common video or image extension."""
-    return file.suffix.lower() in VIDEOS or file.suffix.lower() in IMAGE_EXTENSIONS
+    return file.suffix.lower() in VIDEO_EXTENSIONS or file.suffix.lower() in IMAGE_EXTENSIONS

@@ -14,15 +14,15 @@ from PIL import Image
 
 from demo_t2v.core.launch import rank
 from demo_t2v.data.file_types import IMAGE_EXTENSIONS as IMAGE_EXTENSIONS
-from demo_t2v.data.file_types import TABLES, Kind
-from demo_t2v.data.file_types import VIDEOS as VIDEOS
+from demo_t2v.data.file_types import TABLE_EXTENSIONS, MediaType
+from demo_t2v.data.file_types import VIDEO_EXTENSIONS as VIDEO_EXTENSIONS
 from demo_t2v.data.file_types import has_common_extension as has_common_extension
 from demo_t2v.data.file_types import media_type_from_extension as media_type_from_extension
 from demo_t2v.data.file_types import strip_media_extension as strip_media_extension
 from demo_t2v.data.video.decoding import is_video_file
 from demo_t2v.data.video.images import is_read_by_pillow
 
-_TEXT_EXTENSIONS: Final = TABLES | {
+_TEXT_EXTENSIONS: Final = TABLE_EXTENSIONS | {
     ".caption",
     ".html",
     ".log",
@@ -87,7 +87,7 @@ def is_system_file(name: str) -> bool:
     )
 
 
-def kind(file: Path) -> Kind | None:
+def get_media_type(file: Path) -> MediaType | None:
     """Classify a file as a video or image, reading its content if the extension is ambiguous.
 
     Animated images count as videos. Returns None for any other file.
@@ -111,12 +111,12 @@ def find_clips(files: Sequence[Path]) -> list[Path]:
     Files with common extensions come first, so their feature cache indices stay stable regardless
     of which other files are recognized.
     """
-    videos = {file.with_suffix("") for file in files if file.suffix.lower() in VIDEOS}
+    videos = {file.with_suffix("") for file in files if file.suffix.lower() in VIDEO_EXTENSIONS}
 
     def is_clip(file: Path) -> bool:
-        if file.suffix.lower() in IMAGE_EXTENSIONS or kind(file) == "picture":
+        if file.suffix.lower() in IMAGE_EXTENSIONS or get_media_type(file) == "picture":
             return file.with_suffix("") not in videos
-        return kind(file) == "video"
+        return get_media_type(file) == "video"
 
     return sorted(filter(is_clip, files), key=lambda file: not has_common_extension(file))
 
@@ -139,7 +139,7 @@ def _is_animated(start: bytes) -> bool:
     return start[4:12] == b"ftypavis" or (start[8:16] == b"WEBPVP8X" and bool(start[20] & 2))
 
 
-def _detect_media_type(file: Path) -> Kind | None:
+def _detect_media_type(file: Path) -> MediaType | None:
     try:
         with Image.open(file) as image:
             if image.format in _PILLOW_FORMATS:

@@ -15,7 +15,7 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import rank
 from demo_t2v.core.messages import quoted
 from demo_t2v.core.text_files import open_text, strip_code_fence
-from demo_t2v.data.file_types import TABLES as TABLES
+from demo_t2v.data.file_types import TABLE_EXTENSIONS as TABLE_EXTENSIONS
 from demo_t2v.data.table_formats import as_rows, read_json, read_parquet, read_workbook, read_yaml
 
 _SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "pipes"}
@@ -70,11 +70,11 @@ class TableColumn(NamedTuple):
     """A column to read from a table."""
 
     names: Sequence[str]
-    """Accepted names in order of preference, normalized with `normal`."""
+    """Accepted names in order of preference, normalized with `normalize_column_name`."""
     required: bool = False
 
 
-def normal(name: str) -> str:
+def normalize_column_name(name: str) -> str:
     """Normalize a column name to lowercase, replacing spaces and dashes with underscores."""
     return re.sub(r"[\s_-]+", "_", name.strip(" \t\r\n\ufeff\"'#:*").casefold())
 
@@ -164,7 +164,7 @@ class Table:
 
     def _find_columns(self, header: Iterable[Any]) -> list[int | None]:
         """Return the header index of each requested column. Earlier columns take precedence."""
-        names = [normal(_format_cell(cell)) for cell in header]
+        names = [normalize_column_name(_format_cell(cell)) for cell in header]
         found = _match_columns(names, self.columns)
         return (
             found
@@ -264,7 +264,7 @@ class Table:
         self._check_header(header, found)
         offset = 0 if index is None else index + 1
         merge_extra = self.free and found[0] == len(header) - 1
-        names = [*map(normal, header)]
+        names = [*map(normalize_column_name, header)]
         number = 0
         comments: list[int] = []
         for line, cells, record in _read_csv_records(
@@ -277,7 +277,7 @@ class Table:
             if delimiter == "|" and _HEADER_SEPARATOR.match(record[0]):
                 continue
             # header repeated in concatenated files
-            if header[-1] in cells[-1] and [*map(normal, cells)] == names:
+            if header[-1] in cells[-1] and [*map(normalize_column_name, cells)] == names:
                 comments.append(line)
                 continue
             if _NON_DATA.match(record[0]) or (delimiter == "|" and "|" not in "".join(record)):
@@ -336,7 +336,7 @@ class Table:
             candidates = [_split_record([line], delimiter) for delimiter in delimiters]
             for delimiter, cells in zip(delimiters, candidates, strict=True):
                 found = self._find_columns(cells)
-                is_exact = normal(cells[found[0] or 0]) == self.columns[0].names[0]
+                is_exact = normalize_column_name(cells[found[0] or 0]) == self.columns[0].names[0]
                 if self._has_required_columns(found) and (
                     is_exact or not self.listed or None not in found[:2]
                 ):

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 CacheName = Literal["deep", "forecast"]
-FORECAST_STEPS: Final = 8
+MIN_FORECAST_INTERVALS: Final = 8
 """Minimum ratio of denoising steps to cache interval for `forecast`. Features do not change
 linearly over longer stretches of the noise schedule.
 """
@@ -61,9 +61,10 @@ class CacheConfig:
                 f"`cache_interval` must be at most the number of steps ({num_steps}), but is "
                 f"{self.interval}."
             )
-        if self.name == "forecast" and num_steps < FORECAST_STEPS * self.interval:
+        if self.name == "forecast" and num_steps < MIN_FORECAST_INTERVALS * self.interval:
             raise ValueError(
-                f"The forecast cache needs {FORECAST_STEPS * self.interval} steps with an interval "
+                f"The forecast cache needs "
+                f"{MIN_FORECAST_INTERVALS * self.interval} steps with an interval "
                 f"of {self.interval}, but got {num_steps}. Use the deep cache or a smaller "
                 "interval."
             )

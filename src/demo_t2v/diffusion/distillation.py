@@ -23,7 +23,7 @@ from demo_t2v.diffusion.guidance import Denoiser
 from demo_t2v.diffusion.sampling import denoising_loop
 
 
-def student_scheduler(
+def make_student_scheduler(
     config: Mapping[str, Any], highest_noise_level: float, steps: int
 ) -> DDIMScheduler:
     """Create a DDIM scheduler (arXiv 2010.02502) on a truncated copy of the noise schedule.
@@ -57,7 +57,7 @@ def student_scheduler(
     return truncated
 
 
-def solve(
+def solve_ode(
     denoise: Denoiser, latents: Tensor, scheduler: Any, first_step: int, num_steps: int
 ) -> Tensor:
     """Integrate the ODE for `num_steps` scheduler steps, starting at step `first_step`.
@@ -70,7 +70,7 @@ def solve(
     return denoising_loop(denoise, latents, scheduler, timesteps)
 
 
-def clean_target(
+def compute_distillation_target(
     latents: Tensor, solution: Tensor, alpha_bar: Tensor, next_alpha_bar: Tensor
 ) -> Tensor:
     """Solve for the clean latents x0 whose DDIM step moves `latents` to `solution`.

@@ -72,6 +72,8 @@ class Scale:
         low, high = self.interval
         return self.value if low <= noise_level <= high else neutral
 
+    at = value_at  # the name up to version 0.5
+
 
 _UNIT_SCALE: Final = Scale(1.0)
 

@@ -41,7 +41,7 @@ class NoiseProcess:
     ) -> tuple[Tensor, Tensor]:
         """Recover the clean latents and the noise from a model prediction."""
         alphas, kind = self.scheduler.alphas_cumprod, self.scheduler.config.prediction_type
-        return latents_and_noise(prediction, noisy, timesteps, alphas, kind)
+        return recover_latents_and_noise(prediction, noisy, timesteps, alphas, kind)
 
     def min_snr_weights(self, timesteps: Tensor, gamma: float) -> Tensor:
         """Compute per-sample Min-SNR loss weights (B,)."""
@@ -59,7 +59,7 @@ def shifted_timesteps(uniform: Tensor, shift: float, count: int) -> Tensor:
     return (shifted * count).long().clamp(max=count - 1)
 
 
-def latents_and_noise(
+def recover_latents_and_noise(
     prediction: Tensor,
     noisy: Tensor,
     timesteps: Tensor,

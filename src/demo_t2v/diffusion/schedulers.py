@@ -153,7 +153,7 @@ def flow_shift_option(scheduler: Any) -> str:
     return names[0]
 
 
-def noise_process(scheduler: Any) -> dict[str, Any]:
+def get_noise_process_config(scheduler: Any) -> dict[str, Any]:
     """Return the scheduler config entries that define the training noise process."""
     return {key: scheduler.config.get(key) for key in _NOISE_PROCESS_KEYS}
 
@@ -161,7 +161,7 @@ def noise_process(scheduler: Any) -> dict[str, Any]:
 def check_scheduler(scheduler: Any, noise: Mapping[str, Any] | None = None) -> None:
     """Raise ValueError if the scheduler uses the wrong noise process or would clip the latents.
 
-    `noise` is the model's process, as returned by `noise_process`. If `noise` is None, any
+    `noise` is the model's process, from `get_noise_process_config`. If `noise` is None, any
     variance-preserving process is accepted.
     """
     name, config = type(scheduler).__name__, scheduler.config
@@ -248,7 +248,7 @@ def _make_ddim_timesteps(steps: int, count: int) -> torch.Tensor:
     return torch.arange(steps, 0, -1) * stride - 1
 
 
-def step_options(
+def get_step_kwargs(
     scheduler: Any,
     generator: torch.Generator | list[torch.Generator] | None,
     eta: float | None,

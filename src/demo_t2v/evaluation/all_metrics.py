@@ -26,13 +26,15 @@ from demo_t2v.evaluation.networks.i3d import I3D
 from demo_t2v.evaluation.networks.inception import InceptionV3
 from demo_t2v.evaluation.networks.network import FeatureNetwork
 from demo_t2v.evaluation.networks.videomae import VideoMAE
-from demo_t2v.evaluation.protocol import Networks
+from demo_t2v.evaluation.protocol import FeatureExtractorConfig
 from demo_t2v.evaluation.results import MetricResult
 
 _FLOW_METRICS = (flow_score.METRIC, dynamic_degree.METRIC, warp_error.METRIC)
 
 
-def make_metrics(networks: Networks, with_real: bool) -> tuple[list[Metric], list[MetricResult]]:
+def make_metrics(
+    networks: FeatureExtractorConfig, with_real: bool
+) -> tuple[list[Metric], list[MetricResult]]:
     """Build the available metrics, and list the unavailable ones with a reason.
 
     A metric is unavailable if its weights were not specified or cannot be downloaded. Metrics that
@@ -59,7 +61,7 @@ def make_metrics(networks: Networks, with_real: bool) -> tuple[list[Metric], lis
 
 
 def _iter_metric_groups(
-    networks: Networks,
+    networks: FeatureExtractorConfig,
 ) -> Iterator[tuple[str, Callable[[], FeatureNetwork | None], Sequence[Metric]]]:
     """Yield a (variant, loader, metrics) tuple for each feature extractor.
 

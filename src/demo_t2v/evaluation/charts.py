@@ -13,7 +13,7 @@ from demo_t2v.visualization.grids import label_font
 
 CHART_COLORS: Final = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9")
 """Colorblind-safe palette (Okabe and Ito, 2008)."""
-GROUP: Final = 160
+GROUP_WIDTH: Final = 160
 """Width of one bar group, including spacing, in pixels."""
 _PLOT_HEIGHT: Final = 320  # pixels
 _LEFT, _RIGHT, _ROW, _TICK = 80, 20, 24, 6  # pixels
@@ -30,7 +30,10 @@ def bar_chart(
     bars = [estimate for estimates in series.values() for estimate in estimates if estimate]
     top = max(end for bar in bars for end in (bar.value, *(bar.interval or ()))) or 1.0
     header_height = (1 + len(series)) * _ROW + _ROW // 2
-    size = (_LEFT + GROUP * len(groups) + _RIGHT, header_height + _PLOT_HEIGHT + 7 * _ROW // 2)
+    size = (
+        _LEFT + GROUP_WIDTH * len(groups) + _RIGHT,
+        header_height + _PLOT_HEIGHT + 7 * _ROW // 2,
+    )
     image = Image.new("RGB", size, "white")
     draw, font = ImageDraw.Draw(image), label_font()
     base, right = header_height + _PLOT_HEIGHT, size[0] - _RIGHT
@@ -39,11 +42,11 @@ def bar_chart(
         return base - value / top * _PLOT_HEIGHT
 
     draw.text((_LEFT, _ROW / 2), title, "black", font, anchor="lm")
-    for tick in ticks(0, top):
+    for tick in compute_ticks(0, top):
         line = to_pixel_y(tick)
         draw.line([(_LEFT, line), (right, line)], "#dddddd")
         draw.text((_LEFT - _TICK, line), f"{tick:g}"[:7], "black", font, anchor="rm")
-    width = GROUP * 0.8 / len(series)
+    width = GROUP_WIDTH * 0.8 / len(series)
     for number, (name, estimates) in enumerate(series.items()):
         color, row = CHART_COLORS[number % len(CHART_COLORS)], (1.5 + number) * _ROW
         draw.rectangle([_LEFT, row - 7, _LEFT + 14, row + 7], color)
@@ -51,7 +54,7 @@ def bar_chart(
         for index, estimate in enumerate(estimates):
             if not estimate:
                 continue
-            left = _LEFT + GROUP * (index + 0.1) + number * width
+            left = _LEFT + GROUP_WIDTH * (index + 0.1) + number * width
             draw.rectangle([left, to_pixel_y(estimate.value), left + width - 3, base], color)
             if estimate.interval:
                 low, high = (to_pixel_y(max(0.0, end)) for end in estimate.interval)
@@ -60,14 +63,14 @@ def bar_chart(
                 for end in (low, high):
                     draw.line([(middle - 4, end), (middle + 4, end)], "black", 2)
     for index, name in enumerate(groups):
-        middle = _LEFT + GROUP * (index + 0.5)
+        middle = _LEFT + GROUP_WIDTH * (index + 0.5)
         for number, text in enumerate(name.split("\n")):
             draw.text((middle, base + (number + 0.8) * _ROW), text, "black", font, anchor="mm")
     draw.line([(_LEFT, base), (right, base)], "black", 2)
     return image
 
 
-def ticks(low: float, high: float) -> list[float]:
+def compute_ticks(low: float, high: float) -> list[float]:
     """Return 2 to 6 ticks between `low` and `high`, spaced by 1, 2 or 5 times a power of ten."""
     power = 10.0 ** math.floor(math.log10((high - low) / 5))
     step = power * next((factor for factor in (1, 2, 5) if 5 * factor * power >= high - low), 10)

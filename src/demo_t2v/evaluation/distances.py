@@ -16,12 +16,12 @@ from numpy.typing import NDArray
 
 from demo_t2v.evaluation.errors import TooFewVideosError
 from demo_t2v.evaluation.measured_video import MeasuredVideo
-from demo_t2v.evaluation.statistics import Estimate, number_prompts, student_quantile
+from demo_t2v.evaluation.statistics import Estimate, assign_prompt_indices, student_quantile
 from demo_t2v.evaluation.stored_features import StoredFeatures
 
 GROUPS: Final = 10
 """Number of video groups used to estimate a confidence interval."""
-STUDENT: Final = 2.2622
+T_QUANTILE: Final = 2.2622
 """97.5% quantile of Student's t with GROUPS - 1 degrees of freedom."""
 SUBSETS: Final = 100
 """Number of random subset pairs averaged for the kernel distance."""
@@ -158,7 +158,7 @@ def inception_score(
         for start, stop in pairwise(bounds)
     ]
     value = float(np.mean(scores))
-    error = STUDENT * float(np.std(scores, ddof=1)) / GROUPS**0.5
+    error = T_QUANTILE * float(np.std(scores, ddof=1)) / GROUPS**0.5
     interval: tuple[float, float] | None = max(1.0, value - error), value + error
     notes = []
     frames = sum(item.shape[0] for item in logits) // GROUPS
@@ -200,7 +200,7 @@ def jackknife(value: float, left_out: Sequence[float]) -> tuple[tuple[float, flo
     """
     values = np.array(left_out)
     fraction = (len(values) - 1) / len(values)
-    error = STUDENT * np.sqrt(fraction * np.square(values - values.mean()).sum())
+    error = T_QUANTILE * np.sqrt(fraction * np.square(values - values.mean()).sum())
     extrapolated = (value - fraction * values.mean()) / (1 - fraction)
     return (max(0.0, float(value - error)), float(value + error)), float(extrapolated)
 
@@ -251,7 +251,7 @@ def _get_features(metric: str, videos: Sequence[MeasuredVideo]) -> list[StoredFe
 def _group_by_prompt(metric: str, videos: Sequence[MeasuredVideo]) -> list[list[StoredFeatures]]:
     """Group the videos' features by prompt."""
     prompts: list[list[StoredFeatures]] = []
-    numbers = number_prompts([row.prompt for row in videos])
+    numbers = assign_prompt_indices([row.prompt for row in videos])
     for features, number in zip(_get_features(metric, videos), numbers, strict=True):
         if number == len(prompts):
             prompts.append([])

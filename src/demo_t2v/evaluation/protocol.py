@@ -71,7 +71,7 @@ class Benchmark(StrictConfig):
     ] = None
 
 
-class Networks(StrictConfig):
+class FeatureExtractorConfig(StrictConfig):
     """Feature extractors for the metrics. Metrics whose extractor is None are skipped."""
 
     clip: Annotated[
@@ -111,7 +111,7 @@ class Networks(StrictConfig):
     ] = None
 
 
-class EvaluationProtocol(Networks, Benchmark):
+class EvaluationProtocol(FeatureExtractorConfig, Benchmark):
     """A benchmark config: the benchmark definition plus its feature extractors."""
 
     def changes(self, file: Path) -> dict[str, Any]:

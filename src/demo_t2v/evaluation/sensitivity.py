@@ -30,7 +30,7 @@ from demo_t2v.loaders.model_folder import (
     load_network,
     network_files,
 )
-from demo_t2v.model_zoo.memory import DENOISING
+from demo_t2v.model_zoo.memory import DENOISING_COMPONENTS
 from demo_t2v.model_zoo.resolve import resolve, resolve_component
 from demo_t2v.models.text import TextConditioner
 from demo_t2v.training.data.features import load_tokenizer
@@ -48,7 +48,7 @@ class Encoders:
     def of_model(cls, name: str) -> Self:
         """Load a DEMO model's content and motion encoders. Raises ModelError on failure."""
         model = resolve(name, demo_only=True)
-        pipeline = model.load("cpu", "float32", without=DENOISING)
+        pipeline = model.load("cpu", "float32", without=DENOISING_COMPONENTS)
         return cls(name, model.fingerprint, pipeline.text_conditioner())
 
     @classmethod

@@ -145,7 +145,7 @@ def estimate_mean(values: Values, prompts: Sequence[str] = ()) -> Estimate:
     interval, notes = mean_interval(values, prompts), []
     if interval is None:
         unit = "prompt" if len(values) > 1 else "video"
-        single_prompt = len(set(number_prompts(prompts or [""] * len(values)))) == 1
+        single_prompt = len(set(assign_prompt_indices(prompts or [""] * len(values)))) == 1
         reason = f"there is only one {unit}" if single_prompt else "all prompts have the same value"
         notes = [f"no confidence interval because {reason}"]
     return Estimate(float(values.mean()), interval, len(values), notes=notes)
@@ -189,7 +189,7 @@ def student_quantile(degrees: int) -> float:
     return sqrt(degrees) * sin(low) / cos(low)
 
 
-def number_prompts(prompts: Sequence[str]) -> list[int]:
+def assign_prompt_indices(prompts: Sequence[str]) -> list[int]:
     """Assign each video the index of its prompt, numbered in order of first appearance."""
     numbers: dict[str | int, int] = {}
     keys = (prompt or video for video, prompt in enumerate(prompts))
@@ -198,7 +198,7 @@ def number_prompts(prompts: Sequence[str]) -> list[int]:
 
 def sum_by_prompt(values: Values, prompts: Sequence[str]) -> tuple[Values, Values]:
     """Return the sum and count of `values` (N,) for each prompt, in order of first appearance."""
-    numbers = number_prompts(prompts or [""] * len(values))
+    numbers = assign_prompt_indices(prompts or [""] * len(values))
     sums, counts = np.bincount(numbers, values), np.bincount(numbers)
     return sums.astype(np.float64), counts.astype(np.float64)
 

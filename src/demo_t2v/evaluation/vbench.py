@@ -88,7 +88,7 @@ class PromptSuite:
         """Parse `VBench_full_info.json`. Raises EvaluationError if the file is invalid."""
         prompts: dict[str, list[str]] = {}
         problem = f"{file} is not a valid VBench_full_info.json file."
-        for entry in parse_tree(list[_SuiteEntry], read_json(file), problem):
+        for entry in validate_json(list[_SuiteEntry], read_json(file), problem):
             for dimension in entry.dimension:
                 check_dimension(dimension, file)
                 prompts.setdefault(dimension, []).append(entry.prompt_en)
@@ -96,14 +96,18 @@ class PromptSuite:
 
     def samples(self, prompt: str) -> int:
         """Return how many videos VBench evaluates for a prompt, or 0 if it is not in the suite."""
-        limits = (samples(name) for name, prompts in self.prompts.items() if prompt in prompts)
+        limits = (
+            get_videos_per_prompt(name)
+            for name, prompts in self.prompts.items()
+            if prompt in prompts
+        )
         return max(limits, default=0)
 
     def coverage(self, videos: Counter[str]) -> dict[str, Coverage]:
         """Compute each dimension's coverage, given the number of videos per prompt."""
         found = {}
         for dimension in filter(self.prompts.__contains__, DIMENSIONS):
-            prompts, required = self.prompts[dimension], samples(dimension)
+            prompts, required = self.prompts[dimension], get_videos_per_prompt(dimension)
             missing = [prompt for prompt in prompts if videos[prompt] < required]
             measured = sum(min(videos[prompt], required) for prompt in prompts)
             found[dimension] = Coverage(len(prompts), len(missing), [*missing, ""][0], measured)
@@ -125,7 +129,7 @@ class Export:
     """Coverage of VBench's standard prompts by dimension. Empty for custom prompts."""
 
 
-def samples(dimension: str) -> int:
+def get_videos_per_prompt(dimension: str) -> int:
     """Return the number of videos per prompt that VBench uses for a dimension.
 
     Temporal flickering needs 25 because VBench's static filter discards some of the videos. See
@@ -262,7 +266,7 @@ def read_export(folder: Path) -> Export:
     """Read the metadata written by `export_videos`. Raises EvaluationError if invalid."""
     file = folder / EXPORT
     problem = f"{file} was not written by `demo-t2v evaluate vbench export`."
-    export: Export = parse_tree(Export, read_json(file), problem)
+    export: Export = validate_json(Export, read_json(file), problem)
     return export
 
 
@@ -272,7 +276,7 @@ def coverage_notes(export: Export, suite: PromptSuite) -> list[str]:
     notes = [f"No videos for {', '.join(empty)}."] if empty else []
     notes += [
         f"{dimension}: {stats.incomplete} of {stats.prompts} prompts have "
-        f"fewer than {samples(dimension)} videos (first: {quoted(stats.first)})."
+        f"fewer than {get_videos_per_prompt(dimension)} videos (first: {quoted(stats.first)})."
         for dimension, stats in export.coverage.items()
         if stats.videos and stats.incomplete
     ]
@@ -310,7 +314,7 @@ def vbench_commands(export: Export, out: Path) -> list[str]:
     ).splitlines()
 
 
-def parse_tree(kind: Any, tree: Any, problem: str) -> Any:
+def validate_json(kind: Any, tree: Any, problem: str) -> Any:
     """Validate parsed JSON as type `kind`, raising EvaluationError(`problem`) on failure."""
     try:
         return TypeAdapter(kind).validate_python(tree)

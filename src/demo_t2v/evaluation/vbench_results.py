@@ -22,8 +22,8 @@ from demo_t2v.evaluation.vbench import (
     VIDEOS,
     Export,
     check_dimension,
-    parse_tree,
     split_name,
+    validate_json,
 )
 
 NOTES: Final = {
@@ -72,7 +72,7 @@ def read_scores(files: Iterable[Path]) -> dict[str, DimensionScore]:
                     f"{file} and {other} both contain {dimension}. Pass only one of them."
                 )
             problem = f"{file}: {dimension} does not have VBench's [value, [videos]] format."
-            value, entries = parse_tree(tuple[float, list[_VideoResult]], content, problem)
+            value, entries = validate_json(tuple[float, list[_VideoResult]], content, problem)
             if not entries:
                 raise EvaluationError(f"{file}: {dimension} has no videos.")
             scale = 0.01 if dimension == "imaging_quality" else 1

@@ -14,7 +14,7 @@ import numpy as np
 
 from demo_t2v.core.atomic_io import digest
 from demo_t2v.data.clips.whole_clips import Frames, read_clip
-from demo_t2v.data.folder import VIDEOS, kind, list_files, log_unused
+from demo_t2v.data.folder import VIDEO_EXTENSIONS, get_media_type, list_files, log_unused
 from demo_t2v.data.video import Sampling, VideoError
 from demo_t2v.evaluation.errors import EvaluationError, reading
 from demo_t2v.evaluation.measured_video import MeasuredVideo
@@ -125,11 +125,11 @@ def list_videos(folder: Path, prompts: Mapping[str, str] | None = None) -> list[
 def _scan_folder(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
     if folder.is_dir():
         files = list_files(folder)
-    elif kind(folder) == "video" and folder.is_file():
+    elif get_media_type(folder) == "video" and folder.is_file():
         files, folder = [folder], folder.parent
     else:
         raise EvaluationError(f"{folder} is not a folder of videos.")
-    video_files = {file for file in files if kind(file) == "video" and file.is_file()}
+    video_files = {file for file in files if get_media_type(file) == "video" and file.is_file()}
     frame_files = {
         file for file in files if file.suffix.lower() == ".png" and file.parent != folder
     }
@@ -153,7 +153,7 @@ def _scan_folder(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
         model = entry.get("model_hash", "")
         videos.append(VideoSource(name, path, prompt, key, seed, model, fps))
     if not videos:
-        extensions = ", ".join(sorted(extension[1:] for extension in VIDEOS))
+        extensions = ", ".join(sorted(extension[1:] for extension in VIDEO_EXTENSIONS))
         raise EvaluationError(
             f"{folder} contains no videos ({extensions}, or folders of PNG frames)."
         )

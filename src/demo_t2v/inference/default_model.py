@@ -14,7 +14,7 @@ from typing import Final
 
 from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.conditioning.grammar import get_grammar
-from demo_t2v.conditioning.motion_segments import segment_texts
+from demo_t2v.conditioning.motion_segments import get_segment_texts
 from demo_t2v.conditioning.motion_text import read_motion
 from demo_t2v.conditioning.prompt_parser import Motion, parse_prompt
 from demo_t2v.conditioning.speed import NAMED_SPEEDS
@@ -27,7 +27,7 @@ from demo_t2v.inference.jobs import Job
 from demo_t2v.loaders.base_model import built_in_base
 from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, built_in_folder
 
-SECOND_MODEL: Final = "sprites"
+FALLBACK_MODEL: Final = "sprites"
 """The fallback for subjects, motions and options that the default model does not support."""
 _DEFAULT_FRAMES: Final = 16
 _MAX_PROMPT_SHOWN: Final = 80
@@ -78,9 +78,9 @@ def choose_model(
     texts = [motion] if isinstance(motion, str) else motion or []
     motions = [parsed for text in texts if (parsed := _read_motion(text, prompt, config))]
     content = parse_prompt(prompt)
-    segments = [parse_prompt(text) for parsed in motions for text in segment_texts(parsed)]
+    segments = [parse_prompt(text) for parsed in motions for text in get_segment_texts(parsed)]
     subject = next((part.subject.concept for part in (content, *segments) if part.subject), None)
-    default, second = get_grammar(DEFAULT_MODEL), get_grammar(SECOND_MODEL)
+    default, second = get_grammar(DEFAULT_MODEL), get_grammar(FALLBACK_MODEL)
     if subject is None or subject not in second.characters:
         return ModelChoice(DEFAULT_MODEL)
     if subject not in default.characters:
@@ -155,7 +155,7 @@ def substitute_prompt(
     return Substitute(result.prompt, result.motion, message)
 
 
-def built_in_argument(name: str) -> str:
+def get_built_in_model_option(name: str) -> str:
     """Return the `model` option that selects a built-in model even if a local folder shadows it."""
     return name if built_in_folder(name) else str(BUILT_IN[name])
 
@@ -165,11 +165,13 @@ def select_default_model(config: InferenceConfig, jobs: Sequence[Job] = ()) -> I
     if "model" in config.model_fields_set:
         return config
     choice = choose_model(*((jobs[0].prompt, jobs[0].motion) if jobs else ("", None)), config)
-    return config.model_copy(update={"model": built_in_argument(choice.name)})
+    return config.model_copy(update={"model": get_built_in_model_option(choice.name)})
 
 
 def _use_second_model(limitation: str) -> ModelChoice:
-    return ModelChoice(SECOND_MODEL, f"Using {SECOND_MODEL} because {DEFAULT_MODEL} {limitation}.")
+    return ModelChoice(
+        FALLBACK_MODEL, f"Using {FALLBACK_MODEL} because {DEFAULT_MODEL} {limitation}."
+    )
 
 
 def _read_motion(text: str, prompt: str, config: InferenceConfig) -> MotionPrompt | None:
@@ -181,7 +183,7 @@ def _read_motion(text: str, prompt: str, config: InferenceConfig) -> MotionPromp
 
 
 def _extract_motions(timeline: Timeline) -> list[Motion]:
-    return [motion for text in segment_texts(timeline) for motion in parse_prompt(text).motions]
+    return [motion for text in get_segment_texts(timeline) for motion in parse_prompt(text).motions]
 
 
 @cache

@@ -25,7 +25,7 @@ from demo_t2v.core.atomic_io import (
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import log_once
 from demo_t2v.inference.jobs import (
-    FILES,
+    PROMPT_FILE_EXTENSIONS,
     STDIN_PATH,
     Job,
     PromptRow,
@@ -35,7 +35,7 @@ from demo_t2v.inference.jobs import (
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.prompt_files import read_prompts
 
-MAX_SIDE: Final = 32
+MAX_GRID_SIZE: Final = 32
 """Maximum number of rows or columns in a grid."""
 SHEET: Final = "grid"
 """File name of the contact sheet, without the seed and the extension."""
@@ -46,7 +46,7 @@ class Grid:
     """The content prompts and motion prompts of a grid, each with an ID.
 
     Raises:
-        UserError: If there are more than `MAX_SIDE` rows or columns.
+        UserError: If there are more than `MAX_GRID_SIZE` rows or columns.
     """
 
     columns: Sequence[tuple[str, ...]]
@@ -55,9 +55,10 @@ class Grid:
     """Pairs of ID and motion prompt or timeline."""
 
     def __post_init__(self) -> None:
-        if max(len(self.rows), len(self.columns)) > MAX_SIDE:
+        if max(len(self.rows), len(self.columns)) > MAX_GRID_SIZE:
             raise UserError(
-                f"A grid can have at most {MAX_SIDE} rows and {MAX_SIDE} columns, but got "
+                f"A grid can have at most {MAX_GRID_SIZE} rows and "
+                f"{MAX_GRID_SIZE} columns, but got "
                 f"{len(self.rows)} motion prompts and {len(self.columns)} content prompts."
             )
 
@@ -91,7 +92,11 @@ def _read_rows(values: Sequence[str], option: str) -> list[PromptRow]:
 
     A value with a leading space is always a prompt, even if it looks like a file name.
     """
-    files = [text for text in values if text[:1] != " " and Path(text).suffix.lower() in FILES]
+    files = [
+        text
+        for text in values
+        if text[:1] != " " and Path(text).suffix.lower() in PROMPT_FILE_EXTENSIONS
+    ]
     if len(values) == 1 and (files or values[0] == str(STDIN_PATH)):
         return read_prompts(Path(values[0]))
     for text in files:

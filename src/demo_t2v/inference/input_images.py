@@ -80,10 +80,10 @@ def load_input_images(jobs: Sequence[Job], height: int, width: int) -> list[Imag
 
 def _load_image(file: str) -> Image:
     """Load an image with its EXIF orientation applied."""
-    from demo_t2v.data.video.images import read_picture  # FFmpeg loads slowly
+    from demo_t2v.data.video.images import read_rgb_image  # FFmpeg loads slowly
 
     try:
-        return read_picture(Path(file))
+        return read_rgb_image(Path(file))
     except OSError as error:
         problem = f"cannot be read ({describe_os_error(error, Path(file))})"
     except VideoError as error:

@@ -16,14 +16,14 @@ from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import MAX_PROMPT_LENGTH, MAX_VIDEOS
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import quoted
-from demo_t2v.data.file_types import TABLES
+from demo_t2v.data.file_types import TABLE_EXTENSIONS
 
 if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
 STDIN_PATH: Final = Path("-")
-FILES: Final = (*sorted(TABLES), ".md", ".txt")
+PROMPT_FILE_EXTENSIONS: Final = (*sorted(TABLE_EXTENSIONS), ".md", ".txt")
 """Extensions of prompt files. An argument with such an extension is not treated as a prompt."""
 
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
@@ -185,7 +185,7 @@ def check_text(text: str, where: str, longest: int = MAX_PROMPT_LENGTH) -> None:
         )
 
 
-def video_seed(seed: int, name: str, repeat: int) -> int:
+def derive_video_seed(seed: int, name: str, repeat: int) -> int:
     """Derive the seed of one sample, in [0, 2^48), deterministically from the arguments."""
     digest = hashlib.sha256(f"{seed}/{repeat}/{name}".encode("utf-8", "surrogatepass")).digest()
     return int.from_bytes(digest[:6], "big")
@@ -231,7 +231,7 @@ def make_jobs(
         motion = motion or default_motion
         negative = row.negative_prompt or config.negative_prompt
         for index in range(repeat):
-            job_seed = video_seed(base_seed, name, index)
+            job_seed = derive_video_seed(base_seed, name, index)
             texts = motion, negative, row.seed, config.speed, row.image or config.image
             jobs.append(Job(name, prompt, index, job_seed, *texts))
     return jobs

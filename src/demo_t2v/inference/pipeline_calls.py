@@ -20,8 +20,8 @@ from demo_t2v.diffusion.caching import CacheConfig
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.diffusion.schedulers import make_flow_scheduler, make_scheduler, set_timesteps
 from demo_t2v.inference.jobs import Job
-from demo_t2v.inference.prompt_embeds import prompt_arguments
-from demo_t2v.model_zoo.model import model_of
+from demo_t2v.inference.prompt_embeds import get_prompt_arguments
+from demo_t2v.model_zoo.model import get_model_info
 
 
 def prepare(pipeline: Any, config: ResolvedConfig) -> None:
@@ -73,7 +73,7 @@ def check_prompts(pipeline: Any, jobs: Iterable[Job], config: ResolvedConfig) ->
     parameters = inspect.signature(pipeline.__call__).parameters
     defaults = {"max_sequence_length": parameters["max_sequence_length"].default}
     for job in {job.texts: job for job in jobs}.values():
-        arguments = defaults | prompt_arguments([job], config, {}, None)
+        arguments = defaults | get_prompt_arguments([job], config, {}, None)
         arguments["num_frames"] = config.num_frames
         try:
             pipeline.texts(arguments, arguments["motion_prompt"], config.motion_crossfade)
@@ -82,7 +82,7 @@ def check_prompts(pipeline: Any, jobs: Iterable[Job], config: ResolvedConfig) ->
             raise type(error)(f"{source}{error}") from None
 
 
-def step_tensors(pipeline: Any) -> list[str]:
+def get_callback_tensor_names(pipeline: Any) -> list[str]:
     """Return the names of the step callback's tensors: `latents`, plus `clean` for DEMO."""
     return [name for name in ("latents", "clean") if name in pipeline._callback_tensor_inputs]
 
@@ -99,7 +99,7 @@ def get_pipeline_arguments(pipeline: Any, config: ResolvedConfig) -> dict[str, A
     arguments: dict[str, Any] = {"fps": config.fps, "output_type": "np"}
     if config.flow_shift is not None:
         arguments["flow_shift"] = config.flow_shift
-    defaults = model_of(pipeline).defaults
+    defaults = get_model_info(pipeline).defaults
     if defaults.guidance_2 and make_guidance(**config.guidance) == make_guidance(defaults.guidance):
         arguments["guidance_scale_2"] = defaults.guidance_2
     if pipeline.vae.config.get("timestep_conditioning"):  # LTX-Video 0.9.1 and later

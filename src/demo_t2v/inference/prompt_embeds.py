@@ -34,7 +34,7 @@ def encode_prompts(
     embeds: dict[Texts, PromptEmbeds] = {}
     distinct = list({job.texts: job for job in jobs}.values())
     for batch in split_batches(distinct, config.batch_size):
-        arguments = prompt_arguments(batch, config, {}, pipeline.speed_calibration)
+        arguments = get_prompt_arguments(batch, config, {}, pipeline.speed_calibration)
         if not guided:
             arguments["negative_prompt"] = None
         states, negatives = pipeline.encode_prompt(**arguments, num_frames=config.num_frames)
@@ -44,7 +44,7 @@ def encode_prompts(
     return embeds
 
 
-def prompt_arguments(
+def get_prompt_arguments(
     jobs: Sequence[Job],
     config: ResolvedConfig,
     embeds: Mapping[Texts, PromptEmbeds],

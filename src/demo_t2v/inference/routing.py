@@ -18,9 +18,9 @@ from demo_t2v.core.launch import rank
 from demo_t2v.inference.default_model import (
     ModelChoice,
     Substitute,
-    built_in_argument,
     choose_base_model,
     choose_model,
+    get_built_in_model_option,
     substitute_prompt,
 )
 from demo_t2v.inference.folders import open_folder
@@ -68,7 +68,7 @@ def prepare_workload(
         return Workload.prepare(config, jobs, overwrite, loaded)
     records = _read_records(config.out)
     routes = route_jobs(config, jobs, records, overwrite, share_model)
-    assignments = [(built_in_argument(route.model.name), route.job) for route in routes]
+    assignments = [(get_built_in_model_option(route.model.name), route.job) for route in routes]
     work = MixedWorkload.prepare_models(config, assignments, overwrite, loaded)
     missing = {_make_video_key(job.entry) for job in work.missing}
     report_routes([route for route in routes if _make_video_key(route.job.entry) in missing])

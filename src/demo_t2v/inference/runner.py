@@ -40,17 +40,17 @@ from demo_t2v.inference.pipeline_calls import (
     check_prompts,
     check_steps,
     decode,
+    get_callback_tensor_names,
     get_pipeline_arguments,
     prepare,
-    step_tensors,
 )
 from demo_t2v.inference.pipeline_calls import set_sampler as set_sampler
-from demo_t2v.inference.prompt_embeds import PromptEmbeds, encode_prompts, prompt_arguments
-from demo_t2v.model_zoo.memory import DENOISING, TEXT, Plan
-from demo_t2v.model_zoo.model import ModelInfo, model_of
+from demo_t2v.inference.prompt_embeds import PromptEmbeds, encode_prompts, get_prompt_arguments
+from demo_t2v.model_zoo.memory import DENOISING_COMPONENTS, TEXT_COMPONENTS, Plan
+from demo_t2v.model_zoo.model import ModelInfo, get_model_info
 from demo_t2v.pipeline import DemoPipeline
 
-PENDING: Final = 2
+MAX_PENDING_BATCHES: Final = 2
 """Maximum number of batches waiting to be decoded and written."""
 
 R = TypeVar("R")
@@ -116,7 +116,7 @@ class Runner:
     """The generation settings. Unset options are filled in with the model's defaults."""
     prompt_embeds: Mapping[Texts, PromptEmbeds] = field(default_factory=dict)
     """Precomputed embeddings keyed by `Job.texts`, for a pipeline without text encoders."""
-    max_pending: int = PENDING
+    max_pending: int = MAX_PENDING_BATCHES
     """Maximum number of batches waiting to be decoded. If 0, decoding and denoising alternate."""
     lockstep: bool = False
     """True if all processes must call the model together, which disables retries."""
@@ -124,7 +124,7 @@ class Runner:
     """Local paths of conditioning images, keyed by `Job.image`, for images that were copied."""
 
     def __post_init__(self) -> None:
-        self.config = model_of(self.pipeline).complete(self.config)
+        self.config = get_model_info(self.pipeline).complete(self.config)
         check_steps(self.pipeline, self.config)
 
     @classmethod
@@ -181,11 +181,11 @@ class Runner:
         if plan.offload != "none":
             return cls(load(offload=plan.offload), complete, max_pending=0)
         # A memory plan budgets for the denoiser or the decoder, but not for both at once.
-        pending = PENDING if config.max_memory is None else 0
+        pending = MAX_PENDING_BATCHES if config.max_memory is None else 0
         if plan.drop_text:
-            embeds = encode_prompts(load(without=DENOISING), jobs, complete)
+            embeds = encode_prompts(load(without=DENOISING_COMPONENTS), jobs, complete)
             gc.collect()
-            return cls(load(without=TEXT), complete, embeds, pending)
+            return cls(load(without=TEXT_COMPONENTS), complete, embeds, pending)
         pipeline = load(on_device=config.deepspeed_config is None)
         if config.lora is not None:
             pipeline.load_lora_weights(config.lora, "lora")
@@ -265,7 +265,7 @@ class Runner:
     ) -> DenoisedBatch:
         """Denoise `jobs` as a single batch and return their latents."""
         requested, counted, started = self.config.num_inference_steps, 0, time.monotonic()
-        inputs = step_tensors(self.pipeline) if on_step else ["latents"]
+        inputs = get_callback_tensor_names(self.pipeline) if on_step else ["latents"]
 
         def after_step(
             pipeline: Any, step: int, _timestep: Any, tensors: dict[str, Any]
@@ -292,7 +292,7 @@ class Runner:
                 ]
                 call = partial(call.for_pictures(), image=load_input_images(local, height, width))
             output = call(
-                **prompt_arguments(
+                **get_prompt_arguments(
                     [job.effective for job in jobs],
                     self.config,
                     self.prompt_embeds,
@@ -352,7 +352,7 @@ class Runner:
         while True:
             try:
                 frames = [
-                    to_bytes(frame) if np.isfinite(frame).all() else None
+                    to_uint8(frame) if np.isfinite(frame).all() else None
                     for frame in decode(self.pipeline, latents, size)
                 ]
                 break
@@ -389,7 +389,7 @@ class Runner:
         return "cpu" if device.type == "cpu" else get_name_and_memory(str(device))[0]
 
 
-def to_bytes(video: NDArray[np.float32]) -> NDArray[np.uint8]:
+def to_uint8(video: NDArray[np.float32]) -> NDArray[np.uint8]:
     """Convert values in [0, 1] to uint8. Raises ArithmeticError for non-finite values."""
     if not np.isfinite(video).all():
         raise ArithmeticError(_NON_FINITE_MESSAGE)

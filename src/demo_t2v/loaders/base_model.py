@@ -45,7 +45,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
-class TrainedOn:
+class BaseModelRecord:
     """The base model of a LoRA or motion token."""
 
     name: str
@@ -68,7 +68,7 @@ def built_in_base(path: Path) -> str | None:
     return base.name if base is not None and base.name in BUILT_IN else None
 
 
-def read_base(path: Path) -> TrainedOn | None:
+def read_base(path: Path) -> BaseModelRecord | None:
     """Read or infer the base model of a LoRA or motion token. Returns None for an unknown base."""
     with suppress(OSError, ValueError, LookupError, TypeError, AttributeError, struct.error):
         if path.is_dir():
@@ -78,12 +78,12 @@ def read_base(path: Path) -> TrainedOn | None:
         header, data_offset = _read_header(path)
         metadata = header.pop("__metadata__", None) or {}
         if name := metadata.get(METADATA_KEY):
-            return TrainedOn(name if name in BUILT_IN else CUSTOM, recorded=True)
+            return BaseModelRecord(name if name in BUILT_IN else CUSTOM, recorded=True)
         if "null_state" in header:
             name = _infer_token_base(path, header["null_state"], data_offset)
         else:
             name = _infer_lora_base(header)
-        return None if name is None else TrainedOn(name, recorded=False)
+        return None if name is None else BaseModelRecord(name, recorded=False)
     return None
 
 
@@ -114,7 +114,7 @@ def base_metadata(name: str | None) -> dict[str, str]:
     return {} if name is None else {METADATA_KEY: name}
 
 
-def is_other_model(base: TrainedOn | None, model: str | None) -> bool:
+def is_other_model(base: BaseModelRecord | None, model: str | None) -> bool:
     """Return True if `base` is known to differ from the loaded `model`.
 
     A few-step variant such as `sprites-fast` counts as the model it is derived from. An inferred
@@ -132,7 +132,7 @@ def have_same_shapes(first: str, second: str) -> bool:
     )
 
 
-def describe_mismatch(kind: str, base: TrainedOn, model: str | None) -> str:
+def describe_mismatch(kind: str, base: BaseModelRecord, model: str | None) -> str:
     """Return the error message for a base model mismatch. `kind` is "LoRA" or "motion token"."""
     return (
         f"This {kind} was trained on {_describe_base(base)} and does not fit "
@@ -141,7 +141,7 @@ def describe_mismatch(kind: str, base: TrainedOn, model: str | None) -> str:
 
 
 def warn_if_other_model(
-    source: str | Path, kind: str, base: TrainedOn | None, model: str | None
+    source: str | Path, kind: str, base: BaseModelRecord | None, model: str | None
 ) -> None:
     """Warn if a LoRA or motion token fits the loaded model but was trained on a different model."""
     if base is not None and is_other_model(base, model):
@@ -151,7 +151,7 @@ def warn_if_other_model(
         )
 
 
-def _describe_base(base: TrainedOn) -> str:
+def _describe_base(base: BaseModelRecord) -> str:
     if base.name == CUSTOM:
         return "a model that is not built in"
     return f"`{base.name}`" if base.recorded else f"`{base.name}` (inferred from its tensors)"
@@ -161,7 +161,7 @@ def _describe_model(model: str | None) -> str:
     return f"`{model}`" if model in BUILT_IN else "the loaded model"
 
 
-def _suggest_fix(base: TrainedOn) -> str:
+def _suggest_fix(base: BaseModelRecord) -> str:
     if base.name == CUSTOM:
         return "Pass its base model with `--model`."
     return f'Use `--model {base.name}`, or `from_pretrained("{base.name}")` in Python.'

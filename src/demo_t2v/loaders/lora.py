@@ -34,7 +34,7 @@ from demo_t2v.loaders.lora_files import METADATA, read_adapter
 from demo_t2v.loaders.lora_files import find_lora_file as find_lora_file
 from demo_t2v.loaders.lora_files import list_adaptable_layers as list_adaptable_layers
 from demo_t2v.loaders.model_folder import WEIGHT_NAME as WEIGHT_NAME
-from demo_t2v.models.lora_targets import LoraTarget, lora_layers
+from demo_t2v.models.lora_targets import LoraTarget, get_lora_target_patterns
 from demo_t2v.models.state_dicts import (
     Shape,
     StateDictError,
@@ -77,7 +77,7 @@ def add_lora(
         motion_encoder.requires_grad_(False)
     depth = 0 if motion_encoder is None else motion_encoder.config.num_hidden_layers
     components: dict[str, Any] = {"unet": unet, "motion_encoder": motion_encoder}
-    for name, pattern in lora_layers(target, depth).items():
+    for name, pattern in get_lora_target_patterns(target, depth).items():
         layers = list_adaptable_layers(components[name]) if target == "network" else pattern
         config = LoraConfig(r=rank, lora_alpha=alpha or rank, target_modules=layers)  # type: ignore[arg-type]
         components[name].add_adapter(config, adapter_name)

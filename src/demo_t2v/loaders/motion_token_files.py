@@ -21,7 +21,7 @@ from demo_t2v.loaders.base_model import (
     CUSTOM,
     METADATA_KEY,
     MIN_COSINE,
-    TrainedOn,
+    BaseModelRecord,
     base_metadata,
     describe_mismatch,
     have_same_shapes,
@@ -135,7 +135,7 @@ def check_model(
     word: MotionToken,
     encode: TextConditioner,
     source: str | Path,
-    base: TrainedOn | None = None,
+    base: BaseModelRecord | None = None,
     model: str | None = None,
 ) -> None:
     """Raise MotionWordError if a motion token was learned with a different motion encoder.

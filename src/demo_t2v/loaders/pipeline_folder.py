@@ -18,7 +18,7 @@ from safetensors import safe_open
 from demo_t2v.conditioning.speed import SpeedCalibration
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.atomic_io import make_readable, path_exists
-from demo_t2v.core.extras import repository
+from demo_t2v.core.extras import get_repository_url
 from demo_t2v.loaders.base_model import set_base_model
 from demo_t2v.loaders.model_folder import (
     CUSTOM_CLASSES,
@@ -227,7 +227,9 @@ def write_imports(folder: Path) -> None:
 def write_import(file: Path, module: str, name: str, source: str | None = None) -> None:
     """Write a Python file that exports `name` from `module`, imported as `source` if given."""
     file.parent.mkdir(parents=True, exist_ok=True)
-    text = _STUB.format(name=name, module=module, source=source or name, repository=repository())
+    text = _STUB.format(
+        name=name, module=module, source=source or name, repository=get_repository_url()
+    )
     file.write_text(text, encoding="utf-8")
 
 

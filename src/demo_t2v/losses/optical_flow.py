@@ -23,7 +23,7 @@ WINDOW: Final = 5
 """Size of the averaging window at each pyramid level, in pixels."""
 ITERATIONS: Final = 2
 """Number of iterations per pyramid level."""
-COARSEST: Final = 8
+MIN_PYRAMID_SIZE: Final = 8
 """Minimum height and width of the coarsest pyramid level, unless the input frames are smaller."""
 DAMPING: Final = 1e-4
 """Added to the mean squared image gradients, so that flow tends to zero in flat regions."""
@@ -85,7 +85,7 @@ def lucas_kanade(first: Tensor, second: Tensor) -> Tensor:
     flow and its gradients are finite for any input, and zero for uniform frames.
     """
     sizes = [(first.shape[2], first.shape[3])]
-    while min(sizes[0]) >= 2 * COARSEST:
+    while min(sizes[0]) >= 2 * MIN_PYRAMID_SIZE:
         height, width = sizes[0]
         sizes.insert(0, ((height + 1) // 2, (width + 1) // 2))
     flow = first.new_zeros(len(first), 2, *sizes[0])

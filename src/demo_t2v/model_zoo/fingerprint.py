@@ -26,7 +26,7 @@ _MIN_AGE_SECONDS: Final = 2.0
 """Minimum age in seconds of a file whose hash is cached. Rapid writes may share an mtime."""
 
 
-def cache() -> Path:
+def get_cache_root() -> Path:
     """Return the cache folder, `demo-t2v` in `$XDG_CACHE_HOME` or `~/.cache`.
 
     Raises RuntimeError if the user has no home directory.
@@ -36,7 +36,7 @@ def cache() -> Path:
 
 def get_cached_folder(name: str, write: Callable[[Path], object]) -> Path:
     """Return the cache folder `name` (a content hash), calling `write` to create it if needed."""
-    folder = cache() / name
+    folder = get_cache_root() / name
     if not folder.exists():
         folder.parent.mkdir(parents=True, exist_ok=True)
         with _acquire_lock(folder):  # only one process writes
@@ -63,7 +63,7 @@ def fingerprint(folder: Path, base: Path | None = None) -> str:
     if base is not None:
         return short_hash(f"{_ADAPTED_VERSION} {fingerprint(folder)} {fingerprint(base)}")
     stored = folder / FINGERPRINT
-    if stored.is_file() and folder.parent == cache():  # a copy elsewhere may have changed
+    if stored.is_file() and folder.parent == get_cache_root():  # a copy elsewhere may have changed
         return stored.read_text(encoding="utf-8")
     combined = hashlib.sha256()
     files = {file: file for pattern in MODEL_FILES for file in folder.glob(pattern)}
@@ -87,13 +87,13 @@ def _hash_file(file: Path) -> str:
     key = os.fsencode(f"{file.resolve()} {stat.st_size} {stat.st_mtime_ns}")
     name = hashlib.sha256(key).hexdigest()
     with suppress(OSError, ValueError, RuntimeError):
-        cached = (cache() / "fingerprints" / name).read_text(encoding="ascii")
+        cached = (get_cache_root() / "fingerprints" / name).read_text(encoding="ascii")
         if re.fullmatch("[0-9a-f]{64}", cached):
             return cached
     content = digest(file)
     if time.time() - stat.st_mtime > _MIN_AGE_SECONDS:
         with suppress(OSError, RuntimeError):
-            folder = cache() / "fingerprints"
+            folder = get_cache_root() / "fingerprints"
             folder.mkdir(parents=True, exist_ok=True)
             with atomic_write(folder / name) as partial:
                 partial.write_text(content, encoding="ascii")

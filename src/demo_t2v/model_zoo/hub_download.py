@@ -24,7 +24,7 @@ from demo_t2v.loaders.model_folder import (
 )
 from demo_t2v.model_zoo.memory import ITEM_BYTES
 from demo_t2v.model_zoo.model import Dtype
-from demo_t2v.model_zoo.readers import read_object
+from demo_t2v.model_zoo.readers import read_json_object
 
 _log = logging.getLogger(__name__)
 _LARGE_DOWNLOAD_BYTES: Final = 1 << 30
@@ -57,7 +57,7 @@ def download(
                 f"The Hub repository {name} is not a diffusers model: it has no {missing}."
             )
         folder = repository.download([config])
-        checks[config](read_object(folder / config))
+        checks[config](read_json_object(folder / config))
         patterns = COMPONENT_FILES if config == "config.json" else (*MODEL_FILES, *EXTRA_FILES)
         files = files_to_load(repository.files, patterns)
         weights = [file for file in files if file.endswith((".safetensors", ".bin"))]
@@ -73,7 +73,7 @@ def download(
     except RepositoryError as error:
         raise ModelError(str(error)) from None
     config = next(file for file in checks if (folder / file).is_file())
-    checks[config](read_object(folder / config))  # not validated yet when offline
+    checks[config](read_json_object(folder / config))  # not validated yet when offline
     return folder
 
 

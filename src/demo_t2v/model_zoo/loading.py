@@ -69,7 +69,7 @@ def load_folder(
     return pipeline
 
 
-def place(pipeline: Any, device: str, offload: str) -> None:
+def move_to_device(pipeline: Any, device: str, offload: str) -> None:
     """Move a pipeline to `device`, or enable CPU offloading."""
     # Pass the device index, or diffusers would put every process on the first device.
     if offload == "none":

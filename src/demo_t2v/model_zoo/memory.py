@@ -15,12 +15,12 @@ from typing import Final, Literal
 
 from safetensors import SafetensorError, safe_open
 
-from demo_t2v.backbones.activations import DENOISING as DENOISING
+from demo_t2v.backbones.activations import DENOISING_COMPONENTS as DENOISING_COMPONENTS
 from demo_t2v.backbones.activations import ITEM_BYTES as ITEM_BYTES
-from demo_t2v.backbones.activations import TEXT as TEXT
-from demo_t2v.backbones.activations import Network as Network
-from demo_t2v.backbones.activations import Networks as Networks
-from demo_t2v.backbones.activations import Request as Request
+from demo_t2v.backbones.activations import TEXT_COMPONENTS as TEXT_COMPONENTS
+from demo_t2v.backbones.activations import BatchSpec as BatchSpec
+from demo_t2v.backbones.activations import ComponentInfo as ComponentInfo
+from demo_t2v.backbones.activations import ComponentInfos as ComponentInfos
 from demo_t2v.backbones.specs import DEMO, SPECS, spec_for_networks
 from demo_t2v.config import ConfigError
 from demo_t2v.config.inference import ResolvedConfig
@@ -66,7 +66,7 @@ class Plan:
         return f"{description}, {frames} decoded at once"
 
 
-def read_networks(folder: Path) -> dict[str, Network]:
+def read_networks(folder: Path) -> dict[str, ComponentInfo]:
     """Describe the components of the model in `folder` from file headers, or raise ModelError."""
     model = ModelInfo.read(str(folder), folder)
     kinds = {name: kind for name, _, kind in components(model.index)}
@@ -74,7 +74,9 @@ def read_networks(folder: Path) -> dict[str, Network]:
     return {name: _read_network(model.components / name, kinds[name]) for name in names}
 
 
-def plans(decode_chunk_size: int, device: str, networks: Networks | None = None) -> Iterator[Plan]:
+def iter_plans(
+    decode_chunk_size: int, device: str, networks: ComponentInfos | None = None
+) -> Iterator[Plan]:
     """Yield all plans that decode at most `decode_chunk_size` frames at once, fastest first.
 
     Wan and LTX-Video decode whole videos and encode all prompts up front. Devices that share memory
@@ -93,7 +95,9 @@ def plans(decode_chunk_size: int, device: str, networks: Networks | None = None)
         yield Plan(chunks[-1], offload="sequential", whole_videos=whole)
 
 
-def peak(networks: Networks, request: Request, plan: Plan, device: str) -> int:
+def estimate_peak_memory(
+    networks: ComponentInfos, request: BatchSpec, plan: Plan, device: str
+) -> int:
     """Estimate the peak memory of a run in bytes: VRAM on a GPU, process memory on the CPU."""
     kind = "cpu" if device == "cpu" else "gpu"
     active = activation_bytes(networks, request, plan)
@@ -107,7 +111,7 @@ def peak(networks: Networks, request: Request, plan: Plan, device: str) -> int:
     if plan.offload != "none":
         groups = [[name] for name in networks]
     elif plan.drop_text:
-        groups = [list(networks.keys() & TEXT), list(networks.keys() - TEXT)]
+        groups = [list(networks.keys() & TEXT_COMPONENTS), list(networks.keys() - TEXT_COMPONENTS)]
     else:
         groups = [list(networks)]
     peaks = (sum(weights[n] for n in group) + max(needs[n] for n in group) for group in groups)
@@ -115,8 +119,8 @@ def peak(networks: Networks, request: Request, plan: Plan, device: str) -> int:
 
 
 def fastest_plan(
-    networks: Networks,
-    request: Request,
+    networks: ComponentInfos,
+    request: BatchSpec,
     decode_chunk_size: int,
     device: str,
     limit: int,
@@ -125,8 +129,8 @@ def fastest_plan(
 
     Raises ModelError if no plan fits.
     """
-    candidates = plans(decode_chunk_size, device, networks)
-    peaks = [(plan, peak(networks, request, plan, device)) for plan in candidates]
+    candidates = iter_plans(decode_chunk_size, device, networks)
+    peaks = [(plan, estimate_peak_memory(networks, request, plan, device)) for plan in candidates]
     for plan, need in peaks:
         if need <= limit:
             return plan, need
@@ -152,7 +156,7 @@ def select_plan(model: ModelInfo, config: ResolvedConfig, videos: int) -> tuple[
             "`max_memory` selects the offloading strategy automatically. Remove `offload`."
         )
     device, dtype = resolve_device(config.device, config.dtype)
-    networks, request = read_networks(model.folder), requested(model, config, videos)
+    networks, request = read_networks(model.folder), build_request(model, config, videos)
     plan, need = fastest_plan(
         networks, request, config.decode_chunk_size, device, config.max_memory
     )
@@ -169,28 +173,28 @@ def limit_to_device(model: ModelInfo, config: ResolvedConfig, videos: int) -> Re
     if config.offload != "none" or config.compile or any(option is not None for option in chosen):
         return config
     device, _ = resolve_device(config.device, config.dtype)
-    networks, request = read_networks(model.folder), requested(model, config, videos)
-    candidates = list(plans(config.decode_chunk_size, device, networks))
-    needs = [peak(networks, request, plan, device) for plan in candidates]
+    networks, request = read_networks(model.folder), build_request(model, config, videos)
+    candidates = list(iter_plans(config.decode_chunk_size, device, networks))
+    needs = [estimate_peak_memory(networks, request, plan, device) for plan in candidates]
     memory, overlap = get_name_and_memory(device)[1], 0.0
     if model.spec.decodes_in_chunks and videos > request.batch:
         # Without a limit, a batch is decoded while the next one is denoised.
         active = activation_bytes(networks, request, candidates[0])
         overhead = OVERHEAD["cpu" if device == "cpu" else "gpu"]
-        overlap = min(active[name] for name in DENOISING) * overhead
+        overlap = min(active[name] for name in DENOISING_COMPONENTS) * overhead
     if needs[0] + overlap <= memory or min(needs) > memory:
         return config
     return config.model_copy(update={"max_memory": memory})
 
 
-def requested(model: ModelInfo, config: ResolvedConfig, videos: int) -> Request:
-    """Return the `Request` for one batch of videos."""
+def build_request(model: ModelInfo, config: ResolvedConfig, videos: int) -> BatchSpec:
+    """Return the `BatchSpec` for one batch of videos."""
     from demo_t2v.diffusion.windows import split_windows  # imports torch
 
     window = config.window_frames or model.defaults.frames
     windows = split_windows(config.num_frames, window, config.window_stride)
     copies = {None: 0, "deep": 1, "forecast": 2}[config.cache]
-    return Request(
+    return BatchSpec(
         batch=min(config.batch_size, videos),
         frames=config.num_frames,
         height=config.height,
@@ -202,7 +206,7 @@ def requested(model: ModelInfo, config: ResolvedConfig, videos: int) -> Request:
     )
 
 
-def activation_bytes(networks: Networks, request: Request, plan: Plan) -> dict[str, int]:
+def activation_bytes(networks: ComponentInfos, request: BatchSpec, plan: Plan) -> dict[str, int]:
     """Estimate the activation bytes of each component."""
     return spec_for_networks(networks).activation_bytes(networks, request, plan.decode_chunk_size)
 
@@ -214,7 +218,7 @@ def format_size(size: int) -> str:
     return f"{math.ceil(size / (1 << 20))}MiB"
 
 
-def _read_network(folder: Path, kind: str) -> Network:
+def _read_network(folder: Path, kind: str) -> ComponentInfo:
     files = weight_files(folder, infer_variant(folder.parent))
     sizes = [
         size for file in files if file.suffix == ".safetensors" for size in _read_tensor_sizes(file)
@@ -222,7 +226,7 @@ def _read_network(folder: Path, kind: str) -> Network:
     if not sizes:
         raise ModelError(f"{folder} has no *.safetensors files, so its size cannot be determined.")
     config = json.loads((folder / "config.json").read_text(encoding="utf-8"))
-    return Network(folder.name, kind, sum(sizes), max(sizes), config)
+    return ComponentInfo(folder.name, kind, sum(sizes), max(sizes), config)
 
 
 def _read_tensor_sizes(file: Path) -> Iterator[int]:

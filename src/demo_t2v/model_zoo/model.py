@@ -36,7 +36,7 @@ from demo_t2v.loaders.model_folder import (
     class_name,
 )
 from demo_t2v.model_zoo.fingerprint import fingerprint
-from demo_t2v.model_zoo.readers import read_object
+from demo_t2v.model_zoo.readers import read_json_object
 
 if TYPE_CHECKING:
     from demo_t2v.pipeline import DemoPipeline
@@ -69,18 +69,19 @@ class ModelInfo:
     @classmethod
     def read(cls, name: str, folder: Path, demo_only: bool = False) -> Self:
         """Read a model folder's configs. Raises ModelError if `check_pipeline_class` fails."""
-        index = read_object(folder / "model_index.json")
+        index = read_json_object(folder / "model_index.json")
         check_pipeline_class(name, index, demo_only)
         if base := base_folder(folder, index):
             defaults = adapted_defaults(folder, index)
-            index = read_object(base / "model_index.json") | defaults
+            index = read_json_object(base / "model_index.json") | defaults
         spec = get_spec(index, name)
         unet, vae = (
-            read_object((base or folder) / part / "config.json") for part in (spec.denoiser, "vae")
+            read_json_object((base or folder) / part / "config.json")
+            for part in (spec.denoiser, "vae")
         )
         spec.check_denoiser(name, unet)
         scheduler_file = folder / "scheduler/scheduler_config.json"
-        scheduler = read_object(scheduler_file) if spec.flow_matching else {}
+        scheduler = read_json_object(scheduler_file) if spec.flow_matching else {}
         return cls(index, unet, vae, name, folder, base, scheduler)
 
     @property
@@ -285,17 +286,20 @@ class ModelInfo:
         device, precision = resolve_device(device, dtype)
         if dtype == "auto" and precision == "float16":
             precision = self.spec.half_dtype
-        from demo_t2v.model_zoo.loading import load_folder, place  # imports torch and diffusers
+        from demo_t2v.model_zoo.loading import (  # imports torch and diffusers
+            load_folder,
+            move_to_device,
+        )
 
         pipeline: DemoPipeline = load_folder(
             self.folder, self.base, self.kind, device, precision, offload, without
         )
         if on_device:
-            place(pipeline, device, offload)
+            move_to_device(pipeline, device, offload)
         return pipeline
 
 
-def model_of(pipeline: Any) -> ModelInfo:
+def get_model_info(pipeline: Any) -> ModelInfo:
     """Return the `ModelInfo` of a loaded pipeline."""
     if spec_for_pipeline(pipeline) is DEMO:
         index = {**pipeline.config, "_class_name": DEMO.pipeline_class}

@@ -12,7 +12,7 @@ from demo_t2v.loaders.model_folder import ModelError, first_line
 if TYPE_CHECKING:
     from torch import Tensor
 
-PUBLISHED: Final = ("ali-vilab/modelscope-damo-text-to-video-synthesis", "Ryan-PR/DEMO")
+OFFICIAL_REPOSITORIES: Final = ("ali-vilab/modelscope-damo-text-to-video-synthesis", "Ryan-PR/DEMO")
 """The Hub repositories of the official weights: the base model and DEMO."""
 HUB_ID: Final = re.compile(r"(?!(models|datasets|spaces)/)[\w-][\w.-]*/[\w-][\w.-]*", re.ASCII)
 """Matches a Hub repository ID. The Hub reserves the excluded names, so `models/demo` is a folder.
@@ -26,10 +26,10 @@ def is_official(name: str) -> bool:
         return True
     if name and path.is_dir():
         return any(any(path.glob(pattern)) for pattern in ("*.pth", "*/*.pth", "open_clip_*.bin"))
-    return name in PUBLISHED
+    return name in OFFICIAL_REPOSITORIES
 
 
-def read_object(file: Path) -> dict[str, Any]:
+def read_json_object(file: Path) -> dict[str, Any]:
     """Read a JSON object from a model file, or raise ModelError."""
     try:
         tree = json.loads(file.read_text(encoding="utf-8"))

@@ -16,10 +16,10 @@ from demo_t2v.loaders.model_folder import (
     built_in_folder,
     check_component,
 )
-from demo_t2v.model_zoo.fingerprint import cache, get_cached_folder, short_hash
+from demo_t2v.model_zoo.fingerprint import get_cache_root, get_cached_folder, short_hash
 from demo_t2v.model_zoo.model import Dtype, ModelInfo, check_pipeline_class
 from demo_t2v.model_zoo.readers import HUB_ID as HUB_ID
-from demo_t2v.model_zoo.readers import PUBLISHED, read_object
+from demo_t2v.model_zoo.readers import OFFICIAL_REPOSITORIES, read_json_object
 from demo_t2v.model_zoo.readers import is_official as is_official
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ def resolve(
 
     Built-in names take precedence over local folders, so a folder named `sprites` must be written
     as `./sprites`. The exception is `tiny` (see `built_in_folder`). Official weights are converted
-    once and stored in `cache()`.
+    once and stored in `get_cache_root()`.
 
     Args:
         name: A built-in name, a model folder or a Hub repository. For official weights, also a
@@ -63,7 +63,7 @@ def resolve(
     check = partial(check_pipeline_class, name, demo_only=demo_only, from_image=from_image)
     folder = built_in_folder(name) or Path(name)
     if name and (folder / "model_index.json").is_file():
-        check(read_object(folder / "model_index.json"))
+        check(read_json_object(folder / "model_index.json"))
     elif is_official(name):
         check({"_class_name": "DemoPipeline"})
         folder = _convert_cached(name, to_train)
@@ -99,14 +99,16 @@ def resolve(
 
 def _convert_cached(name: str, to_train: bool) -> Path:
     """Return the converted copy of official weights, reconverting if a source file has changed."""
-    from demo_t2v.model_zoo.convert.download import downloaded, stored
+    from demo_t2v.model_zoo.convert.download import find_downloaded_files, resolve_official_paths
     from demo_t2v.model_zoo.convert.files import OfficialFiles
     from demo_t2v.model_zoo.convert.importer import convert
 
-    if name in PUBLISHED and not Path(name).exists():
-        files: OfficialFiles | None = downloaded(name)
+    if name in OFFICIAL_REPOSITORIES and not Path(name).exists():
+        files: OfficialFiles | None = find_downloaded_files(name)
     else:
-        files = OfficialFiles.find(Path(name if Path(name).exists() else stored(name)))
+        files = OfficialFiles.find(
+            Path(name if Path(name).exists() else resolve_official_paths(name))
+        )
     if files is None:
         raise ModelError(f"{name} contains .pth files, but none of them is a UNet checkpoint.")
     states = [(str(file.resolve()), file.stat().st_size, file.stat().st_mtime_ns) for file in files]
@@ -123,7 +125,8 @@ def _convert_cached(name: str, to_train: bool) -> Path:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
         raise ModelError(
-            f"Not enough disk space in {cache()} to convert {name}. Free several GB or set "
+            f"Not enough disk space in {get_cache_root()} to convert "
+            f"{name}. Free several GB or set "
             "XDG_CACHE_HOME to another disk."
         ) from None
 
@@ -137,7 +140,7 @@ def resolve_component(name: str, *kinds: str) -> Path:
     folder = Path(name)
     check = partial(check_component, name, kinds=kinds)
     if path_exists(folder):
-        check(read_object(folder / "config.json"))
+        check(read_json_object(folder / "config.json"))
         return folder
     if not HUB_ID.fullmatch(name):
         raise ModelError(f"{name} is neither a folder nor a Hub repository (org/name).")

@@ -15,7 +15,7 @@ from typing import Final
 
 import torch
 
-from demo_t2v.backbones.specs import motion_class
+from demo_t2v.backbones.specs import get_motion_pipeline_name
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import silence_library_logs
@@ -28,7 +28,7 @@ from demo_t2v.loaders.model_folder import (
     weight_files,
 )
 from demo_t2v.loaders.pipeline_folder import write_import, write_imports
-from demo_t2v.model_zoo.readers import read_object
+from demo_t2v.model_zoo.readers import read_json_object
 from demo_t2v.pipeline import DemoPipeline
 
 _log = logging.getLogger(__name__)
@@ -44,7 +44,7 @@ def write_server_folder(model: Path, folder: Path) -> None:
     """
     if folder.resolve().is_relative_to(model.resolve()):
         raise UserError(f"{folder} is inside the model folder. Choose a location outside it.")
-    index = read_object(model / "model_index.json")
+    index = read_json_object(model / "model_index.json")
     variant = infer_variant(model)
     copied = 0
     with atomic_write(folder, new_folder=True) as partial:
@@ -96,11 +96,11 @@ def _link_or_copy(source: Path, target: Path) -> int:
 
 def _write_pipeline_class(folder: Path, kind: str) -> None:
     """Write `pipeline.py` and store its class in the index as a plain string."""
-    if motion_pipeline := motion_class(kind):
+    if motion_pipeline := get_motion_pipeline_name(kind):
         kind = motion_pipeline
         write_import(folder / "pipeline.py", "demo_t2v.motion_pipelines", kind)
     else:
         write_imports(folder)
     file = folder / "model_index.json"
-    index = read_object(file) | {"_class_name": kind}
+    index = read_json_object(file) | {"_class_name": kind}
     file.write_text(json.dumps(index, indent=2, sort_keys=True) + "\n", encoding="utf-8")

@@ -27,7 +27,7 @@ _UNET_PATTERNS: Final[dict[LoraTarget, str]] = {  # matched against linear and c
 }
 
 
-def lora_layers(target: LoraTarget, encoder_layers: int) -> dict[str, str]:
+def get_lora_target_patterns(target: LoraTarget, encoder_layers: int) -> dict[str, str]:
     """Return a regular expression matching the target layers of each pipeline component.
 
     In the UNet, the targets are the attention and feed-forward projections, or all linear and

@@ -91,7 +91,7 @@ def _broadcast_frames(first: Tensor, second: Tensor, dimensions: int) -> tuple[T
     return next(expanded), next(expanded)
 
 
-def penultimate_states(encoder: CLIPTextModel, ids: Tensor) -> Tensor:
+def encode_penultimate_hidden_states(encoder: CLIPTextModel, ids: Tensor) -> Tensor:
     """Encode token IDs (B, L) into the penultimate layer's hidden states (B, L, D).
 
     The final layer norm is applied to the result, as in ModelScopeT2V and Stable Diffusion 2.
@@ -101,7 +101,9 @@ def penultimate_states(encoder: CLIPTextModel, ids: Tensor) -> Tensor:
     return states
 
 
-def token_ids(tokenizer: CLIPTokenizer, prompts: Sequence[str], config: CLIPTextConfig) -> Tensor:
+def tokenize_prompts(
+    tokenizer: CLIPTokenizer, prompts: Sequence[str], config: CLIPTextConfig
+) -> Tensor:
     """Tokenize prompts into IDs (B, L), truncated or padded to the encoder's context length."""
     length = config.max_position_embeddings
     truncated = tokenizer(list(prompts), max_length=length, truncation=True).input_ids
@@ -157,7 +159,7 @@ class TextConditioner:
             dropped = ids[length:]
             if dropped:
                 warn_truncated(length, prompt, str(self.tokenizer.decode(dropped)))
-        return token_ids(self.tokenizer, prompts, self.content_encoder.config)
+        return tokenize_prompts(self.tokenizer, prompts, self.content_encoder.config)
 
     def motion_tokens(self, prompts: Sequence[str]) -> Tensor:
         """Tokenize motion prompts into IDs (B, L), expanding learned motion tokens.
@@ -188,7 +190,7 @@ class TextConditioner:
         if len(body) > self.max_tokens:
             dropped = [token for token in body[self.max_tokens :] if token < len(self.tokenizer)]
             warn_truncated(self.max_tokens, prompt, str(self.tokenizer.decode(dropped)))
-        row: Tensor = token_ids(self.tokenizer, [""], self.content_encoder.config)[0]
+        row: Tensor = tokenize_prompts(self.tokenizer, [""], self.content_encoder.config)[0]
         body = body[: self.max_tokens]
         row[1 : 1 + len(body)] = torch.tensor(body)
         row[1 + len(body)] = self.tokenizer.eos_token_id
@@ -201,7 +203,7 @@ class TextConditioner:
         size = self.motion_encoder.config.vocab_size
         learned = ids >= size
         if not learned.any():
-            return penultimate_states(self.motion_encoder, ids)
+            return encode_penultimate_hidden_states(self.motion_encoder, ids)
         rows = torch.cat(list(self.motion_words.values())).to(ids.device)[(ids - size).clamp(min=0)]
 
         def insert_learned_embeddings(_module: Any, _inputs: Any, embedded: Tensor) -> Tensor:
@@ -213,7 +215,9 @@ class TextConditioner:
             insert_learned_embeddings
         )
         try:
-            return penultimate_states(self.motion_encoder, ids.masked_fill(learned, 0))
+            return encode_penultimate_hidden_states(
+                self.motion_encoder, ids.masked_fill(learned, 0)
+            )
         finally:
             hook.remove()
 
@@ -234,7 +238,7 @@ class TextConditioner:
         device = self.device or self.content_encoder.device
         content_ids = content_ids.to(device)
         motion_ids = content_ids if motion_ids is None else motion_ids.to(device)
-        content, motion = penultimate_states(self.content_encoder, content_ids), None
+        content, motion = encode_penultimate_hidden_states(self.content_encoder, content_ids), None
         if self.motion_encoder is not None:
             motion = self.motion_states(motion_ids)
         return TextStates(

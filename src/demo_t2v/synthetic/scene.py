@@ -13,7 +13,7 @@ from demo_t2v.core.errors import EvaluationError
 
 Floats = NDArray[np.float32]
 
-SIDE: Final = 32
+CLASSIFIER_RESOLUTION: Final = 32
 """Resolution in pixels to which videos are downscaled for classification."""
 
 
@@ -31,7 +31,7 @@ class Scene:
     @cached_property
     def difference(self) -> Floats:
         """The difference D = I - B between the frames and the background, (F, N, N, 3)."""
-        return self.pixels - as_image(self.rows)
+        return self.pixels - expand_background(self.rows)
 
     @cached_property
     def backdrop(self) -> Floats:
@@ -81,7 +81,7 @@ class Scene:
         return np.asarray(np.max(fractions, axis=0))
 
 
-def as_image(rows: Floats) -> Floats:
+def expand_background(rows: Floats) -> Floats:
     """Reshape row colors (N, 3) to (N, 1, 3). An image (N, N, 3) is returned unchanged."""
     return rows[:, None] if rows.ndim == 2 else rows
 
@@ -89,13 +89,19 @@ def as_image(rows: Floats) -> Floats:
 def read_pixels(frames: NDArray[np.uint8]) -> Floats:
     """Center-crop and downscale a uint8 RGB video (F, H, W, 3) to (F, SIDE, SIDE, 3) in [0, 1].
 
-    Raises EvaluationError if the shape or dtype is invalid or the frames are smaller than `SIDE`.
+    Raises EvaluationError if the shape or dtype is invalid or the frames are too small.
     """
     count, height, width, channels = frames.shape if frames.ndim == 4 else (0, 0, 0, 0)
-    if not count or min(height, width) < SIDE or channels != 3 or frames.dtype != np.uint8:
+    if (
+        not count
+        or min(height, width) < CLASSIFIER_RESOLUTION
+        or channels != 3
+        or frames.dtype != np.uint8
+    ):
         raise EvaluationError(
             f"Cannot classify a video of shape {frames.shape} and type {frames.dtype}. "
-            f"Expected uint8 RGB frames (F, H, W, 3) with H and W of at least {SIDE}."
+            f"Expected uint8 RGB frames (F, H, W, 3) with H and W of at least "
+            f"{CLASSIFIER_RESOLUTION}."
         )
     return np.stack([_crop_and_resize(frame) for frame in frames])
 
@@ -105,7 +111,7 @@ def _crop_and_resize(frame: NDArray[np.uint8]) -> Floats:
     size = min(frame.shape[:2])
     top, left = ((length - size) // 2 for length in frame.shape[:2])
     crop = frame[top : top + size, left : left + size].astype(np.float64)
-    weights = area_weights(size, SIDE)
+    weights = area_weights(size, CLASSIFIER_RESOLUTION)
     rows = np.tensordot(weights, crop, 1)  # (SIDE, W, 3)
     columns = np.tensordot(weights, rows, (1, 1))  # (x, y, 3)
     return (columns.swapaxes(0, 1) / 255).astype(np.float32)

@@ -15,7 +15,13 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from demo_t2v.synthetic.scene import SIDE, Floats, Scene, as_image, average_pool
+from demo_t2v.synthetic.scene import (
+    CLASSIFIER_RESOLUTION,
+    Floats,
+    Scene,
+    average_pool,
+    expand_background,
+)
 
 
 def compute_frame_features(scene: Scene, side: int) -> Floats:
@@ -23,9 +29,9 @@ def compute_frame_features(scene: Scene, side: int) -> Floats:
 
     The features are already divided by <D, D>.
     """
-    scale = scene.energy[:, None, None, None] * (side / SIDE) ** 2
+    scale = scene.energy[:, None, None, None] * (side / CLASSIFIER_RESOLUTION) ** 2
     difference = average_pool(scene.difference, side)
-    background = as_image(scene.backdrop)
+    background = expand_background(scene.backdrop)
     background = background.reshape(side, -1, *background.shape[1:]).mean(1)
     if background.shape[1] > 1:
         background = background.reshape(side, side, -1, 3).mean(2)

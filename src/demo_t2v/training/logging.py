@@ -16,7 +16,7 @@ from demo_t2v.config import ConfigError, read_json
 from demo_t2v.core.extras import install_command
 from demo_t2v.data.video.writing import gif_bytes
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
-from demo_t2v.training.sample_videos import PREVIEW_FPS, Preview, SampleVideos
+from demo_t2v.training.sample_videos import PREVIEW_FPS, Preview, PreviewGenerator
 from demo_t2v.training.task import Task
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ class RunLogger:
         self._config, self._step = config, 0
         self._backends: list[LoggingBackend] = []
         self._samples = (
-            SampleVideos(task, config) if isinstance(config, DenoiserTrainConfig) else None
+            PreviewGenerator(task, config) if isinstance(config, DenoiserTrainConfig) else None
         )
 
     def __enter__(self) -> Self:
@@ -136,7 +136,7 @@ class TensorBoard:
             self._open(step).add_scalar(name, value, step)
 
     def show(self, step: int, video: Preview) -> None:
-        show_previews(self._open(step), [video], step, PREVIEW_FPS)
+        log_previews(self._open(step), [video], step, PREVIEW_FPS)
 
     def close(self) -> None:
         if self._writer is not None:
@@ -191,7 +191,7 @@ def _get_deepspeed_log_dir(config: AnyTrainConfig) -> Path | None:
     return Path(section.get("output_path", ""), section.get("job_name", "DeepSpeedJobName"))
 
 
-def show_previews(writer: SummaryWriter, previews: Sequence[Preview], step: int, fps: int) -> None:
+def log_previews(writer: SummaryWriter, previews: Sequence[Preview], step: int, fps: int) -> None:
     """Log previews to TensorBoard as GIFs, along with their flow and flicker metrics."""
     # PyTorch's `add_video` silently does nothing if moviepy is not installed.
     from tensorboard.compat.proto.summary_pb2 import Summary

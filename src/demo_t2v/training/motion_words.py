@@ -42,7 +42,7 @@ from demo_t2v.training.trainer import train
 MAX_CLIPS: Final = 8
 
 
-class WordVectors(nn.Module):
+class MotionTokenEmbeddings(nn.Module):
     """The trainable embeddings (K, D) of one motion token."""
 
     def __init__(self, initial: Tensor) -> None:
@@ -73,7 +73,7 @@ class MotionWordTask(SimpleTask):
         unconditional_prompt = pipeline.config.negative_prompt
         states, _ = pipeline.encode_prompt(config.content or unconditional_prompt)
         self.content = states.content  # (1, L, D)
-        self.model = WordVectors(_init_embeddings(pipeline, config))
+        self.model = MotionTokenEmbeddings(_init_embeddings(pipeline, config))
         self.encode = TextConditioner(
             pipeline.tokenizer,
             pipeline.content_encoder,

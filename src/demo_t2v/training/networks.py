@@ -215,7 +215,7 @@ def has_motion_branch(config: DenoiserTrainConfig) -> bool:
     return bool(_get_unet_config(config).get("motion", True))
 
 
-def denoiser_multiple(config: DenoiserTrainConfig) -> int:
+def get_latent_size_multiple(config: DenoiserTrainConfig) -> int:
     """Return the number that the latent height and width must be divisible by for the UNet."""
     levels = signature(DemoUNet).parameters["block_out_channels"].default
     return latent_multiple({"block_out_channels": levels, **_get_unet_config(config)})
@@ -237,7 +237,7 @@ def build(kind: Callable[..., Network], sizes: Mapping[str, Any]) -> Network:
         raise ConfigError(f"Invalid `model` config: {problem}") from None
 
 
-def check_fit(
+def check_unet_compatibility(
     config: DenoiserTrainConfig, unet: DemoUNet, content: CLIPTextModel, channels: int, side: int
 ) -> None:
     """Raise ConfigError unless the UNet is compatible with the latents and content embeddings.

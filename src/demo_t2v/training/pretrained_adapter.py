@@ -13,7 +13,7 @@ from transformers import CLIPTextModel
 from demo_t2v.config import ConfigError
 from demo_t2v.loaders.lora import add_lora
 from demo_t2v.loaders.lora_files import WEIGHT_NAME, read_adapter
-from demo_t2v.models.lora_targets import LoraTarget, lora_layers
+from demo_t2v.models.lora_targets import LoraTarget, get_lora_target_patterns
 from demo_t2v.models.state_dicts import StateDictError, check_state_dict, select_component
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.training.config import Lora
@@ -73,5 +73,5 @@ def _infer_target(tensors: Iterable[str]) -> LoraTarget:
     return next(
         target
         for target in targets
-        if all(re.fullmatch(lora_layers(target, 0)["unet"], name) for name in names)
+        if all(re.fullmatch(get_lora_target_patterns(target, 0)["unet"], name) for name in names)
     )

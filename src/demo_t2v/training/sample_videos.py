@@ -48,7 +48,7 @@ class Preview:
     """Mean absolute difference between consecutive frames, on a scale of 0 to 255."""
 
 
-class SampleVideos:
+class PreviewGenerator:
     """Generates previews on rank 0 before the first step, at intervals and for the final model.
 
     Previews use the EMA weights, matching the checkpoint of the same step. With FSDP or DeepSpeed,

@@ -25,7 +25,7 @@ from demo_t2v.data.video import Sampling
 from demo_t2v.diffusion.guidance import ContentMotionGuidance, Denoiser
 from demo_t2v.diffusion.noise import NoiseProcess
 from demo_t2v.inference.jobs import Job
-from demo_t2v.inference.prompt_embeds import check_motion, prompt_arguments
+from demo_t2v.inference.prompt_embeds import check_motion, get_prompt_arguments
 from demo_t2v.inference.runner import OnProgress, Runner
 from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo.model import ModelInfo
@@ -90,7 +90,7 @@ def check_explainable(
         raise ConfigError(
             f"An input video must fit in one denoising window. Set `--frames` to at most {window}."
         )
-    second = replace(with_motion(job, against), id="--against")
+    second = replace(replace_motion_prompt(job, against), id="--against")
     check_motion([job, second], config, model.speed_calibration)
 
 
@@ -118,7 +118,7 @@ def explain_prompt(
     either generation propagate to the caller.
     """
     frames, attention = _generate_with_attention(runner, job, on_progress)
-    second, _ = _generate_with_attention(runner, with_motion(job, against), on_progress)
+    second, _ = _generate_with_attention(runner, replace_motion_prompt(job, against), on_progress)
     difference = np.abs(frames.astype(np.float32) - second).mean(axis=-1) / 255
     return Explanation(frames, attention, difference, second)
 
@@ -140,7 +140,7 @@ def explain_video(runner: Runner, frames: Frames, job: Job, against: str | None)
         generator = torch.Generator("cpu").manual_seed(job.seed)
         noise = torch.randn(latents.shape, generator=generator).to(latents)
         first_denoiser = _build_denoiser(runner, job, len(frames), maps)
-        second_denoiser = _build_denoiser(runner, with_motion(job, against), len(frames))
+        second_denoiser = _build_denoiser(runner, replace_motion_prompt(job, against), len(frames))
         for level in NOISE_LEVELS:
             timestep = torch.tensor([round(level * (len(alphas) - 1))], device=latents.device)
             alpha_bar = alphas.to(latents)[timestep]
@@ -154,7 +154,7 @@ def explain_video(runner: Runner, frames: Frames, job: Job, against: str | None)
     return Explanation(frames, attention, torch.stack(differences).mean(dim=0).numpy(), None)
 
 
-def with_motion(job: Job, against: str | None) -> Job:
+def replace_motion_prompt(job: Job, against: str | None) -> Job:
     """Return a copy of the job with the motion prompt `against`.
 
     If `against` is None, the negative prompt, which is often empty, is used as the motion prompt.
@@ -221,7 +221,7 @@ def _build_denoiser(
     runner: Runner, job: Job, num_frames: int, attention: list[Tensor] | None = None
 ) -> Denoiser:
     """Build a denoiser conditioned on the job's prompts, without CFG."""
-    arguments = prompt_arguments([job], runner.config, {}, runner.pipeline.speed_calibration)
+    arguments = get_prompt_arguments([job], runner.config, {}, runner.pipeline.speed_calibration)
     texts = arguments | {"negative_prompt": None}
     embeddings, _ = runner.pipeline.encode_prompt(**texts, num_frames=num_frames)
     return runner.pipeline.prepare_denoiser(

@@ -61,17 +61,17 @@ def draw_labeled_grid(
     width, height = rows[0][1][0].size
     table = [[label(text, label_width, height), *images] for text, images in rows]
     if heads:
-        lines = max(len(wrap(head, width, _MAX_HEADER_LINES)) for head in heads)
+        lines = max(len(wrap_text(head, width, _MAX_HEADER_LINES)) for head in heads)
         corner = label("", label_width, lines * _LINE_HEIGHT + _MARGIN)
         table.insert(0, [corner, *(label(head, width, corner.height, "md") for head in heads)])
     grid = image_grid(table, gap=GAP)
     if not title:
         return grid
-    lines = len(wrap(title, grid.width, _MAX_HEADER_LINES))
+    lines = len(wrap_text(title, grid.width, _MAX_HEADER_LINES))
     return image_grid([[label(title, grid.width, lines * _LINE_HEIGHT + _MARGIN, "md")], [grid]])
 
 
-def wrap(text: str, width: int, most: int) -> list[str]:
+def wrap_text(text: str, width: int, most: int) -> list[str]:
     """Wrap text to about `width` pixels, with at most `most` lines and an ellipsis if truncated."""
     max_chars = (width - _MARGIN) // _CHAR_WIDTH
     return textwrap.wrap(text, max_chars, max_lines=most, placeholder=" \N{HORIZONTAL ELLIPSIS}")
@@ -81,7 +81,7 @@ def wrap(text: str, width: int, most: int) -> list[str]:
 def label(text: str, width: int, height: int, anchor: str = "rm") -> Image.Image:
     """Render wrapped text on white, anchored at the right ("rm") or bottom center ("md")."""
     image = Image.new("RGB", (width, height), "white")
-    lines = "\n".join(wrap(text, width, height // _LINE_HEIGHT))
+    lines = "\n".join(wrap_text(text, width, height // _LINE_HEIGHT))
     position = (
         (width - _MARGIN, height / 2) if anchor == "rm" else (width / 2, height - _MARGIN / 2)
     )
@@ -95,7 +95,7 @@ def label_font() -> Any:
     return ImageFont.load_default(16)
 
 
-def frame_strip(file: Path) -> Image.Image:
+def draw_frame_strip(file: Path) -> Image.Image:
     """Draw `COLUMNS` evenly spaced frames of a video file or PNG folder in one row.
 
     The result is RGBA, with transparent gaps between the frames.
@@ -104,7 +104,7 @@ def frame_strip(file: Path) -> Image.Image:
         VideoError: If the video cannot be decoded.
         OSError: If the file cannot be read.
     """
-    return image_grid([frame_cells(read_frames(file))], gap=2, mode="RGBA", fill="#00000000")
+    return image_grid([sample_thumbnails(read_frames(file))], gap=2, mode="RGBA", fill="#00000000")
 
 
 def contact_sheet(videos: Iterable[tuple[Path, str]]) -> Image.Image:
@@ -116,11 +116,11 @@ def contact_sheet(videos: Iterable[tuple[Path, str]]) -> Image.Image:
         VideoError: If a video cannot be decoded.
         OSError: If a file cannot be read.
     """
-    rows = [(prompt, frame_cells(read_frames(file))) for file, prompt in videos]
+    rows = [(prompt, sample_thumbnails(read_frames(file))) for file, prompt in videos]
     return draw_labeled_grid(rows, label_width=CAPTION_WIDTH)
 
 
-def frame_cells(frames: Frames) -> list[Image.Image]:
+def sample_thumbnails(frames: Frames) -> list[Image.Image]:
     """Select `COLUMNS` evenly spaced frames from (F, H, W, 3), resized to `FRAME_HEIGHT`."""
     size = (max(1, round(FRAME_HEIGHT * frames.shape[2] / frames.shape[1])), FRAME_HEIGHT)
     return [resize_frame(frames[index], size) for index in spread_indices(len(frames), COLUMNS)]

@@ -9,7 +9,7 @@ from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.data.clips.whole_clips import spread_indices
 from demo_t2v.training.config import DenoiserTrainConfig, ShardsDataset
 from demo_t2v.training.data.sources import epoch_seed, open_source
-from demo_t2v.visualization.grids import CAPTION_WIDTH, draw_labeled_grid, frame_cells
+from demo_t2v.visualization.grids import CAPTION_WIDTH, draw_labeled_grid, sample_thumbnails
 
 _ROWS: Final = 12
 
@@ -34,6 +34,6 @@ def write_clip_sheet(config: DenoiserTrainConfig, file: Path) -> None:
     clips = (source.clip(index, seed) for index in indices)
     # An unreadable video is replaced by another clip, which can produce duplicates.
     unique = {(clip.key, clip.caption): clip for clip in clips}
-    rows = [(clip.caption, frame_cells(clip.frames)) for clip in unique.values()]
+    rows = [(clip.caption, sample_thumbnails(clip.frames)) for clip in unique.values()]
     with atomic_write(file) as partial:
         draw_labeled_grid(rows, label_width=CAPTION_WIDTH).save(partial, "JPEG", quality=90)

@@ -20,12 +20,12 @@ from demo_t2v.inference.jobs import Job, split_batches
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.visualization.grids import draw_labeled_grid, resize_frame
 
-MAX_SIDE: Final = 4096
+MAX_GRID_RESOLUTION: Final = 4096
 """Approximate size limit of a grid video in pixels, so that H.264 players can decode it."""
 _MIN_CELL_HEIGHT: Final = 160  # smaller videos are upscaled by an integer factor
 
 
-def write_sheet(grid: Grid, folder: OutputFolder, jobs: Sequence[Job]) -> Path:
+def write_grid_video(grid: Grid, folder: OutputFolder, jobs: Sequence[Job]) -> Path:
     """Tile the jobs' videos in `folder` into one grid video and return its path.
 
     The grid uses the folder's format and frame rate, and is named `grid.mp4` by default.
@@ -91,6 +91,6 @@ def cell_height(height: int, count: int) -> int:
     """Compute the cell height in pixels for a grid with `count` cells along its longer axis.
 
     The result is an integer multiple of the video `height`, unless the grid would exceed
-    `MAX_SIDE`.
+    `MAX_GRID_RESOLUTION`.
     """
-    return min(height * -(-_MIN_CELL_HEIGHT // height), MAX_SIDE // count)
+    return min(height * -(-_MIN_CELL_HEIGHT // height), MAX_GRID_RESOLUTION // count)

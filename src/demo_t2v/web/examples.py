@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from demo_t2v.conditioning.vocabulary import Vocabulary, tokens
+from demo_t2v.conditioning.vocabulary import Vocabulary, tokenize
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.outputs import slug
 from demo_t2v.loaders.model_folder import BUILT_IN, built_in_folder
@@ -158,7 +158,7 @@ def built_in_name(model: str) -> str | None:
 def sample_prompt(vocabulary: Vocabulary, prompt: str) -> str:
     """Pick a random prompt from the model's vocabulary that differs from `prompt`."""
     known = [text for text in vocabulary.prompts if text != prompt]
-    preferred = [text for text in known if _AVOIDED.isdisjoint(tokens(text))]
+    preferred = [text for text in known if _AVOIDED.isdisjoint(tokenize(text))]
     return random.choice(preferred or known or [prompt])
 
 

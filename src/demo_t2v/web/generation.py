@@ -22,11 +22,11 @@ from demo_t2v.diffusion.windows import average_windows, split_windows
 from demo_t2v.inference.grid import Grid
 from demo_t2v.inference.jobs import Job, make_jobs, split_batches
 from demo_t2v.inference.outputs import OutputFolder, file_name
-from demo_t2v.inference.pipeline_calls import set_sampler, step_tensors
+from demo_t2v.inference.pipeline_calls import get_callback_tensor_names, set_sampler
 from demo_t2v.inference.runner import CancelledError, Runner, Step
-from demo_t2v.model_zoo.model import model_of
+from demo_t2v.model_zoo.model import get_model_info
 from demo_t2v.visualization.frame_overlays import draw_attention, draw_flow, gif_data_uri
-from demo_t2v.visualization.video_grid import write_sheet
+from demo_t2v.visualization.video_grid import write_grid_video
 from demo_t2v.web.history import GenerationResult, VideoFiles
 from demo_t2v.web.request import GenerationRequest
 
@@ -114,19 +114,19 @@ class Generation:
         self, jobs: Sequence[Job], strength: float, batch: int, batches: int
     ) -> Iterator[NDArray[np.uint8]]:
         """Generate the videos (F, H, W, 3) of batch number `batch` out of `batches`."""
-        config = model_of(self.pipeline).complete(self.request.config(self.base, strength))
+        config = get_model_info(self.pipeline).complete(self.request.config(self.base, strength))
         runner = Runner(self.pipeline, config, max_pending=0)
         videos = runner.videos(jobs, on_step=partial(self._after_step, batch, batches))
         return (video.frames for video in videos)
 
     def _after_step(self, batch: int, batches: int, step: Step) -> None:
         self._check_cancelled()
-        if self.request.tab == "attention" and step.number in recorded_steps(step.total):
+        if self.request.tab == "attention" and step.number in select_attention_steps(step.total):
             self.attention.append(self._compute_motion_attention(step))
             self._attention_labels.append(f"After step {step.number} of {step.total}")
         previews: tuple[str, ...] = ()
         if (
-            "clean" in step_tensors(self.pipeline)
+            "clean" in get_callback_tensor_names(self.pipeline)
             and step.number < step.total
             and step.number % _PREVIEW_INTERVAL == 0
         ):
@@ -184,7 +184,7 @@ class Generation:
         for job, frames in zip(jobs, videos, strict=True):
             self._check_cancelled()
             write_video(frames, folder.file(job), fps, "mp4")
-        mp4 = write_sheet(grid, folder, jobs)
+        mp4 = write_grid_video(grid, folder, jobs)
         gif = mp4.with_suffix(".gif")
         write_video(StoredFrames(mp4), gif, fps, "gif")
         return VideoFiles(mp4, gif)
@@ -201,7 +201,7 @@ class Generation:
         return file
 
 
-def recorded_steps(steps: int) -> list[int]:
+def select_attention_steps(steps: int) -> list[int]:
     """Return the 1-based steps after which attention is recorded.
 
     Attention is recorded at about 25%, 50% and 75% of `steps`, and at the second-to-last step.

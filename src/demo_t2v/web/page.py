@@ -13,7 +13,7 @@ import gradio as gr
 
 from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.conditioning.motion_text import read_motion
-from demo_t2v.conditioning.motion_words import plain_text
+from demo_t2v.conditioning.motion_words import extract_plain_text
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import printable_html
 from demo_t2v.web.examples import Example, example_grid, sample_prompt
@@ -234,7 +234,7 @@ class Page:
 
         text, motion = describe(prompt), ""
         with suppress(MotionPromptError):  # the user may still be typing
-            words = plain_text(read_motion(motion_prompt), self.session.motion_words)
+            words = extract_plain_text(read_motion(motion_prompt), self.session.motion_words)
             motion = f'<span class="of-motion">{printable_html(describe(words))}</span>'
         return [printable_html(text) or motion, gr.Button(visible=bool(text))]
 

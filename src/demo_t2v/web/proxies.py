@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def without_proxies(*hosts: str) -> Iterator[None]:
+def bypass_proxies(*hosts: str) -> Iterator[None]:
     """Temporarily add `hosts` to `NO_PROXY`. `*` matches all hosts."""
     variables = ("NO_PROXY", "no_proxy")
     previous = {name: os.environ.get(name) for name in variables}

@@ -24,10 +24,10 @@ from demo_t2v.config.inference import (
     label,
 )
 from demo_t2v.core.messages import printable
-from demo_t2v.data.video.images import read_picture
+from demo_t2v.data.video.images import read_rgb_image
 from demo_t2v.inference.grid import Grid
 from demo_t2v.inference.input_images import fit_size_to_aspect
-from demo_t2v.model_zoo.model import ModelInfo, model_of
+from demo_t2v.model_zoo.model import ModelInfo, get_model_info
 from demo_t2v.web.fields import (
     RANDOM_SEED,
     Choice,
@@ -94,7 +94,7 @@ class FormSpec:
 
         Initial values come from `config`. Options that it does not set use the model's defaults.
         """
-        model = model_of(pipeline)
+        model = get_model_info(pipeline)
         defaults, latent, explicit = (
             model.defaults,
             model.frames_per_latent,
@@ -157,7 +157,7 @@ class FormSpec:
         """Compute the video width and height for an input image, as `generate --image` does."""
         width, height = (self.fields[name] for name in ("width", "height"))
         assert isinstance(width, NumberField)
-        size = read_picture(Path(image)).size
+        size = read_rgb_image(Path(image)).size
         dimensions = fit_size_to_aspect(
             size[0] / size[1], int(width.start * height.start), int(width.step)
         )

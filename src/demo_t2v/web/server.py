@@ -14,14 +14,14 @@ from typing import Any
 from gradio import Blocks
 
 from demo_t2v.config import ConfigError, InferenceConfig
-from demo_t2v.inference.default_model import built_in_argument
+from demo_t2v.inference.default_model import get_built_in_model_option
 from demo_t2v.inference.pipeline_calls import set_sampler
 from demo_t2v.inference.runner import Runner
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
-from demo_t2v.model_zoo.model import model_of
+from demo_t2v.model_zoo.model import get_model_info
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.web.page import build_page
-from demo_t2v.web.proxies import without_proxies
+from demo_t2v.web.proxies import bypass_proxies
 from demo_t2v.web.routing import SELECTABLE_MODELS
 from demo_t2v.web.session import GenerateFunction, GenerationSession, ServedModel
 from demo_t2v.web.theme import launch_options
@@ -52,13 +52,13 @@ def open_session(
         # Load all models now: they are small, and ZeroGPU's workers do not keep what they load.
         for name in SELECTABLE_MODELS:
             selectable[name] = _load_model(
-                config.model_copy(update={"model": built_in_argument(name)})
+                config.model_copy(update={"model": get_built_in_model_option(name)})
             )
     model = selectable.get(DEFAULT_MODEL) or _load_model(config)
     pipeline, config = model.pipeline, model.config
     session = GenerationSession(pipeline, config, folder, decorate, selectable)
     set_sampler(pipeline, config)
-    Runner(pipeline, model_of(pipeline).complete(config))  # rejects an incompatible cache
+    Runner(pipeline, get_model_info(pipeline).complete(config))  # rejects an incompatible cache
     return session
 
 
@@ -134,7 +134,7 @@ def _launch(page: Blocks, server_name: str, share: bool, **options: Any) -> str:
     """
     hosts = ("localhost", "127.0.0.1", server_name) if share else ("*",)
     try:
-        with without_proxies(*hosts):
+        with bypass_proxies(*hosts):
             _, local, public = page.launch(
                 server_name=server_name,
                 share=share,

@@ -66,7 +66,7 @@ class BadVideos:
 
     def add(self, key: str, error: OSError | ValueError) -> str:
         """Record a bad video and return its message. Raises ClipError if the limit is exceeded."""
-        self.reasons[key] = reason(error)
+        self.reasons[key] = describe_failure(error)
         line = f"{key}: {self.reasons[key]}"
         if self.on_bad:
             self.on_bad(line)
@@ -108,6 +108,6 @@ class BadVideos:
         return format_examples([f"{key} ({why.rstrip('.')})" for key, why in self.reasons.items()])
 
 
-def reason(error: OSError | ValueError) -> str:
+def describe_failure(error: OSError | ValueError) -> str:
     """Return the reason why a video is unusable, without the file name."""
     return error.strerror if isinstance(error, OSError) and error.strerror else str(error)

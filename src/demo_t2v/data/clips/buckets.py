@@ -14,9 +14,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
-from demo_t2v.data.folder import kind
+from demo_t2v.data.folder import get_media_type
 from demo_t2v.data.video.images import read_image_aspect
-from demo_t2v.data.video.reading import measure, measure_length
+from demo_t2v.data.video.reading import measure_length, probe_video
 from demo_t2v.data.video.sampling import Sampling
 from demo_t2v.data.video.sampling import Shape as Shape
 
@@ -61,10 +61,10 @@ class Buckets:
         If all clips have the same shape, the aspect ratio is reported as 1 unless `with_aspect` is
         set.
         """
-        if kind(file) == "picture":
+        if get_media_type(file) == "picture":
             return VideoMetadata(read_image_aspect(file) if self.multiple else 1.0, 1, Fraction(0))
         if self.has_variable_shape or with_aspect:
-            return VideoMetadata(*measure(file, self.sampling))
+            return VideoMetadata(*probe_video(file, self.sampling))
         return VideoMetadata(1.0, *measure_length(file, self.sampling))
 
     def select_shape(self, file: VideoMetadata) -> Shape:

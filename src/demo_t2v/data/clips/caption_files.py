@@ -14,7 +14,7 @@ from demo_t2v.core.text_files import read_text
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.folder import (
     IMAGE_EXTENSIONS,
-    VIDEOS,
+    VIDEO_EXTENSIONS,
     find_clips,
     format_examples,
     has_common_extension,
@@ -22,7 +22,7 @@ from demo_t2v.data.folder import (
     log_unused,
     strip_media_extension,
 )
-from demo_t2v.data.table import TABLES, Table, TableColumn, normal
+from demo_t2v.data.table import TABLE_EXTENSIONS, Table, TableColumn, normalize_column_name
 from demo_t2v.data.video.paths import find_video
 
 _PATH_COLUMNS = (
@@ -47,8 +47,11 @@ def read_table(file: Path, path_column: str, caption_column: str) -> Iterator[tu
     """Yield the (path, caption) pairs of a table. Raises ClipError if the table is invalid."""
     aliases = {"videoid": _PATH_COLUMNS, "name": _CAPTION_COLUMNS}
     wanted = [*path_column.split("/"), caption_column]
-    columns = [TableColumn((normal(name),), required=True) for name in wanted]
-    fallbacks = [TableColumn(aliases.get(name, (normal(name),)), required=True) for name in wanted]
+    columns = [TableColumn((normalize_column_name(name),), required=True) for name in wanted]
+    fallbacks = [
+        TableColumn(aliases.get(name, (normalize_column_name(name),)), required=True)
+        for name in wanted
+    ]
     try:
         with file.open("rb") as stream:
             for row in Table(str(file), columns, others=fallbacks).rows(stream):
@@ -70,13 +73,13 @@ def read_folder(folder: Path, path_column: str, caption_column: str) -> Iterator
     if not clips:
         kinds = [
             ", ".join(sorted(suffix[1:] for suffix in suffixes))
-            for suffixes in (VIDEOS, IMAGE_EXTENSIONS)
+            for suffixes in (VIDEO_EXTENSIONS, IMAGE_EXTENSIONS)
         ]
         raise ClipError(f"{folder} contains no videos ({kinds[0]}) or images ({kinds[1]}).")
     captions = _read_sidecars(clips, files)
     common_clips = [*filter(has_common_extension, clips)] or clips
     parents = sorted({clip.parent for clip in common_clips})
-    tables = [file for file in files if file.suffix.lower() in TABLES | {".txt"}]
+    tables = [file for file in files if file.suffix.lower() in TABLE_EXTENSIONS | {".txt"}]
     if not captions and (table := _find_table(folder, tables)):
         inner = Path(os.path.commonpath(parents))
         rows = [*read_table(table, path_column, caption_column)]
@@ -187,7 +190,7 @@ def _find_table(folder: Path, files: Iterable[Path]) -> Path | None:
     tables = [
         file
         for file in top_level
-        if file.suffix.lower() in TABLES and file.stem not in _HF_METADATA_FILES
+        if file.suffix.lower() in TABLE_EXTENSIONS and file.stem not in _HF_METADATA_FILES
     ]
     named = [file for file in top_level if file.stem.lower() in ("metadata", "captions")]
     texts = [file for file in named if file.suffix.lower() == ".txt"]

@@ -13,12 +13,12 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from demo_t2v.data.clips.bad_videos import MIN_TRIED, BadVideos, reason
+from demo_t2v.data.clips.bad_videos import MIN_TRIED, BadVideos, describe_failure
 from demo_t2v.data.clips.buckets import Buckets, Shape, VideoMetadata
 from demo_t2v.data.clips.captions import find_video, read_captions
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.errors import ClipError, VideoError
-from demo_t2v.data.folder import format_examples, kind, media_type_from_extension
+from demo_t2v.data.folder import format_examples, get_media_type, media_type_from_extension
 from demo_t2v.data.video.decoding import is_video_file
 from demo_t2v.data.video.images import read_still
 from demo_t2v.data.video.reading import sample_video
@@ -244,7 +244,7 @@ class VideoClips:
         """
         key = self._keys[row]
         media_type = media_type_from_extension(key) if "." in key else "video"
-        media_type = media_type or kind(find_video(self.folder, key))
+        media_type = media_type or get_media_type(find_video(self.folder, key))
         return self._square_shapes[media_type == "picture"]
 
     def clip(self, index: int, seed: int, piece: int = 0) -> CaptionedClip:
@@ -280,7 +280,7 @@ class VideoClips:
                 segment = piece if row == index and row in self._segment_counts else None
                 frames = self._read_clip(file, shape, segment, rng)
             except FileNotFoundError as error:
-                skipped.append(f"{key}: {reason(error)}")
+                skipped.append(f"{key}: {describe_failure(error)}")
             except (ClipError, VideoError, OSError) as error:
                 self.bad.count(self.name(row))
                 skipped.append(self.bad.add(self.name(row), error))

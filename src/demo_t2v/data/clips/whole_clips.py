@@ -17,8 +17,8 @@ from PIL import Image, ImageOps
 
 from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.data.errors import VideoError, prefix_errors
-from demo_t2v.data.folder import is_system_file, kind
-from demo_t2v.data.video.images import read_picture
+from demo_t2v.data.folder import get_media_type, is_system_file
+from demo_t2v.data.video.images import read_rgb_image
 from demo_t2v.data.video.reading import decode_frames, read_video, sample_clip
 from demo_t2v.data.video.sampling import Sampling
 
@@ -103,7 +103,7 @@ def _sample_images(
 
 
 def _load_image(image: Path | Frames) -> Image.Image:
-    return read_picture(image) if isinstance(image, Path) else Image.fromarray(image)
+    return read_rgb_image(image) if isinstance(image, Path) else Image.fromarray(image)
 
 
 def list_frames(folder: Path) -> list[Path]:
@@ -112,7 +112,7 @@ def list_frames(folder: Path) -> list[Path]:
     Raises VideoError if there are no images. The message does not name the folder.
     """
     files = [file for file in folder.iterdir() if not is_system_file(file.name)]
-    images = natural_sort(file for file in files if kind(file) == "picture")
+    images = natural_sort(file for file in files if get_media_type(file) == "picture")
     if not images:
         raise VideoError("The folder contains no images (png, jpg, webp, bmp).")
     return [file for file in images if file.suffix.lower() == ".png"] or images
@@ -138,7 +138,7 @@ class StoredFrames:
     def __iter__(self) -> Iterator[Frames]:
         with prefix_errors(self.file):
             if self.file.is_dir():
-                yield from (np.asarray(read_picture(frame)) for frame in list_frames(self.file))
+                yield from (np.asarray(read_rgb_image(frame)) for frame in list_frames(self.file))
             else:
                 yield from decode_frames(io.BytesIO(self.file.read_bytes()))
 

@@ -9,8 +9,8 @@ from demo_t2v.core.lazy_imports import lazy_exports
 if TYPE_CHECKING:
     from demo_t2v.data.errors import VideoError as VideoError
     from demo_t2v.data.video.reading import decode_frames as decode_frames
-    from demo_t2v.data.video.reading import measure as measure
     from demo_t2v.data.video.reading import measure_length as measure_length
+    from demo_t2v.data.video.reading import probe_video as probe_video
     from demo_t2v.data.video.reading import read_video as read_video
     from demo_t2v.data.video.reading import sample_clip as sample_clip
     from demo_t2v.data.video.reading import sample_video as sample_video
@@ -27,7 +27,7 @@ __getattr__ = lazy_exports(
         "demo_t2v.data.errors": ("VideoError",),
         "demo_t2v.data.video.reading": (
             "decode_frames",
-            "measure",
+            "probe_video",
             "measure_length",
             "read_video",
             "sample_clip",

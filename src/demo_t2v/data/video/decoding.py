@@ -66,7 +66,7 @@ def mean_rate(
     return rate
 
 
-def local_name(file: Path) -> str:
+def to_ffmpeg_path(file: Path) -> str:
     """Format a path so that FFmpeg does not mistake text before a colon for a protocol."""
     return str(file) if file.is_absolute() else f"./{file}"
 
@@ -74,7 +74,7 @@ def local_name(file: Path) -> str:
 def open_video(source: Path | BinaryIO) -> tuple[InputContainer, av.VideoStream]:
     """Open a container and its main video stream (not cover art). Raises VideoError on failure."""
     try:
-        container = av.open(local_name(source) if isinstance(source, Path) else source, "r")
+        container = av.open(to_ffmpeg_path(source) if isinstance(source, Path) else source, "r")
     except av.error.InvalidDataError:
         if isinstance(source, Path):
             with source.open("rb") as file:
@@ -92,7 +92,7 @@ def is_video_file(file: Path) -> bool:
     # The first bytes identify the format. By default, FFmpeg would probe 1 MB of unknown files.
     options = {"formatprobesize": "4096"}
     try:
-        with av.open(local_name(file), "r", container_options=options) as container:
+        with av.open(to_ffmpeg_path(file), "r", container_options=options) as container:
             still = container.format.name.endswith(("_pipe", "image2", "tty"))
             return not still and _find_main_stream(container) is not None
     except av.error.FFmpegError:

@@ -33,7 +33,7 @@ _PILLOW_ONLY: Final = re.compile(
 """Matches WebP, AVIF and HEIC headers. FFmpeg only partly decodes animated and tiled files."""
 
 
-def read_picture(file: Path) -> Image.Image:
+def read_rgb_image(file: Path) -> Image.Image:
     """Read an image as 8-bit sRGB, applying its EXIF orientation and compositing it onto white.
 
     Raises OSError if the file is unreadable, or VideoError if it cannot be decoded. The VideoError
@@ -53,15 +53,15 @@ def read_picture(file: Path) -> Image.Image:
 def read_still(file: Path, size: tuple[int, int]) -> NDArray[np.uint8]:
     """Read an image as a resized, center-cropped, one-frame uint8 RGB clip (1, *size, 3).
 
-    Raises the same errors as `read_picture`.
+    Raises the same errors as `read_rgb_image`.
     """
-    fitted = ImageOps.fit(read_picture(file), (size[1], size[0]), Image.Resampling.BICUBIC)
+    fitted = ImageOps.fit(read_rgb_image(file), (size[1], size[0]), Image.Resampling.BICUBIC)
     return np.array(fitted)[None]
 
 
 def read_image_aspect(file: Path) -> float:
-    """Return an image's display aspect ratio. Raises the same errors as `read_picture`."""
-    width, height = read_picture(file).size
+    """Return an image's display aspect ratio. Raises the same errors as `read_rgb_image`."""
+    width, height = read_rgb_image(file).size
     return width / height
 
 

@@ -123,12 +123,12 @@ def sample_clip(
 
 
 def measure_length(source: Path, sampling: Sampling) -> tuple[int, Fraction]:
-    """Return a video's frame count and rate without decoding. See `measure` for the exceptions."""
+    """Return a video's frame count and rate without decoding. See `probe_video` for errors."""
     with ffmpeg_errors(), closing(_open_reader(source)) as video:
         return _get_frame_count_and_rate(video, sampling)
 
 
-def measure(source: Path, sampling: Sampling) -> tuple[float, int, Fraction]:
+def probe_video(source: Path, sampling: Sampling) -> tuple[float, int, Fraction]:
     """Return a video's display aspect ratio, frame count and frame rate.
 
     Raises VideoError if the file is not a video, or OSError if it cannot be read.

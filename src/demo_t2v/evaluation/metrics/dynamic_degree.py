@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Final
 
 from demo_t2v.evaluation.metrics.metric import Metric
-from demo_t2v.evaluation.networks.flow import LARGEST, VideoFlow
+from demo_t2v.evaluation.networks.flow import TOP_FLOW_FRACTION, VideoFlow
 from demo_t2v.evaluation.statistics import percentage
 from demo_t2v.evaluation.videos import VideoClip
 
@@ -51,7 +51,7 @@ METRIC = Metric(
     dynamic_degree,
     summary=percentage,
     depends_on={
-        "largest share of the flow": LARGEST,
+        "largest share of the flow": TOP_FLOW_FRACTION,
         "threshold in sides": THRESHOLD,
         "frames a second": FPS,
         "moving pairs a frame": MOVING_PAIRS,

@@ -22,7 +22,7 @@ from demo_t2v.evaluation.networks.network import FeatureNetwork, Features
 from demo_t2v.evaluation.videos import VideoClip
 from demo_t2v.losses.optical_flow import FlowEstimator, Raft, lucas_kanade, warp
 
-LARGEST: Final = 0.05
+TOP_FLOW_FRACTION: Final = 0.05
 """Fraction of pixels that `FlowStatistics.largest` averages over."""
 _MAX_BATCH_PIXELS: Final = 1 << 18
 """Maximum number of pixels per batch, to bound memory use."""
@@ -35,7 +35,7 @@ class FlowStatistics:
     mean: NDArray[np.float64]
     """Mean flow magnitude in pixels."""
     largest: NDArray[np.float64]
-    """Mean magnitude of the top LARGEST fraction of flow vectors, in pixels."""
+    """Mean magnitude of the top TOP_FLOW_FRACTION of flow vectors, in pixels."""
     warp_error: NDArray[np.float64]
     """MSE between a frame and the next frame warped onto it, with colors in [0, 1].
 
@@ -161,6 +161,6 @@ def _iter_frame_pairs(frames: Frames) -> Iterator[tuple[Tensor, Tensor]]:
 
 
 def _mean_of_largest(length: Tensor) -> Tensor:
-    """Average the top LARGEST fraction of each map, using at least one pixel: (N, H, W) -> (N,)."""
+    """Average the top TOP_FLOW_FRACTION of each map (at least one pixel): (N, H, W) -> (N,)."""
     flat = length.flatten(1)
-    return flat.topk(max(1, int(LARGEST * flat.shape[1])), dim=1).values.mean(dim=1)
+    return flat.topk(max(1, int(TOP_FLOW_FRACTION * flat.shape[1])), dim=1).values.mean(dim=1)

@@ -27,7 +27,7 @@ from demo_t2v.data.clips.whole_clips import Frames, spread_indices
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, prefix_errors
 from demo_t2v.evaluation.videos import VideoClip
 from demo_t2v.loaders.model_folder import ModelError, first_line, load_network, network_files
-from demo_t2v.model_zoo.readers import read_object
+from demo_t2v.model_zoo.readers import read_json_object
 from demo_t2v.model_zoo.resolve import HUB_ID, resolve_component
 
 Features = NDArray[np.float32]
@@ -160,7 +160,7 @@ class ImageNetwork(FeatureNetwork):
         silence_library_logs()
         try:
             self.folder = resolve_component(source, *self.kinds)
-            kind = self.kinds[read_object(self.folder / "config.json")["model_type"]]
+            kind = self.kinds[read_json_object(self.folder / "config.json")["model_type"]]
             self.model = load_network(kind, self.folder, dtype=torch.float32).eval()
             self.tokenizer = self.load_tokenizer()
             self._processor = AutoImageProcessor.from_pretrained(  # type: ignore[no-untyped-call]

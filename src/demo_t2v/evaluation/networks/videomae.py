@@ -16,7 +16,7 @@ from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError
 from demo_t2v.evaluation.networks.network import FeatureNetwork, Features
 from demo_t2v.loaders.model_folder import ModelError, load_network, network_files
-from demo_t2v.model_zoo.readers import read_object
+from demo_t2v.model_zoo.readers import read_json_object
 from demo_t2v.model_zoo.resolve import resolve_component
 
 WEIGHTS: Final = (
@@ -82,7 +82,7 @@ def _load_model(folder: Path) -> Any:
     """Load the model, replacing any classification head with the identity."""
     from transformers import VideoMAEForVideoClassification, VideoMAEModel
 
-    architectures = read_object(folder / "config.json").get("architectures") or []
+    architectures = read_json_object(folder / "config.json").get("architectures") or []
     has_classifier = "VideoMAEForVideoClassification" in architectures
     silence_library_logs()
     model_class = VideoMAEForVideoClassification if has_classifier else VideoMAEModel
@@ -96,7 +96,7 @@ def _read_normalization(file: Path) -> dict[str, list[float]]:
     """Read the per-channel mean and standard deviation for colors in [0, 1]."""
     if not file.exists():
         return IMAGENET
-    settings = read_object(file)
+    settings = read_json_object(file)
     if not settings.get("do_normalize", True):
         return {"image_mean": [0.0, 0.0, 0.0], "image_std": [1.0, 1.0, 1.0]}
     return {name: list(settings.get(name, value)) for name, value in IMAGENET.items()}

@@ -22,7 +22,7 @@ _REMEDIES: Final = {
 """Suggested fix for each mismatched setting. Unlisted settings get a generic suggestion."""
 
 
-def facts(results: Results) -> dict[str, Sequence[Any]]:
+def collect_comparison_settings(results: Results) -> dict[str, Sequence[Any]]:
     """Collect the known settings that must match for results to be comparable.
 
     Seeds, models and package versions are allowed to differ.
@@ -51,11 +51,11 @@ def facts(results: Results) -> dict[str, Sequence[Any]]:
 
 def find_difference(one: Results, other: Results) -> str:
     """Describe the first mismatched setting and how to fix it, or return "" if all match."""
-    expected = facts(one)
+    expected = collect_comparison_settings(one)
     names = [str(row.get("name")).lower() for row in (*one.videos, *other.videos)]
     # GIF timestamps can be off by up to 5 ms.
     rounding = 0.005 if any(name.endswith(".gif") for name in names) else 0
-    for name, values in facts(other).items():
+    for name, values in collect_comparison_settings(other).items():
         for actual, reference in zip(values, expected.get(name, values), strict=True):
             rounded = name == "fps" and round(abs(1 / actual - 1 / reference), 6) <= rounding
             if actual != reference and not rounded:

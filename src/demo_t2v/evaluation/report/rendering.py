@@ -14,14 +14,14 @@ from typing import Any, Final
 
 from demo_t2v.data.clips.whole_clips import spread_indices
 from demo_t2v.data.video import VideoError
-from demo_t2v.evaluation.charts import ticks
-from demo_t2v.evaluation.report.comparable import facts
+from demo_t2v.evaluation.charts import compute_ticks
+from demo_t2v.evaluation.report.comparable import collect_comparison_settings
 from demo_t2v.evaluation.report.sections import Section, pair_videos
 from demo_t2v.evaluation.results import Results
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.templates import render
 from demo_t2v.evaluation.videos import VideoSource
-from demo_t2v.visualization.grids import frame_strip
+from demo_t2v.visualization.grids import draw_frame_strip
 
 SAMPLES: Final = 4
 """Number of sample videos per model shown in the HTML report."""
@@ -77,9 +77,9 @@ def render_report(
         strips=strips,
         missing=missing,
         section_tables=section_tables,
-        plot_figures=plot_figures,
-        number=number,
-        describe=describe,
+        plot_figures=layout_interval_plot,
+        number=format_number,
+        describe=format_settings,
     )
     return text.encode("utf-8", "replace").decode("utf-8")
 
@@ -119,8 +119,8 @@ def section_tables(section: Section) -> list[TextTable]:
 
 
 def _format_with_interval(value: float, interval: tuple[float, float] | None) -> str:
-    ends = f"\n({number(interval[0])} to {number(interval[1])})" if interval else ""
-    return number(value) + ends
+    ends = f"\n({format_number(interval[0])} to {format_number(interval[1])})" if interval else ""
+    return format_number(value) + ends
 
 
 def escape_latex(text: str) -> str:
@@ -177,24 +177,24 @@ def _render_frame_strip(folder: str, row: Mapping[str, Any]) -> str:
     if VideoSource(file.name, file).sha256 != row.get("sha256"):
         raise VideoError(f"{file} has changed since it was evaluated.")
     stream = BytesIO()
-    frame_strip(file).save(stream, "WebP", quality=80)
+    draw_frame_strip(file).save(stream, "WebP", quality=80)
     return f"data:image/webp;base64,{b64encode(stream.getvalue()).decode()}"
 
 
-def describe(results: Results) -> dict[str, str]:
+def format_settings(results: Results) -> dict[str, str]:
     """Format the settings that produced `results` as strings."""
     seeds = [row["seed"] for row in results.videos if "seed" in row]
     known = {
         **results.settings,
         **{
             name: values[0] if values[0] == values[-1] else values
-            for name, values in facts(results).items()
+            for name, values in collect_comparison_settings(results).items()
             if name not in ("prompts", "protocol version")  # the version is already in `settings`
         },
         "real videos": results.real,
         "seeds": f"{len(set(seeds))} distinct, starting with {seeds[0]}" if seeds else "",
         **{
-            f"{metric}, {key}": number(value)
+            f"{metric}, {key}": format_number(value)
             for metric, estimate in results.figures.items()
             for key, value in estimate.extra.items()
         },
@@ -213,7 +213,7 @@ def _format_setting(value: Any) -> str:
     return str(value)
 
 
-def plot_figures(
+def layout_interval_plot(
     metric: str, columns: Sequence[Results], left: int, right: int
 ) -> tuple[list[tuple[int, Results, Estimate]], list[float], Callable[[float], float]]:
     """Lay out one metric's interval plot between the pixel positions `left` and `right`.
@@ -230,10 +230,10 @@ def plot_figures(
     margin = (high - low) / 20 or abs(high) / 20 or 1.0
     low, high = low - margin, high + margin
     scale = (right - left) / (high - low)
-    return rows, ticks(low, high), lambda value: round(left + (value - low) * scale, 1)
+    return rows, compute_ticks(low, high), lambda value: round(left + (value - low) * scale, 1)
 
 
-def number(value: float) -> str:
+def format_number(value: float) -> str:
     """Format a value with four significant digits."""
     if abs(value) >= 1000:
         return f"{value:.0f}"

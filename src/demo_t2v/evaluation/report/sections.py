@@ -71,7 +71,7 @@ def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[S
     for number, file in enumerate(files):
         if file in files[:number]:
             raise EvaluationError(f"{file} was passed more than once.")
-    found = [(file, item) for file in files for item in read_any(file)]
+    found = [(file, item) for file in files for item in read_results_or_scores(file)]
     scores = merge_comparable_results(
         (file, item) for file, item in found if "role" in item.settings
     )
@@ -98,7 +98,7 @@ def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[S
     ]
 
 
-def read_any(file: Path) -> list[Results]:
+def read_results_or_scores(file: Path) -> list[Results]:
     """Read a result file or score file written by this or an earlier release.
 
     A score file yields one result per subject. Raises EvaluationError if the file is invalid.

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from PIL import Image, ImageOps
 
 from demo_t2v.data.clips.whole_clips import Frames, spread_indices
-from demo_t2v.evaluation.charts import GROUP, bar_chart
+from demo_t2v.evaluation.charts import GROUP_WIDTH, bar_chart
 from demo_t2v.evaluation.results import package_versions, write_json
 from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.score import BENCHMARK_VERSION
@@ -33,7 +33,7 @@ from demo_t2v.synthetic.sprites.renderer import Trajectory
 from demo_t2v.synthetic.toys.captions import CaptionWriter, verb_phrase
 from demo_t2v.synthetic.toys.classifier import classify_toys
 from demo_t2v.synthetic.toys.renderer import Act
-from demo_t2v.visualization.grids import draw_labeled_grid, image_grid, wrap
+from demo_t2v.visualization.grids import draw_labeled_grid, image_grid, wrap_text
 
 CONTENTS: Final = (
     ("car", "in the sky"),
@@ -267,7 +267,7 @@ def plot_accuracy(variants: Sequence[Variant]) -> Image.Image:
         for mode, grids in zip(PROMPT_MODES, rows, strict=False)
     }
     names = [variant.name.replace("_", " ") for variant in variants]  # allow line breaks
-    groups = ["\n".join(wrap(name, GROUP, 3)) for name in names]
+    groups = ["\n".join(wrap_text(name, GROUP_WIDTH, 3)) for name in names]
     return bar_chart(groups, series, "fraction of videos with correct content and motion")
 
 

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.evaluation.errors import EvaluationError
-from demo_t2v.inference.jobs import video_seed
+from demo_t2v.inference.jobs import derive_video_seed
 from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.classifier import classify_video
 from demo_t2v.synthetic.sprites.renderer import (
@@ -86,7 +86,7 @@ def list_prompts(
             text = write_caption(object_name, motion, speed, background)
             key = f"{label}-{number:03d}"
             request = object_name, motion, speed, background, is_held_out
-            prompts.append(SpritePrompt(key, text, *request, video_seed(seed, key, 0)))
+            prompts.append(SpritePrompt(key, text, *request, derive_video_seed(seed, key, 0)))
     return prompts
 
 

@@ -24,7 +24,7 @@ from demo_t2v.evaluation.synthetic.prompts import SpritePrompt
 from demo_t2v.evaluation.synthetic.score import BENCHMARK_VERSION, Report, Subject, VideoScore
 from demo_t2v.evaluation.videos import VideoClip, VideoSource, find_common_model, list_videos
 from demo_t2v.model_zoo.model import ModelInfo
-from demo_t2v.synthetic.scene import SIDE
+from demo_t2v.synthetic.scene import CLASSIFIER_RESOLUTION
 
 FPS: Final = 8
 """Frame rate of the synthetic clips."""
@@ -40,10 +40,10 @@ def resolve_scoring_config(model: ModelInfo, config: InferenceConfig) -> Resolve
     Raises ConfigError for invalid settings, and EvaluationError if the videos would be too small.
     """
     resolved = model.complete(config)
-    if min(resolved.height, resolved.width) < SIDE:
+    if min(resolved.height, resolved.width) < CLASSIFIER_RESOLUTION:
         raise EvaluationError(
             f"The videos would be {resolved.width}x{resolved.height} pixels, "
-            f"but scoring needs at least {SIDE}x{SIDE}."
+            f"but scoring needs at least {CLASSIFIER_RESOLUTION}x{CLASSIFIER_RESOLUTION}."
         )
     return resolved
 

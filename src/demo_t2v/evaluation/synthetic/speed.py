@@ -21,7 +21,7 @@ LINEAR_MOTIONS: Final = tuple(MOTIONS)[:8]
 """Motions along a straight line at constant speed."""
 NONLINEAR_MOTIONS: Final = ("grows", "shrinks", "circles", "bounces")
 """Non-linear motions, which are used to calibrate relative speed factors."""
-KNOBS: Final = (-1.5, -1.0, -0.5, 0.0, 0.5, 1.0, 1.5)
+SPEED_CONTROL_VALUES: Final = (-1.5, -1.0, -0.5, 0.0, 0.5, 1.0, 1.5)
 """Default speed control values to measure during calibration."""
 MIN_CORRECT: Final = 0.75
 """Minimum number of correct videos at a speed control value, as a fraction of the number at 0."""
@@ -58,7 +58,7 @@ def calibrate(
     runner: Runner,
     num_across: int = 4,
     num_others: int = 4,
-    knobs: Sequence[float] = KNOBS,
+    knobs: Sequence[float] = SPEED_CONTROL_VALUES,
     on_knob: Callable[[float, NDArray[np.float64]], None] | None = None,
 ) -> SpeedCalibration:
     """Calibrate a `sprites` model from `num_across + num_others` videos per value in `knobs`.

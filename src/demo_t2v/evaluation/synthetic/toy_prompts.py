@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.synthetic.prompts import HELD_OUT, TRAINED, SpritePrompt
-from demo_t2v.inference.jobs import video_seed
+from demo_t2v.inference.jobs import derive_video_seed
 from demo_t2v.synthetic.toys.captions import CaptionWriter
 from demo_t2v.synthetic.toys.classifier import classify_toys
 from demo_t2v.synthetic.toys.renderer import CHARACTERS, SPEEDS, Act, compute_track, render
@@ -116,7 +116,7 @@ def _sample_prompts(
         key = f"{label}-{len(texts):03d}"
         texts.add(text)
         request = name, action, speed, _format_scene(scene, night), is_held_out
-        yield ToyPrompt(key, text, *request, video_seed(seed, key, 0), act.direction)
+        yield ToyPrompt(key, text, *request, derive_video_seed(seed, key, 0), act.direction)
 
 
 def _format_scene(scene: str, night: bool) -> str:

@@ -138,7 +138,7 @@ def _run_actor_pool(
     shared_state = (folder.names, folder.new, pictures)
     results = rows.map_batches(
         Worker,
-        fn_constructor_args=(jobs, with_absolute_paths(config), folder_arguments, *shared_state),
+        fn_constructor_args=(jobs, make_paths_absolute(config), folder_arguments, *shared_state),
         batch_size=1,
         compute=ray.data.ActorPoolStrategy(size=workers),
         num_gpus=1 if gpus else 0,
@@ -168,7 +168,7 @@ def _path_exists(file: str) -> bool:
     return Path(file).exists()
 
 
-def with_absolute_paths(config: InferenceConfig) -> InferenceConfig:
+def make_paths_absolute(config: InferenceConfig) -> InferenceConfig:
     """Make the config's local paths absolute, since actors may use another working directory."""
 
     def absolute(name: str) -> str:

@@ -46,7 +46,7 @@ FOLDERS: Final = {
 """Each repository's folder names: in the official code, and after `git clone`."""
 
 
-def model_of(repository: str) -> Literal["base", "demo"]:
+def get_model_key(repository: str) -> Literal["base", "demo"]:
     """Return the `HUB_FILES` key of the model whose UNet is in `repository`."""
     return "demo" if repository == DEMO_REPOSITORY else "base"
 
@@ -139,9 +139,9 @@ def _download(repository: str, name: str) -> Path:
     return folder / name
 
 
-def downloaded(repository: str) -> OfficialFiles:
+def find_downloaded_files(repository: str) -> OfficialFiles:
     """Return a repository's model files from the Hub cache. Raises ModelError if incomplete."""
-    model = model_of(repository)
+    model = get_model_key(repository)
     found: dict[str, Path] = {}
     for source, names in HUB_FILES[model].items():
         for name in names:
@@ -155,7 +155,7 @@ def downloaded(repository: str) -> OfficialFiles:
     return OfficialFiles.from_unet_file(found[DEMO if model == "demo" else BASE], found)
 
 
-def stored(files: str) -> str:
+def resolve_official_paths(files: str) -> str:
     """Resolve missing paths in a comma-separated list to files in a Git clone or the Hub cache.
 
     This lets configs from the official code find their weights. A path is replaced only if its

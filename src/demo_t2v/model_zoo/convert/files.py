@@ -34,14 +34,14 @@ from torch import Tensor
 
 from demo_t2v.loaders.model_folder import ModelError, first_line, network_files
 from demo_t2v.model_zoo.convert.key_maps import has_motion
-from demo_t2v.model_zoo.readers import PUBLISHED, read_tensors
+from demo_t2v.model_zoo.readers import OFFICIAL_REPOSITORIES, read_tensors
 
 BASE: Final = "text2video_pytorch_model.pth"
 AUTOENCODER: Final = "VQGAN_autoencoder.pth"
 CLIP: Final = "open_clip_pytorch_model.bin"
 DEMO: Final = "demo.pth"
 MOTION_ENCODER: Final = "motion_encoder.pth"
-BASE_REPOSITORY, DEMO_REPOSITORY = PUBLISHED
+BASE_REPOSITORY, DEMO_REPOSITORY = OFFICIAL_REPOSITORIES
 NAMES: Final = (BASE, AUTOENCODER, CLIP, DEMO, MOTION_ENCODER)
 BASE_FOLDERS: Final = ("modelscopet2v", BASE_REPOSITORY.rpartition("/")[2])
 """The base model's folder names: in the official code, and after `git clone`."""
@@ -125,7 +125,7 @@ class OfficialFiles:
             base = f" or in {BASE_FOLDERS[0]}" if {AUTOENCODER, CLIP} & {*missing} else ""
             raise ModelError(
                 f"{denoiser} requires {files} in the same "
-                f"folder{base}.{remedy(companions[missing[-1]])}"
+                f"folder{base}.{suggest_remedy(companions[missing[-1]])}"
             )
         return cls(
             denoiser,
@@ -152,7 +152,7 @@ def _find_denoiser(folder: Path) -> Path | None:
             if (parent / name).is_file():
                 missing = parent / denoiser
                 raise ModelError(
-                    f"{missing} is missing, although {name} is present.{remedy(missing)}"
+                    f"{missing} is missing, although {name} is present.{suggest_remedy(missing)}"
                 )
     return None
 
@@ -177,7 +177,7 @@ def _locate_companion_files(denoiser: Path) -> dict[str, Path]:
     }
 
 
-def remedy(file: Path) -> str:
+def suggest_remedy(file: Path) -> str:
     """Return an error message hint that explains how to replace a missing or invalid file."""
     present = file.is_file()
     if file.name not in NAMES:
@@ -204,10 +204,10 @@ def read_torch_file(file: Path) -> dict[str, Tensor]:
         if isinstance(content, dict) and isinstance(content.get(key), dict):
             content = content[key]
     if not isinstance(content, dict) or not content:
-        raise ModelError(f"{file} does not contain a state dict.{remedy(file)}")
+        raise ModelError(f"{file} does not contain a state dict.{suggest_remedy(file)}")
     for name, value in content.items():
         if not isinstance(name, str) or not isinstance(value, Tensor):
-            raise ModelError(f"{file}: The entry {name} is not a tensor.{remedy(file)}")
+            raise ModelError(f"{file}: The entry {name} is not a tensor.{suggest_remedy(file)}")
     return content
 
 
@@ -226,7 +226,9 @@ def check_intact(file: Path, tensors: Mapping[str, Tensor]) -> None:
         data: Any = torch.empty(0, dtype=torch.uint8).set_(tensor.untyped_storage()).numpy()
         # torch.save writes zeros when checksums are disabled.
         if not known & {(len(data), zlib.crc32(data)), (len(data), 0)}:
-            raise ModelError(f"{file} is corrupt (checksum mismatch in {name}).{remedy(file)}")
+            raise ModelError(
+                f"{file} is corrupt (checksum mismatch in {name}).{suggest_remedy(file)}"
+            )
 
 
 def read_weights(folder: Path) -> dict[str, Tensor]:
@@ -239,7 +241,7 @@ def read_weights(folder: Path) -> dict[str, Tensor]:
 
 def _load_checkpoint(file: Path) -> Any:
     if not file.is_file():
-        raise ModelError(f"{file} does not exist.{remedy(file)}")
+        raise ModelError(f"{file} does not exist.{suggest_remedy(file)}")
     replaced: list[Any] = [(_Placeholder, name) for name in _PLACEHOLDER_GLOBALS]
     try:
         # Files written before PyTorch 1.6 are not zip archives and cannot be memory-mapped.
@@ -258,4 +260,4 @@ def _load_checkpoint(file: Path) -> Any:
             size = f"{file.stat().st_size / 1e9:.1f} GB"
             raise ModelError(f"Not enough virtual memory to map {file} ({size}).") from None
         problem = f"is corrupt or truncated ({first_line(error)})"
-    raise ModelError(f"{file} {problem}.{remedy(file)}")
+    raise ModelError(f"{file} {problem}.{suggest_remedy(file)}")

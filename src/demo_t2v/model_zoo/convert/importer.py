@@ -32,7 +32,7 @@ from demo_t2v.loaders.model_folder import (
     load_network,
     network_files,
 )
-from demo_t2v.model_zoo.convert.download import downloaded
+from demo_t2v.model_zoo.convert.download import find_downloaded_files
 from demo_t2v.model_zoo.convert.files import (
     AUTOENCODER,
     BASE,
@@ -44,7 +44,7 @@ from demo_t2v.model_zoo.convert.files import (
     check_intact,
     read_torch_file,
     read_weights,
-    remedy,
+    suggest_remedy,
 )
 from demo_t2v.model_zoo.convert.key_maps import (
     autoencoder_from_original,
@@ -59,7 +59,7 @@ from demo_t2v.model_zoo.convert.openclip import (
     infer_text_encoder,
     text_from_openclip,
 )
-from demo_t2v.model_zoo.readers import PUBLISHED, read_object
+from demo_t2v.model_zoo.readers import OFFICIAL_REPOSITORIES, read_json_object
 from demo_t2v.models.state_dicts import StateDictError, check_state_dict, get_shapes
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
@@ -129,8 +129,12 @@ def convert(
 
 
 def _open_source(source: Path | OfficialFiles) -> SourceNetworks:
-    if isinstance(source, Path) and source.as_posix() in PUBLISHED and not source.exists():
-        source = downloaded(source.as_posix())
+    if (
+        isinstance(source, Path)
+        and source.as_posix() in OFFICIAL_REPOSITORIES
+        and not source.exists()
+    ):
+        source = find_downloaded_files(source.as_posix())
     if isinstance(source, OfficialFiles):
         return _open_official(source)
     if (source / "model_index.json").is_file():
@@ -189,7 +193,9 @@ def _open_file(
     except StateDictError as error:
         is_other_file = file.name in NAMES and file.name not in names
         hint = (
-            f" Expected {' or '.join(names)} in this position." if is_other_file else remedy(file)
+            f" Expected {' or '.join(names)} in this position."
+            if is_other_file
+            else suggest_remedy(file)
         )
         raise ModelError(f"{file}: {str(error).rstrip('.')}.{hint}") from None
     return SourceNetwork(network, file, lambda: key_map(read_torch_file(file), network))
@@ -207,7 +213,7 @@ def _open_diffusers(folder: Path) -> SourceNetworks:
     Its text encoder lacks OpenCLIP's last layer, whose output is never used. An all-zero layer,
     which acts as the identity, is added in its place.
     """
-    check_convertible(folder, read_object(folder / "model_index.json"))
+    check_convertible(folder, read_json_object(folder / "model_index.json"))
     scheduler = folder / "scheduler" / "scheduler_config.json"
     if scheduler.is_file():
         check_noise_schedule(scheduler)
@@ -233,7 +239,7 @@ def _open_diffusers(folder: Path) -> SourceNetworks:
 
 def _build_unet_from_diffusers(folder: Path) -> DemoUNet:
     """Build a DemoUNet without a motion branch from a `UNet3DConditionModel` config."""
-    sizes = read_object(folder / "config.json")
+    sizes = read_json_object(folder / "config.json")
     keys = ["block_out_channels", "layers_per_block", "cross_attention_dim", "attention_head_dim"]
     keys += ["norm_num_groups", "in_channels", "out_channels"]
     try:

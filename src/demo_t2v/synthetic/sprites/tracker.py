@@ -10,7 +10,13 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from demo_t2v.synthetic.scene import SIDE, Floats, Scene, as_image, average_pool
+from demo_t2v.synthetic.scene import (
+    CLASSIFIER_RESOLUTION,
+    Floats,
+    Scene,
+    average_pool,
+    expand_background,
+)
 from demo_t2v.synthetic.sprites.renderer import OBJECTS, Trajectory, render_sprite
 from demo_t2v.synthetic.template_matching import (
     compute_frame_features,
@@ -21,7 +27,7 @@ from demo_t2v.synthetic.template_matching import (
 
 COARSE: Final = 16
 """Resolution of the first search, which tries every object."""
-FINE: Final = SIDE
+FINE: Final = CLASSIFIER_RESOLUTION
 """Resolution of the second search, which tries only the best candidates."""
 SIZES: Final = tuple(0.21 * 1.15**step for step in range(9))  # 0.21 ... 0.64
 ANGLES: Final = {COARSE: tuple(range(0, 360, 24)), FINE: tuple(range(0, 360, 15))}
@@ -80,8 +86,13 @@ class Match:
         rendered = _render_poses(
             self.thing, [(x, y, max(size, 0.05), turn) for x, y, size, turn in poses]
         )
-        sprites = average_pool(rendered.astype(np.float32), SIDE).astype(np.float64) / 255
-        return np.asarray(sprites[..., :3] - sprites[..., 3:] * as_image(self.scene.backdrop))
+        sprites = (
+            average_pool(rendered.astype(np.float32), CLASSIFIER_RESOLUTION).astype(np.float64)
+            / 255
+        )
+        return np.asarray(
+            sprites[..., :3] - sprites[..., 3:] * expand_background(self.scene.backdrop)
+        )
 
     def find_path_near_angles(self, angles: NDArray[np.float64]) -> MatchedPath:
         """Find the best path within one grid step (15 degrees) of the given angles (F,)."""
@@ -162,7 +173,7 @@ def _render_poses(
     thing: str, poses: Iterable[tuple[float, float, float, float]]
 ) -> NDArray[np.uint8]:
     """Render (x, y, size, angle) poses as premultiplied RGBA: (P, H, W, 4)."""
-    return np.stack([render_sprite(thing, *pose, 2 * SIDE) for pose in poses])
+    return np.stack([render_sprite(thing, *pose, 2 * CLASSIFIER_RESOLUTION) for pose in poses])
 
 
 def _gauss_newton_step(

@@ -9,7 +9,7 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from demo_t2v.conditioning.vocabulary import Vocabulary, tokens
+from demo_t2v.conditioning.vocabulary import Vocabulary, tokenize
 from demo_t2v.synthetic.dataset import Classification, FramePair, SyntheticDataset
 from demo_t2v.synthetic.toys import captions
 from demo_t2v.synthetic.toys.classifier import classify_toys
@@ -68,7 +68,7 @@ class Toys(SyntheticDataset):
         )
 
     def common_words(self) -> Collection[str]:
-        return {word for phrase in captions.list_phrases(()) for word in tokens(phrase)}
+        return {word for phrase in captions.list_phrases(()) for word in tokenize(phrase)}
 
     def classify(self, frames: NDArray[np.uint8]) -> Classification:
         result = classify_toys(frames)

@@ -16,7 +16,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 from numpy.typing import NDArray
 
 from demo_t2v.synthetic.rendering import render_pyramid
-from demo_t2v.synthetic.scene import SIDE, Floats, Scene, average_pool
+from demo_t2v.synthetic.scene import CLASSIFIER_RESOLUTION, Floats, Scene, average_pool
 from demo_t2v.synthetic.template_matching import compute_frame_features
 from demo_t2v.synthetic.toys.renderer import load_sprite
 from demo_t2v.synthetic.toys.tracker import CharacterMatch, match_character
@@ -95,8 +95,8 @@ def _refine_at_edges(
     indices = np.flatnonzero(outward.any(1) & (best < 0.9))
     if not len(indices):
         return poses, best
-    factors = compute_frame_features(scene, SIDE)[indices]
-    for distance in (0, 4 / SIDE):
+    factors = compute_frame_features(scene, CLASSIFIER_RESOLUTION)[indices]
+    for distance in (0, 4 / CLASSIFIER_RESOLUTION):
         centers = (scene.centers + distance * outward)[indices]
         retry = match_character(match.figure, factors, centers)
         for index, pose, score in zip(indices, retry.track.poses(), retry.share, strict=True):
@@ -108,10 +108,12 @@ def _refine_at_edges(
 def _render_poses(poses: list[_Pose]) -> Floats:
     """Render poses with premultiplied alpha: (F, SIDE, SIDE, 4) in [0, 1]."""
     sprites = [
-        render_pyramid(load_sprite(int(cell)), x, y, size, angle, 2 * SIDE, width)
+        render_pyramid(load_sprite(int(cell)), x, y, size, angle, 2 * CLASSIFIER_RESOLUTION, width)
         for cell, x, y, size, angle, width in poses
     ]
-    return average_pool(np.asarray(np.stack(sprites) / 255, dtype=np.float32), SIDE)
+    return average_pool(
+        np.asarray(np.stack(sprites) / 255, dtype=np.float32), CLASSIFIER_RESOLUTION
+    )
 
 
 def _find_stray_pixels(scene: Scene, alpha: Floats) -> NDArray[np.bool_]:

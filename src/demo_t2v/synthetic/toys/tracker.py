@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.synthetic.rendering import Track, render_pyramid
-from demo_t2v.synthetic.scene import SIDE, Floats, Scene, average_pool, read_pixels
+from demo_t2v.synthetic.scene import CLASSIFIER_RESOLUTION, Floats, Scene, average_pool, read_pixels
 from demo_t2v.synthetic.template_matching import (
     compute_frame_features,
     compute_sprite_features,
@@ -29,11 +29,11 @@ from demo_t2v.synthetic.toys.renderer import (
 
 COARSE: Final = 16
 """Resolution of the first search, which tries every character."""
-REACH: Final = {COARSE: 1, SIDE: 2}
+SEARCH_RADIUS: Final = {COARSE: 1, CLASSIFIER_RESOLUTION: 2}
 """Search radius in pixels around the estimated center, by resolution."""
 SIZES: Final[Mapping[int, Sequence[float]]] = {
     COARSE: (0.4, 0.5, 0.6),
-    SIDE: tuple(0.28 * 1.15**step for step in range(8)),  # 0.28 ... 0.74
+    CLASSIFIER_RESOLUTION: tuple(0.28 * 1.15**step for step in range(8)),  # 0.28 ... 0.74
 }
 WIDTHS: Final = (1.0, -1.0)
 """Horizontal scales of a sprite and its mirror image."""
@@ -78,10 +78,12 @@ def identify_scene(frames: NDArray[np.uint8]) -> tuple[Scene, str, bool]:
 
 def find_character(scene: Scene) -> CharacterMatch:
     """Find the character whose explained fraction, summed over all frames, is highest."""
-    windows = extract_windows(compute_frame_features(scene, COARSE), scene.centers, REACH[COARSE])
+    windows = extract_windows(
+        compute_frame_features(scene, COARSE), scene.centers, SEARCH_RADIUS[COARSE]
+    )
     coarse = {name: _score_poses(windows, name).max(2) for name in CHARACTERS}  # (F, V * V) each
     ranking = sorted(coarse, key=lambda name: -np.clip(coarse[name].max(1), 0, None).sum())
-    features = compute_frame_features(scene, SIDE)
+    features = compute_frame_features(scene, CLASSIFIER_RESOLUTION)
     matches = []
     for name in ranking[:CANDIDATES]:
         centers = _shift_centers(scene.centers, coarse[name].argmax(1), COARSE)
@@ -91,8 +93,10 @@ def find_character(scene: Scene) -> CharacterMatch:
 
 def match_character(name: str, factors: Floats, centers: NDArray[np.float64]) -> CharacterMatch:
     """Find a character's best pose in each frame, near `centers` (F, 2) given as (y, x)."""
-    scores = _score_poses(extract_windows(factors, centers, REACH[SIDE]), name)  # (F, V * V, P)
-    poses = _list_poses(name, SIDE)
+    scores = _score_poses(
+        extract_windows(factors, centers, SEARCH_RADIUS[CLASSIFIER_RESOLUTION]), name
+    )  # (F, V * V, P)
+    poses = _list_poses(name, CLASSIFIER_RESOLUTION)
     per_pose = scores.max(1)  # (F, P)
     best = per_pose.max(1).astype(np.float64)
     per_loop = [
@@ -101,7 +105,7 @@ def match_character(name: str, factors: Floats, centers: NDArray[np.float64]) ->
         for first in [get_loop_offsets()[name, loop]]
     ]
     shifts, indices = np.divmod(scores.reshape(len(factors), -1).argmax(1), len(poses))
-    y, x = _shift_centers(centers, shifts, SIDE).T
+    y, x = _shift_centers(centers, shifts, CLASSIFIER_RESOLUTION).T
     cells, sizes, angles, widths = map(np.array, zip(*(poses[i] for i in indices), strict=True))
     track = Track(x, y, sizes, angles, widths, cells)
     return CharacterMatch(name, track, best, best[:, None] - np.stack(per_loop, 1))
@@ -111,7 +115,7 @@ def _shift_centers(
     centers: NDArray[np.float64], shifts: NDArray[np.int64], resolution: int
 ) -> NDArray[np.float64]:
     """Move `centers` (F, 2) by `shifts` (F,), which are flat indices into the search window."""
-    reach = REACH[resolution]
+    reach = SEARCH_RADIUS[resolution]
     offsets = np.stack(np.divmod(shifts, 2 * reach + 1), 1) - reach
     return np.asarray((nearest_pixel(centers, resolution) + offsets) / resolution, dtype=np.float64)
 
@@ -150,7 +154,7 @@ def _compute_pose_features(name: str, resolution: int) -> tuple[tuple[slice, sli
     Features are zero outside the box, so cropping halves the cost without changing the scores.
     """
     sprites = [
-        render_pyramid(load_sprite(cell), 0.5, 0.5, size, angle, 2 * SIDE, width)
+        render_pyramid(load_sprite(cell), 0.5, 0.5, size, angle, 2 * CLASSIFIER_RESOLUTION, width)
         for cell, size, angle, width in _list_poses(name, resolution)
     ]
     features = compute_sprite_features(np.stack(sprites), resolution)
@@ -163,4 +167,9 @@ def _compute_pose_features(name: str, resolution: int) -> tuple[tuple[slice, sli
 @cache
 def _render_backdrop(scene: str, night: bool) -> Floats:
     """Render an empty scene: (SIDE, SIDE, 3) in [0, 1]."""
-    return np.asarray(average_pool(render_scene(scene, night, 2 * SIDE)[None], SIDE)[0] / 255)
+    return np.asarray(
+        average_pool(
+            render_scene(scene, night, 2 * CLASSIFIER_RESOLUTION)[None], CLASSIFIER_RESOLUTION
+        )[0]
+        / 255
+    )

@@ -69,8 +69,8 @@ __all__ = [
     "VaeDistillationTrainConfig",
     "VideoDataset",
     "WebvidDataset",
+    "adapt_config_to_device",
     "find_models",
-    "fit_device",
 ]
 _log = logging.getLogger(__name__)
 _COMPONENTS: Final[Mapping[str, Sequence[str]]] = {
@@ -140,7 +140,7 @@ def _resolve_folder(name: str, kinds: Sequence[str]) -> Path:
     return download(name, checks)
 
 
-def fit_device(config: AnyTrainConfig) -> AnyTrainConfig:
+def adapt_config_to_device(config: AnyTrainConfig) -> AnyTrainConfig:
     """Adapt the config to this machine by falling back from fp16 to fp32 if there is no GPU.
 
     Logs a warning if the precision changes or if a distributed launch found no GPU.

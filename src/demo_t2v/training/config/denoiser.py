@@ -69,7 +69,7 @@ def _default_to_base(folder: Any, info: ValidationInfo) -> Any:
     return info.data["base"] if folder is None else folder
 
 
-NetworksOfBase = Annotated[ExpandedPath, BeforeValidator(_default_to_base)]
+PathDefaultingToBase = Annotated[ExpandedPath, BeforeValidator(_default_to_base)]
 
 
 def _check_lora(lora: Lora | None, info: ValidationInfo) -> Lora | None:
@@ -118,9 +118,9 @@ class DenoiserTrainConfig(TrainConfig):
     """Pretrained model to start from. If None, the UNet is initialized randomly. `base`,
     `autoencoder` and `clip` accept the same values as `--model`. `autoencoder` and `clip` also
     accept a single model component."""
-    autoencoder: NetworksOfBase = Field(None, validate_default=True)
+    autoencoder: PathDefaultingToBase = Field(None, validate_default=True)
     """Model that provides the VAE (`vae`). Defaults to `base`."""
-    clip: NetworksOfBase = Field(None, validate_default=True)
+    clip: PathDefaultingToBase = Field(None, validate_default=True)
     """Model that provides `tokenizer`, `content_encoder` and, for the regularization loss, `clip`.
     Defaults to `base`."""
     pretrained_motion_encoder: OptionalPath = None
@@ -278,7 +278,7 @@ class DenoiserTrainConfig(TrainConfig):
         )
 
 
-def generate_command(config: DenoiserTrainConfig) -> list[str]:
+def build_generate_command(config: DenoiserTrainConfig) -> list[str]:
     """Build the command line that generates a video with the trained model or LoRA."""
     prompt = config.preview_prompts[0] if config.preview_prompts else "PROMPT"
     final = str(config.log_dir / "final")

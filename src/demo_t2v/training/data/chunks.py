@@ -22,11 +22,11 @@ from demo_t2v.training.config import (
     ToysDataset,
     WebvidDataset,
 )
-from demo_t2v.training.data.features import side_multiple
+from demo_t2v.training.data.features import get_resolution_multiple
 from demo_t2v.training.data.sources import epoch_seed, open_source
 from demo_t2v.training.data.videos import open_stream, splits_long_videos
 
-CHUNK: Final = 500
+CHUNK_SIZE: Final = 500
 """Number of videos per cache chunk. For shards, each tar file is one chunk."""
 CAPTIONS: Final = "captions"
 """Key in `versions` for the checksum of a chunk's paths and captions."""
@@ -36,7 +36,7 @@ PATHS: Final = "paths"
 
 @dataclass(frozen=True)
 class SourceChunks:
-    """A dataset split into chunks of `CHUNK` videos. All clips of a video are in one chunk.
+    """A dataset split into chunks of `CHUNK_SIZE` videos. All clips of a video are in one chunk.
 
     For an endless (synthetic) source the last chunk is filled completely, so that a run with more
     clips can reuse the cache.
@@ -57,14 +57,14 @@ class SourceChunks:
         return self.source.bad if isinstance(self.source, VideoClips) else None
 
     def __len__(self) -> int:
-        return -(-len(self.source) // CHUNK)
+        return -(-len(self.source) // CHUNK_SIZE)
 
     def clips(self, number: int, split: bool = True) -> Iterator[CaptionedClip]:
         """Yield a chunk's clips for the first epoch, substituting other videos for unusable ones.
 
         If `split` is False, every video yields one clip regardless of its length.
         """
-        first, last = number * CHUNK, (number + 1) * CHUNK
+        first, last = number * CHUNK_SIZE, (number + 1) * CHUNK_SIZE
         seed = epoch_seed(self.seed, 0)
         for index in range(first, last if self.endless else min(last, len(self.source))):
             if isinstance(self.source, VideoClips) and split:
@@ -77,11 +77,11 @@ class SourceChunks:
         """Return the size and mtime of each video in a chunk, plus path and caption checksums.
 
         The result is empty unless the source reads video files. Other sources are fully identified
-        by `clip_descriptions`.
+        by `compute_cache_keys`.
         """
         if not isinstance(self.source, VideoClips):
             return {}
-        rows = range(number * CHUNK, min((number + 1) * CHUNK, len(self.source)))
+        rows = range(number * CHUNK_SIZE, min((number + 1) * CHUNK_SIZE, len(self.source)))
         checksums = {
             CAPTIONS: [self.source.checksum(rows)],
             PATHS: [self.source.checksum(rows, captions=False)],
@@ -110,7 +110,7 @@ class ShardChunks:
         return iter(stream)
 
     def versions(self, number: int) -> dict[str, list[int]]:  # noqa: ARG002
-        """Return an empty dict, because `clip_descriptions` already covers the file sizes."""
+        """Return an empty dict, because `compute_cache_keys` already covers the file sizes."""
         return {}
 
 
@@ -136,7 +136,7 @@ _LOCATION_KEYS: Final = {"folder", "video_dir", "path_column", "caption_column"}
 """Dataset keys that specify the location of the data rather than its content."""
 
 
-def clip_descriptions(config: DenoiserTrainConfig, chunks: Chunks) -> tuple[str, ...]:
+def compute_cache_keys(config: DenoiserTrainConfig, chunks: Chunks) -> tuple[str, ...]:
     """Return cache keys for the clip sampling settings: the current key, then legacy variants.
 
     The videos and captions themselves are tracked by `Chunks.versions`. Options added in later
@@ -150,7 +150,7 @@ def clip_descriptions(config: DenoiserTrainConfig, chunks: Chunks) -> tuple[str,
         key: settings[key] for key in settings if key in _ALWAYS_INCLUDED_KEYS or key in changed
     }
     if isinstance(dataset, FileDataset) and dataset.aspect_ratio_buckets:
-        settings["multiple"] = side_multiple(config)
+        settings["multiple"] = get_resolution_multiple(config)
     match dataset:
         case ShardsDataset():
             files = shard_files(dataset.folder)

@@ -28,7 +28,7 @@ from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.folder import format_examples
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
-from demo_t2v.training.data.chunks import CAPTIONS, PATHS, clip_descriptions, open_chunks
+from demo_t2v.training.data.chunks import CAPTIONS, PATHS, compute_cache_keys, open_chunks
 from demo_t2v.training.data.features import FeatureExtractor, required_features
 from demo_t2v.training.data.overview import log_video_summary
 from demo_t2v.training.data.video_versions import VideoVersions
@@ -122,7 +122,7 @@ class _CacheWriter:
         self.folder, self._base, self._any_videos = config.latents, config.base, any_videos
         self.chunks = open_chunks(config)
         self.extractor = FeatureExtractor(required_features(config))
-        clips = clip_descriptions(config, self.chunks)
+        clips = compute_cache_keys(config, self.chunks)
         self.made_by = {
             name: [_hash(f"{item} {feature.depends_on}") for item in clips]
             for name, feature in self.extractor.features.items()

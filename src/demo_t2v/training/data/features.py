@@ -31,13 +31,13 @@ from demo_t2v.losses.optical_flow import (
     lucas_kanade,
 )
 from demo_t2v.models.autoencoder import encode_clips
-from demo_t2v.models.text import penultimate_states, token_ids
+from demo_t2v.models.text import encode_penultimate_hidden_states, tokenize_prompts
 from demo_t2v.models.tokenizer import OpenCLIPTokenizer
 from demo_t2v.synthetic.dataset import extract_motion_phrase, get_dataset
 from demo_t2v.training.config import DenoiserTrainConfig
-from demo_t2v.training.networks import denoiser_multiple, has_motion_branch
+from demo_t2v.training.networks import get_latent_size_multiple, has_motion_branch
 
-FLOW_SIDE: Final = 32
+MAX_FLOW_RESOLUTION: Final = 32
 """Maximum flow resolution in pixels. The text-motion loss only compares the flow with small
 attention maps."""
 
@@ -112,16 +112,16 @@ def required_features(config: DenoiserTrainConfig) -> list[Feature]:
 def latent_shape(config: DenoiserTrainConfig) -> tuple[int, int, int, int]:
     """Return the latent shape (C, F, h, w) of a clip."""
     sizes = AutoencoderKL.load_config(component_folder(config.autoencoder, "vae"))
-    side = config.resolution // latent_pixels(config)
+    side = config.resolution // get_vae_scale_factor(config)
     return sizes["latent_channels"], config.num_frames, side, side
 
 
-def side_multiple(config: DenoiserTrainConfig) -> int:
+def get_resolution_multiple(config: DenoiserTrainConfig) -> int:
     """Return the number that frame height and width must be divisible by for the VAE and UNet."""
-    return latent_pixels(config) * denoiser_multiple(config)
+    return get_vae_scale_factor(config) * get_latent_size_multiple(config)
 
 
-def latent_pixels(config: DenoiserTrainConfig) -> int:
+def get_vae_scale_factor(config: DenoiserTrainConfig) -> int:
     """Return the spatial downsampling factor of the VAE."""
     sizes = AutoencoderKL.load_config(component_folder(config.autoencoder, "vae"))
     return int(2 ** (len(sizes["block_out_channels"]) - 1))
@@ -139,7 +139,7 @@ def latents_feature(config: DenoiserTrainConfig) -> Feature:
 
         return encode
 
-    return Feature("latents", network_hash(folder), load)
+    return Feature("latents", hash_model_folder(folder), load)
 
 
 FRAMES: Final = Feature(
@@ -201,9 +201,11 @@ def tokens_feature(config: DenoiserTrainConfig) -> Feature:
 
     def load() -> Compute:
         tokenizer = load_tokenizer(folder)
-        return lambda clip: token_ids(tokenizer, [clip.caption], encoder)[0]
+        return lambda clip: tokenize_prompts(tokenizer, [clip.caption], encoder)[0]
 
-    cache_key = f"{network_hash(folder)} {encoder.max_position_embeddings} {encoder.pad_token_id}"
+    cache_key = (
+        f"{hash_model_folder(folder)} {encoder.max_position_embeddings} {encoder.pad_token_id}"
+    )
     return Feature("tokens", cache_key, load, of_caption=True, uses_device=False)
 
 
@@ -254,19 +256,21 @@ def content_feature(config: DenoiserTrainConfig) -> Feature:
         tokens = text.load()
         encoder = load_network(CLIPTextModel, folder, dtype=torch.float32)
         encoder.requires_grad_(False).to(process_device())
-        return lambda clip: penultimate_states(encoder, tokens(clip)[None].to(process_device()))[0]
+        return lambda clip: encode_penultimate_hidden_states(
+            encoder, tokens(clip)[None].to(process_device())
+        )[0]
 
-    cache_key = f"{text.depends_on} {network_hash(folder)}"
+    cache_key = f"{text.depends_on} {hash_model_folder(folder)}"
     return Feature("content", cache_key, load, of_caption=True)
 
 
 def flow_feature(config: DenoiserTrainConfig) -> Feature:
     """Define the flow feature: optical flow between consecutive frames, shape (F-1, 2, h, w).
 
-    The flow is downscaled to at most `FLOW_SIDE` pixels per side, or the same area for non-square
-    frames, and is measured in pixels at that resolution.
+    The flow is downscaled to at most `MAX_FLOW_RESOLUTION` pixels per side, or the same area for
+    non-square frames, and is measured in pixels at that resolution.
     """
-    side = min(FLOW_SIDE, config.resolution)
+    side = min(MAX_FLOW_RESOLUTION, config.resolution)
 
     def load() -> Compute:
         estimator = flow_estimator(config)
@@ -305,7 +309,7 @@ def image_feature(config: DenoiserTrainConfig) -> Feature:
             f"regularization_weight requires a CLIP image encoder, but there is none in {folder}. "
             "Set regularization_weight: 0."
         )
-    cache_key = network_hash(folder)
+    cache_key = hash_model_folder(folder)
     sizes = CLIPConfig.from_pretrained(folder).to_dict()
     width, hidden_size = sizes["projection_dim"], sizes["text_config"]["hidden_size"]
     if width != hidden_size:
@@ -331,7 +335,7 @@ def image_feature(config: DenoiserTrainConfig) -> Feature:
     return Feature("image", cache_key, load)
 
 
-def network_hash(folder: Path) -> str:
+def hash_model_folder(folder: Path) -> str:
     """Return a short hash of the weights and config of a saved model or tokenizer.
 
     The library version and the source path are ignored. Raises ConfigError for an empty folder.

@@ -28,7 +28,7 @@ from demo_t2v.training.config import (
 from demo_t2v.training.data.feature_cache import open_cache
 from demo_t2v.training.data.features import (
     FeatureExtractor,
-    latent_pixels,
+    get_vae_scale_factor,
     required_features,
 )
 from demo_t2v.training.data.order import ClipOrder
@@ -297,7 +297,7 @@ def _format_bucket_counts(shapes: Iterable[Iterable[Shape | None]]) -> str:
 
 def _open_cached(config: DenoiserTrainConfig) -> ClipSamples:
     """Open the cached samples of the config's single dataset, which are the same every epoch."""
-    cache, pixels = open_cache(config), latent_pixels(config)
+    cache, pixels = open_cache(config), get_vae_scale_factor(config)
     shapes = {  # share one object per shape, as there may be millions of clips
         latents: Shape(latents[1], latents[2] * pixels, latents[3] * pixels)
         for latents in {*cache.shapes}

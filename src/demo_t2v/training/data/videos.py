@@ -19,7 +19,7 @@ from demo_t2v.training.config import (
     ShardsDataset,
     WebvidDataset,
 )
-from demo_t2v.training.data.features import side_multiple
+from demo_t2v.training.data.features import get_resolution_multiple
 
 MAX_SPLIT_VIDEOS: Final = 2000
 """Long videos are split only in datasets up to this size, because splitting requires probing every
@@ -43,7 +43,7 @@ def open_videos(config: DenoiserTrainConfig, dataset: FolderDataset | WebvidData
         resolution=config.resolution,
         max_bad_share=dataset.max_bad_share,
         repeat_frames=dataset.repeat_frames,
-        multiple=side_multiple(config) if dataset.aspect_ratio_buckets else 0,
+        multiple=get_resolution_multiple(config) if dataset.aspect_ratio_buckets else 0,
         lengths=dataset.frame_buckets,
         split=splits_long_videos(dataset),
         **columns,

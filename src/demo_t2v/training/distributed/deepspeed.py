@@ -73,7 +73,7 @@ def make_deepspeed_engine(task: Task, config: TrainConfig) -> Engine:
     return DeepSpeedEngine(task, config, accelerator, stage, schedule)
 
 
-def full_precision(weight: Tensor) -> Tensor:
+def gather_fp32_weight(weight: Tensor) -> Tensor:
     """Gather the float32 master copy of a trainable weight (collective)."""
     from deepspeed.utils import safe_get_full_fp32_param
 
@@ -160,7 +160,7 @@ class DeepSpeedEngine(Engine):
             weights: list[Tensor] = list(self.parameters.values())
             # EMAModel copies tensors without requires_grad instead of averaging them.
             if self.rounds:
-                weights = [full_precision(weight).requires_grad_() for weight in weights]
+                weights = [gather_fp32_weight(weight).requires_grad_() for weight in weights]
             self.average.step(weights)
 
     @torch.no_grad()
@@ -181,7 +181,7 @@ class DeepSpeedEngine(Engine):
         def full_weights() -> Iterator[tuple[str, Tensor]]:
             for name, weight in named_weights(self.task.model, frozen):
                 if name in self.parameters:
-                    yield name, full_precision(weight)
+                    yield name, gather_fp32_weight(weight)
                 elif self.rounds:
                     yield name, self.frozen.get(name, weight)  # only rank 0 needs them
                 else:

@@ -25,7 +25,7 @@ def named_weights(model: nn.Module, frozen: bool = True) -> Iterator[tuple[str, 
                 yield name, buffer
 
 
-def store_frozen_weights(layers: Iterable[nn.Module], precision: torch.dtype | None) -> None:
+def cast_frozen_weights(layers: Iterable[nn.Module], precision: torch.dtype | None) -> None:
     """Cast frozen linear and convolution weights to the autocast dtype.
 
     This halves their memory use without changing the results. Does nothing if `precision` is None.

@@ -20,7 +20,7 @@ from demo_t2v.training.networks import build, check_crop
 from demo_t2v.training.task import SimpleTask
 
 
-def draw_stills(
+def render_stills(
     world: DatasetName, seed: int, numbers: range, resolution: int
 ) -> list[SyntheticClip]:
     """Render one single-frame clip per sample index, determined by `seed` and the index."""
@@ -31,7 +31,7 @@ def draw_stills(
     ]
 
 
-def clip_pixels(clips: list[SyntheticClip]) -> Tensor:
+def stack_clip_frames(clips: list[SyntheticClip]) -> Tensor:
     """Concatenate the frames of all clips into a tensor (B*F, 3, H, W) in [-1, 1]."""
     return to_pixels(torch.from_numpy(np.concatenate([clip.frames for clip in clips])))
 
@@ -57,7 +57,7 @@ def memory_layout(config: TrainConfig) -> torch.memory_format:
     return torch.contiguous_format if channels_first else torch.channels_last
 
 
-def windows(images: Tensor, corners: Tensor, side: int) -> Tensor:
+def crop_images(images: Tensor, corners: Tensor, side: int) -> Tensor:
     """Crop images (B, C, H, W) to (B, C, side, side), given top-left (y, x) `corners` (B, 2)."""
     if side == images.shape[-1]:
         return images
@@ -92,8 +92,8 @@ class AutoencoderTask(SimpleTask):
     def batch(self, numbers: range) -> Tensor:
         """Render the frames (B, 3, H, W) in [-1, 1] for the given sample indices."""
         config = self.config
-        clips = draw_stills(config.world, config.seed, numbers, config.resolution)
-        pixels = clip_pixels(clips)
+        clips = render_stills(config.world, config.seed, numbers, config.resolution)
+        pixels = stack_clip_frames(clips)
         cropped = self.config.crop_steps * self.config.batch_size
         if self.config.crop and numbers.start < cropped:
             seeds = (sample_seed(self.config.seed, number) for number in numbers)

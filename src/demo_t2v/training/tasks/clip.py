@@ -18,7 +18,7 @@ from demo_t2v.training.config import ClipTrainConfig, MotionEncoderTrainConfig
 from demo_t2v.training.data.features import load_tokenizer
 from demo_t2v.training.networks import build
 from demo_t2v.training.task import SimpleTask
-from demo_t2v.training.tasks.autoencoder import clip_pixels, draw_stills
+from demo_t2v.training.tasks.autoencoder import render_stills, stack_clip_frames
 from demo_t2v.training.tasks.pretrained import load_encoder
 
 
@@ -46,7 +46,7 @@ class ClipTask(SimpleTask):
             text_config = sizes.get("text_config")
             if not isinstance(text_config, dict) or "max_position_embeddings" not in text_config:
                 raise ConfigError("model: text_config.max_position_embeddings is required.")
-            tokenizer, sizes["text_config"] = new_tokenizer(config, text_config)
+            tokenizer, sizes["text_config"] = build_tokenizer(config, text_config)
             model = build(_build_clip, sizes)
         else:
             tokenizer = load_tokenizer(component_folder(config.text, "tokenizer"))
@@ -61,8 +61,8 @@ class ClipTask(SimpleTask):
 
     def batch(self, numbers: range) -> tuple[Tensor, Tensor]:
         """Return token ids (B, L) and images (B, 3, H, W) in [-1, 1]."""
-        clips = draw_stills(self.config.world, self.config.seed, numbers, self.config.resolution)
-        return self.tokens([clip.caption for clip in clips]), clip_pixels(clips)
+        clips = render_stills(self.config.world, self.config.seed, numbers, self.config.resolution)
+        return self.tokens([clip.caption for clip in clips]), stack_clip_frames(clips)
 
     def tokens(self, captions: list[str]) -> Tensor:
         """Tokenize captions to (B, L). Attention is causal, so padding to the longest is enough."""
@@ -102,11 +102,11 @@ def _build_clip_with_frozen_text(text: CLIPTextModel, sizes: dict[str, Any]) -> 
     return model
 
 
-def new_tokenizer(
+def build_tokenizer(
     config: ClipTrainConfig | MotionEncoderTrainConfig, sizes: dict[str, Any]
 ) -> tuple[CLIPTokenizer, dict[str, Any]]:
     """Train a tokenizer on synthetic captions and return it with a matching text encoder config."""
-    captions = [clip.caption for clip in draw_stills(config.world, config.seed, range(4000), 8)]
+    captions = [clip.caption for clip in render_stills(config.world, config.seed, range(4000), 8)]
     tokenizer = train_tokenizer(captions, config.vocab_size, sizes["max_position_embeddings"])
     tokens = {
         "vocab_size": len(tokenizer),

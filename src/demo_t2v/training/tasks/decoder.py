@@ -23,7 +23,7 @@ from demo_t2v.training.tasks.vae_distillation import compute_foreground_masks, w
 
 INTERVAL: Final = 4
 """Decode only every fourth frame, because consecutive frames are similar."""
-SMALL_ERROR: Final = 0.1
+SMOOTH_L1_BETA: Final = 0.1
 """Smooth L1 threshold for pixels in [-1, 1]. Larger errors count linearly, so that errors on a
 character's outline do not drown out background detail."""
 
@@ -109,7 +109,7 @@ class DecoderTask(SimpleTask):
         scenes = batch.scenes[:, None].expand_as(frames)
         foreground = compute_foreground_masks(frames.flatten(0, 1), scenes.flatten(0, 1))
         pixels = to_pixels(frames.flatten(0, 1))
-        error = F.smooth_l1_loss(reconstruction, pixels, beta=SMALL_ERROR, reduction="none")
+        error = F.smooth_l1_loss(reconstruction, pixels, beta=SMOOTH_L1_BETA, reduction="none")
         weights = 1 + (self.config.thing_weight - 1) * foreground
         squares = (reconstruction - pixels).square()
         return weighted_mean(error, weights), {

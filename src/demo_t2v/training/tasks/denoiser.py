@@ -17,7 +17,7 @@ from demo_t2v.loaders.model_folder import component_folder
 from demo_t2v.losses.objective import DenoiserBatch, DenoiserOutput, Objective
 from demo_t2v.losses.optical_flow import lucas_kanade
 from demo_t2v.models.autoencoder import encode_clips
-from demo_t2v.models.text import TextConditioner, TextStates, penultimate_states
+from demo_t2v.models.text import TextConditioner, TextStates, encode_penultimate_hidden_states
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.data.features import (
@@ -29,8 +29,8 @@ from demo_t2v.training.data.features import (
 from demo_t2v.training.data.samples import Sample, open_samples, sample_seed
 from demo_t2v.training.distractor import distractor_noise
 from demo_t2v.training.distributed.base import PRECISIONS
-from demo_t2v.training.distributed.model_weights import store_frozen_weights
-from demo_t2v.training.networks import check_fit
+from demo_t2v.training.distributed.model_weights import cast_frozen_weights
+from demo_t2v.training.networks import check_unet_compatibility
 from demo_t2v.training.pretrained_adapter import add_adapter
 from demo_t2v.training.tasks.pretrained import (
     build_vocabulary,
@@ -61,7 +61,9 @@ class DenoiserTask:
         self.unet = make_denoiser(config, self.latent_shape)
         self.vae = load_autoencoder(config) if config.encode_in_step else None
         content = load_encoder(component_folder(config.clip, "content_encoder"))
-        check_fit(config, self.unet, content, self.latent_shape[0], self.latent_shape[-1])
+        check_unet_compatibility(
+            config, self.unet, content, self.latent_shape[0], self.latent_shape[-1]
+        )
         motion = load_motion_encoder(config) if self.unet.config.motion else None
         tokenizer = load_tokenizer(component_folder(config.clip, "tokenizer"))
         content.requires_grad_(False).eval()  # type: ignore[no-untyped-call]
@@ -70,7 +72,7 @@ class DenoiserTask:
         self.negative_prompt = get_unconditional_prompt(config)
         self.null_ids = self.condition.tokens([self.negative_prompt])  # (1, L)
         with torch.no_grad():  # (1, L, D), constant because the encoder is frozen
-            self.null_states = penultimate_states(content, self.null_ids)
+            self.null_states = encode_penultimate_hidden_states(content, self.null_ids)
         self.model = nn.ModuleDict({"unet": self.unet})
         if motion is not None:
             self.model["motion_encoder"] = motion
@@ -86,7 +88,7 @@ class DenoiserTask:
             add_adapter(self.unet, motion, lora)
             if not self.config.fsdp and self.config.deepspeed_config is None:
                 layers = [*self.unet.blocks, *(motion.encoder.layers if motion else ())]
-                store_frozen_weights(layers, PRECISIONS[self.config.mixed_precision])
+                cast_frozen_weights(layers, PRECISIONS[self.config.mixed_precision])
             return
         if self.config.freeze_unet:
             for name, weight in self.unet.named_parameters():
@@ -202,9 +204,9 @@ class DenoiserTask:
         """
         assert self.condition.motion_encoder is not None
         if ids.ndim == 2:
-            return penultimate_states(self.condition.motion_encoder, ids)
+            return encode_penultimate_hidden_states(self.condition.motion_encoder, ids)
         texts, rows = torch.unique(ids.flatten(0, 1), dim=0, return_inverse=True)
-        states = penultimate_states(self.condition.motion_encoder, texts)
+        states = encode_penultimate_hidden_states(self.condition.motion_encoder, texts)
         return states[rows.view(ids.shape[:2])]
 
     def _sample_noise(
@@ -298,7 +300,7 @@ class DenoiserTask:
             return batch.content
         # The engine only moves trainable models to the device.
         encoder = self.condition.content_encoder.to(batch.content_ids.device)  # type: ignore[arg-type]
-        return penultimate_states(encoder, batch.content_ids)
+        return encode_penultimate_hidden_states(encoder, batch.content_ids)
 
     def pipeline(self) -> DemoPipeline:
         """Build a pipeline from the current weights."""

@@ -9,11 +9,11 @@ from torch import Tensor
 
 from demo_t2v.config import ConfigError
 from demo_t2v.diffusion.distillation import (
-    clean_target,
+    compute_distillation_target,
     distillation_loss,
+    make_student_scheduler,
     next_alpha_bar,
-    solve,
-    student_scheduler,
+    solve_ode,
 )
 from demo_t2v.diffusion.guidance import Denoiser, make_guidance
 from demo_t2v.diffusion.noise import NoiseProcess
@@ -58,7 +58,7 @@ class DistillationTask(DenoiserTask):
         self.steps = steps = config.num_inference_steps
         noise = self.noise_scheduler.config
         try:
-            self.scheduler = student_scheduler(noise, self.options.highest_noise_level, steps)
+            self.scheduler = make_student_scheduler(noise, self.options.highest_noise_level, steps)
         except ValueError as error:
             raise ConfigError(f"base: {error}") from None
         if steps * self.options.solver_steps > self.scheduler.config.num_train_timesteps:
@@ -103,9 +103,9 @@ class DistillationTask(DenoiserTask):
             alpha_bar = self.scheduler.alphas_cumprod[timestep]
             with torch.no_grad():
                 count = self.options.solver_steps
-                solution = solve(teacher_fn, latents, self.solver, step * count, count)
+                solution = solve_ode(teacher_fn, latents, self.solver, step * count, count)
                 alpha_bar_next = next_alpha_bar(self.scheduler, step)
-                target = clean_target(latents, solution, alpha_bar, alpha_bar_next)
+                target = compute_distillation_target(latents, solution, alpha_bar, alpha_bar_next)
             distillation_losses.append(distillation_loss(clean, target, alpha_bar))
             if weight and real.any() and latents.shape[2] > 1:
                 motion = video_motion(clean[real], batch.latents[real])

@@ -13,17 +13,17 @@ from transformers import CLIPTextConfig, CLIPTextModel
 
 from demo_t2v.config import ConfigError
 from demo_t2v.loaders.model_folder import component_folder
-from demo_t2v.models.text import TextConditioner, penultimate_states
+from demo_t2v.models.text import TextConditioner, encode_penultimate_hidden_states
 from demo_t2v.synthetic.dataset import SyntheticClip, get_dataset
 from demo_t2v.training.config import MotionEncoderTrainConfig
 from demo_t2v.training.data.features import load_tokenizer
 from demo_t2v.training.networks import build
 from demo_t2v.training.task import SimpleTask
-from demo_t2v.training.tasks.autoencoder import clip_pixels
-from demo_t2v.training.tasks.clip import new_tokenizer
+from demo_t2v.training.tasks.autoencoder import stack_clip_frames
+from demo_t2v.training.tasks.clip import build_tokenizer
 from demo_t2v.training.tasks.pretrained import load_encoder
 
-HIDDEN: Final = 256
+HEAD_HIDDEN_SIZE: Final = 256
 """Hidden size of the head that maps a caption embedding to pixels."""
 
 
@@ -43,7 +43,7 @@ class MotionEncoderTask(SimpleTask):
         if config.clip is None:
             if "max_position_embeddings" not in config.model:
                 raise ConfigError("model: max_position_embeddings is required unless clip is set.")
-            tokenizer, sizes = new_tokenizer(config, dict(config.model))
+            tokenizer, sizes = build_tokenizer(config, dict(config.model))
         else:
             tokenizer = load_tokenizer(component_folder(config.clip, "tokenizer"))
             encoder = load_encoder(component_folder(config.clip, "content_encoder"))
@@ -54,8 +54,8 @@ class MotionEncoderTask(SimpleTask):
         self.condition = TextConditioner(tokenizer, encoder, None)
         num_images = config.num_frames + self.dataset.has_detailed_scenes
         pixels = 3 * num_images * config.resolution**2
-        head = nn.Sequential(nn.Linear(encoder.config.hidden_size, HIDDEN), nn.SiLU())
-        head.append(nn.Linear(HIDDEN, pixels))
+        head = nn.Sequential(nn.Linear(encoder.config.hidden_size, HEAD_HIDDEN_SIZE), nn.SiLU())
+        head.append(nn.Linear(HEAD_HIDDEN_SIZE, pixels))
         self.encoder, self.model = encoder, nn.ModuleDict({"encoder": encoder, "head": head})
 
     def batch(self, numbers: range) -> tuple[Tensor, Tensor]:
@@ -69,7 +69,7 @@ class MotionEncoderTask(SimpleTask):
         ids = self.condition.tokens([clip.caption for clip in clips])
         # Attention is causal, so trailing padding can be dropped.
         longest = int(self.condition.eot_index(ids).max()) + 1
-        pixels = clip_pixels(clips).reshape(len(clips), -1)
+        pixels = stack_clip_frames(clips).reshape(len(clips), -1)
         if self.dataset.has_detailed_scenes:
             pixels = torch.cat([pixels, _render_backgrounds(clips, side)], dim=1)
         return ids[:, :longest], pixels
@@ -78,7 +78,9 @@ class MotionEncoderTask(SimpleTask):
         """Compute the mean squared error of the predicted pixels."""
         ids, pixels = batch
         rows = torch.arange(len(ids), device=ids.device)
-        states = penultimate_states(self.encoder, ids)[rows, self.condition.eot_index(ids)]
+        states = encode_penultimate_hidden_states(self.encoder, ids)[
+            rows, self.condition.eot_index(ids)
+        ]
         return F.mse_loss(self.model["head"](states).float(), pixels), {}
 
     def export(self, folder: Path) -> None:

@@ -24,7 +24,7 @@ from demo_t2v.synthetic.dataset import FramePair, get_dataset
 from demo_t2v.training.config import VaeDistillationTrainConfig
 from demo_t2v.training.networks import build, check_crop
 from demo_t2v.training.task import SimpleTask
-from demo_t2v.training.tasks.autoencoder import memory_layout, psnr, windows
+from demo_t2v.training.tasks.autoencoder import crop_images, memory_layout, psnr
 
 FOREGROUND_THRESHOLD: Final = 0.08
 """Pixels that differ from the background by more than this, on a scale of 0 to 1, are
@@ -125,10 +125,10 @@ class VaeDistillationTask(SimpleTask):
         taught = [pair.taught for pair in pairs]
         return FramePairs(
             taught=_stack_images(taught) if self.teacher else torch.from_numpy(np.stack(taught)),
-            large=windows(
+            large=crop_images(
                 _stack_images([pair.frame for pair in pairs]), corners * self.factor, side
             ),
-            things=windows(_compute_masks(pairs), corners * self.factor, side),
+            things=crop_images(_compute_masks(pairs), corners * self.factor, side),
             corners=corners,
         )
 
@@ -173,7 +173,7 @@ class VaeDistillationTask(SimpleTask):
         deviation = self.config.latent_noise / self.model.config.scaling_factor
         strength = deviation * torch.rand(len(latents), 1, 1, 1, device=latents.device)
         noisy = latents + strength * torch.randn_like(latents)
-        cropped = windows(noisy, batch.corners, batch.large.shape[-1] // self.factor)
+        cropped = crop_images(noisy, batch.corners, batch.large.shape[-1] // self.factor)
         return cropped.contiguous(memory_format=self.layout)
 
     @torch.no_grad()
