@@ -11,7 +11,7 @@ The parts run in this order:
     score-tables     the score tables in docs/sprites.md
     metrics          the metrics table in docs/evaluation.md (324 videos per model, and real clips)
     examples         the example videos for the web UI
-    animations       docs/motion.webp, timeline.webp, handles.webp and toys.webp
+    animations       docs/motion.webp, tiny.webp, toys.webp, timeline.webp and handles.webp
     explanation      docs/explain.webp
     sensitivity      the sensitivity table and chart in docs/evaluation.md
     disentanglement  the disentanglement table, chart and grids in docs/evaluation.md
@@ -108,10 +108,14 @@ def examples() -> None:
 
 
 def animations() -> None:
-    for name, *options in (("motion",), ("timeline", "--timelines"), ("handles", "--handles")):
+    for name, *options in (
+        ("motion", "--method", "--model", "tiny"),
+        ("tiny", "--figures", "--model", "tiny"),
+        ("toys", "--figures", "--model", "toys"),
+        ("timeline", "--timelines"),
+        ("handles", "--handles"),
+    ):
         run(SCRIPTS / "docs/motion_pictures.py", DOCS / f"{name}.webp", *options)
-    toys = "--figures", "--model", "toys"
-    run(SCRIPTS / "docs/motion_pictures.py", DOCS / "toys.webp", *toys)
 
 
 def explanation() -> None:

@@ -164,7 +164,7 @@ def test_explicit_settings_override_those_of_the_folder(stored: Path) -> None:
     """The stored folder was generated with older Wan defaults."""
     done = in_process.run(stored, "generate", "--config", "pictures.yaml", "--flow-shift", 5)
     assert done.returncode == 2
-    assert "already exists, made with flow_shift None, not 5.0" in done.stderr
+    assert "already exists and was generated with flow_shift None, not 5.0" in done.stderr
 
 
 @versions(VERSIONS[0])
@@ -263,7 +263,7 @@ def test_a_checkpoint_of_a_newer_version_is_left_alone(stored: Path) -> None:
     file.write_text(json.dumps(json.loads(file.read_text()) | {"version": 99}))
     before = sorted(os.walk(stored))
     done = in_process.run(stored, "train", "--config", f"{stage}.yaml", "num_steps=4")
-    assert_one_line(done, 2, "00000002: was written by a newer version", "update it")
+    assert_one_line(done, 2, "00000002 was written by a newer version", "Upgrade demo-t2v")
     assert sorted(os.walk(stored)) == before
 
 

@@ -60,9 +60,10 @@ def test_make_published_downloads_and_generates(
         patch.setattr(importer, "save_file", fill_disk)
         done = in_process.run(tmp_path, *generate)
     assert done.returncode == 2
-    assert "the disk has no room for the converted weights of models/demo" in done.stderr
+    assert "Not enough disk space" in done.stderr
+    assert "to convert models/demo" in done.stderr
     made = in_process.run(tmp_path, *generate)
     assert made.returncode == 0, made.stderr
     names = [Path(line).stem for line in made.stdout.splitlines()]
     assert [name[:12] for name in names] == ["1-slow-motio", "2-an-old-man", "3-jockeys-ra"]
-    assert made.stderr.startswith("3 made (")
+    assert made.stderr.startswith("3 generated (")

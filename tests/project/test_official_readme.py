@@ -115,15 +115,15 @@ def test_inference_script(clone: Path, hub: Path) -> None:
 @pytest.mark.parametrize(
     ("script", "change", "line"),
     [
-        ("inference", "all", "models/demo/demo.pth: there is no such file; "),
+        ("inference", "all", "models/demo/demo.pth does not exist."),
         (
             "train",
             "all",
-            "models/modelscopet2v/text2video_pytorch_model.pth: there is no such file",
+            "models/modelscopet2v/text2video_pytorch_model.pth does not exist.",
         ),
-        ("inference", "some", "demo.pth: needs VQGAN_autoencoder.pth, open_clip_pytorch_model.bin"),
-        ("inference", "path", f"{VIDEOS}: pretrained: there is no models/dmeo/demo.pth; "),
-        ("train", "path", f"{TRAINING}: pretrained: there is no models/dmeo/demo.pth; "),
+        ("inference", "some", "demo.pth requires VQGAN_autoencoder.pth"),
+        ("inference", "path", f"{VIDEOS}: pretrained: models/dmeo/demo.pth does not exist."),
+        ("train", "path", f"{TRAINING}: pretrained: models/dmeo/demo.pth does not exist."),
     ],
 )
 def test_missing_weights_give_a_one_line_error(

@@ -125,9 +125,8 @@ def _convert_cached(name: str, to_train: bool) -> Path:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
         raise ModelError(
-            f"Not enough disk space in {get_cache_root()} to convert "
-            f"{name}. Free several GB or set "
-            "XDG_CACHE_HOME to another disk."
+            f"Not enough disk space in {get_cache_root()} to convert {name}. "
+            "Free several GB or set XDG_CACHE_HOME to another disk."
         ) from None
 
 
