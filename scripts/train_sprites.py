@@ -99,7 +99,7 @@ TOYS: Final = tuple(
         Stage("finish", "VAE decoder fine-tuning", 20, 12),
     )
 )
-TINY: Final = (Stage("demo", "DEMO on decomposed prompts", 110, 100, world="tiny"),)
+TINY: Final = (Stage("demo", "DEMO on decomposed prompts", 120, 100, world="tiny"),)
 RECIPES: Final[Mapping[str, Sequence[Stage]]] = {"sprites": SPRITES, "toys": TOYS, "tiny": TINY}
 DATASETS: Final[Mapping[str, DatasetName]] = {"sprites": "sprites", "toys": "toys", "tiny": "toys"}
 """The synthetic dataset that each recipe is trained and evaluated on."""

@@ -9,7 +9,7 @@ train_dataset:
   small_pictures: true
   decomposed: true
 seed: 3
-num_steps: 1900
+num_steps: 2120
 batch_size: 8
 gradient_accumulation: 2
 mixed_precision: bf16
@@ -18,7 +18,7 @@ lr: 2.0e-3
 motion_lr: 3.0e-4
 lr_schedule: constant
 warmup_steps: 20
-decay_steps: 750
+decay_steps: 900
 weight_decay: 0.0
 timestep_shift: 4
 p_zero: 0.02

@@ -277,7 +277,7 @@ def test_max_memory_parses_the_same_from_flag_file_and_override(
         assert max_memory(None, f"max_memory={text}") == size
 
 
-@given(st.integers(1, 2**60))
+@given(st.integers(1, 2**48))  # larger sizes exceed the precision of a float
 def test_formatted_size_round_trips(size: int) -> None:
     text = format_size(size)
     read = max_memory(None, max_memory=text)

@@ -172,7 +172,7 @@ def test_base_without_motion_branch_rejects_motion_lora(
 ) -> None:
     still = tmp_path / "still"
     changed(tiny_pipeline, unet=tiny_unet(motion=False), motion_encoder=None).save_pretrained(still)
-    with pytest.raises(UserError, match="has no motion transformers"):
+    with pytest.raises(UserError, match="requires motion transformers"):
         stages.prepared_task(adapter_stage(still, tmp_path, "motion"))
     with pytest.raises(ConfigError, match=r"model: motion is true, but .* has no such layers"):
         stages.prepared_task(adapter_stage(still, tmp_path, "motion", "model={motion: true}"))

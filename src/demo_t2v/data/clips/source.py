@@ -24,7 +24,7 @@ class CaptionedClip:
         motions: (start frame, motion prompt) pairs that describe the action, if known.
         latents: Precomputed float32 latents of shape (C, F, h, w). If None, the VAE encodes
             `frames`.
-        distractor: Latents of another clip that matches the caption, for `p_distractor`.
+        distractor: Latents of a competing clip of the same subject, for `p_distractor`.
     """
 
     frames: NDArray[np.uint8]

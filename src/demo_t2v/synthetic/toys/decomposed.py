@@ -42,7 +42,11 @@ OPEN_SCENES: Final = {
     "sea": ("sea",),
 }
 """Candidate scenes for a content prompt without a scene, keyed by the character's default scene."""
-P_OPEN_SCENE: Final = 0.4
+P_OPEN_SCENE: Final = 0.3
+P_DEFAULT_SCENE: Final = 0.5
+"""Probability that a named scene is the default one. The frozen content encoder learned that
+"a dog" means "a dog in the park", so the UNet needs many examples to tell the two prompts apart.
+"""
 P_NIGHT: Final = 0.2
 P_NO_ACTION: Final = 0.03
 """Probability that the motion prompt names no action. The default action is used instead."""
@@ -68,6 +72,8 @@ def sample_decomposed_clip(
     scene = named_scene = sample_scene(character, acts, rng)
     if rng.random() < P_OPEN_SCENE:
         scene, named_scene = str(rng.choice(OPEN_SCENES[get_default_scene(character, acts)])), ""
+    elif rng.random() < P_DEFAULT_SCENE:
+        scene = named_scene = get_default_scene(character, acts)
     night = bool(rng.random() < P_NIGHT)
 
     writer = CaptionWriter(rng)
@@ -83,9 +89,7 @@ def sample_decomposed_clip(
         motions = [writer.motion(*swap_subject(character, act, names, rng)) for act in acts]
 
     track = compute_track(character, acts, frames)
-    other_scene = (
-        scene if named_scene else str(rng.choice(OPEN_SCENES[get_default_scene(character, acts)]))
-    )
+    other_scene = str(rng.choice(OPEN_SCENES[get_default_scene(character, acts)]))
     other_track = compute_track(character, sample_acts(character, frames, rng, *_TIMING), frames)
     return ToyClip(
         frames=render(track, scene, night, resolution),

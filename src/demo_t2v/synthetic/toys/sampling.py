@@ -48,7 +48,7 @@ class ToyClip:
     night: bool
     truth: Track
     distractor: tuple[Track, str] | None = None
-    """Track and scene of another clip that matches the caption, for `p_distractor`."""
+    """Track and scene of another clip of this character, for `p_distractor`."""
 
     def render_background(self, resolution: int) -> NDArray[np.float32]:
         """Render the scene without the character: (H, W, 3) in [0, 255]."""

@@ -182,7 +182,7 @@ class DenoiserTrainConfig(TrainConfig):
     `motion_strength=0` when the whole UNet is fine-tuned. Requires a motion branch and is not
     supported with `distillation`."""
     p_distractor: Annotated[float, Field(ge=0, le=1)] = 0.0
-    """Probability that another clip with the same caption is blended into a sample's noisy input,
+    """Probability that another clip of the same character is blended into a sample's noisy input,
     which teaches the model to remove ghosting. Requires a `toys` dataset with `decomposed` and
     `small_pictures`."""
     noise_strength: Annotated[float, Field(ge=0)] = 0.0
