@@ -30,6 +30,7 @@ p_distractor: 0.5
 video_motion_weight: 0.1
 text_motion_weight: 0.01
 regularization_weight: 0  # `toys` has no image encoder
+num_inference_steps: 8
 threads: 1
 resolution: 128
 log_interval: 25

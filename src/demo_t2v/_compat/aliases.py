@@ -593,6 +593,7 @@ NAMES: Final[Mapping[str, str]] = {
     "training.distributed.deepspeed.full_precision": "training.distributed.deepspeed.gather_fp32_weight",
     "training.distributed.model_weights.materialise": "training.distributed.model_weights.materialize",
     "training.distributed.model_weights.store_frozen_weights": "training.distributed.model_weights.cast_frozen_weights",
+    "training.distributed.model_weights.trained_parameters": "training.distributed.model_weights.trainable_parameters",
     "training.logging.Board": "training.logging.LoggingBackend",
     "training.logging.show_previews": "training.logging.log_previews",
     "training.motion_words.WordVectors": "training.motion_words.MotionTokenEmbeddings",

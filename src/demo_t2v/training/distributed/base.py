@@ -30,7 +30,7 @@ from demo_t2v.training.distributed.model_weights import (
     named_weights,
     repeated_blocks,
     to_device,
-    trained_parameters,
+    trainable_parameters,
 )
 from demo_t2v.training.optimizers import compute_lr_multiplier, make_ema, make_optimizer
 from demo_t2v.training.task import Task
@@ -102,7 +102,7 @@ class Engine:
             self.task.model, self.task.parameter_groups(), self.config
         )
         self.base_rates = [group["lr"] for group in self.optimizer.param_groups]
-        self.parameters = dict(trained_parameters(self.task.model))
+        self.parameters = dict(trainable_parameters(self.task.model))
         self.average = make_ema(self.parameters, self.config)
 
     def set_learning_rates(self, step: int) -> dict[str, float]:

@@ -24,7 +24,7 @@ from demo_t2v.training.distributed.deepspeed_config import Schedule, complete_se
 from demo_t2v.training.distributed.model_weights import (
     materialize,
     named_weights,
-    trained_parameters,
+    trainable_parameters,
 )
 from demo_t2v.training.optimizers import make_ema, make_optimizer
 from demo_t2v.training.requirements import compiles_adam
@@ -103,7 +103,7 @@ class DeepSpeedEngine(Engine):
         from transformers.integrations.deepspeed import unset_hf_deepspeed_config
 
         self.task.model.to(self.device)
-        self.parameters = dict(trained_parameters(self.task.model))
+        self.parameters = dict(trainable_parameters(self.task.model))
         # DeepSpeed casts all weights to half precision and keeps float32 copies only of the
         # trainable ones.
         self.rounds = self.config.mixed_precision != "no"

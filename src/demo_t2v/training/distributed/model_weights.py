@@ -37,7 +37,7 @@ def cast_frozen_weights(layers: Iterable[nn.Module], precision: torch.dtype | No
                 weight.data = weight.data.to(precision)
 
 
-def trained_parameters(model: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
+def trainable_parameters(model: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
     """Yield the trainable parameters with their names."""
     return ((name, p) for name, p in model.named_parameters() if p.requires_grad)
 
