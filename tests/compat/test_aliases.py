@@ -127,7 +127,7 @@ def test_legacy_csv_reader_returns_the_same_rows(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text('a,b\n"x\ny",2\n')
     assert [*read_rows(tmp_path / "a.csv", ValueError)] == [(1, ["a", "b"]), (3, ["x\ny", "2"])]
     (tmp_path / "a.csv").write_text('a,"b"c\n')
-    for file, message in (("a.csv", "line 1 is not valid CSV"), ("b.csv", "cannot be read")):
+    for file, message in (("a.csv", "line 1 is not valid CSV"), ("b.csv", "Cannot read")):
         with pytest.raises(ValueError, match=message):
             next(read_rows(tmp_path / file, ValueError))
 

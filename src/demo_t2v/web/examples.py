@@ -94,9 +94,9 @@ TINY_EXAMPLES: Final = tuple(
             0,
         ),
         (
-            "timeline: left, then right",
-            "a car in the city",
-            "0: a car drives to the left; 8: a car drives to the right",
+            "timeline: drive, then stop",
+            "a car in the desert",
+            "0: a car drives to the left; 8: a car stops",
             0,
         ),
     )
