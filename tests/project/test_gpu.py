@@ -80,7 +80,7 @@ from fake_gpu import install
 install()
 from demo_t2v.training.data import chunks
 from helpers import in_process, stages  # `stages` trains its tokenizer on fewer captions
-chunks.CHUNK = 5  # same as the `small_chunks` fixture
+chunks.CHUNK_SIZE = 5  # same as the `small_chunks` fixture
 for words in json.loads(sys.argv[1]):
     done = in_process.run(Path(), *words)
     print(done.stderr, flush=True)
@@ -115,7 +115,7 @@ def test_gpu_training_losses_match_cpu_losses(tmp_path: Path) -> None:
     assert on_gpu.returncode == 0, on_gpu.stdout + on_gpu.stderr
     on_cpu = "".join(in_process.run(tmp_path / "cpu", *words).stderr for words in commands)
     found, expected = (
-        [float(loss) for loss in re.findall(r"\bloss (\S+)", text)]
+        [float(loss) for loss in re.findall(r"\b(?:loss|Loss went from) (\S+)", text)]
         for text in (on_gpu.stdout, on_cpu)
     )
     assert len(expected) == len(commands)
