@@ -249,7 +249,7 @@ def test_invalid_configs_are_rejected(stages: Path, word: str, message: str) -> 
 
 
 @pytest.mark.slow
-def test_sprites_fast_runs_four_unguided_steps_without_warnings(
+def test_sprites_fast_runs_four_unguided_steps_without_other_warnings(
     tmp_path: Path,
 ) -> None:
     """This also holds in a fresh interpreter and without a writable cache."""
@@ -262,7 +262,8 @@ def test_sprites_fast_runs_four_unguided_steps_without_warnings(
         done = subprocess.run([python, "-m", "demo_t2v", *args, "--out", out], **options)
         assert done.returncode == 0, done.stderr
         report = r"1 generated \(sprites-fast, \d+ s, peak memory [\d.]+ ?[GM]iB\)\n"
-        assert re.fullmatch(report, done.stderr)
+        length_warning = "sprites-fast was trained on 16 frames. Shorter videos may end mid-motion."
+        assert re.fullmatch(rf"{length_warning}\n{report}", done.stderr)
         assert len(done.stdout.splitlines()) == 1
         (entry,) = read_manifest(tmp_path / out).values()
         settings = entry["settings"]
