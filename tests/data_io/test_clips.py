@@ -166,6 +166,16 @@ def test_caption_column_is_detected_by_name(tmp_path: Path, name: str, text: str
     assert {*read_captions(tmp_path / name)} == {("a.mp4", "a cat")}
 
 
+def test_content_and_motion_columns_reach_the_clip(clips: Path) -> None:
+    table = "video,caption,motion,content\nb.MP4,a dog runs,runs,a dog\nday/a.mov,a cat,,\n"
+    (clips / "captions.csv").write_text(table)
+    source = VideoClips(clips, clips, **SMALL)
+    found = [(clip.caption, clip.content, clip.motion) for clip in map(source.clip, (0, 1), (0, 0))]
+    assert found == [("a dog runs", "a dog", "runs"), ("a cat", "", "")]
+    (clips / "captions.csv").write_text(table.replace(",runs,", ",sprints,"))
+    assert VideoClips(clips, clips, **SMALL).checksum(range(2)) != source.checksum(range(2))
+
+
 def test_a_table_in_each_folder_of_videos(clips: Path) -> None:
     """Hugging Face datasets store their splits this way."""
     (clips / "test").mkdir()

@@ -341,8 +341,9 @@ class Table:
                     is_exact or not self.listed or None not in found[:2]
                 ):
                     return index, delimiter, cells
-                if len(cells) == len(self.columns) == 2 and _MEDIA_FILE_NAME.search(cells[0]):
-                    return -1, delimiter, [column.names[0] for column in self.columns]
+                required = [column.names[0] for column in self.columns if column.required]
+                if len(cells) == len(required) == 2 and _MEDIA_FILE_NAME.search(cells[0]):
+                    return -1, delimiter, required
             names = names if is_title else max([names, *candidates], key=_count_filled)
             if _count_filled(names) > 1 and not self.listed:
                 break

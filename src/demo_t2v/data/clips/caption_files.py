@@ -43,8 +43,8 @@ _HF_METADATA_FILES = ("dataset_dict", "dataset_info", "dataset_infos")
 """Metadata files of Hugging Face datasets, which are never caption tables."""
 
 
-def read_table(file: Path, path_column: str, caption_column: str) -> Iterator[tuple[str, str]]:
-    """Yield the (path, caption) pairs of a table. Raises ClipError if the table is invalid."""
+def read_table(file: Path, path_column: str, caption_column: str) -> Iterator[tuple[str, ...]]:
+    """Yield the (path, caption, content, motion) rows of a table, or raise ClipError."""
     aliases = {"videoid": _PATH_COLUMNS, "name": _CAPTION_COLUMNS}
     wanted = [*path_column.split("/"), caption_column]
     columns = [TableColumn((normalize_column_name(name),), required=True) for name in wanted]
@@ -52,18 +52,21 @@ def read_table(file: Path, path_column: str, caption_column: str) -> Iterator[tu
         TableColumn(aliases.get(name, (normalize_column_name(name),)), required=True)
         for name in wanted
     ]
+    optional = [TableColumn(("content",)), TableColumn(("motion",))]
+    table = Table(str(file), columns + optional, others=fallbacks + optional)
     try:
         with file.open("rb") as stream:
-            for row in Table(str(file), columns, others=fallbacks).rows(stream):
-                *parts, caption = ("" if cell is None else str(cell).strip() for cell in row.cells)
-                yield "/".join(filter(None, parts)), caption
+            for row in table.rows(stream):
+                texts = ("" if cell is None else str(cell).strip() for cell in row.cells)
+                *parts, caption, content, motion = texts
+                yield "/".join(filter(None, parts)), caption, content, motion
     except OSError as error:
         raise ClipError(f"Cannot read {file}: {describe_os_error(error, file)}.") from None
     except UserError as error:
         raise ClipError(str(error)) from None
 
 
-def read_folder(folder: Path, path_column: str, caption_column: str) -> Iterator[tuple[str, str]]:
+def read_folder(folder: Path, path_column: str, caption_column: str) -> Iterator[tuple[str, ...]]:
     """Yield the path, relative to `folder`, and the caption of each video and image."""
     try:
         files = list_files(folder)
@@ -83,18 +86,18 @@ def read_folder(folder: Path, path_column: str, caption_column: str) -> Iterator
     if not captions and (table := _find_table(folder, tables)):
         inner = Path(os.path.commonpath(parents))
         rows = [*read_table(table, path_column, caption_column)]
-        moved = _resolve_keys(folder, inner, common_clips, [key for key, _ in rows])
+        moved = _resolve_keys(folder, inner, common_clips, [key for key, *_ in rows])
         named = set[str]()
-        for key, caption in rows:
+        for key, *texts in rows:
             key = moved.get(key, key)
             named |= _get_name_variants(PureWindowsPath(key).name)
-            yield key, caption
+            yield key, *texts
         log_unused(folder, [clip for clip in clips if not _get_name_variants(clip.name) & named])
         return
     if not captions and folder not in parents and all(_find_table(p, tables) for p in parents):
         for parent in parents:  # splits of a Hugging Face dataset
-            for key, caption in read_folder(parent, path_column, caption_column):
-                yield (parent.relative_to(folder) / key).as_posix(), caption
+            for key, *texts in read_folder(parent, path_column, caption_column):
+                yield (parent.relative_to(folder) / key).as_posix(), *texts
         return
     if uncaptioned := [
         str(clip.relative_to(folder)) for clip in common_clips if clip not in captions
@@ -107,7 +110,7 @@ def read_folder(folder: Path, path_column: str, caption_column: str) -> Iterator
         )
     log_unused(folder, [file for file in files if file not in captions])
     for clip, caption in captions.items():
-        yield clip.relative_to(folder).as_posix(), caption
+        yield clip.relative_to(folder).as_posix(), caption, "", ""
 
 
 def _resolve_keys(

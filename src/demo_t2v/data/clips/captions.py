@@ -29,4 +29,5 @@ def read_captions(
             captions.
     """
     read = read_folder if file.is_dir() else read_table
-    yield from read(file, path_column, caption_column)
+    for key, caption, *_ in read(file, path_column, caption_column):
+        yield key, caption

@@ -25,6 +25,8 @@ class CaptionedClip:
         latents: Precomputed float32 latents of shape (C, F, h, w). If None, the VAE encodes
             `frames`.
         distractor: Latents of a competing clip of the same subject, for `p_distractor`.
+        content: Caption that describes only the appearance, or "" if the dataset has none.
+        motion: Caption that describes only the motion, or "" if the dataset has none.
     """
 
     frames: NDArray[np.uint8]
@@ -34,6 +36,8 @@ class CaptionedClip:
     motions: tuple[tuple[int, str], ...] = ()
     latents: NDArray[np.float32] | None = None
     distractor: NDArray[np.float32] | None = None
+    content: str = ""
+    motion: str = ""
 
 
 class ClipSource(Protocol):

@@ -15,7 +15,8 @@ from numpy.typing import NDArray
 
 from demo_t2v.data.clips.bad_videos import MIN_TRIED, BadVideos, describe_failure
 from demo_t2v.data.clips.buckets import Buckets, Shape, VideoMetadata
-from demo_t2v.data.clips.captions import find_video, read_captions
+from demo_t2v.data.clips.caption_files import read_folder, read_table
+from demo_t2v.data.clips.captions import find_video
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.errors import ClipError, VideoError
 from demo_t2v.data.folder import format_examples, get_media_type, media_type_from_extension
@@ -95,7 +96,11 @@ class VideoClips:
         if not videos.is_dir():
             raise ClipError(f"{videos} is not a folder of videos.")
         self._keys, self._captions = TextList(), TextList()
-        for key, caption in read_captions(captions, path_column, caption_column):
+        self._prompts: dict[int, tuple[str, str]] = {}
+        read = read_folder if captions.is_dir() else read_table
+        for key, caption, content, motion in read(captions, path_column, caption_column):
+            if content or motion:
+                self._prompts[len(self)] = content, motion
             self._keys.append(key)
             self._captions.append(caption)
         if not len(self):
@@ -112,6 +117,10 @@ class VideoClips:
         if not key or not caption:
             raise ClipError("The caption is empty." if key else "The path is empty.")
         return key, find_video(self.folder, key), caption
+
+    def prompts(self, index: int) -> tuple[str, str]:
+        """Return the `content` and `motion` captions of a row. A missing caption is empty."""
+        return self._prompts.get(index, ("", ""))
 
     def name(self, index: int) -> str:
         """Return the name used for a row in messages."""
@@ -150,6 +159,8 @@ class VideoClips:
         """Compute a checksum of the paths in `rows` and, optionally, their captions."""
         columns = (self._keys, self._captions) if captions else (self._keys,)
         texts = [column[row] for row in rows for column in columns]
+        if captions:
+            texts += [text for row in rows if any(self.prompts(row)) for text in self.prompts(row)]
         return zlib.crc32("\0".join(texts).encode("utf-8", "surrogatepass"))
 
     def _select_rows_to_check(self, rows: range) -> range:
@@ -289,7 +300,10 @@ class VideoClips:
                     break
             else:
                 self.bad.count(key)
-                return CaptionedClip(frames, caption, key, tuple(skipped))
+                content, motion = self.prompts(row)
+                return CaptionedClip(
+                    frames, caption, key, tuple(skipped), content=content, motion=motion
+                )
         raise ClipError(
             f"{self.bad.where}: {len(skipped):,} videos in a row could not be used: "
             f"{format_examples(list(dict.fromkeys(skipped)))}"
