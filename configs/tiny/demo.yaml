@@ -20,13 +20,14 @@ lr_schedule: constant
 warmup_steps: 20
 decay_steps: 900
 weight_decay: 0.0
-timestep_shift: 4
+timestep_shift: 3
 p_zero: 0.02
 p_zero_motion: 0.02
 p_zero_both: 0.02
 p_motion_phrase: 1
-p_motion_off: 0.25
-p_distractor: 0.5
+p_motion_off: 0.3
+p_distractor: 0.3
+p_pure_noise: 0.3
 video_motion_weight: 0.1
 text_motion_weight: 0.01
 regularization_weight: 0  # `toys` has no image encoder

@@ -44,7 +44,7 @@ def test_dataset_implements_the_interface(name):
     [
         ("sprites", {"poses": 0.2}, "0faced6047c1"),
         ("toys", {}, "754f68fbe382"),
-        ("toys", {"decomposed": True}, "a59d214bae9f"),
+        ("toys", {"decomposed": True}, "ae1d92fa194a"),
     ],
 )
 def test_random_draws_are_unchanged(name, options, expected):

@@ -84,3 +84,11 @@ def test_direction_is_right_unless_the_motion_prompt_names_one(clips):
 def test_held_out_pairs_are_never_shown():
     clips = [sample_decomposed_clip(np.random.default_rng(seed), 4) for seed in range(200)]
     assert not any(is_held_out_pair(clip.figure, act.action) for clip in clips for act in clip.acts)
+
+
+def test_some_clips_reverse_direction(clips):
+    turns = Counter(
+        (np.sign(x[7] - x[0]), np.sign(x[15] - x[8])) for x in (clip.truth.x for clip in clips)
+    )
+    assert turns[-1, 1] > 25
+    assert turns[1, -1] > 25

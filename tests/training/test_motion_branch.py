@@ -166,10 +166,34 @@ def test_text_motion_loss_works_with_rendered_latents() -> None:
 
 def test_distractor_changes_only_the_noise() -> None:
     plain, distracted = (
-        make_task(tiny_recipe(f"p_distractor={p}")).batch(range(3)) for p in (0, 1)
+        make_task(tiny_recipe(f"p_distractor={p}", "p_pure_noise=0")).batch(range(3))
+        for p in (0, 1)
     )
     assert torch.equal(plain.latents, distracted.latents)
     assert torch.equal(plain.timesteps, distracted.timesteps)
     assert not torch.equal(plain.noise, distracted.noise)
     with pytest.raises(ConfigError, match="p_distractor requires a toys dataset with decomposed"):
         make_task(tiny_recipe("train_dataset.decomposed=false"))
+
+
+@pytest.mark.parametrize("p_motion_off", [0, 1])
+def test_pure_noise_removes_only_the_signal_that_the_prompts_determine(p_motion_off: int) -> None:
+    options = "p_distractor=0", f"p_motion_off={p_motion_off}", "train_dataset.figures=[dog]"
+    plain, pure = (
+        make_task(tiny_recipe(f"p_pure_noise={p}", *options)).batch(range(24)) for p in (0, 1)
+    )
+    scheduler = make_task(tiny_recipe()).noise_scheduler
+    assert pure.timesteps.tolist() == [999] * 24
+    noisy = scheduler.add_noise(pure.latents, pure.noise, pure.timesteps)
+    signal = noisy - scheduler.add_noise(0 * plain.latents, plain.noise, pure.timesteps)
+    has_character, has_scene = (
+        part.flatten(1).abs().amax(1) > 1e-3 for part in signal.split([4, 3], dim=1)
+    )
+    assert 2 <= has_scene.sum() <= 12  # 30% of the prompts leave the scene open
+    if p_motion_off:
+        is_timeline = (pure.motion_ids != pure.motion_ids[:, :1]).flatten(1).any(1)
+        assert torch.equal(pure.motion_strength.bool(), is_timeline)
+        assert not has_character[is_timeline].any()
+        assert has_character[~is_timeline].float().mean() > 0.8
+    else:
+        assert has_character.sum() <= 1

@@ -21,6 +21,7 @@ from demo_t2v.synthetic.toys.captions import CaptionWriter
 from demo_t2v.synthetic.toys.renderer import (
     CHARACTERS,
     Act,
+    Direction,
     compute_track,
     get_default_scene,
     render,
@@ -30,6 +31,7 @@ from demo_t2v.synthetic.toys.sampling import (
     sample_acts,
     sample_scene,
     swap_subject,
+    travels,
     weight_characters,
 )
 
@@ -50,7 +52,11 @@ P_DEFAULT_SCENE: Final = 0.5
 P_NIGHT: Final = 0.2
 P_NO_ACTION: Final = 0.03
 """Probability that the motion prompt names no action. The default action is used instead."""
-P_CAPTION: Final = 0.65
+P_REVERSAL: Final = 0.07
+"""Probability that the character travels one way and then back, which rarely occurs by chance."""
+P_KEEP_STILL: Final = 0.4
+"""Probability of keeping a clip in which the character only stands or sits, which is easy."""
+P_CAPTION: Final = 0.6
 """Probability that the motion prompt is a whole caption, as in a call without `motion_prompt`."""
 _TIMING: Final = (0.7, 0.28, 0.02), (0.12, 0.76, 0.12)
 """The `p_counts` and `p_quarters` arguments of `sample_acts`."""
@@ -67,7 +73,7 @@ def sample_decomposed_clip(
     character = names[rng.integers(len(names))]
     has_action = rng.random() >= P_NO_ACTION
     default_act = Act(next(iter(CHARACTERS[character].moves)))
-    acts = sample_acts(character, frames, rng, *_TIMING) if has_action else (default_act,)
+    acts = _sample_shown_acts(character, frames, rng) if has_action else (default_act,)
 
     scene = named_scene = sample_scene(character, acts, rng)
     if rng.random() < P_OPEN_SCENE:
@@ -83,13 +89,15 @@ def sample_decomposed_clip(
     # "..., then ..." gives no frame number, so it always means the middle of the clip.
     p_caption = P_CAPTION if len(acts) == 1 else P_CAPTION / 2 * (starts[1:] == [frames // 2])
     if not has_action or rng.random() < p_caption:
-        motion_scene = named_scene if rng.random() < 0.8 else sample_scene(character, acts, rng)
+        # The scene of a motion prompt is unreliable, so the model must read the content prompt.
+        motion_scene = named_scene if rng.random() < 0.5 else sample_scene(character, acts, rng)
         motions = [writer.caption(character, acts if has_action else (), motion_scene, night)]
     else:
         motions = [writer.motion(*swap_subject(character, act, names, rng)) for act in acts]
 
     track = compute_track(character, acts, frames)
-    other_scene = str(rng.choice(OPEN_SCENES[get_default_scene(character, acts)]))
+    others = [name for name in OPEN_SCENES[get_default_scene(character, acts)] if name != scene]
+    other_scene = named_scene or str(rng.choice(others or [scene]))
     other_track = compute_track(character, sample_acts(character, frames, rng, *_TIMING), frames)
     return ToyClip(
         frames=render(track, scene, night, resolution),
@@ -102,3 +110,17 @@ def sample_decomposed_clip(
         truth=track,
         distractor=(other_track, other_scene),
     )
+
+
+def _sample_shown_acts(character: str, frames: int, rng: np.random.Generator) -> tuple[Act, ...]:
+    """Sample the acts of a clip, with more reversals and fewer still clips than `sample_acts`."""
+    journeys = [action for action in CHARACTERS[character].moves if travels(character, action)]
+    if journeys and frames >= 8 and rng.random() < P_REVERSAL:
+        action = str(rng.choice([action for action in journeys if action != "swim"] or journeys))
+        ways: list[Direction] = ["left", "right"]
+        first = int(rng.integers(2))
+        return Act(action, ways[first]), Act(action, ways[1 - first], start=frames // 2)
+    while True:
+        acts = sample_acts(character, frames, rng, *_TIMING)
+        if any(act.action not in ("stand", "sit") for act in acts) or rng.random() < P_KEEP_STILL:
+            return acts

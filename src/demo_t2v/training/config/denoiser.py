@@ -100,6 +100,7 @@ def _check_distillation(
             "pretrained_motion_encoder",
             "p_motion_off",
             "p_distractor",
+            "p_pure_noise",
         ):
             if info.data.get(key):
                 raise ValueError(f"Distillation does not support {key}. Remove {key}.")
@@ -179,12 +180,16 @@ class DenoiserTrainConfig(TrainConfig):
     Requires synthetic datasets."""
     p_motion_off: Annotated[float, Field(ge=0, le=1)] = 0.0
     """Probability that a sample skips the motion transformers. This keeps the model usable with
-    `motion_strength=0` when the whole UNet is fine-tuned. Requires a motion branch and is not
-    supported with `distillation`."""
+    `motion_strength=0` when the whole UNet is fine-tuned. Samples with a timeline never skip them.
+    Requires a motion branch and is not supported with `distillation`."""
     p_distractor: Annotated[float, Field(ge=0, le=1)] = 0.0
     """Probability that another clip of the same character is blended into a sample's noisy input,
     which teaches the model to remove ghosting. Requires a `toys` dataset with `decomposed` and
     `small_pictures`."""
+    p_pure_noise: Annotated[float, Field(ge=0, le=1)] = 0.0
+    """Probability that a sample is trained on pure noise at the last timestep, as in the first
+    sampling step, which teaches the model to follow its prompts. Takes precedence over
+    `p_distractor` and has the same requirements."""
     noise_strength: Annotated[float, Field(ge=0)] = 0.0
     """Strength of the offset noise, which is shared by all pixels of a frame."""
     min_snr_gamma: Annotated[float, Field(gt=0)] | None = None

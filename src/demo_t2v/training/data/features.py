@@ -95,7 +95,7 @@ def required_features(config: DenoiserTrainConfig) -> list[Feature]:
     else:
         video = FRAMES if config.encode_in_step else latents_feature(config)
     features = [video, tokens_feature(config)]
-    if config.p_distractor:
+    if config.p_distractor or config.p_pure_noise:
         features.append(distractor_feature(config))
     if config.encode_text:
         features.append(content_feature(config))
@@ -182,9 +182,10 @@ def distractor_feature(config: DenoiserTrainConfig) -> Feature:
     """Define the distractor feature: latents (C, F, h, w) of another clip with the same caption."""
     for dataset in config.datasets:
         if not (dataset.type == "toys" and dataset.decomposed and dataset.small_pictures):
+            key = "p_distractor" if config.p_distractor else "p_pure_noise"
             raise ConfigError(
-                "p_distractor requires a toys dataset with decomposed: true and "
-                "small_pictures: true. Set these options or remove p_distractor."
+                f"{key} requires a toys dataset with decomposed: true and "
+                f"small_pictures: true. Set these options or remove {key}."
             )
 
     def get_distractor(clip: CaptionedClip) -> Tensor:

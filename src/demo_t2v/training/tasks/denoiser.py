@@ -27,7 +27,7 @@ from demo_t2v.training.data.features import (
     motion_phrase_or_caption,
 )
 from demo_t2v.training.data.samples import Sample, open_samples, sample_seed
-from demo_t2v.training.distractor import distractor_noise
+from demo_t2v.training.distractor import distractor_noise, signal_canceling_noise
 from demo_t2v.training.distributed.base import PRECISIONS
 from demo_t2v.training.distributed.model_weights import cast_frozen_weights
 from demo_t2v.training.networks import check_unet_compatibility
@@ -226,11 +226,19 @@ class DenoiserTask:
         offset = torch.randn(channels, length, generator=rng)
         noise = offset_noise(noise, offset, self.config.noise_strength)
         uniform = torch.rand(6, generator=rng)
-        if distract and torch.rand((), generator=rng) < self.config.p_distractor:
-            assert sample.latents is not None
-            assert sample.distractor is not None
-            alpha_bar = self.noise_scheduler.alphas_cumprod[self.timesteps(uniform[3])]
-            noise = noise + distractor_noise(sample.latents, sample.distractor, alpha_bar, rng)
+        if sample.motions is not None and (sample.motions != sample.motions[0]).any():
+            uniform[5] = 1  # without its timeline, a change of action is unpredictable
+        if not distract or sample.latents is None or sample.distractor is None:
+            return sample, noise, uniform
+
+        pair, alpha_bars = (sample.latents, sample.distractor), self.noise_scheduler.alphas_cumprod
+        choice = torch.rand((), generator=rng)
+        if choice < self.config.p_pure_noise:
+            uniform[3] = 1  # the last timestep
+            motion_on = bool(uniform[5] >= self.config.p_motion_off)
+            noise = noise + signal_canceling_noise(*pair, alpha_bars[-1], motion_on)
+        elif choice < self.config.p_pure_noise + self.config.p_distractor:
+            noise = noise + distractor_noise(*pair, alpha_bars[self.timesteps(uniform[3])], rng)
         return sample, noise, uniform
 
     def _get_latent_shape(self, sample: Sample) -> Sequence[int]:
