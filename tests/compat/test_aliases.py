@@ -1,6 +1,7 @@
 """Every row of the alias table resolves silently, and the project itself uses none of them."""
 
 import ast
+import inspect
 import pkgutil
 import runpy
 import sys
@@ -13,6 +14,7 @@ import pytest
 
 from demo_t2v._compat.aliases import FALLBACKS, MODULES, NAMES
 from demo_t2v._compat.csv_rows import read_rows
+from demo_t2v._compat.members import MEMBERS, add_member_aliases
 from helpers.program import ROOT, run
 
 pytestmark = pytest.mark.filterwarnings("error:.*demo_t2v")
@@ -69,6 +71,68 @@ def test_old_name_is_the_same_object(old: str, new: str) -> None:
     assert has_source(new_module)
     assert new not in NAMES
     assert getattr(load(old_module), old_name) is getattr(load(new_module), new_name)
+
+
+@pytest.mark.parametrize(
+    ("path", "old", "new"), [(path, *row) for path, rows in MEMBERS.items() for row in rows.items()]
+)
+def test_old_member_name_refers_to_the_new_member(path: str, old: str, new: str) -> None:
+    module, _, name = path.rpartition(".")
+    cls = getattr(load(module), name)
+    source = inspect.getsource(cls)
+    assert has_source(module)
+    assert f"def {old}(" not in source
+    if not hasattr(cls, new):  # an instance attribute
+        assert f"self.{new}" in source
+        instance = object.__new__(cls)
+        setattr(instance, old, "value")
+        assert getattr(instance, old) == getattr(instance, new) == "value"
+        return
+    for subclass in (cls, *cls.__subclasses__()):
+        assert inspect.getattr_static(subclass, old) is inspect.getattr_static(subclass, new)
+
+    def override() -> None: ...
+
+    assert getattr(type(cls)("Subclass", (cls,), {old: override}), new) is override
+
+
+def test_override_under_an_old_name_takes_effect() -> None:
+    created = []
+
+    class Base:
+        def __init_subclass__(cls, label: str = "") -> None:
+            created.append(label)
+
+        def new(self) -> str:
+            return "base"
+
+    class Existing(Base):
+        def new(self) -> str:
+            return f"existing {super().new()}"
+
+    add_member_aliases(Base, {"old": "new"})
+
+    class Legacy(Existing, label="legacy"):
+        def old(self) -> str:
+            return f"legacy {super().old()}"
+
+    class Mixin:
+        def old(self) -> str:
+            return f"mixin {super().old()}"
+
+    class Mixed(Mixin, Legacy): ...
+
+    assert Existing().old() == "existing base"
+    assert Legacy().new() == "legacy existing base"
+    assert Mixed().new() == Mixed().old() == "mixin legacy existing base"
+    assert created == ["", "legacy", ""]
+
+
+def test_old_argument_names_are_accepted() -> None:
+    schema, config = load("config.schema"), load("config.inference").InferenceConfig
+    assert "job.seed" in dict(schema.fields_of(config, above="job."))
+    result = load("evaluation.sprites.toy_acts").ToyClassification(None, [], "park", False, [])
+    assert result.scene == "park"
 
 
 def test_aliases_import_silently_and_shadow_nothing(tmp_path: Path) -> None:

@@ -1,7 +1,8 @@
 """The alias table: import paths of earlier releases and their current targets.
 
 All paths are relative to `demo_t2v`. Targets are current paths, never other aliases. Rows are
-sorted by key, and `tests/compat/test_aliases.py` tests each of them.
+sorted by key, and `tests/compat/test_aliases.py` tests each of them. Renamed methods and
+attributes are listed in `members`.
 """
 
 from __future__ import annotations
@@ -199,6 +200,7 @@ NAMES: Final[Mapping[str, str]] = {
     "cli.Commands": "cli.LazyCommands",
     "cli.Program": "cli.RootCommandGroup",
     "cli.counted_warnings": "cli.terminal.limit_repeated_warnings",
+    "cli.evaluate.sprites": "cli.evaluate.score_sprites",
     "cli.flag_name": "cli.flag_names.normalize_flag",
     "cli.flag_names.flag_name": "cli.flag_names.normalize_flag",
     "cli.help.usage_pieces": "cli.help.get_usage_parts",
@@ -243,7 +245,7 @@ NAMES: Final[Mapping[str, str]] = {
     "config.official.is_release_key": "config.official.is_official_key",
     "config.schema.Strict": "config.schema.StrictConfig",
     "config.schema.aliases_of": "config.schema.get_aliases",
-    "config.schema.fields_of": "config.schema.iter_fields",
+    "config.schema.fields_of": "_compat.config_schema.fields_of",
     "config.schema.is_key": "config.schema.resembles_key",
     "config.schema.models_of": "config.schema.get_models",
     "config.schema.nested": "config.schema.expand_dotted_keys",

@@ -12,11 +12,14 @@ from types import ModuleType
 from typing import Any, Final
 
 from demo_t2v._compat.aliases import FALLBACKS, MODULES, NAMES
+from demo_t2v._compat.members import MEMBERS, add_member_aliases
 
 _PREFIX: Final = "demo_t2v."
 _ALIAS_PARENTS: Final = {path.rpartition(".")[0] for path in MODULES}
-_PATCHED: Final = {path.rpartition(".")[0] for path in NAMES} | set(FALLBACKS) | _ALIAS_PARENTS
-"""Modules that need a `__getattr__` hook or a `__path__` for their aliases."""
+_PATCHED: Final = {path.rpartition(".")[0] for path in (*NAMES, *MEMBERS)}.union(
+    FALLBACKS, _ALIAS_PARENTS
+)
+"""Modules that need a `__getattr__` hook, a `__path__` or class members for their aliases."""
 
 
 def install() -> None:
@@ -122,6 +125,10 @@ class _PatchingLoader(Loader):
         path, namespace = module.__name__.removeprefix(_PREFIX), vars(module)
         if path in _ALIAS_PARENTS:
             namespace.setdefault("__path__", [])  # only a package can have submodules
+        for class_path, renames in MEMBERS.items():
+            parent, _, class_name = class_path.rpartition(".")
+            if parent == path:
+                add_member_aliases(namespace[class_name], renames)
         lookup_alias = alias_getattr(module.__name__, *FALLBACKS.get(path, ()))
         lookup_first = namespace.get("__getattr__")
 

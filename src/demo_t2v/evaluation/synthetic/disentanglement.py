@@ -355,6 +355,7 @@ def _classify(dataset: DatasetName, frames: Frames, motion: str) -> VideoClassif
     action, deviation = None, np.inf
     for seen in result.acts:
         action, deviation = motion if motion in seen.alike else seen.act.action, seen.deviation
+    assert result.track is not None
     track = Trajectory(result.track.x, result.track.y, result.track.size, result.track.angle)
     scene = result.scene + " at night" * result.night
     return VideoClassification(result.figure, action, track, result.share, scene, deviation)

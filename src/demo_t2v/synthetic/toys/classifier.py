@@ -65,8 +65,8 @@ class ToyClassification:
     night: bool
     share: NDArray[np.float64]
     """(F,) explained fraction of each frame's foreground. At most 1, and may be negative."""
-    track: Track
-    """Track of the best-matching character, even if it is not recognized."""
+    track: Track | None = None
+    """Track of the best-matching character, which `classify_toys` always sets."""
     defects: Defects | None = None
     """Frames with a duplicated or missing character. None if `strict` is False."""
 
