@@ -31,7 +31,7 @@ from torch import Tensor
 from demo_t2v.evaluation.measurement import measure
 from demo_t2v.evaluation.synthetic.benchmark import render_reference
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
-from demo_t2v.evaluation.synthetic.score import Subject, compute_accuracies
+from demo_t2v.evaluation.synthetic.score import SourceScores, compute_accuracies
 from demo_t2v.evaluation.synthetic.scoring import sprite_score
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.loaders.model_folder import BUILT_IN
@@ -128,7 +128,7 @@ def main() -> None:
         for prompt in prompts
     )
     results = measure([sprite_score(prompts)], clips, subject="real clips")
-    accuracy = compute_accuracies(Subject.of("model", prompts, results).videos)
+    accuracy = compute_accuracies(SourceScores.from_results("model", prompts, results).videos)
     things, motions = accuracy["content"].right, accuracy["motion"].right
     print(f"{args.clips} real clips: object correct in {things}, motion correct in {motions}")
 

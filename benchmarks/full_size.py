@@ -30,7 +30,7 @@ from demo_t2v.core.devices import peak_memory
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.model_zoo.convert.importer import modelscope_scheduler
-from demo_t2v.model_zoo.convert.key_maps import modelscope_autoencoder
+from demo_t2v.model_zoo.convert.key_maps import build_modelscope_vae
 from demo_t2v.model_zoo.convert.openclip import clip_tokenizer
 from demo_t2v.model_zoo.memory import select_plan
 from demo_t2v.model_zoo.resolve import resolve
@@ -64,7 +64,7 @@ def make_model(folder: Path) -> None:
     with torch.device("meta"), torch.no_grad():
         networks = {
             "unet": DemoUNet(),
-            "vae": modelscope_autoencoder(),
+            "vae": build_modelscope_vae(),
             "content_encoder": CLIPTextModel(TEXT),
             "motion_encoder": CLIPTextModel(TEXT),
         }

@@ -43,8 +43,8 @@ from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.motion_control import (
     DEFAULT_ROWS,
     ROWS,
-    Verdict,
-    judge_video,
+    CaseResult,
+    classify_case,
     make_cases,
     summarize,
 )
@@ -90,26 +90,26 @@ def resolve_model(name: str) -> ModelInfo:
 
 def run_row(
     runner: Runner, row: str, count: int, seed: int
-) -> Iterator[tuple[Verdict, NDArray[np.uint8]]]:
+) -> Iterator[tuple[CaseResult, NDArray[np.uint8]]]:
     """Generate and judge the videos of one row."""
     if row == "branch-off":
         runner = Runner(runner.pipeline, runner.config.model_copy(update={"motion_strength": 0.0}))
     cases = make_cases(row, count, seed)
     prompts = [(str(index), case.prompt, case.motion_prompt) for index, case in enumerate(cases)]
     for case, video in zip(cases, runner.videos(make_jobs(prompts, 1, seed)), strict=True):
-        yield judge_video(case, video.frames), video.frames
+        yield classify_case(case, video.frames), video.frames
 
 
-def has_failed(row: str, verdict: Verdict) -> bool:
+def has_failed(row: str, verdict: CaseResult) -> bool:
     any_action = row in ("branch-off", "seeds")
     return verdict.defective or not (verdict.recognized if any_action else verdict.correct)
 
 
-def describe_prompts(verdict: Verdict) -> str:
+def describe_prompts(verdict: CaseResult) -> str:
     return " | ".join(filter(None, (verdict.case.prompt, verdict.case.motion_prompt)))
 
 
-def render_strip(title: str, verdict: Verdict, frames: NDArray[np.uint8], failed: bool) -> Any:
+def render_strip(title: str, verdict: CaseResult, frames: NDArray[np.uint8], failed: bool) -> Any:
     """Render a few frames under a caption. The first defective frame is always among them."""
     indices = np.linspace(0, len(frames) - 1, SHEET_FRAMES).round().astype(int)
     if defects := verdict.result.defects:
@@ -131,7 +131,7 @@ def save_sheet(strips: list[Image.Image], file: Path) -> None:
     sheet.save(file)
 
 
-def to_record(verdict: Verdict) -> dict[str, Any]:
+def to_record(verdict: CaseResult) -> dict[str, Any]:
     flags = ("recognized", "shows_actions", "correct", "moving", "defective")
     return {
         **asdict(verdict.case),
@@ -167,7 +167,7 @@ def run(args: argparse.Namespace) -> None:
     columns, reports, sheet = {}, {}, []
     for name, model in models.items():
         runner = Runner.load(model, config)
-        verdicts: dict[str, list[Verdict]] = {}
+        verdicts: dict[str, list[CaseResult]] = {}
         for row in dict.fromkeys(args.rows):
             started, verdicts[row], strips = time.monotonic(), [], {True: [], False: []}
             for verdict, frames in run_row(runner, row, args.videos, args.seed):

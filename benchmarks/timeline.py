@@ -31,7 +31,7 @@ from demo_t2v.evaluation.synthetic.speed import LINEAR_MOTIONS
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.model_zoo.resolve import resolve
-from demo_t2v.synthetic.sprites.background import read_scene
+from demo_t2v.synthetic.sprites.background import estimate_scene
 from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.classifier import (
     MAX_DEVIATION,
@@ -123,7 +123,7 @@ def segment_paths(frames: int, clip: int) -> Mapping[str, NDArray[np.float64]]:
 
 def recognize_motions(frames: Frames, clip: int) -> set[str]:
     """Return the motions that fit these frames. There are several if their paths are similar."""
-    match, _ = find_objects(read_scene(frames))
+    match, _ = find_objects(estimate_scene(frames))
     track, share = match.fitted_path
     visible = share >= MIN_EXPLAINED
     if visible.sum() < MIN_VISIBLE:

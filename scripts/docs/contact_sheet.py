@@ -10,13 +10,13 @@ import sys
 from pathlib import Path
 
 from demo_t2v.inference.manifest import read_manifest
-from demo_t2v.visualization.grids import contact_sheet
+from demo_t2v.visualization.grids import draw_contact_sheet
 
 
 def main() -> None:
     folder, target = Path(sys.argv[1]), Path(sys.argv[2])
     videos = [(folder / file, entry["prompt"]) for file, entry in read_manifest(folder).items()]
-    contact_sheet(videos).save(target, optimize=True)
+    draw_contact_sheet(videos).save(target, optimize=True)
     print(f"wrote {target}: {len(videos)} videos")
 
 

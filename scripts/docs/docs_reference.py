@@ -26,7 +26,7 @@ import typer
 from pydantic import BaseModel
 
 from demo_t2v.cli import app
-from demo_t2v.cli.help import get_usage_parts, parameter_groups
+from demo_t2v.cli.help import get_usage_parts, group_parameters
 from demo_t2v.config import Option
 from demo_t2v.config.inference import flag, inference_options
 from demo_t2v.config.schema import get_aliases
@@ -161,7 +161,7 @@ def help_records(name: str) -> tuple[str, str, dict[str, str]]:
         command = command.get_command(context, word)
         context = type(context)(command, info_name=word, parent=context)
     usage = " ".join(["demo-t2v", name, *get_usage_parts(command, context)])
-    options = dict(row for rows in parameter_groups(command, context).values() for row in rows)
+    options = dict(row for rows in group_parameters(command, context).values() for row in rows)
     return usage, inspect.cleandoc(command.help or ""), options
 
 

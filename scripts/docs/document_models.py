@@ -236,7 +236,7 @@ def score_tables(reports: Iterable[Report]) -> str:
             right = compute_accuracies(videos)
             shares = (percent(right[criterion]) for criterion in CRITERIA)
             pairs.append((name, kind, str(len(videos)), *shares))
-        for motion, (share, others) in model.per_motion().items():
+        for motion, (share, others) in model.summarize_by_motion().items():
             seen = ", ".join(f"{other} {count}" for other, count in others.most_common(3))
             motions.setdefault(motion, [motion]).extend((f"{share.right} of {share.count}", seen))
     by_pairs = table(("model", "pairs", "videos", *CRITERIA), pairs)

@@ -226,7 +226,7 @@ def speeds(pipeline: DemoPipeline) -> Panel:
         for end, inwards in ((0, math.ceil), (-1, math.floor)):  # round into the valid range
             number = scales[unit][end] * (side if unit == "px" else 1)
             value = f"{inwards(10 * number) / 10}{unit}"
-            knob = calibration.knob(value, side=side, fps=FPS)
+            knob = calibration.speed_to_knob(value, side=side, fps=FPS)
             prompts.append(prompt)
             motions.append(calibration.words.steer(prompt, knob))
             captions.append([f"{' '.join(prompt.split()[:2])}\n--speed {value}"])

@@ -27,7 +27,7 @@ def test_blend_text_is_parsed_into_prompts_and_weights(
 ) -> None:
     blend = parse_blend(text)
     assert blend == Blend(prompts, weights)
-    assert parse_blend(str(blend)).ends == blend.ends
+    assert parse_blend(str(blend)).endpoint_weights == blend.endpoint_weights
 
 
 @pytest.mark.parametrize(
@@ -83,7 +83,7 @@ def test_any_text_round_trips_or_raises_a_one_line_error(text: str) -> None:
         (_,) = str(error).splitlines()
         return
     again = blend if blend.is_plain else parse_blend(str(blend))
-    assert (again.prompts, again.ends) == (blend.prompts, blend.ends)
+    assert (again.prompts, again.endpoint_weights) == (blend.prompts, blend.endpoint_weights)
 
 
 @pytest.mark.parametrize(

@@ -38,12 +38,12 @@ def test_every_written_prompt_is_in_the_vocabulary(model: str) -> None:
             for direction in ("", "left", "counter-clockwise"):
                 motion = grammar.nearest_motion(character, Motion(action, direction, "slowly"))
                 prompt = grammar.write(character, [motion], "beach", night=True)
-                assert not vocabulary.unknown(prompt), prompt
+                assert not vocabulary.find_unknown_words(prompt), prompt
                 subject = parse_prompt(prompt).subject
                 assert subject is not None
                 assert subject.concept == character
     for scene in WORDS["scenes"]:
-        assert not vocabulary.unknown(grammar.scenes[scene])
+        assert not vocabulary.find_unknown_words(grammar.scenes[scene])
 
 
 def test_no_character_word_is_listed_twice() -> None:

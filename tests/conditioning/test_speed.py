@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from demo_t2v.conditioning.blend import Blend, parse_blend
-from demo_t2v.conditioning.speed import FILE, SpeedCalibration, SpeedError, SpeedWords
+from demo_t2v.conditioning.speed import FILE, SpeedAdverbs, SpeedCalibration, SpeedError
 from demo_t2v.conditioning.timeline import Timeline
 from demo_t2v.config import InferenceConfig
 from demo_t2v.data.video import write_video
@@ -53,7 +53,7 @@ CALIBRATION = SpeedCalibration(WORDS, (-1.0, 0.0, 2.0), (0.01, 0.02, 0.04), (0.5
     ],
 )
 def test_speed_is_converted_to_a_knob(speed: str, knob: float) -> None:
-    assert CALIBRATION.knob(speed, side=100, fps=8) == pytest.approx(knob)
+    assert CALIBRATION.speed_to_knob(speed, side=100, fps=8) == pytest.approx(knob)
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_speed_is_converted_to_a_knob(speed: str, knob: float) -> None:
 )
 def test_invalid_speeds_are_rejected(speed: str, line: str) -> None:
     with pytest.raises(SpeedError) as error:
-        CALIBRATION.knob(speed, side=100, fps=8)
+        CALIBRATION.speed_to_knob(speed, side=100, fps=8)
     assert line in str(error.value)
     assert "\n" not in str(error.value)
 
@@ -82,7 +82,7 @@ PIECES = ("1", "2", ".5", "px", "x", "sides/s", " ", "\n", "-", "e1", "nan", "\u
 @given(st.lists(st.sampled_from(PIECES), max_size=6).map("".join) | st.text())
 def test_any_text_is_in_range_or_rejected(text: str) -> None:
     try:
-        knob = CALIBRATION.knob(text, side=100, fps=8)
+        knob = CALIBRATION.speed_to_knob(text, side=100, fps=8)
     except SpeedError as error:
         (_,) = str(error).splitlines()
     else:
@@ -91,16 +91,16 @@ def test_any_text_is_in_range_or_rejected(text: str) -> None:
 
 @given(st.floats(1, 4))
 def test_knob_round_trips(pixels: float) -> None:
-    knob = CALIBRATION.knob(f"{pixels!r}px", side=100, fps=8)
+    knob = CALIBRATION.speed_to_knob(f"{pixels!r}px", side=100, fps=8)
     speed = np.interp(knob, CALIBRATION.knobs, CALIBRATION.sides_per_frame)
     assert 100 * speed == pytest.approx(pixels)
 
 
 def test_printed_range_limits_are_accepted() -> None:
     calibration = SpeedCalibration(WORDS, (-1.0, 1.0), (0.0123456, 0.0654321), (1.0, 2.0))
-    assert calibration.knob("1.23px", 100, 8) == -1
+    assert calibration.speed_to_knob("1.23px", 100, 8) == -1
     with pytest.raises(SpeedError, match=r"Choose a value from 1.23px to 6.54px"):
-        calibration.knob("6.6px", 100, 8)
+        calibration.speed_to_knob("6.6px", 100, 8)
 
 
 @pytest.mark.parametrize(
@@ -132,14 +132,14 @@ def test_adverb_position_matches_the_captions(speed: str, knob: float) -> None:
 
 
 def test_knob_blends_the_prompt_with_its_adverb() -> None:
-    words = SpeedWords("slowly", "quickly")
+    words = SpeedAdverbs("slowly", "quickly")
     half = words.steer("a car falls", -0.5)
     assert half == Blend(("a car falls", "a car falls slowly"), ((0.5, 0.5), (0.5, 0.5)))
     beyond = words.steer("a car falls", 1.5)
     assert beyond == Blend(("a car falls", "a car falls quickly"), ((-0.5, -0.5), (1.5, 1.5)))
     ramp = words.steer(Blend(("a", "b"), ((1, 0), 2.0)), 0.25)
     assert ramp.prompts == ("a", "a quickly", "b", "b quickly")
-    assert ramp.ends == ((0.75, 0), (0.25, 0), (1.5, 1.5), (0.5, 0.5))
+    assert ramp.endpoint_weights == ((0.75, 0), (0.25, 0), (1.5, 1.5), (0.5, 0.5))
     timeline = words.steer(Timeline((0, 8), ("a", "b:2 + c:1")), 0)
     assert isinstance(timeline, Timeline)
     assert timeline.starts == (0, 8)
@@ -262,7 +262,7 @@ class RenderingRunner:
     def videos(self, jobs: Sequence[Job]) -> Iterator[Video]:
         for job in jobs:
             (thing, motion, background), blend = self.cases[job.prompt], parse_blend(job.motion)
-            weight = blend.ends[1][0]
+            weight = blend.endpoint_weights[1][0]
             knob = min(-weight if "slowly" in blend.prompts[1] else weight, 0)
             steps = (0.02 + 0.01 * knob) * (np.arange(16) - 7.5)
             still = np.zeros(16)

@@ -49,10 +49,10 @@ def test_describe_names_unknown_words(prompt: str, line: str) -> None:
     ],
 )
 def test_sprites_suggests_a_similar_prompt(prompt: str, thing: str) -> None:
-    near, is_near = SPRITES.nearest(prompt)
+    near, is_near = SPRITES.find_nearest_prompt(prompt)
     assert is_near
     assert thing in near
-    assert SPRITES.unknown(near) == []
+    assert SPRITES.find_unknown_words(near) == []
 
 
 @pytest.mark.parametrize(
@@ -65,13 +65,13 @@ def test_sprites_suggests_a_similar_prompt(prompt: str, thing: str) -> None:
     ],
 )
 def test_suggestion_keeps_object_direction_speed_and_scene(prompt: str, near: str) -> None:
-    assert SPRITES.nearest(prompt) == (near, True)
+    assert SPRITES.find_nearest_prompt(prompt) == (near, True)
 
 
 def test_stored_prompts_are_candidates_alongside_parts() -> None:
     both = SPRITES.join(SMALL).join(Vocabulary.of(["a dragon sneezes"]))
-    assert both.nearest("two dragons")[0] == "a dragon sneezes"
-    assert both.nearest("the pig bounces on sand")[0] == "a pig bounces on the sand"
+    assert both.find_nearest_prompt("two dragons")[0] == "a dragon sneezes"
+    assert both.find_nearest_prompt("the pig bounces on sand")[0] == "a pig bounces on the sand"
 
 
 def test_join_keeps_the_second_note() -> None:
@@ -119,7 +119,7 @@ def test_training_adds_its_captions(tmp_path: Path) -> None:
     assert alone.words == ["a", "dragon", "falls"]
     both = build_vocabulary(config.model_copy(update={"base": BUILT_IN["sprites"]}))
     assert both is not None
-    assert both.unknown("a dragon and a duck") == []
+    assert both.find_unknown_words("a dragon and a duck") == []
     assert both.prompts[0] == "a dragon falls"
     unlimited = config.model_copy(update={"base": tmp_path})  # a base without a vocabulary
     assert build_vocabulary(unlimited) is None
@@ -139,9 +139,9 @@ def test_training_adds_its_captions(tmp_path: Path) -> None:
 def test_toys_suggestion_keeps_character_direction_and_scene(prompt: str, nearest: str) -> None:
     vocabulary = Vocabulary.read(BUILT_IN["toys"])
     assert vocabulary is not None
-    assert vocabulary.unknown(prompt)
-    assert vocabulary.nearest(prompt) == (nearest, True)
-    assert not vocabulary.unknown(nearest)
+    assert vocabulary.find_unknown_words(prompt)
+    assert vocabulary.find_nearest_prompt(prompt) == (nearest, True)
+    assert not vocabulary.find_unknown_words(nearest)
 
 
 @pytest.mark.parametrize(

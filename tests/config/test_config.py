@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from demo_t2v.config import ConfigError, InferenceConfig, StrictConfig, canonical_keys, load
 from demo_t2v.config.inference import InferDataset, flag, inference_options
 from demo_t2v.core.errors import UserError
-from demo_t2v.evaluation.protocol import EvaluationProtocol
+from demo_t2v.evaluation.protocol import BenchmarkConfig
 from demo_t2v.training.config import AnyTrainConfig
 
 ROOT = Path(__file__).parents[2]
@@ -521,6 +521,6 @@ def test_every_shipped_config_loads(file: Path) -> None:
     keys = yaml.safe_load(file.read_text(encoding="utf-8"))
     trains = "task" in keys or "train_dataset" in keys
     if file.parent.name == "evaluation":
-        load(EvaluationProtocol, file)
+        load(BenchmarkConfig, file)
     else:
         load(AnyTrainConfig if trains else InferenceConfig, file)

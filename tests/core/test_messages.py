@@ -9,7 +9,7 @@ import pytest
 from rich.table import Table
 
 from demo_t2v.cli.terminal import limit_repeated_warnings, print_tables, progress
-from demo_t2v.core.messages import printable, quoted
+from demo_t2v.core.messages import escape_control_characters, quoted
 from demo_t2v.inference.prompt_files import read_prompts
 from helpers import in_process
 from helpers.program import ENVIRONMENT, PYTHON, assert_one_line
@@ -31,9 +31,9 @@ UNCHANGED = (
 
 def test_printable() -> None:
     for text, shown in ESCAPED:
-        assert printable(text) == shown
+        assert escape_control_characters(text) == shown
     for text in UNCHANGED:
-        assert printable(text) == text
+        assert escape_control_characters(text) == text
 
 
 def test_quoted() -> None:

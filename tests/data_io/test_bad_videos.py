@@ -4,14 +4,14 @@ import numpy as np
 import pytest
 
 from demo_t2v.data.clips import ClipError
-from demo_t2v.data.clips.bad_videos import BadVideos
+from demo_t2v.data.clips.bad_videos import BadVideoTracker
 
 
 def abort_draw(rng: np.random.Generator, share: float) -> int | None:
     """Return the draw at which a run with a 10% limit aborts, or None if it lasts 3,000 draws."""
-    bad = BadVideos("clips", 0.1)
+    bad = BadVideoTracker("clips", 0.1)
     for number, is_bad in enumerate(rng.random(3000) < share):
-        bad.count(str(number))
+        bad.record_attempt(str(number))
         if is_bad:
             try:
                 bad.add(str(number), ValueError("is damaged"))
@@ -36,9 +36,9 @@ def test_run_aborts_early_when_bad_fraction_exceeds_limit() -> None:
 
 def test_small_dataset_uses_an_exact_limit() -> None:
     """Up to 40 of 400 videos may be bad, regardless of their position."""
-    bad = BadVideos("clips", 0.1, total=400)
+    bad = BadVideoTracker("clips", 0.1, total=400)
     for number in range(341):
-        bad.count(str(number))
+        bad.record_attempt(str(number))
         if 300 <= number < 340:
             bad.add(str(number), ValueError("is damaged"))
     with pytest.raises(ClipError, match=r"^clips: 41 of 341 videos could not be used, which"):

@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from demo_t2v.data.clips import BadVideos, ClipError, VideoClips
+from demo_t2v.data.clips import BadVideoTracker, ClipError, VideoClips
 from demo_t2v.data.clips.captions import find_video, read_captions
 from demo_t2v.data.video import Sampling, VideoError, read_video, sample_video
 from demo_t2v.synthetic.sprites.export import write_sprite_dataset
@@ -338,7 +338,7 @@ def test_invalid_arguments_raise(tmp_path: Path, webvid: VideoClips) -> None:
     with pytest.raises(IndexError, match="Row 4 is out of range for a dataset with 4 rows"):
         webvid.clip(4, 0)
     with pytest.raises(ClipError, match="between 0 and 1, but got 10"):
-        BadVideos("x", 10)
+        BadVideoTracker("x", 10)
     with pytest.raises(VideoError, match="must be positive"):
         VideoClips(tmp_path / "a.csv", tmp_path, fps=0)
 

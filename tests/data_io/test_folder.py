@@ -9,7 +9,7 @@ import pytest
 from PIL import Image
 
 from demo_t2v.data.clips import ClipError, VideoClips
-from demo_t2v.data.clips.shards import shard_files
+from demo_t2v.data.clips.shards import list_shard_files
 from demo_t2v.data.clips.whole_clips import read_whole_clip
 from demo_t2v.data.folder import find_clips, get_media_type, list_files
 from demo_t2v.evaluation.videos import list_videos
@@ -78,7 +78,7 @@ def test_system_files_are_not_treated_as_frames_or_shards(tmp_path: Path) -> Non
     assert read_whole_clip(tmp_path, 4, 32).shape == (4, 32, 32, 3)
     for name in ("._00000.tar", "00000.TAR"):
         write_file(tmp_path / name, b"")
-    assert [file.name for file in shard_files(tmp_path)] == ["00000.TAR"]
+    assert [file.name for file in list_shard_files(tmp_path)] == ["00000.TAR"]
 
 
 def test_decodable_files_are_used_regardless_of_extension(

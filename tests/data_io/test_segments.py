@@ -59,7 +59,7 @@ def test_segments_cover_the_whole_video(
     shown = {0, total - 1}
     for piece in range(count):
         sampling = Sampling(frames, fps, piece=piece)
-        indices = sampling.indices(total, rate, np.random.default_rng(seed))
+        indices = sampling.sample_indices(total, rate, np.random.default_rng(seed))
         assert 0 <= indices[0] <= indices[-1] < total
         shown.update(indices)
     stride = max(rate / Fraction(fps), 1)
@@ -121,7 +121,7 @@ def test_cache_from_an_earlier_release_keeps_its_clips(
     with monkeypatch.context() as earlier:
         described = feature_cache.compute_cache_keys
         earlier.setattr(feature_cache, "compute_cache_keys", lambda *given: described(*given)[1:])
-        earlier.setattr(VideoClips, "pieces", lambda *_: 1)
+        earlier.setattr(VideoClips, "count_segments", lambda *_: 1)
         before = encode_clips(configure(world, tmp_path, data, *LATENTS))
     files = {file: file.stat().st_mtime_ns for file in (tmp_path / "latents").iterdir()}
     after = encode_clips(configure(world, tmp_path, data))

@@ -273,7 +273,7 @@ def test_non_video_files_raise(tmp_path: Path, read: Callable[[Path], object], s
 )
 def test_sampled_indices(total: int, rate: int, expected: list[int]) -> None:
     sampling = Sampling(16, 3.0, repeat_frames=True)
-    assert sampling.indices(total, Fraction(rate), np.random.default_rng(0)) == expected
+    assert sampling.sample_indices(total, Fraction(rate), np.random.default_rng(0)) == expected
 
 
 @given(

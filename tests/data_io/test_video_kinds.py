@@ -52,7 +52,7 @@ def check_clips(file: Path, timed: bool = True) -> None:
         rng: Any = SimpleNamespace(integers=lambda count, share=share: round(share * (count - 1)))
         middles = [
             times[0] + (index + Fraction(1, 2)) / rate
-            for index in sampling.indices(round(seconds * rate) + 1, rate, rng)
+            for index in sampling.sample_indices(round(seconds * rate) + 1, rate, rng)
         ]
         expected = pictures[[bisect_right(times, middle) - 1 for middle in middles]]
         clip = sample_video(file, sampling, rng)

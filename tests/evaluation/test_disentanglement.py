@@ -123,7 +123,7 @@ def test_toys_grid_uses_toys_prompts_and_classifier():
             runner.jobs.append(job)
             character, scene = next(content for content in TOY_CONTENTS if content[0] in job.prompt)
             action = "jump" if "jumps" in (job.motion or "") else "walk"
-            path = toys.compute_track(character, [toys.Act(action)], 8)
+            path = toys.compute_track(character, [toys.ActionSegment(action)], 8)
             yield SimpleNamespace(frames=toys.render(path, scene, False, 64))
 
     runner.videos = videos

@@ -17,8 +17,8 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation import distances
 from demo_t2v.evaluation.distances import (
-    frechet,
     frechet_distance,
+    frechet_from_videos,
     inception_score,
     jackknife,
     kernel_distance,
@@ -31,7 +31,7 @@ from demo_t2v.evaluation.metrics import fvd as fvd_file
 from demo_t2v.evaluation.metrics import kid as kid_file
 from demo_t2v.evaluation.networks.i3d import I3D
 from demo_t2v.evaluation.networks.inception import InceptionV3
-from demo_t2v.evaluation.networks.network import FeatureNetwork
+from demo_t2v.evaluation.networks.network import VideoFeatureExtractor
 from demo_t2v.evaluation.networks.videomae import VideoMAE
 from demo_t2v.evaluation.results import read_results
 from demo_t2v.evaluation.stored_features import FeatureFile
@@ -41,7 +41,7 @@ from helpers.reference_packages import needs_references, run_with_references
 from helpers.tiny_i3d import write_tiny_i3d
 
 
-class Pixels(FeatureNetwork):
+class Pixels(VideoFeatureExtractor):
     """A feature extractor that returns the raw pixels of each frame."""
 
     name = "pixels"
@@ -79,7 +79,7 @@ def rows(videos, prompts=()):
 
 
 def fid(generated, real):
-    return frechet("FID", rows(generated), rows(real))
+    return frechet_from_videos("FID", rows(generated), rows(real))
 
 
 def gaussian_videos(count, width, seed, scale=1.0, shift=0.0):
@@ -92,7 +92,7 @@ def test_values_match_recorded_torch_fidelity_results():
     rng = np.random.default_rng(1)
     videos = rows(rng.normal(0, 1, (61, 1, 24))), rows(rng.normal(0, 1.5, (60, 1, 24)))
     for summary, value in (
-        (frechet, 12.2940651),
+        (frechet_from_videos, 12.2940651),
         (kernel_distance, 0.0361682),
         (inception_score, 1.4355869),
     ):
@@ -212,13 +212,13 @@ def test_repeats_of_a_prompt_do_not_narrow_intervals():
     once = rows(videos, prompts), rows(real)
     twice = rows([*videos, *videos], prompts * 2), rows(real)
     assert kernel_distance("FID", *twice) == replace(kernel_distance("FID", *once), count=80)
-    widths = [np.ptp(frechet("FID", *each).interval) for each in (once, twice)]
+    widths = [np.ptp(frechet_from_videos("FID", *each).interval) for each in (once, twice)]
     assert widths[1] == pytest.approx(widths[0], rel=0.05)
 
 
 def test_metrics_of_one_network_share_its_features():
     network = Pixels(max_frames=3)
-    metrics = [each.METRIC.by(network) for each in (fid_file, kid_file)]
+    metrics = [each.METRIC.with_extractor(network) for each in (fid_file, kid_file)]
     ramp = np.arange(9, dtype=np.uint8)[:, None, None, None] * np.ones((1, 1, 3), np.uint8)
     videos = [VideoSource(str(number), ramp) for number in range(4)]
     fid, kid = measure(metrics, videos, real=videos, subject="").metrics
@@ -236,7 +236,7 @@ def test_memory_does_not_grow_with_the_number_of_videos():
         file = FeatureFile()
         found = [MetricOutput(file.store(features + number)) for number in range(videos)]
         stored = [MeasuredVideo(findings={"FID": finding}) for finding in found]
-        frechet("FID", stored, stored)
+        frechet_from_videos("FID", stored, stored)
         _, peak_bytes = tracemalloc.get_traced_memory()
         tracemalloc.stop()
         return peak_bytes
@@ -247,7 +247,7 @@ def test_memory_does_not_grow_with_the_number_of_videos():
 
 
 def test_non_finite_features_raise():
-    metric = fid_file.METRIC.by(Pixels(scale=np.nan))
+    metric = fid_file.METRIC.with_extractor(Pixels(scale=np.nan))
     with pytest.raises(EvaluationError, match="features of mine contain NaN or infinite values"):
         measure([metric], [source("mine")], subject="")
 
@@ -291,7 +291,7 @@ def test_corrupt_cache_entry_is_recomputed(tmp_path):
 
 
 def test_fvd_requires_one_size_and_notes_mixed_frame_rates():
-    metric = fvd_file.METRIC.by(Pixels())
+    metric = fvd_file.METRIC.with_extractor(Pixels())
     assert metric.name == "FVD (pixels)"
     real = [source("real", seed=number) for number in range(3)]
     for changes, size in (({"frames": 3}, "3 frames of 2x2"), ({"size": 4}, "2 frames of 4x4")):

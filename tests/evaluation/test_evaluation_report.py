@@ -21,7 +21,7 @@ from demo_t2v.evaluation.distances import KERNEL
 from demo_t2v.evaluation.report.rendering import escape_latex
 from demo_t2v.evaluation.results import MetricResult, Results, read_results, save_results
 from demo_t2v.evaluation.statistics import Estimate
-from demo_t2v.evaluation.synthetic.score import Report, Subject, VideoScore, save_report
+from demo_t2v.evaluation.synthetic.score import Report, SourceScores, VideoScore, save_report
 from helpers.browser import chromium, needs_chromium
 from helpers.in_process import run
 from helpers.program import ROOT, assert_one_line
@@ -54,7 +54,7 @@ def score(name, right, role="model", share=1.0):
                    "left" if hit else "right", "sky", share, 0.5)
         for number, hit in enumerate(right)
     ]  # fmt: skip
-    return Subject(role, name, videos)
+    return SourceScores(role, name, videos)
 
 
 def report(tmp_path, *files, **contents):

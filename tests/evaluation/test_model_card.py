@@ -13,7 +13,7 @@ from PIL import Image
 
 from demo_t2v.evaluation.synthetic.score import (
     Report,
-    Subject,
+    SourceScores,
     VideoScore,
     read_report,
     save_report,
@@ -47,7 +47,7 @@ def workspace(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Pa
     manifest = shutil.copytree(folder / "png", folder / "others") / "manifest.jsonl"
     manifest.write_text(manifest.read_text().replace('"model_hash": "', '"model_hash": "0'))
     videos = [scored(False)] * 3 + [scored(True)] * 2
-    subjects = [Subject(role, role, videos) for role in ("model", "base", "real clips")]
+    subjects = [SourceScores(role, role, videos) for role in ("model", "base", "real clips")]
     save_report(Report(0, subjects), folder / "score.json")
     (folder / "train.yaml").write_text(
         "task: denoiser\nlog_dir: /home/somebody/runs\nautoencoder: a\nclip: b\nnum_steps: 7\n"

@@ -16,16 +16,16 @@ from demo_t2v.evaluation.all_metrics import FeatureExtractorConfig, make_metrics
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.measurement import measure
 from demo_t2v.evaluation.protocol import (
-    find_protocol,
-    list_builtin_protocols,
-    load_protocol,
+    find_benchmark_config,
+    list_builtin_benchmarks,
+    load_benchmark_config,
     split_overrides,
 )
 from demo_t2v.evaluation.protocol_run import (
     RESIZING,
-    ProtocolRun,
-    prompts_hash,
-    read_protocol_prompts,
+    BenchmarkRun,
+    hash_prompts,
+    read_benchmark_prompts,
 )
 from demo_t2v.evaluation.results import read_results
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
@@ -168,14 +168,14 @@ def test_default_model_is_tiny_except_for_the_sprite_score(
     workspace: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, protocol: str, model: str
 ) -> None:
     monkeypatch.chdir(workspace)
-    settings = load_protocol(find_protocol(protocol), ["max_prompts=1"])
-    assert ProtocolRun.prepare(settings, {}, tmp_path).work.config.model == model
+    settings = load_benchmark_config(find_benchmark_config(protocol), ["max_prompts=1"])
+    assert BenchmarkRun.prepare(settings, {}, tmp_path).work.config.model == model
 
 
-def prepare(folder: Path, *overrides: str, protocol: str = "tiny") -> ProtocolRun:
+def prepare(folder: Path, *overrides: str, protocol: str = "tiny") -> BenchmarkRun:
     """Prepare a benchmark run for the model in the working directory."""
-    settings = load_protocol(find_protocol(f"{protocol}.yaml"))
-    return ProtocolRun.prepare(settings, {}, folder, ["model=model", *overrides])
+    settings = load_benchmark_config(find_benchmark_config(f"{protocol}.yaml"))
+    return BenchmarkRun.prepare(settings, {}, folder, ["model=model", *overrides])
 
 
 def test_each_model_and_option_set_gets_a_separate_folder(
@@ -207,15 +207,17 @@ def test_model_without_a_motion_branch_ignores_only_the_motion_column(
     for name, seed in (("one", 5), ("two", 6)):
         file = tmp_path / f"{name}.csv"
         file.write_text(f"{header}a,a car,it falls,{seed},rain\nb,a pear,,,\n")
-        settings = load_protocol(Path("tiny.yaml"), [f"prompts={file}", "repeats=1", "real=none"])
+        settings = load_benchmark_config(
+            Path("tiny.yaml"), [f"prompts={file}", "repeats=1", "real=none"]
+        )
         model = [f"model={tmp_path / 'base'}"]
-        runs.append(ProtocolRun.prepare(settings, {}, tmp_path / "out", model))
+        runs.append(BenchmarkRun.prepare(settings, {}, tmp_path / "out", model))
     first, second = runs[0].work.jobs
     assert not first.motion
     assert (first.negative_prompt, first.seed) == ("rain", derive_video_seed(5, "a", 0))
     assert (second.negative_prompt, second.seed) == (None, derive_video_seed(7, "b", 0))
     # Per-row seeds are part of the prompt hash.
-    assert prompts_hash(runs[0].prompts) != prompts_hash(runs[1].prompts)
+    assert hash_prompts(runs[0].prompts) != hash_prompts(runs[1].prompts)
 
 
 def test_saving_does_not_overwrite_different_results(
@@ -283,10 +285,10 @@ def test_hub_is_queried_only_once() -> None:
 
 
 def test_built_in_benchmarks() -> None:
-    found = {name: load_protocol(file) for name, file in list_builtin_protocols().items()}
+    found = {name: load_benchmark_config(file) for name, file in list_builtin_benchmarks().items()}
     for name, protocol in found.items():
         assert protocol.name == name
-        assert find_protocol(name) == find_protocol(f"{name}.yaml")
+        assert find_benchmark_config(name) == find_benchmark_config(f"{name}.yaml")
         assert protocol.real is None or protocol.resolution is not None
     videos = {name: (p.num_prompts or 0) * p.repeats for name, p in found.items()}
     assert videos == {
@@ -297,7 +299,7 @@ def test_built_in_benchmarks() -> None:
         "vbench": 4730,
         "webvid-10m": 5000,
     }
-    ucf = read_protocol_prompts(found["ucf-101"].model_copy(update={"real": None}))
+    ucf = read_benchmark_prompts(found["ucf-101"].model_copy(update={"real": None}))
     assert len({prompt for _, prompt in ucf}) == 101
     assert ("WalkingWithDog", "walking with dog") in ucf
 

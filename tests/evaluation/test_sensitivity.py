@@ -11,7 +11,7 @@ from PIL import Image
 from transformers import CLIPTextModel
 
 from demo_t2v.evaluation.charts import CHART_COLORS, GROUP_WIDTH, bar_chart
-from demo_t2v.evaluation.sensitivity import mean_distances, measure_sensitivity
+from demo_t2v.evaluation.sensitivity import mean_pairwise_distances, measure_sensitivity
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.word_lists import WORD_LISTS, WordLists, read_word_lists
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
@@ -42,21 +42,23 @@ class OneHot:
 def test_distances_of_known_vectors():
     """The pairs are 90, 180 and 90 degrees apart, and the norms are 1, 2 and 1."""
     states = torch.tensor([[1.0, 0.0], [0.0, 2.0], [-1.0, 0.0]]).double()
-    found = mean_distances(states)
+    found = mean_pairwise_distances(states)
     assert found["cosine"] == pytest.approx((1 + 2 + 1) / 3)
     assert found["relative_l2"] == pytest.approx((math.sqrt(5) / 1.5 + 2 + math.sqrt(5) / 1.5) / 3)
-    assert [*mean_distances(torch.ones(4, 3).double()).values()] == pytest.approx([0, 0])
+    assert [*mean_pairwise_distances(torch.ones(4, 3).double()).values()] == pytest.approx([0, 0])
 
 
 def test_the_prompts_of_a_group_differ_in_one_word():
-    groups = LISTS.draw_groups("noun", 4)
-    assert groups == LISTS.draw_groups("noun", 4)
-    assert groups != LISTS.draw_groups("noun", 4, seed=1)
+    groups = LISTS.sample_groups("noun", 4)
+    assert groups == LISTS.sample_groups("noun", 4)
+    assert groups != LISTS.sample_groups("noun", 4, seed=1)
     assert groups[1] == ["the car stands", "the fish stands", "the pear stands"]
     for group in groups[::2]:
         assert [prompt.split()[1] for prompt in group] == ["car", "fish", "pear"]
         assert len({prompt.split()[2] for prompt in group}) == 1
-    assert all("falls" in first and "grows" in last for first, last in LISTS.draw_groups("verb", 3))
+    assert all(
+        "falls" in first and "grows" in last for first, last in LISTS.sample_groups("verb", 3)
+    )
 
 
 def test_each_encoder_is_sensitive_to_what_it_sees():
@@ -82,13 +84,13 @@ def test_built_in_word_lists():
     for name in WORD_LISTS:
         lists = read_word_lists(name)
         for part, words in lists.parts.items():
-            (group,) = lists.draw_groups(part, 1)
+            (group,) = lists.sample_groups(part, 1)
             assert len(set(group)) == len(set(words)) == len(words)
     lists = read_word_lists("sprites")  # the sprites models know only their caption words
     wordings = [wording for phrases in MOTIONS.values() for wording in phrases]
     known = set(" ".join([*OBJECTS, *BACKGROUNDS, *SPEEDS, *wordings, "a and"]).split())
     for part in lists.parts:
-        for group in lists.draw_groups(part, 4):
+        for group in lists.sample_groups(part, 4):
             assert set(" ".join(group).split()) <= known
 
 

@@ -19,7 +19,7 @@ from PIL import Image
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation import processes
 from demo_t2v.evaluation.errors import EvaluationError
-from demo_t2v.evaluation.model_card import CardInfo, front_matter
+from demo_t2v.evaluation.model_card import CardInfo, build_front_matter
 from demo_t2v.evaluation.synthetic import prompts, scoring
 from demo_t2v.evaluation.synthetic.benchmark import evaluate
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
@@ -170,7 +170,7 @@ def test_rendered_clips_are_scored_at_any_size_length_and_fps(tmp_path):
     save(tmp_path / "more", f"{PROMPTS[3].id}.webm", clip(PROMPTS[3], 48), 24, "webm")
     save(tmp_path, "another.mp4", clip(FIRST), 8, "mp4")
     (subject,) = score_folder(tmp_path, PROMPTS).subjects
-    assert [score.right["both"] for score in subject.videos] == [True] * 4
+    assert [score.criteria_met["both"] for score in subject.videos] == [True] * 4
     assert subject.missing == [prompt.id for prompt in PROMPTS[4:]]
     for score, other in zip(subject.videos, [*PROMPTS[1:4], FIRST], strict=True):
         shuffled = replace(score, thing=other.thing, motion=other.motion)
@@ -203,7 +203,7 @@ def test_generated_videos_are_matched_by_the_manifest(tmp_path):
     assert tree["subjects"][0]["missing"] == ["trained-001", "held-out-000"]
     assert tree["subjects"][0]["trained"]["both"]["count"] == 1
     report = read_report(tmp_path / "r.json")
-    assert "value: 1.0" in front_matter(CardInfo(), report)
+    assert "value: 1.0" in build_front_matter(CardInfo(), report)
 
 
 @pytest.mark.usefixtures("forks")
@@ -218,7 +218,7 @@ def test_videos_are_scored_in_several_processes(tmp_path, monkeypatch):
     report = score_folder(tmp_path, PROMPTS, processes=2, on_video=lambda: done.append(None))
     assert len(done) == 2
     videos = report.subjects[0].videos
-    assert [(video.id, video.right["both"]) for video in videos] == [
+    assert [(video.id, video.criteria_met["both"]) for video in videos] == [
         (prompt.id, True) for prompt in PROMPTS[:2]
     ]
 

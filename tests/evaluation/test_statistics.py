@@ -11,26 +11,28 @@ from demo_t2v.evaluation.measured_video import MeasuredVideo, MetricOutput
 from demo_t2v.evaluation.paired_tests import (
     MCNEMAR,
     SIGN_FLIPS,
-    holm,
-    mcnemar,
+    holm_correction,
+    mcnemar_test,
     paired_test,
-    paired_tests,
-    sign_flips,
+    run_paired_tests,
+    sign_flip_test,
 )
 from demo_t2v.evaluation.statistics import (
     Proportion,
     estimate_mean,
-    mean,
     mean_interval,
-    percentage,
-    student_quantile,
+    student_t_quantile,
+    summarize_mean,
+    summarize_percentage,
 )
 
 
 def test_mcnemar_is_a_binomial_test_on_discordant_pairs():
-    assert mcnemar(8, 2) == pytest.approx(2 * (1 + 10 + 45) / 1024)  # 2 P(at most 2 of 10 heads)
-    assert mcnemar(0, 6) == pytest.approx(2 / 64)
-    assert mcnemar(3, 3) == mcnemar(0, 0) == 1
+    assert mcnemar_test(8, 2) == pytest.approx(
+        2 * (1 + 10 + 45) / 1024
+    )  # 2 P(at most 2 of 10 heads)
+    assert mcnemar_test(0, 6) == pytest.approx(2 / 64)
+    assert mcnemar_test(3, 3) == mcnemar_test(0, 0) == 1
 
 
 def test_binary_values_use_mcnemar():
@@ -38,7 +40,7 @@ def test_binary_values_use_mcnemar():
     second = [0] * 8 + [100] * 2 + [100] * 5 + [0] * 5
     test = paired_test(first, second)
     assert (test.method, test.count, test.difference) == (MCNEMAR, 20, 30)
-    assert test.p == mcnemar(8, 2)
+    assert test.p == mcnemar_test(8, 2)
     # Agresti & Min give 6/22 +- 1.96 sqrt((11/22 - (6/22)^2) / 22), which starts at 0.011. The
     # interval is extended to 0 because p is 0.11.
     assert test.interval == (0, pytest.approx(54.534, abs=0.01))
@@ -59,15 +61,15 @@ def test_binary_values_use_mcnemar():
     ],
 )
 def test_sign_flip_test_is_exact_for_small_samples(differences, p):
-    assert sign_flips(np.array(differences, float)) == pytest.approx(p)
+    assert sign_flip_test(np.array(differences, float)) == pytest.approx(p)
 
 
 def test_random_flips_agree_with_all_flips():
     differences = np.random.default_rng(3).normal(0.4, 1, 15)
     signs = np.array(list(product((-1, 1), repeat=15)))
     exact = (np.abs(signs @ differences) >= abs(differences.sum()) - 1e-9).mean()
-    assert sign_flips(differences) == pytest.approx(exact, abs=0.015)
-    assert sign_flips(differences) == sign_flips(differences)
+    assert sign_flip_test(differences) == pytest.approx(exact, abs=0.015)
+    assert sign_flip_test(differences) == sign_flip_test(differences)
 
 
 def test_pairing_removes_shared_variance():
@@ -92,9 +94,9 @@ def test_single_or_identical_pairs_are_not_significant():
 
 def test_holm_multiplies_the_smallest_p_by_the_number_of_tests():
     # Sorted: 0.01 0.03 0.04. Times 3 2 1: 0.03 0.06 0.04, then made non-decreasing.
-    assert holm([0.01, 0.04, 0.03]) == pytest.approx([0.03, 0.06, 0.06])
-    assert holm([0.9, 0.8]) == [1, 1]
-    assert holm([]) == []
+    assert holm_correction([0.01, 0.04, 0.03]) == pytest.approx([0.03, 0.06, 0.06])
+    assert holm_correction([0.9, 0.8]) == [1, 1]
+    assert holm_correction([]) == []
 
 
 def test_mean_interval_matches_the_t_interval():
@@ -108,7 +110,7 @@ def test_mean_interval_matches_the_t_interval():
 def test_student_quantiles_match_published_tables() -> None:
     table = {1: 12.7062, 2: 4.3027, 3: 3.1824, 4: 2.7764, 9: 2.2622, 30: 2.0423, 1000: 1.9623}
     for degrees, quantile in table.items():
-        assert student_quantile(degrees) == pytest.approx(quantile, abs=5e-5)
+        assert student_t_quantile(degrees) == pytest.approx(quantile, abs=5e-5)
 
 
 @pytest.mark.parametrize(
@@ -130,14 +132,14 @@ def test_non_finite_values_are_excluded() -> None:
         *(MeasuredVideo(findings={"blur": MetricOutput(value)}) for value in values),
         MeasuredVideo(),
     ]
-    estimate = mean("blur", videos)
+    estimate = summarize_mean("blur", videos)
     assert (estimate.value, estimate.count) == (2, 2)
     assert estimate.notes == [
         "skipped 1 video without a prompt",
         "skipped 2 videos with a non-finite value",
     ]
     with pytest.raises(TooFewVideosError, match="No video has a finite value"):
-        mean("blur", videos[1:2])
+        summarize_mean("blur", videos[1:2])
 
 
 def coverage(intervals, truth: float) -> float:
@@ -206,8 +208,8 @@ def test_intervals_are_adjusted_along_with_p_values() -> None:
     zeros, names = np.zeros(12), [*map(str, range(12))]
     pairs = [(rng.normal(0.7, 1, 12), zeros, names) for _ in range(8)]
     pairs += [(np.repeat([1, 0], (count, 12 - count)), zeros, names) for count in (6, 8, 10)]
-    alone, adjusted = [paired_test(*pair) for pair in pairs], paired_tests(pairs)
-    assert [test.p for test in adjusted] == holm([test.p for test in alone])
+    alone, adjusted = [paired_test(*pair) for pair in pairs], run_paired_tests(pairs)
+    assert [test.p for test in adjusted] == holm_correction([test.p for test in alone])
     contradictions = 0
     for one, test in zip(alone, adjusted, strict=True):
         low, high = test.interval
@@ -222,8 +224,8 @@ def test_clustering_restores_coverage_for_correlated_grid_cells() -> None:
     rng = np.random.default_rng(5)
     contents = [*map(str, np.repeat(np.arange(8), 4))]
     grids = [np.repeat(rng.random(8) < 0.6, 4) for _ in range(1000)]
-    clustered = coverage([Proportion.of(grid, contents).interval for grid in grids], 0.6)
-    independent = coverage([Proportion.of(grid).interval for grid in grids], 0.6)
+    clustered = coverage([Proportion.from_flags(grid, contents).interval for grid in grids], 0.6)
+    independent = coverage([Proportion.from_flags(grid).interval for grid in grids], 0.6)
     assert independent < 0.8 < 0.93 < clustered
 
 
@@ -242,9 +244,11 @@ def test_identical_videos_of_a_prompt_count_as_one() -> None:
 
     texts = repeated(prompts).tolist()
     assert mean_interval(repeated(one), texts) == pytest.approx(mean_interval(one))
-    expected = Proportion.of(correct_a).interval
-    assert Proportion.of(repeated(correct_a), texts).interval == pytest.approx(expected)
-    assert Proportion.of([True] * 100, texts).interval == pytest.approx(Proportion(20, 20).interval)
+    expected = Proportion.from_flags(correct_a).interval
+    assert Proportion.from_flags(repeated(correct_a), texts).interval == pytest.approx(expected)
+    assert Proportion.from_flags([True] * 100, texts).interval == pytest.approx(
+        Proportion(20, 20).interval
+    )
     for first, second in ((one, other), (100 * correct_a, 100 * correct_b)):
         test = paired_test(repeated(first), repeated(second), texts)
         assert summarize(test) == (*map(pytest.approx, summarize(paired_test(first, second))),)
@@ -257,7 +261,7 @@ def test_summaries_cluster_videos_by_prompt() -> None:
         MeasuredVideo(prompt=str(number), findings={"moves": MetricOutput(value)})
         for number, value in enumerate(values)
     ]
-    for summary in (mean, percentage):
+    for summary in (summarize_mean, summarize_percentage):
         estimate, repeated = summary("moves", once), summary("moves", once * 5)
         assert (repeated.value, repeated.count) == (estimate.value, 50)
         assert repeated.interval == pytest.approx(estimate.interval)
@@ -268,7 +272,10 @@ def test_uncorrelated_videos_of_a_prompt_count_as_nearly_independent() -> None:
     values, prompts = rng.normal(size=1000), [str(number // 5) for number in range(1000)]
     intervals = [
         (mean_interval(values, prompts), mean_interval(values)),
-        (Proportion.of(values > 0, prompts).interval, Proportion.of(values > 0).interval),
+        (
+            Proportion.from_flags(values > 0, prompts).interval,
+            Proportion.from_flags(values > 0).interval,
+        ),
     ]
     for clustered, independent in intervals:
         assert np.ptp(clustered) == pytest.approx(np.ptp(independent), rel=0.1)
@@ -278,7 +285,7 @@ def test_videos_with_empty_or_unique_prompts_are_independent() -> None:
     values = np.random.default_rng(7).normal(size=30)
     for prompts in ([""] * 30, [*map(str, range(30))]):
         assert mean_interval(values, prompts) == mean_interval(values)
-        assert Proportion.of(values > 0, prompts) == Proportion.of(values > 0)
+        assert Proportion.from_flags(values > 0, prompts) == Proportion.from_flags(values > 0)
         assert paired_test(values, -values, prompts) == paired_test(values, -values)
     assert mean_interval(values, ["one"] * 30) is None
     assert paired_test(values > -9, values > 0, ["one"] * 30).p == 1

@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.results import read_results
-from demo_t2v.evaluation.vbench import CUSTOM, export_videos, video_name
+from demo_t2v.evaluation.vbench import CUSTOM, export_videos, format_video_name
 from demo_t2v.evaluation.vbench_results import import_scores
 from helpers.in_process import run
 from helpers.program import assert_one_line
@@ -83,14 +83,14 @@ def score(value: float, **videos: object) -> list[object]:
                                       exclude_characters='<>:"/\\|?*'), max_size=60),
        st.integers(0, 10**6))  # fmt: skip
 def test_valid_prompt_is_used_as_the_file_name(prompt, index):
-    assert video_name(prompt, index) == f"{prompt}-{index}.mp4"
-    assert read_name(video_name(prompt, index)) == (prompt, index)
+    assert format_video_name(prompt, index) == f"{prompt}-{index}.mp4"
+    assert read_name(format_video_name(prompt, index)) == (prompt, index)
 
 
 @given(st.text(st.characters(), max_size=400), st.text(st.characters(), max_size=400))
 def test_names_are_unique_and_valid_on_all_file_systems(one, other):
     """Includes lone surrogates, which can occur in a manifest."""
-    names = {video_name(one, 0), video_name(other, 0)}
+    names = {format_video_name(one, 0), format_video_name(other, 0)}
     assert len(names) == len({one, other})
     for name in names:
         assert len(name.encode()) <= 255
@@ -128,7 +128,7 @@ def test_export_copies_files_if_hard_links_are_unsupported(tmp_path, clip, monke
 
 def test_name_collision_prints_a_one_line_error(tmp_path, clip, monkeypatch):
     """Simulates a case-insensitive file system."""
-    lower = "demo_t2v.evaluation.vbench.video_name"
+    lower = "demo_t2v.evaluation.vbench.format_video_name"
     monkeypatch.setattr(lower, lambda prompt, index: f"{prompt.lower()}-{index}.mp4")
     generate(tmp_path / "mine", clip, ("a dog", 1), ("A dog", 1))
     done = vbench(tmp_path, "export", "mine", "--out", "vb")
@@ -172,7 +172,7 @@ def test_legacy_import_paths_can_export(tmp_path, clip):
     generate(tmp_path / "mine", clip, ("a red bird", 0))
     (tmp_path / "info.json").write_text('[{"prompt_en": "a red bird", "dimension": ["color"]}]')
     suite = PromptSuite.read(tmp_path / "info.json")
-    assert suite.samples("a red bird") == 5
+    assert suite.count_videos("a red bird") == 5
     export = export_videos(tmp_path / "mine", tmp_path / "out", suite)
     assert "vbench evaluate --videos_path videos --dimension color" in vbench_commands(
         export, tmp_path

@@ -40,7 +40,7 @@ from demo_t2v.evaluation.metrics.subject_consistency import subject_consistency
 from demo_t2v.evaluation.metrics.warp_error import warp_error
 from demo_t2v.evaluation.networks.clip import ClipEmbedder
 from demo_t2v.evaluation.networks.dino import Dino
-from demo_t2v.evaluation.networks.flow import VideoFlow, visible_pixels
+from demo_t2v.evaluation.networks.flow import VideoFlow, compute_visibility_mask
 from demo_t2v.evaluation.results import MetricResult, read_results
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.videos import VideoClip, VideoSource
@@ -105,7 +105,7 @@ def estimate(metric: Metric, *clips: VideoClip) -> Estimate:
 
 
 def test_the_flow_score_of_a_translation_is_its_step(flow):
-    metric = flow_score_file.METRIC.by(flow)
+    metric = flow_score_file.METRIC.with_extractor(flow)
     assert metric.name == "flow score (Lucas-Kanade)"
     for step in (1, 3):
         found = estimate(metric, clip(moving_texture(step)))
@@ -164,7 +164,7 @@ def test_a_video_moves_if_a_quarter_of_its_pairs_do():
 
     flow = VideoFlow("levels", estimator)
     assert [dynamic_degree(video(pairs), flow) for pairs in (3, 4)] == [0, 100]
-    found = estimate(dynamic_degree_file.METRIC.by(flow), video(3), video(4))
+    found = estimate(dynamic_degree_file.METRIC.with_extractor(flow), video(3), video(4))
     assert (found.value, found.interval) == (50, pytest.approx((9.45, 90.55), abs=0.01))
 
 
@@ -185,12 +185,12 @@ def test_visible_pixels():
     forward = torch.zeros(1, 2, 8, 8)
     forward[:, 0] = 2
     inside = torch.arange(8).expand(8, 8) <= 5  # the last two columns leave the frame
-    assert torch.equal(visible_pixels(forward, -forward)[0], inside)
-    assert not visible_pixels(forward, forward).any()  # fails the forward-backward check
+    assert torch.equal(compute_visibility_mask(forward, -forward)[0], inside)
+    assert not compute_visibility_mask(forward, forward).any()  # fails the forward-backward check
     still = torch.zeros(1, 2, 8, 8)
     half = still.clone()
     half[:, 0, :, :4] = 1  # a boundary between columns 3 and 4
-    visible = visible_pixels(half, still)[0]
+    visible = compute_visibility_mask(half, still)[0]
     assert not visible[:, :4].any()
     assert visible[:, 4:].all()
 
@@ -257,7 +257,7 @@ def test_subject_consistency_uses_the_previous_and_first_frame(tmp_path):
     BitImageProcessorPil(size={"shortest_edge": 32}, do_center_crop=False).save_pretrained(tmp_path)
     network = Dino(str(tmp_path))
     frames = moving_texture(3, side=32)
-    first, second, third, fourth = network.frames(clip(frames)).double()
+    first, second, third, fourth = network.embed_frames(clip(frames)).double()
     cosines = [first @ second, second @ third, third @ fourth, first @ second, first @ third]
     expected = sum(cosines, start=first @ fourth) / 6
     assert subject_consistency(clip(frames), network) == pytest.approx(expected.item(), abs=1e-6)
@@ -278,7 +278,7 @@ def test_summary_can_access_videos_by_result_key():
     results = measure(
         [metric], [VideoSource(name, moving_texture(1)) for name in "abc"], subject=""
     )
-    assert results.figures["size"] == Estimate(2, None, 2, notes=[])
+    assert results.estimates["size"] == Estimate(2, None, 2, notes=[])
     metadata_keys = {"name", "prompt", "sha256", "frames", "height", "width", "fps"}
     assert [{*row} - metadata_keys for row in results.videos] == [
         {"size", "size, twice"},
@@ -298,7 +298,7 @@ def test_embeddings_of_static_and_non_square_videos(embedder):
     # Frames are center-cropped, so the padding has no effect.
     middle = moving_texture(1, side=SIDE)
     wide = np.pad(middle, ((0, 0), (0, 0), (30, 30), (0, 0)))
-    assert torch.equal(embedder.frames(clip(wide)), embedder.frames(clip(middle)))
+    assert torch.equal(embedder.embed_frames(clip(wide)), embedder.embed_frames(clip(middle)))
 
 
 def test_flow_features_are_cached(tmp_path):
@@ -322,7 +322,10 @@ def test_hashes_cover_all_weight_shards(tmp_path, clip_folder):
 
 
 def test_clipsim_counts_videos_with_a_prompt(embedder):
-    metric, videos = clipsim_file.METRIC.by(embedder), [VideoSource("one", moving_texture(1))]
+    metric, videos = (
+        clipsim_file.METRIC.with_extractor(embedder),
+        [VideoSource("one", moving_texture(1))],
+    )
     (result,) = measure([metric], videos, subject="").metrics
     assert "Requires prompts, but no video has one" in result.not_computed
     found = estimate(metric, clip(moving_texture(1)), clip(moving_texture(1), prompt="a key"))

@@ -54,7 +54,9 @@ def from_frames(weights: Path) -> dict[str, tuple[Any, Any]]:
         features, logits = package(torch.from_numpy(frames).movedim(-1, 1))
         statistics.append(metric_fid.fid_features_to_statistics(features))
     (theirs,) = metric_fid.fid_statistics_to_metric(*statistics, verbose=False).values()
-    (fid,) = measure([METRIC.by(network)], videos[0], real=videos[1], subject="").metrics
+    (fid,) = measure(
+        [METRIC.with_extractor(network)], videos[0], real=videos[1], subject=""
+    ).metrics
     assert fid.figure
     ours = network.logits(features.double().numpy())
     return {

@@ -76,7 +76,7 @@ def test_every_sprites_pair_goes_to_a_model_that_can_show_it(thing: str) -> None
         for prompt in (plain, *(f"the {thing} {wording}" for wording in wordings)):
             model, generated, _ = route(prompt)
             assert model == expected, prompt
-            assert not VOCABULARIES[model].unknown(generated), prompt
+            assert not VOCABULARIES[model].find_unknown_words(generated), prompt
             assert generated == prompt if model == "sprites" else thing in generated
             if motion in ("left", "right"):
                 assert motion in generated
@@ -182,7 +182,9 @@ WORDS = st.sampled_from(
 @given(st.lists(WORDS, min_size=1).map(" ".join) | st.text(min_size=1), st.none() | WORDS)
 def test_any_prompt_ends_up_in_the_vocabulary(prompt: str, motion: str | None) -> None:
     model, generated, new_motion = route(prompt, motion)
-    assert not set(VOCABULARIES[model].unknown(f"{generated} {new_motion or ''}")) - {"it"}
+    assert not set(VOCABULARIES[model].find_unknown_words(f"{generated} {new_motion or ''}")) - {
+        "it"
+    }
     assert new_motion is None or isinstance(read_motion(new_motion), str)
 
 

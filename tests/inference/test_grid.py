@@ -18,7 +18,7 @@ from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.inference.runner import Runner
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.visualization import video_grid
-from demo_t2v.visualization.video_grid import MAX_GRID_RESOLUTION, VideoGrid, cell_height
+from demo_t2v.visualization.video_grid import MAX_GRID_RESOLUTION, VideoGrid, compute_cell_height
 from helpers import in_process
 from helpers.pipelines import in_one_step
 
@@ -73,7 +73,7 @@ def test_cells_line_up_with_their_labels() -> None:
     sheet = np.stack([*grid])
     assert sheet.shape == grid.shape
     assert sheet.shape[1] % 2 == sheet.shape[2] % 2 == 0
-    cell = cell_height(32, 3)
+    cell = compute_cell_height(32, 3)
     assert cell % 32 == 0
     positions = [np.nonzero((sheet[0] == color).all(axis=-1)) for color in colors]
     corners = [(int(rows.min()), int(columns.min())) for rows, columns in positions]
@@ -89,9 +89,9 @@ def test_cells_line_up_with_their_labels() -> None:
 
 
 def test_large_sheets_have_small_cells() -> None:
-    assert cell_height(128, 2) == 256
-    assert cell_height(256, 2) == 256
-    assert cell_height(256, 32) == MAX_GRID_RESOLUTION // 32
+    assert compute_cell_height(128, 2) == 256
+    assert compute_cell_height(256, 2) == 256
+    assert compute_cell_height(256, 32) == MAX_GRID_RESOLUTION // 32
 
 
 def test_long_labels_are_truncated() -> None:

@@ -16,7 +16,7 @@ from demo_t2v.data.video import write_video
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.manifest import MANIFEST, read_manifest
 from demo_t2v.inference.routing import prepare_workload, route_jobs
-from demo_t2v.loaders.base_model import built_in_base
+from demo_t2v.loaders.base_model import find_built_in_base
 from demo_t2v.loaders.lora import add_lora
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.loaders.motion_token_files import MotionToken, null_state
@@ -161,7 +161,7 @@ def test_learn_motion_routes_by_content(workdir: Path, monkeypatch: pytest.Monke
     clip = succeed(workdir, "generate", "a dog runs in the park", "--steps", 1).stdout.strip()
     for base, content in (("tiny", "a dog in the park"), ("sprites", "a frog on the grass")):
         succeed(workdir, "learn-motion", clip, "--name", base, "--content", content, "--steps", 1)
-        assert built_in_base(workdir / f"{base}.safetensors") == base
+        assert find_built_in_base(workdir / f"{base}.safetensors") == base
 
 
 def test_an_interrupted_sprites_run_of_learn_motion_keeps_its_model(
@@ -173,7 +173,7 @@ def test_an_interrupted_sprites_run_of_learn_motion_keeps_its_model(
     with patch.object(MotionToken, "read", side_effect=KeyboardInterrupt):
         assert in_process.run(workdir, *command, "--model", "sprites").returncode == 130
     succeed(workdir, *command)
-    assert built_in_base(workdir / "hop.safetensors") == "sprites"
+    assert find_built_in_base(workdir / "hop.safetensors") == "sprites"
 
 
 def test_an_empty_prompt_is_an_error(workdir: Path) -> None:

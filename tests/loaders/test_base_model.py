@@ -15,7 +15,7 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.loaders.base_model import (
     CUSTOM,
     METADATA_KEY,
-    built_in_base,
+    find_built_in_base,
     get_base_model,
     identify_folder,
     read_null_state,
@@ -78,7 +78,7 @@ def files(pipelines: dict[str, DemoPipeline], tmp_path_factory: pytest.TempPathF
     ],
 )
 def test_base_is_read_or_inferred(files: Path, file: str, base: str | None) -> None:
-    assert built_in_base(files / file) == base
+    assert find_built_in_base(files / file) == base
 
 
 def test_base_is_inferred_from_peft_and_kohya_keys(files: Path, tmp_path: Path) -> None:
@@ -92,25 +92,26 @@ def test_base_is_inferred_from_peft_and_kohya_keys(files: Path, tmp_path: Path) 
         suffix = "down" if matrix.startswith("A") else "up"
         kohya[f"lora_unet_{layer.replace('.', '_')}.lora_{suffix}.weight"] = value
     save_file(kohya, tmp_path / "kohya")
-    assert built_in_base(tmp_path) == built_in_base(tmp_path / "kohya") == "toys"
+    assert find_built_in_base(tmp_path) == find_built_in_base(tmp_path / "kohya") == "toys"
 
 
 def test_unreadable_and_unrelated_files_have_no_base(tmp_path: Path) -> None:
     file = tmp_path / "file"
     for content in (b"", b"not safetensors", b"\x02" + bytes(7) + b"[]"):
         file.write_bytes(content)
-        assert built_in_base(file) is None
+        assert find_built_in_base(file) is None
     save_file({"unet.conv_in.lora_A.weight": torch.zeros(1, 3)}, file)
-    assert built_in_base(file) is None
+    assert find_built_in_base(file) is None
     for state in (torch.ones(128), torch.zeros(128), torch.ones(24)):
         MotionToken("hop", torch.ones(1, len(state)), state).save(file)
-        assert built_in_base(file) is None
+        assert find_built_in_base(file) is None
 
 
 def test_reading_the_base_does_not_import_torch(files: Path) -> None:
     code = (
-        "import sys, pathlib; from demo_t2v.loaders.base_model import built_in_base; "
-        "print(*(built_in_base(pathlib.Path(p)) for p in sys.argv[1:]), 'torch' in sys.modules)"
+        "import sys, pathlib; from demo_t2v.loaders.base_model import find_built_in_base; "
+        "print(*(find_built_in_base(pathlib.Path(p)) for p in sys.argv[1:]), "
+        "'torch' in sys.modules)"
     )
     command = [sys.executable, "-c", code, files / "toys.old", files / "sprites.old-token"]
     assert subprocess.check_output(command, text=True) == "toys sprites False\n"

@@ -19,7 +19,7 @@ from demo_t2v.loaders.model_folder import BUILT_IN, CUSTOM_CLASSES, ModelError
 from demo_t2v.model_zoo.convert.exporter import export
 from demo_t2v.model_zoo.convert.files import read_torch_file
 from demo_t2v.model_zoo.convert.importer import convert
-from demo_t2v.model_zoo.convert.key_maps import autoencoder_from_original
+from demo_t2v.model_zoo.convert.key_maps import convert_vae_from_official
 from demo_t2v.model_zoo.convert.openclip import to_openclip
 from demo_t2v.model_zoo.model import read_defaults
 from demo_t2v.model_zoo.resolve import resolve
@@ -85,7 +85,7 @@ def test_vae_and_content_encoder_match_the_official_files(
     files: Files, loaded: DemoPipeline
 ) -> None:
     """The UNet and motion encoder are covered by the round-trip tests below."""
-    vae = autoencoder_from_original(files["VQGAN_autoencoder.pth"], loaded.vae)
+    vae = convert_vae_from_official(files["VQGAN_autoencoder.pth"], loaded.vae)
     assert equal_state_dicts(halves(loaded.vae), vae)
     content = to_openclip(halves(loaded.content_encoder))
     assert equal_state_dicts(

@@ -9,9 +9,9 @@ import torch
 
 from demo_t2v.model_zoo.convert.files import read_weights
 from demo_t2v.model_zoo.convert.key_maps import (
-    autoencoder_from_original,
+    build_modelscope_vae,
+    convert_vae_from_official,
     denoiser_to_original,
-    modelscope_autoencoder,
 )
 from demo_t2v.model_zoo.convert.openclip import to_openclip
 from helpers.published_layout import BASE, DEMO, denoiser, write_published
@@ -40,12 +40,12 @@ def test_full_size_conversion_is_complete_and_uses_little_memory(tmp_path: Path)
     state = denoiser_to_original(read_weights(out / "unet"), denoiser(motion=True, full=True))
     assert len(state) == 1896
     with torch.device("meta"):
-        vae = modelscope_autoencoder()
+        vae = build_modelscope_vae()
     for actual, expected in (
         (state, files["demo.pth"]),
         (to_openclip(read_weights(out / "content_encoder")), files["open_clip_pytorch_model.bin"]),
         (to_openclip(read_weights(out / "motion_encoder")), files["motion_encoder.pth"]),
-        (read_weights(out / "vae"), autoencoder_from_original(files["VQGAN_autoencoder.pth"], vae)),
+        (read_weights(out / "vae"), convert_vae_from_official(files["VQGAN_autoencoder.pth"], vae)),
     ):
         assert actual
         assert [key for key in actual if not torch.equal(actual[key], expected[key])] == []

@@ -13,15 +13,15 @@ from transformers import CLIPConfig, CLIPModel, CLIPTextConfig, CLIPTokenizer
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.convert.key_maps import (
     AUTOENCODER_PREFIX,
-    autoencoder_from_original,
-    infer_autoencoder,
+    convert_vae_from_official,
+    infer_vae,
 )
 from demo_t2v.model_zoo.convert.openclip import (
-    clip_from_openclip,
     clip_tokenizer,
+    convert_clip_from_openclip,
+    convert_text_from_openclip,
     infer_clip,
     infer_text_encoder,
-    text_from_openclip,
     to_openclip,
 )
 from demo_t2v.models.state_dicts import StateDictError
@@ -48,8 +48,8 @@ def openclip_state() -> dict[str, Tensor]:
 def test_converted_towers_match_golden_values(openclip_state: dict[str, Tensor]) -> None:
     golden = recorded("openclip_small.safetensors")
     encoder, both = infer_text_encoder(openclip_state).eval(), infer_clip(openclip_state).eval()
-    encoder.load_state_dict(text_from_openclip(openclip_state, encoder))
-    both.load_state_dict(clip_from_openclip(openclip_state, both))
+    encoder.load_state_dict(convert_text_from_openclip(openclip_state, encoder))
+    both.load_state_dict(convert_clip_from_openclip(openclip_state, both))
     ids = golden["ids"]
     towers = both(input_ids=ids, pixel_values=make_input("images", (2, 3, 28, 28)))
     outputs = {
@@ -64,8 +64,8 @@ def test_converted_towers_match_golden_values(openclip_state: dict[str, Tensor])
 
 def test_key_mapping_round_trips(openclip_state: dict[str, Tensor]) -> None:
     old = openclip_state | {"attn_mask": torch.zeros(12, 12)}  # a constant in older files
-    back = to_openclip(clip_from_openclip(old, infer_clip(old)))
-    text = to_openclip(text_from_openclip(old, infer_text_encoder(old)))
+    back = to_openclip(convert_clip_from_openclip(old, infer_clip(old)))
+    text = to_openclip(convert_text_from_openclip(old, infer_text_encoder(old)))
     assert back.keys() == openclip_state.keys()
     left = {name for name in openclip_state if not name.startswith("visual.")} - text.keys()
     assert left == {"text_projection", "logit_scale"}
@@ -80,7 +80,7 @@ def test_mismatched_tensors_are_listed(openclip_state: dict[str, Tensor]) -> Non
     line = r"1 missing: ln_final\.bias; 1 unexpected: extra; "
     line += r"1 mismatched: .* \(3,\) should be \(384,"
     with pytest.raises(StateDictError, match=line):
-        text_from_openclip(state, infer_text_encoder(state))
+        convert_text_from_openclip(state, infer_text_encoder(state))
 
 
 def test_token_ids_match_openclip() -> None:
@@ -125,7 +125,7 @@ def original() -> dict[str, Tensor]:
 @pytest.fixture(scope="module")
 def network(original: dict[str, Tensor]) -> AutoencoderKL:
     with torch.device("meta"):
-        return infer_autoencoder(original)
+        return infer_vae(original)
 
 
 @torch.no_grad()
@@ -136,8 +136,8 @@ def test_converted_vae_matches_golden_values() -> None:
     }
     expected = recorded("vae_full.safetensors")
     with torch.device("meta"):
-        network = infer_autoencoder(state).eval()
-    network.load_state_dict(autoencoder_from_original(state, network), assign=True)
+        network = infer_vae(state).eval()
+    network.load_state_dict(convert_vae_from_official(state, network), assign=True)
     moments = network.encode(make_input("image", (1, 3, 64, 64))).latent_dist.parameters
     decoded = network.decode(make_input("z", (1, 4, 8, 8))).sample
     assert relative_error(moments, expected["moments"]) < 1e-4
@@ -162,4 +162,4 @@ def test_mismatched_vae_tensor_gives_a_one_line_error(
 ) -> None:
     changed = {name: w for name, w in (original | change).items() if w is not None}
     with pytest.raises(StateDictError, match=rf"^.*{re.escape(expected)}.*\Z"):
-        autoencoder_from_original(changed, network)
+        convert_vae_from_official(changed, network)

@@ -10,7 +10,7 @@ from einops import rearrange
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from demo_t2v.model_zoo.convert.key_maps import denoiser_from_original, denoiser_to_original
+from demo_t2v.model_zoo.convert.key_maps import convert_unet_from_official, denoiser_to_original
 from demo_t2v.models.attention import TransformerBlock
 from demo_t2v.models.unet import DemoUNet
 from helpers.golden import make_input, manifest, recorded, relative_error, weight
@@ -37,7 +37,7 @@ def official_state(unet: DemoUNet) -> dict[str, Tensor]:
 def official_unet(**sizes: object) -> DemoUNet:
     with torch.device("meta"):
         unet = DemoUNet(**sizes).eval()
-    state = denoiser_from_original(official_state(unet), unet)
+    state = convert_unet_from_official(official_state(unet), unet)
     unet.load_state_dict(state, assign=True)
     return unet
 
@@ -78,7 +78,7 @@ def test_all_official_keys_and_shapes_convert_both_ways(keys_json: str, motion: 
     with torch.device("meta"):
         unet = DemoUNet(motion=motion)
         official = {key: torch.empty(shape) for key, shape in manifest(keys_json).items()}
-    converted = denoiser_from_original(official, unet)
+    converted = convert_unet_from_official(official, unet)
     assert {k: v.shape for k, v in converted.items()} == {
         k: v.shape for k, v in unet.state_dict().items()
     }
@@ -96,11 +96,11 @@ def test_conversion_reports_missing_unexpected_and_mismatched_tensors(unet: Demo
     state = official_state(unet)
     bias = state.pop("out.2.bias")
     with pytest.raises(ValueError, match=r"out\.2\.bias"):
-        denoiser_from_original(state, unet)
+        convert_unet_from_official(state, unet)
     with pytest.raises(ValueError, match=r"out\.2\.bias"):
-        denoiser_from_original(state | {"out.2.bias": torch.zeros(5)}, unet)
+        convert_unet_from_official(state | {"out.2.bias": torch.zeros(5)}, unet)
     with pytest.raises(ValueError, match=r"surplus\.weight"):
-        denoiser_from_original(state | {"out.2.bias": bias, "surplus.weight": bias}, unet)
+        convert_unet_from_official(state | {"out.2.bias": bias, "surplus.weight": bias}, unet)
 
 
 def inputs(batch: int = 2) -> tuple[Tensor, Tensor, Tensor]:

@@ -23,7 +23,7 @@ from torch.utils.cpp_extension import get_default_build_root
 
 from demo_t2v.cli import app
 from demo_t2v.config import ConfigError, InferenceConfig, load
-from demo_t2v.evaluation.protocol import list_builtin_protocols
+from demo_t2v.evaluation.protocol import list_builtin_benchmarks
 from demo_t2v.evaluation.synthetic.score import read_report
 from demo_t2v.training.config import (
     AnyTrainConfig,
@@ -96,7 +96,7 @@ def asked(words: list[str]) -> list[str]:
 
 def is_protocol(name: str) -> bool:
     """Return whether `evaluate` treats `name` as a benchmark config."""
-    return name in ("PROTOCOL", *list_builtin_protocols()) or name.endswith(".yaml")
+    return name in ("PROTOCOL", *list_builtin_benchmarks()) or name.endswith(".yaml")
 
 
 def check(words: list[str], whole: bool = True) -> None:
@@ -274,5 +274,7 @@ def test_score_tables_match_the_stored_scores() -> None:
     reports = {model: read_report(script["score_file"](model)) for model in script["SCORES"]}
     assert block == script["score_tables"](reports.values())
     for model, report in reports.items():
-        right = sum(video.right["motion"] for video in report.subjects[0].subset(held_out=False))
+        right = sum(
+            video.criteria_met["motion"] for video in report.subjects[0].subset(held_out=False)
+        )
         assert f"| `{model}` | trained | 216 | {right / 216:.0%}"[:-1] in block

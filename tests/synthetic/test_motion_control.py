@@ -8,21 +8,21 @@ import pytest
 
 from demo_t2v.evaluation.synthetic.motion_control import (
     ROWS,
-    Case,
+    BenchmarkCase,
+    classify_case,
     count_distinct,
-    judge_video,
     make_cases,
     summarize,
 )
 from demo_t2v.synthetic.dataset import get_dataset
-from demo_t2v.synthetic.toys.renderer import Act, compute_track, render
+from demo_t2v.synthetic.toys.renderer import ActionSegment, compute_track, render
 from demo_t2v.synthetic.toys.sampling import is_held_out_pair
 
 
-def judge_rendered(case: Case, acts=(), character="", scene=""):
+def judge_rendered(case: BenchmarkCase, acts=(), character="", scene=""):
     """Judge a rendered clip of the case, optionally with other actions, character or scene."""
     track = compute_track(character or case.character, acts or case.acts)
-    return judge_video(case, render(track, scene or case.scene or "park", case.night, 64))
+    return classify_case(case, render(track, scene or case.scene or "park", case.night, 64))
 
 
 @pytest.mark.parametrize("row", ["plain", "contradiction", "timeline"])
@@ -35,7 +35,7 @@ def test_prompts_cover_the_dataset(row):
     assert any(is_held_out_pair(character, act.action) for character, act in acts)
     assert {bool(case.scene) for case in cases} == {False, True}
     vocabulary = toys.vocabulary()
-    assert not any(vocabulary.unknown(case.prompt) for case in cases)
+    assert not any(vocabulary.find_unknown_words(case.prompt) for case in cases)
 
 
 def test_prompts_depend_only_on_the_row_and_the_seed():
@@ -48,29 +48,34 @@ def test_prompts_depend_only_on_the_row_and_the_seed():
 def test_following_the_content_verb_fails_a_contradiction():
     for case in make_cases("contradiction", 8, seed=0):
         assert judge_rendered(case).correct, case
-        assert not judge_rendered(case, [Act(case.distractor)]).shows_actions, case
+        assert not judge_rendered(case, [ActionSegment(case.distractor)]).shows_actions, case
 
 
 def test_traveling_does_not_count_as_standing():
-    case = Case("a car stands", "", "car", (Act("stand"),))
-    assert not judge_rendered(case, [Act("drive", speed="slowly")]).correct
+    case = BenchmarkCase("a car stands", "", "car", (ActionSegment("stand"),))
+    assert not judge_rendered(case, [ActionSegment("drive", speed="slowly")]).correct
 
 
 def test_timeline_needs_both_actions_in_order_and_the_named_direction():
-    case = Case("a dog", "", "dog", (Act("run", "left"), Act("jump", start=8)))
+    case = BenchmarkCase(
+        "a dog", "", "dog", (ActionSegment("run", "left"), ActionSegment("jump", start=8))
+    )
     assert judge_rendered(case).correct
     for acts in (
-        [Act("run", "left")],
-        [Act("jump"), Act("run", "left", start=8)],
-        [Act("run", "right"), Act("jump", start=8)],
+        [ActionSegment("run", "left")],
+        [ActionSegment("jump"), ActionSegment("run", "left", start=8)],
+        [ActionSegment("run", "right"), ActionSegment("jump", start=8)],
     ):
         assert not judge_rendered(case, acts).correct
 
 
 def test_branch_off_metrics_are_relative_to_the_recognized_videos():
-    case = Case("a dog jumps in the park", "", "dog", (Act("jump"),), "park")
-    correct, walking = judge_rendered(case), judge_rendered(case, [Act("walk")])
-    standing, other = judge_rendered(case, [Act("stand")]), judge_rendered(case, character="cat")
+    case = BenchmarkCase("a dog jumps in the park", "", "dog", (ActionSegment("jump"),), "park")
+    correct, walking = judge_rendered(case), judge_rendered(case, [ActionSegment("walk")])
+    standing, other = (
+        judge_rendered(case, [ActionSegment("stand")]),
+        judge_rendered(case, character="cat"),
+    )
     metrics = summarize({"plain": [correct], "branch-off": [correct, walking, standing, other]})
     expected = {
         "plain prompt: character and action correct": (1, 1),
@@ -86,7 +91,10 @@ def test_branch_off_metrics_are_relative_to_the_recognized_videos():
 def test_only_recognized_videos_with_another_scene_or_direction_are_distinct():
     case = make_cases("seeds", 8, 0)[0]
     park = judge_rendered(case)
-    left, beach = judge_rendered(case, [Act("run", "left")]), judge_rendered(case, scene="beach")
+    left, beach = (
+        judge_rendered(case, [ActionSegment("run", "left")]),
+        judge_rendered(case, scene="beach"),
+    )
     wrong = replace(judge_rendered(case, scene="snow"), case=replace(case, character="cat"))
     assert count_distinct([park, park]) == 1
     assert count_distinct([park, park, left, beach, wrong]) == 3

@@ -138,7 +138,7 @@ def test_pixels_match_the_ground_truth_trajectory(thing, motion, speed, seed):
 @few_examples
 @given(things, motions, speeds, backgrounds, seeds)
 def test_clips_are_independent_of_the_resolution(thing, motion, speed, background, seed):
-    path = sample_trajectory(motion, speed, np.random.default_rng(seed)).frame(7)
+    path = sample_trajectory(motion, speed, np.random.default_rng(seed)).select_frame(7)
     small, large = (render(thing, background, path, side)[0].astype(float) for side in (64, 128))
     shrunk = large.reshape(64, 2, 64, 2, 3).mean((1, 3))
     assert np.abs(small - shrunk).mean() < 3  # out of 255

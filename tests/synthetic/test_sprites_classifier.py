@@ -7,7 +7,7 @@ from PIL import Image, ImageFilter
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
 from demo_t2v.synthetic.scene import area_weights
-from demo_t2v.synthetic.sprites.background import read_scene
+from demo_t2v.synthetic.sprites.background import estimate_scene
 from demo_t2v.synthetic.sprites.classifier import classify_video
 from demo_t2v.synthetic.sprites.renderer import (
     BACKGROUNDS,
@@ -148,9 +148,9 @@ def test_flicker_is_rejected_but_one_missing_frame_is_tolerated():
 def test_invalid_shapes_and_dtypes_are_rejected():
     for shape in ((16, 64, 64), (16, 64, 31, 3), (16, 64, 64, 4), (0, 64, 64, 3)):
         with pytest.raises(EvaluationError, match="at least 32"):
-            read_scene(np.zeros(shape, np.uint8))
+            estimate_scene(np.zeros(shape, np.uint8))
     with pytest.raises(EvaluationError, match="float64"):
-        read_scene(np.zeros((16, 64, 64, 3)))
+        estimate_scene(np.zeros((16, 64, 64, 3)))
 
 
 def test_frames_are_downscaled_by_area_averaging():
@@ -158,6 +158,6 @@ def test_frames_are_downscaled_by_area_averaging():
     assert area_weights(2, 4) == pytest.approx(np.repeat(np.eye(2), 2, axis=0))
     frame = np.zeros((48, 80, 3), np.uint8)
     frame[:, 16:17] = 255  # first column of the center crop; each bin is 1.5 pixels wide
-    pixels = read_scene(frame[None]).pixels
+    pixels = estimate_scene(frame[None]).pixels
     assert pixels[0, :, 0] == pytest.approx(np.full((32, 3), 2 / 3))
     assert not pixels[0, :, 1:].any()

@@ -15,7 +15,7 @@ from demo_t2v.synthetic.toys.renderer import (
     CHARACTERS_FILE,
     GRID,
     SCENES,
-    Act,
+    ActionSegment,
     compute_track,
     get_default_scene,
     get_loop_offsets,
@@ -32,25 +32,25 @@ from demo_t2v.training.tasks.pretrained import build_vocabulary
 def test_every_action_stays_mostly_inside_the_frame() -> None:
     for name, figure in CHARACTERS.items():
         for action in figure.actions:
-            track = compute_track(name, [Act(action)])
+            track = compute_track(name, [ActionSegment(action)])
             seen = (track.x > 0) & (track.x < 1) & (track.y > -0.1) & (track.y < 1)
             assert seen.sum() >= 11, (name, action)
 
 
 def test_character_faces_its_direction_and_moves_its_legs() -> None:
     for direction, sign in (("left", -1), ("right", 1)):
-        track = compute_track("dog", [Act("walk", direction)])
+        track = compute_track("dog", [ActionSegment("walk", direction)])
         assert np.diff(track.x) == pytest.approx(sign * GRID)  # 4 pixels per frame at 128x128
         assert (track.width == -sign).all()  # the stored sprite faces left
         assert len(set(track.cell)) == 8  # every second sprite of the loop, twice
-    still = compute_track("dog", [Act("stand")])
+    still = compute_track("dog", [ActionSegment("stand")])
     assert len(set(still.cell)) == len(set(still.x)) == 1
 
 
 def test_faster_character_moves_its_legs_faster() -> None:
     distances, phases, seen = [], [], set()
     for speed in ("slowly", "", "quickly"):
-        track = compute_track("man", [Act("walk", "left", speed)])
+        track = compute_track("man", [ActionSegment("walk", "left", speed)])
         distances.append(track.x[0] - track.x[-1])
         phases.append((track.cell[2] - track.cell[0]) % 16)
         # The sprite depends only on the distance traveled, at every speed.
@@ -62,14 +62,14 @@ def test_faster_character_moves_its_legs_faster() -> None:
 
 
 def test_second_act_starts_where_the_first_ended() -> None:
-    acts = [Act("walk", "right"), Act("jump", start=8)]
+    acts = [ActionSegment("walk", "right"), ActionSegment("jump", start=8)]
     track = compute_track("cat", acts)
     assert np.diff(track.x)[:8] == pytest.approx(GRID)
     assert np.diff(track.x)[8:] == pytest.approx(0)
     assert np.ptp(track.y[:8]) == pytest.approx(0)
     assert track.y[8:].min() < track.y[0] - 5 * GRID
     with pytest.raises(KeyError, match="dance"):
-        compute_track("car", [Act("dance")])
+        compute_track("car", [ActionSegment("dance")])
 
 
 def test_word_lists_match_the_characters_scenes_and_actions() -> None:
@@ -82,10 +82,10 @@ def test_word_lists_match_the_characters_scenes_and_actions() -> None:
 
 
 def test_canonical_caption() -> None:
-    acts = [Act("walk", "left", "slowly"), Act("jump", start=8)]
+    acts = [ActionSegment("walk", "left", "slowly"), ActionSegment("jump", start=8)]
     caption = CaptionWriter().caption("elephant", acts, "snow", night=True)
     assert caption == "an elephant walks to the left slowly, then jumps in the snow at night"
-    assert CaptionWriter().motion("ufo", Act("rise")) == "a ufo rises"
+    assert CaptionWriter().motion("ufo", ActionSegment("rise")) == "a ufo rises"
 
 
 def test_trained_vocabulary_covers_the_captions() -> None:
@@ -94,7 +94,7 @@ def test_trained_vocabulary_covers_the_captions() -> None:
     assert "a dog walks in the park" in vocabulary.prompts
     sampled = [sample_toy_clip(np.random.default_rng([1, number]), 8) for number in range(60)]
     captions = [text for clip in sampled for text in (clip.caption, *(m for _, m in clip.motions))]
-    unknown = [each for caption in captions for each in vocabulary.unknown(caption)]
+    unknown = [each for caption in captions for each in vocabulary.find_unknown_words(caption)]
     assert len(unknown) < 12, unknown  # typos and plurals
 
 
@@ -116,8 +116,10 @@ def test_same_acts_give_the_same_track() -> None:
 
 
 def test_default_scene_is_used_if_the_caption_names_none() -> None:
-    assert get_default_scene("dog", [Act("jump")]) == "park"
-    assert get_default_scene("man", [Act("walk"), Act("swim", start=8)]) == "sea"
+    assert get_default_scene("dog", [ActionSegment("jump")]) == "park"
+    assert (
+        get_default_scene("man", [ActionSegment("walk"), ActionSegment("swim", start=8)]) == "sea"
+    )
     named = load_words().scenes
     clips = [sample_toy_clip(np.random.default_rng([9, number]), 8) for number in range(300)]
     unexplained = [
@@ -131,7 +133,7 @@ def test_default_scene_is_used_if_the_caption_names_none() -> None:
 
 def test_animals_sit_with_their_heads_up() -> None:
     for direction, sign in (("left", 1), ("right", -1)):
-        track = compute_track("cat", [Act("sit", direction)])
+        track = compute_track("cat", [ActionSegment("sit", direction)])
         assert (track.angle * sign > 10).all()
         assert np.ptp(track.x) == 0
 
@@ -149,7 +151,7 @@ def test_precomputed_latents_are_thumbnails_of_the_frames() -> None:
 
 
 def test_sprite_is_rendered_at_the_track_position() -> None:
-    track = compute_track("car", [Act("stand")])[:1]
+    track = compute_track("car", [ActionSegment("stand")])[:1]
     frame = render(track, "snow", False, 64)[0].astype(float)
     changed = np.abs(frame - render_scene("snow", False, 64)).max(axis=-1) > 30
     rows, columns = np.nonzero(changed)

@@ -14,7 +14,7 @@ from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.synthetic.score import VideoScore, compute_accuracies, read_report
 from demo_t2v.evaluation.synthetic.toy_prompts import ToyPrompt, list_toy_prompts
 from demo_t2v.synthetic.toys.classifier import classify_toys
-from demo_t2v.synthetic.toys.renderer import Act, compute_track, render, render_scene
+from demo_t2v.synthetic.toys.renderer import ActionSegment, compute_track, render, render_scene
 from helpers.in_process import run
 
 WALK = ToyPrompt("1", "a dog walks left", "dog", "walk", "", "park", False, 3, "left")
@@ -28,26 +28,28 @@ def test_rendered_clips_match_only_their_own_prompt() -> None:
     for prompt in prompts:
         soft = [
             Image.fromarray(frame).filter(ImageFilter.GaussianBlur(1.5))
-            for frame in prompt.draw(16, 128)
+            for frame in prompt.render_video(16, 128)
         ]
         noisy = np.stack(soft) + rng.normal(size=(16, 128, 128, 3)) * 8
-        seen = prompt.see(np.clip(noisy, 0, 255).astype(np.uint8))
-        assert all(VideoScore.of(prompt, seen).right.values()), (prompt, seen)
+        seen = prompt.classify_video(np.clip(noisy, 0, 255).astype(np.uint8))
+        assert all(VideoScore.from_metrics(prompt, seen).criteria_met.values()), (prompt, seen)
         other = ToyPrompt(**vars(prompt) | {"thing": "?", "motion": "?", "background": "?"})
-        assert not any(VideoScore.of(other, seen).right.values())
+        assert not any(VideoScore.from_metrics(other, seen).criteria_met.values())
 
 
 def test_direction_and_scene_count_only_if_requested() -> None:
-    frames = WALK.draw(16, 64)
-    assert WALK.see(frames)["seen_motion"] == "walk"
-    other = replace(WALK, direction="right").draw(16, 64)
-    assert WALK.see(other)["seen_motion"] == "walk to the right"
+    frames = WALK.render_video(16, 64)
+    assert WALK.classify_video(frames)["seen_motion"] == "walk"
+    other = replace(WALK, direction="right").render_video(16, 64)
+    assert WALK.classify_video(other)["seen_motion"] == "walk to the right"
     anything = ToyPrompt("1", "a dog", "dog", "", "", "", False, 3)
-    assert all(VideoScore.of(anything, anything.see(frames)).right.values())
+    assert all(
+        VideoScore.from_metrics(anything, anything.classify_video(frames)).criteria_met.values()
+    )
 
 
 def test_each_segment_is_classified_separately() -> None:
-    acts = [Act("run", "right"), Act("jump", start=7)]
+    acts = [ActionSegment("run", "right"), ActionSegment("jump", start=7)]
     track = compute_track("cat", acts)
     found = classify_toys(render(track, "beach", night=True, resolution=64), [0, 7])
     assert (found.figure, found.scene, found.night) == ("cat", "beach", True)
@@ -61,7 +63,7 @@ def test_empty_scene_has_no_character() -> None:
     empty = render_scene("city", False, 64).astype(np.uint8)
     found = classify_toys(np.broadcast_to(empty, (8, *empty.shape)))
     assert (found.figure, found.acts, found.scene) == (None, [], "city")
-    seen = WALK.see(np.broadcast_to(empty, (8, *empty.shape)))
+    seen = WALK.classify_video(np.broadcast_to(empty, (8, *empty.shape)))
     assert (seen["seen_thing"], seen["seen_motion"], seen["deviation"]) == (None, None, None)
     with pytest.raises(EvaluationError, match="Cannot classify a video"):
         classify_toys(np.zeros((8, 16, 16, 3), np.uint8))
@@ -70,7 +72,7 @@ def test_empty_scene_has_no_character() -> None:
 @pytest.mark.parametrize("command", [("sprites", "--world", "toys"), ("synthetic",)])
 def test_cli_scores_a_folder_of_videos(tmp_path: Path, command: tuple[str, ...]) -> None:
     for prompt in list_toy_prompts(2, 0):
-        write_video(prompt.draw(16, 64), tmp_path / f"{prompt.id}.mp4", 8, "mp4")
+        write_video(prompt.render_video(16, 64), tmp_path / f"{prompt.id}.mp4", 8, "mp4")
     pairs = ("--trained", 2, "--held-out", 0)
     done = run(tmp_path, "evaluate", *command, "--videos", ".", *pairs, "--out", "r.json")
     assert (done.returncode, done.stderr) == (0, "")

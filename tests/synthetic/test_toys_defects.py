@@ -10,16 +10,16 @@ from PIL import Image, ImageFilter
 
 from demo_t2v.synthetic.toys.classifier import classify_toys
 from demo_t2v.synthetic.toys.defects import Defects
-from demo_t2v.synthetic.toys.renderer import Act, compute_track, render, render_scene
+from demo_t2v.synthetic.toys.renderer import ActionSegment, compute_track, render, render_scene
 
 SIZE = 64
 CLIPS = [
-    ("dog", Act("walk"), "park", False),
-    ("woman", Act("dance"), "room", False),
-    ("car", Act("stand"), "city", True),
-    ("ghost", Act("float"), "snow", False),  # low contrast
-    ("airplane", Act("turn"), "sky", False),
-    ("shark", Act("swim", "left"), "sea", False),
+    ("dog", ActionSegment("walk"), "park", False),
+    ("woman", ActionSegment("dance"), "room", False),
+    ("car", ActionSegment("stand"), "city", True),
+    ("ghost", ActionSegment("float"), "snow", False),  # low contrast
+    ("airplane", ActionSegment("turn"), "sky", False),
+    ("shark", ActionSegment("swim", "left"), "sea", False),
 ]
 each_clip = pytest.mark.parametrize("clip", CLIPS, ids=[clip[0] for clip in CLIPS])
 
@@ -52,14 +52,17 @@ def test_clean_clip_has_no_defects(clip):
 @pytest.mark.parametrize(
     ("character", "acts"),
     [
-        ("dog", [Act("run", "left")]),
-        ("woman", [Act("ride", "right")]),
-        ("woman", [Act("fall")]),
-        ("airplane", [Act("land")]),
-        ("airplane", [Act("rise", speed="quickly")]),
-        ("airplane", [Act("land"), Act("rise", start=8)]),
-        ("dog", [Act("stand"), Act("run", start=4)]),  # leaves the frame entirely
-        ("car", [Act("drive"), Act("drive", "left", start=4)]),
+        ("dog", [ActionSegment("run", "left")]),
+        ("woman", [ActionSegment("ride", "right")]),
+        ("woman", [ActionSegment("fall")]),
+        ("airplane", [ActionSegment("land")]),
+        ("airplane", [ActionSegment("rise", speed="quickly")]),
+        ("airplane", [ActionSegment("land"), ActionSegment("rise", start=8)]),
+        (
+            "dog",
+            [ActionSegment("stand"), ActionSegment("run", start=4)],
+        ),  # leaves the frame entirely
+        ("car", [ActionSegment("drive"), ActionSegment("drive", "left", start=4)]),
     ],
 )
 def test_entering_or_leaving_the_frame_is_not_a_defect(character, acts):
@@ -91,7 +94,7 @@ def test_missing_character_is_found_in_exactly_its_frames(clip, opacity):
 
 
 def test_vanishing_before_reaching_the_edge_is_a_defect():
-    empty, character = render_layers(("dog", Act("run"), "park", False))
+    empty, character = render_layers(("dog", ActionSegment("run"), "park", False))
     character[12:] = 0
     assert check(empty + character).missing == (12, 13, 14, 15)
 

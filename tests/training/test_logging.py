@@ -211,7 +211,7 @@ def test_previews_are_saved_with_and_without_sharding(tiny_folder: Path, tmp_pat
     for name in names[4:]:
         (config.log_dir / "samples" / name).unlink()
     sharded = config.model_copy(update={"deepspeed_config": zero(tmp_path)})
-    shown = PreviewGenerator(make_task(config), sharded).after(5)
+    shown = PreviewGenerator(make_task(config), sharded).generate_due_previews(5)
     assert [step for step, _ in shown] == [8, 8]  # the last checkpoint
     assert samples(config) == previews
 

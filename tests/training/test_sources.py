@@ -136,7 +136,7 @@ def clips(tmp_path_factory: pytest.TempPathFactory) -> VideoClips:
 def shards(clips: VideoClips, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Three shards: two of four videos and one of three."""
     folder = tmp_path_factory.mktemp("shards") / "of [clips]"
-    sizes = sorted(clips.video(row)[1].stat().st_size for row in range(COUNT))
+    sizes = sorted(clips.get_video(row)[1].stat().st_size for row in range(COUNT))
     assert write_shards(clips, folder, megabytes=sum(sizes[-3:]) * 1.001e-6) == COUNT
     return folder
 
@@ -159,7 +159,7 @@ def test_shards_contain_videos_and_captions(clips: VideoClips, shards: Path) -> 
                 sample = json.loads(tar.extractfile(text).read())
                 found[sample["key"]] = (sample["caption"], tar.extractfile(video).read())
     assert names == [name for n in range(COUNT) for name in (f"{n:09d}.mp4", f"{n:09d}.json")]
-    expected = {key: (text, f.read_bytes()) for key, f, text in map(clips.video, range(COUNT))}
+    expected = {key: (text, f.read_bytes()) for key, f, text in map(clips.get_video, range(COUNT))}
     assert found == expected
     assert list(found) != list(expected)  # shuffled
 
@@ -287,7 +287,7 @@ def test_unreadable_shards_are_rejected(
 
 def test_missing_videos_are_skipped_when_writing_shards(clips: VideoClips, tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("videoid,name\ngone,a\na.b/3.x,b\n,c\n", encoding="utf-8")
-    folder = clips.video(0)[1].parent.parent
+    folder = clips.get_video(0)[1].parent.parent
     some = VideoClips(tmp_path / "a.csv", folder, **SMALL)
     assert write_shards(some, tmp_path / "shards") == 1
     assert some.bad.reasons == {"gone": "No such file or directory", "row 3": "The path is empty."}

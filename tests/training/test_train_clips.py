@@ -12,7 +12,7 @@ from PIL import Image
 
 from demo_t2v.config import load
 from demo_t2v.data.video import write_video
-from demo_t2v.loaders.base_model import built_in_base
+from demo_t2v.loaders.base_model import find_built_in_base
 from demo_t2v.loaders.lora import WEIGHT_NAME
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.resolve import resolve
@@ -208,7 +208,7 @@ def test_default_base_is_tiny(one: Path, tmp_path: Path) -> None:
     config = load(AnyTrainConfig, tmp_path / "runs/mine.yaml")
     assert (config.base, config.resolution, config.lr) == (Path("tiny"), 128, 3e-3)
     for folder in ("final", "checkpoints/00000001"):
-        assert built_in_base(tmp_path / "runs/mine" / folder) == "tiny"
+        assert find_built_in_base(tmp_path / "runs/mine" / folder) == "tiny"
 
 
 def test_existing_run_keeps_its_model(one: Path, tmp_path: Path) -> None:
@@ -237,4 +237,4 @@ def test_motion_token_learned_on_tiny_records_its_base(tmp_path: Path) -> None:
     for _ in learn_motion_word(config, model, [clip], out):
         assert has_interrupted_run(config, model, [clip])
         assert not has_interrupted_run(config, resolve("sprites"), [clip])
-    assert built_in_base(out) == "tiny"
+    assert find_built_in_base(out) == "tiny"

@@ -8,7 +8,7 @@ import pytest
 from PIL import Image
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.data.clips.whole_clips import spread_indices
+from demo_t2v.data.clips.whole_clips import evenly_spaced_indices
 from demo_t2v.data.video import write_video
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.runner import Runner
@@ -158,6 +158,6 @@ def test_high_attention_is_bright() -> None:
 
 
 def test_frame_indices_are_evenly_spaced() -> None:
-    assert spread_indices(2, 2) == [0, 1]
-    assert spread_indices(16, 6) == [0, 3, 6, 9, 12, 15]
-    assert spread_indices(4, 6) == [0, 1, 1, 2, 2, 3]
+    assert evenly_spaced_indices(2, 2) == [0, 1]
+    assert evenly_spaced_indices(16, 6) == [0, 3, 6, 9, 12, 15]
+    assert evenly_spaced_indices(4, 6) == [0, 1, 1, 2, 2, 3]

@@ -7,7 +7,7 @@ import pytest
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.data.video import read_video
-from demo_t2v.web.examples import TINY_EXAMPLES, built_in_name, example_videos
+from demo_t2v.web.examples import TINY_EXAMPLES, get_built_in_name, get_example_videos
 from demo_t2v.web.fields import NumberField, RequestError
 from demo_t2v.web.history import History
 from demo_t2v.web.page import Page
@@ -114,14 +114,14 @@ def test_the_command_reproduces_a_routed_video(session, page, tmp_path, prompt, 
 
 
 def test_the_hint_previews_the_substitution(page):
-    assert "horse" in page.hint("a deer runs", "", AUTO)[0]
+    assert "horse" in page.show_prompt_hint("a deer runs", "", AUTO)[0]
     for prompt, motion in (("a dog runs", ""), ("", ""), ("<b>", ""), ("a dog", "0: runs; 8: ")):
-        assert 'role="note"' not in page.hint(prompt, motion, AUTO)[0]
+        assert 'role="note"' not in page.show_prompt_hint(prompt, motion, AUTO)[0]
 
 
 def test_a_local_model_named_tiny_gets_no_built_in_examples(tmp_path, tiny_folder, monkeypatch):
-    assert built_in_name("tiny") == "tiny"
+    assert get_built_in_name("tiny") == "tiny"
     (tmp_path / "tiny").symlink_to(tiny_folder)
     monkeypatch.chdir(tmp_path)
-    assert built_in_name("tiny") is None
-    assert example_videos(InferenceConfig(model="tiny")) == ()
+    assert get_built_in_name("tiny") is None
+    assert get_example_videos(InferenceConfig(model="tiny")) == ()

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from demo_t2v.conditioning.speed import SpeedCalibration, SpeedWords
+from demo_t2v.conditioning.speed import SpeedAdverbs, SpeedCalibration
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import PRESETS, inference_options
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.messages import printable
+from demo_t2v.core.messages import escape_control_characters
 from demo_t2v.inference.grid import Grid
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.workload import Workload
@@ -20,8 +20,8 @@ from demo_t2v.web.examples import (
     EXAMPLES,
     TINY_EXAMPLES,
     TOY_EXAMPLES,
-    example_prompts,
-    example_videos,
+    get_example_prompts,
+    get_example_videos,
     sample_prompt,
 )
 from demo_t2v.web.fields import NumberField, RequestError
@@ -93,7 +93,7 @@ def test_unchanged_motion_controls_keep_the_config_defaults(limits):
 
 def test_speed_range_matches_the_calibration(tiny_pipeline, monkeypatch):
     assert "speed" not in FormSpec.of(tiny_pipeline, InferenceConfig()).handles
-    words = SpeedWords("slowly", "quickly", ())
+    words = SpeedAdverbs("slowly", "quickly", ())
     factors = (0.68, 1.0, 1.42)
     calibration = SpeedCalibration(words, (-1.0, 0.0, 1.0), (0.01, 0.02, 0.03), factors)
     monkeypatch.setattr(tiny_pipeline, "speed_calibration", calibration)
@@ -315,7 +315,7 @@ def test_prompts_survive_shell_and_cli_parsing(limits, tmp_path, monkeypatch):
     for request, command, words in zip(
         requests, commands, parse_with_shell(commands, tmp_path), strict=True
     ):
-        assert printable(command) == command
+        assert escape_control_characters(command) == command
         done = in_process.run(tmp_path, *words)
         assert done.stderr == "demo-t2v: enough\n", command
         jobs = request.grid.jobs(7) if request.grid else make_jobs([("1", *request.texts)], 1, 7)
@@ -360,8 +360,8 @@ def test_surprise_prefers_a_different_reliable_prompt():
 
 
 def test_only_unmodified_built_in_models_have_example_videos():
-    assert example_videos(InferenceConfig()) == EXAMPLES
-    assert example_videos(InferenceConfig(model="toys")) == TOY_EXAMPLES
+    assert get_example_videos(InferenceConfig()) == EXAMPLES
+    assert get_example_videos(InferenceConfig(model="toys")) == TOY_EXAMPLES
     changes = {
         "model": "sprites-base",
         "lora": "x.safetensors",
@@ -370,5 +370,5 @@ def test_only_unmodified_built_in_models_have_example_videos():
     }
     for name, value in changes.items():
         config = InferenceConfig(**{name: value})
-        assert example_videos(config) == ()
-        assert example_prompts(config)
+        assert get_example_videos(config) == ()
+        assert get_example_prompts(config)

@@ -20,14 +20,14 @@ from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.data.video import read_video
 from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.web import generation, visitor
-from demo_t2v.web.examples import example_videos
+from demo_t2v.web.examples import get_example_videos
 from demo_t2v.web.generation import StepUpdate, select_attention_steps
 from demo_t2v.web.history import HISTORY_LENGTH, GenerationResult, History
 from demo_t2v.web.page import Page
 from demo_t2v.web.request import SETTINGS, GenerationRequest
 from demo_t2v.web.server import open_session
 from demo_t2v.web.session import GenerationSession
-from demo_t2v.web.visitor import BackgroundGeneration, Visitors
+from demo_t2v.web.visitor import BackgroundGeneration, VisitorRegistry
 from helpers import in_process
 from helpers.pipelines import seeded
 
@@ -178,7 +178,7 @@ def test_grid_is_generated_in_batches(page, results):
     assert result.files_exist
     history = History((result,))
     start = "a car in the sky / a frog / a fish · seed 7 · 2 steps · “a fish moves up / 0: it"
-    assert history.gallery()[0][1].startswith(start)
+    assert history.list_gallery_items()[0][1].startswith(start)
     tabs, *loaded = load(page, result)
     assert tabs.selected == "grid"
     assert {result.request.prompt, result.request.motion_prompt} <= set(map(str, loaded))
@@ -215,8 +215,8 @@ def test_example_videos_are_up_to_date(tmp_path, monkeypatch, model):
     monkeypatch.setenv("GRADIO_TEMP_DIR", str(tmp_path))  # restores what `open_session` overwrites
     config = InferenceConfig(model=model, device="cpu")
     session = open_session(config, tmp_path)
-    for example in example_videos(config):
-        result = generate_all(session, example.request(session.limits))[1]
+    for example in get_example_videos(config):
+        result = generate_all(session, example.to_request(session.limits))[1]
         generated, shipped = frames(result).astype(int), read_video(example.file)[0]
         assert generated.shape == shipped.shape
         assert abs(generated - shipped).mean() < 2, example.name  # rounding varies by CPU
@@ -361,16 +361,18 @@ def test_history_keeps_the_newest_results(results, tmp_path, monkeypatch):
     seeds = [entry.request.seed for entry in history.results]
     assert seeds == list(range(HISTORY_LENGTH + 2, 2, -1))
     assert [folder.exists() for folder in folders] == [False] * 3 + [True] * HISTORY_LENGTH
-    assert history.gallery()[0][1] == f"a car falls · seed {HISTORY_LENGTH + 2} · 2 steps"
-    visitors = Visitors()
+    assert (
+        history.list_gallery_items()[0][1] == f"a car falls · seed {HISTORY_LENGTH + 2} · 2 steps"
+    )
+    visitors = VisitorRegistry()
     for number, key in enumerate(("open", "left")):
-        visitors.enter(key, str(number))
+        visitors.start_session(key, str(number))
         visitors[key].history = history if key == "left" else History()
-    visitors.leave("1")
-    visitors.enter("new", "2")
+    visitors.end_session("1")
+    visitors.start_session("new", "2")
     assert "left" in visitors  # the page may reload
     monkeypatch.setattr(visitor, "_VISITOR_LIFETIME", -1)
-    visitors.enter("new", "2")
+    visitors.start_session("new", "2")
     assert ("left" in visitors, "open" in visitors) == (False, True)
     assert list(tmp_path.iterdir()) == []
 

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from demo_t2v.cli.options import AsJson, ConfigFile, Overwrite, Quiet, add_config_options
-from demo_t2v.cli.videos import make_videos, read_settings
+from demo_t2v.cli.videos import generate_videos, read_settings
 from demo_t2v.core.launch import is_launched
 
 _EXAMPLES: Final = """Examples:
@@ -49,8 +49,8 @@ def generate(
     settings = read_settings(config, words or [], prompt, options)
     has_prompt = settings.prompt is not None or settings.infer_dataset.csv_path is not None
     if has_prompt or as_json or is_launched() or not (sys.stdin.isatty() and sys.stdout.isatty()):
-        make_videos(settings, overwrite, as_json, quiet)
+        generate_videos(settings, overwrite, as_json, quiet)
     else:
-        from demo_t2v.cli.prompt_loop import ask_for_prompts
+        from demo_t2v.cli.prompt_loop import run_interactive
 
-        ask_for_prompts(context, settings, overwrite)
+        run_interactive(context, settings, overwrite)

@@ -37,7 +37,7 @@ def format_help(command: Any, ctx: Any, formatter: Any) -> None:
     blocks = [_wrap(usage, width, "Usage: ", " " * len("Usage: "))]
     description = inspect.cleandoc(command.help or "")
     blocks += [_wrap(paragraph, width) for paragraph in description.split("\n\n") if paragraph]
-    groups = parameter_groups(command, ctx) | {"Commands": list(_iter_command_rows(command, ctx))}
+    groups = group_parameters(command, ctx) | {"Commands": list(_iter_command_rows(command, ctx))}
     blocks += [
         [_format_heading(f"{title}:"), *_format_rows(rows, width)]
         for title, rows in groups.items()
@@ -55,7 +55,7 @@ def get_usage_parts(command: Any, ctx: Any) -> list[str]:
     return ["[OPTIONS]", *arguments, *subcommand]
 
 
-def parameter_groups(command: Any, ctx: Any) -> dict[str, list[Row]]:
+def group_parameters(command: Any, ctx: Any) -> dict[str, list[Row]]:
     """Return the visible arguments and options of a command by group title, in display order."""
     parameters = command.get_params(ctx)
     has_common = any(_get_group_title(parameter) == COMMON_OPTIONS for parameter in parameters)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 import typer
 
 from demo_t2v.cli.terminal import limit_repeated_warnings, one_line_errors, progress
-from demo_t2v.cli.videos import is_override, make_videos, read_settings
+from demo_t2v.cli.videos import generate_videos, is_override, read_settings
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import flag, inference_options
 from demo_t2v.config.schema import resembles_key
@@ -38,7 +38,7 @@ _INDIRECT_OPTIONS: Final = (
 _FLAG: Final = re.compile("[-\u2013\u2014]+[a-z]")
 
 
-def ask_for_prompts(context: Any, settings: InferenceConfig, overwrite: bool) -> None:
+def run_interactive(context: Any, settings: InferenceConfig, overwrite: bool) -> None:
     """Generate a video for each line that the user enters, stopping at an empty line.
 
     Options of `generate` may follow a prompt and carry over to later prompts. A line with only
@@ -94,7 +94,7 @@ def _generate(
         if getattr(settings, key) != getattr(initial, key)
     )
     try:
-        work = make_videos(settings, overwrite, loaded=loaded, label=label)
+        work = generate_videos(settings, overwrite, loaded=loaded, label=label)
     except KeyboardInterrupt:
         loaded.clear()  # the pipeline was interrupted mid-step
         raise

@@ -16,15 +16,15 @@ from demo_t2v.core.errors import Stopped
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.protocol import (
     FIXED,
-    EvaluationProtocol,
-    find_protocol,
-    list_builtin_protocols,
-    load_protocol,
+    BenchmarkConfig,
+    find_benchmark_config,
+    list_builtin_benchmarks,
+    load_benchmark_config,
     split_overrides,
 )
 
 _COMMAND: Final = "protocol"
-_OPTIONS: Final = schema_options(EvaluationProtocol)
+_OPTIONS: Final = schema_options(BenchmarkConfig)
 
 
 class ProtocolGroup(TyperGroup):
@@ -35,12 +35,12 @@ class ProtocolGroup(TyperGroup):
         name = args[0]
         if self.get_command(ctx, name) is None and not name.startswith("-"):
             try:
-                find_protocol(name)
+                find_benchmark_config(name)
             except EvaluationError:
                 commands = ", ".join(sorted(self.commands))
                 ctx.fail(
                     f"{name} is not a command ({commands}), a file, or a built-in benchmark "
-                    f"({', '.join(list_builtin_protocols())})."
+                    f"({', '.join(list_builtin_benchmarks())})."
                 )
             args = [_COMMAND, *args]
         return super().resolve_command(ctx, args)
@@ -79,18 +79,18 @@ def protocol(
     `demo-t2v evaluate PROTOCOL` is a shorthand for this command. Interrupted runs resume. The
     default model is tiny, or sprites for benchmarks that compute the sprite score.
     """
-    file = find_protocol(source)
+    file = find_benchmark_config(source)
     benchmark_overrides, generation = split_overrides(overrides or [])
-    keys, flags = EvaluationProtocol.model_fields, collect_explicit_options(options, _OPTIONS)
-    settings = load_protocol(
+    keys, flags = BenchmarkConfig.model_fields, collect_explicit_options(options, _OPTIONS)
+    settings = load_benchmark_config(
         file, benchmark_overrides, {k: v for k, v in flags.items() if k in keys}
     )
-    from demo_t2v.evaluation.protocol_run import ProtocolRun
+    from demo_t2v.evaluation.protocol_run import BenchmarkRun
     from demo_t2v.evaluation.results import results_table
 
-    run = ProtocolRun.prepare(
+    run = BenchmarkRun.prepare(
         settings,
-        settings.changes(file),
+        settings.find_changed_settings(file),
         out or Path("outputs") / settings.name,
         generation,
         {k: v for k, v in flags.items() if k not in keys},

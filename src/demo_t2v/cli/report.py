@@ -33,7 +33,7 @@ def report(
     ] = None,
 ) -> None:
     """Compare models with tables, paired tests, plots and sample frames."""
-    from demo_t2v.evaluation.report.rendering import find_samples, render_report
+    from demo_t2v.evaluation.report.rendering import render_report, render_samples
     from demo_t2v.evaluation.report.sections import make_sections
 
     if out is not None:
@@ -42,7 +42,7 @@ def report(
     if out is None:
         typer.echo(render_report("md", sections), nl=False)
         return
-    strips, missing = find_samples([column for section in sections for column in section.columns])
+    strips, missing = render_samples([column for section in sections for column in section.columns])
     for text in missing:
         typer.echo(f"demo-t2v: {text}", err=True)
     texts = {

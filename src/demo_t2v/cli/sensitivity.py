@@ -62,13 +62,13 @@ def sensitivity(
 
     from demo_t2v.evaluation.charts import bar_chart
     from demo_t2v.evaluation.sensitivity import (
-        Encoders,
+        TextEncoders,
         measure_sensitivity,
         save_sensitivities,
     )
 
-    encoders = [Encoders.of_model(item) for item in models]
-    encoders += [Encoders.of_clip(item) for item in clip or ()]
+    encoders = [TextEncoders.from_model(item) for item in models]
+    encoders += [TextEncoders.from_clip(item) for item in clip or ()]
     with progress("groups", len(encoders) * len(lists.parts) * groups) as bar:
         results = measure_sensitivity(
             encoders, lists, groups=groups, seed=seed, on_group=bar.advance

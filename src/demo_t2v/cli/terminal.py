@@ -23,7 +23,7 @@ from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.devices import as_device_error
 from demo_t2v.core.errors import Stopped, UserError
 from demo_t2v.core.launch import rank
-from demo_t2v.core.messages import printable
+from demo_t2v.core.messages import escape_control_characters
 
 ERROR_PREFIX: Final = "demo-t2v: "
 _MAX_SIMILAR_WARNINGS: Final = 3
@@ -50,11 +50,11 @@ class ProgressBar:
 
     def update(self, count: int, note: str = "") -> None:
         """Set the number of completed steps and the status text shown after the bar."""
-        self.bar.update(self.task, completed=count, note=printable(note))
+        self.bar.update(self.task, completed=count, note=escape_control_characters(note))
 
     def print_line(self, line: str) -> None:
         """Print a line of text. If the bar is visible, the text appears above the bar."""
-        line = printable(line)
+        line = escape_control_characters(line)
         if self.bar.disable:
             typer.echo(line, err=True)
         else:
@@ -91,7 +91,7 @@ class _EscapedTable:
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         for text, style, control in console.render(self.table, options):
-            yield Segment(text if control else printable(text), style, control)
+            yield Segment(text if control else escape_control_characters(text), style, control)
 
 
 class _WarningHandler(logging.Handler):
@@ -109,7 +109,7 @@ class _WarningHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         location, always = (record.pathname, record.lineno), hasattr(record, "each")
-        line = printable(self.format(record))
+        line = escape_control_characters(self.format(record))
         if line in self.shown and not always:
             return
         self.counts[location] += 1
@@ -221,7 +221,7 @@ def one_line_errors() -> Iterator[None]:
             raise
         line, code = _describe_error(as_device_error(error) or error)
     if line:
-        typer.echo(f"{ERROR_PREFIX}{printable(line)}", err=True)
+        typer.echo(f"{ERROR_PREFIX}{escape_control_characters(line)}", err=True)
     sys.exit(code)
 
 

@@ -34,17 +34,17 @@ def export_(
     """Export videos under VBench's file names and print the commands to evaluate them."""
     from demo_t2v.evaluation.vbench import (
         PromptSuite,
-        coverage_notes,
+        build_vbench_commands,
         export_videos,
-        vbench_commands,
+        list_coverage_warnings,
     )
 
     suite = PromptSuite.read(full_info) if full_info else None
     with progress("videos", None) as bar:
         export = export_videos(folder, out, suite, bar.advance)
-    for note in coverage_notes(export, suite) if suite else ():
+    for note in list_coverage_warnings(export, suite) if suite else ():
         typer.echo(f"demo-t2v: {note}", err=True)
-    typer.echo("\n".join(vbench_commands(export, out)))
+    typer.echo("\n".join(build_vbench_commands(export, out)))
 
 
 @vbench.command("import")

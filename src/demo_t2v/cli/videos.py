@@ -50,7 +50,7 @@ def read_settings(
     return settings
 
 
-def make_videos(
+def generate_videos(
     settings: InferenceConfig,
     overwrite: bool = False,
     as_json: bool = False,

@@ -66,24 +66,24 @@ class Blend:
                     f"Invalid blend: the weight {quoted(weight)} of {quoted(prompt)} is not a "
                     f"finite number. {_EXAMPLE}"
                 )
-        if not any(map(any, self.ends)):
+        if not any(map(any, self.endpoint_weights)):
             raise MotionPromptError(
                 "Invalid blend: all weights are 0. At least one must be nonzero."
             )
 
     @property
-    def ends(self) -> tuple[tuple[float, float], ...]:
+    def endpoint_weights(self) -> tuple[tuple[float, float], ...]:
         """Each prompt's weight at the first and last frame."""
         return tuple(map(_expand_weight, self.weights))
 
     @property
     def is_plain(self) -> bool:
         """True if the blend is a single prompt with weight 1."""
-        return self.ends == ((1, 1),)
+        return self.endpoint_weights == ((1, 1),)
 
     def __str__(self) -> str:
         """Format the blend in the syntax that `parse_blend` accepts."""
-        parts = zip(self.prompts, self.ends, strict=True)
+        parts = zip(self.prompts, self.endpoint_weights, strict=True)
         return " + ".join(
             f"{prompt}:{_format_weight(first)}"
             + (f"->{_format_weight(last)}" if last != first else "")
@@ -92,7 +92,7 @@ class Blend:
 
     def weights_at(self, times: Tensor) -> Tensor:
         """Return the weights (T, P) at `times` (T,), from 0 (first frame) to 1 (last frame)."""
-        ends = times.new_tensor(self.ends)  # (P, 2)
+        ends = times.new_tensor(self.endpoint_weights)  # (P, 2)
         return ends[:, 0] + times[:, None] * (ends[:, 1] - ends[:, 0])
 
 
@@ -139,17 +139,19 @@ def _split_weight(part: str) -> tuple[str, str, str | None] | None:
     return prompt.strip(), first, last if arrow else None
 
 
-def fade(first: Blend, last: Blend) -> Blend:
+def make_fade(first: Blend, last: Blend) -> Blend:
     """Create a blend that fades from `first` to `last`, which must both have constant weights."""
     for blend in (first, last):
-        if any(start != end for start, end in blend.ends):
+        if any(start != end for start, end in blend.endpoint_weights):
             raise MotionPromptError(
                 f"Invalid blend: `{blend}` has changing weights, so it cannot also fade into the "
                 "next motion. Use a constant weight for each prompt."
             )
     if first == last:
         return first
-    ends = [(weight, 0.0) for weight, _ in first.ends] + [(0.0, weight) for weight, _ in last.ends]
+    ends = [(weight, 0.0) for weight, _ in first.endpoint_weights] + [
+        (0.0, weight) for weight, _ in last.endpoint_weights
+    ]
     return Blend(first.prompts + last.prompts, tuple(ends))
 
 

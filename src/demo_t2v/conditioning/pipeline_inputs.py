@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from demo_t2v.conditioning.motion_text import MotionPrompts, split_motion_prompts
-from demo_t2v.core.messages import suggest
+from demo_t2v.core.messages import suggest_name
 from demo_t2v.models.text import TextStates
 
 
@@ -38,7 +38,7 @@ def check_arguments(names: Iterable[str], signature: inspect.Signature) -> None:
     for name in names:
         if name not in known:
             raise TypeError(
-                f"The pipeline got an unexpected argument `{name}`; {suggest(name, known)}"
+                f"The pipeline got an unexpected argument `{name}`; {suggest_name(name, known)}"
             )
 
 
@@ -49,7 +49,7 @@ def check_choices(name: str, values: Sequence[str], choices: list[str]) -> None:
             raise ValueError(f"`{name}` must be one of {choices}, but got {value!r}.")
 
 
-def check_at_least_one(**counts: int) -> None:
+def check_positive_counts(**counts: int) -> None:
     """Raise ValueError if any count is less than 1."""
     for name, value in counts.items():
         if value < 1:
@@ -79,7 +79,9 @@ def check_generator(generator: Any, num_videos: int) -> None:
 
 def check_embeds(name: str, states: TextStates | None, num_frames: int) -> None:
     """Raise ValueError if per-frame embeddings were encoded for a different number of frames."""
-    encoded = states.eot_index.shape[1] if states is not None and states.per_frame else num_frames
+    encoded = (
+        states.eot_index.shape[1] if states is not None and states.is_per_frame else num_frames
+    )
     if encoded != num_frames:
         raise ValueError(
             f"`{name}` was encoded for {encoded} frames, not {num_frames}. Pass the same "

@@ -51,7 +51,7 @@ def parse_speed(speed: str) -> tuple[float, str]:
 
 
 @dataclass(frozen=True)
-class SpeedWords:
+class SpeedAdverbs:
     """The speed adverbs in a model's captions, and their position in a caption."""
 
     slow: str
@@ -81,7 +81,7 @@ class SpeedWords:
         amount, word = abs(knob), self.slow if knob < 0 else self.fast
         prompts: list[str] = []
         weights: list[tuple[float, float]] = []
-        for prompt, (first, last) in zip(blend.prompts, blend.ends, strict=True):
+        for prompt, (first, last) in zip(blend.prompts, blend.endpoint_weights, strict=True):
             prompts += [self._replace_adverb(prompt, ""), self._replace_adverb(prompt, word)]
             weights += [(part * first, part * last) for part in (1 - amount, amount)]
         return Blend(tuple(prompts), tuple(weights))
@@ -104,14 +104,14 @@ class SpeedCalibration:
     A pipeline exposes its calibration as `pipe.speed_calibration`:
 
         speeds = pipe.speed_calibration
-        knob = speeds.knob("3px", side=128, fps=8)
+        knob = speeds.speed_to_knob("3px", side=128, fps=8)
         pipe(prompt, motion_prompt=speeds.words.steer(prompt, knob))
 
     Raises:
         SpeedError: If the sequences differ in length, or are not finite and strictly increasing.
     """
 
-    words: SpeedWords
+    words: SpeedAdverbs
     knobs: tuple[float, ...]
     sides_per_frame: tuple[float, ...]
     """For each knob value, the speed of an object crossing the frame, in frame widths per frame."""
@@ -146,7 +146,7 @@ class SpeedCalibration:
         try:
             entries: dict[str, Any] = json.loads(file.read_text(encoding="utf-8"))
             words = entries.pop("words")
-            words = SpeedWords(**(words | {"before": tuple(words["before"])}))
+            words = SpeedAdverbs(**(words | {"before": tuple(words["before"])}))
             return cls(words, **{key: tuple(curve) for key, curve in entries.items()})
         except (OSError, ValueError, TypeError, AttributeError, KeyError) as error:
             raise SpeedError(f"{file} is not a valid speed calibration: {error}") from None
@@ -157,7 +157,7 @@ class SpeedCalibration:
         with atomic_write(folder / FILE) as partial:
             partial.write_text(text, encoding="utf-8")
 
-    def knob(self, speed: str, side: int, fps: float) -> float:
+    def speed_to_knob(self, speed: str, side: int, fps: float) -> float:
         """Convert a speed to a knob value.
 
         Args:
@@ -167,7 +167,7 @@ class SpeedCalibration:
             fps: The frame rate of the video.
 
         Returns:
-            The knob value for `SpeedWords.steer`.
+            The knob value for `SpeedAdverbs.steer`.
 
         Raises:
             SpeedError: If the speed is malformed or outside the calibrated range.

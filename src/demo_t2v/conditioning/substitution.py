@@ -96,7 +96,7 @@ class PromptRewriter:
 
     def _unknown_words(self, text: str) -> list[str]:
         # In "it falls", "it" stands for the character of the content prompt.
-        return [word for word in self.vocabulary.unknown(text) if word != "it"]
+        return [word for word in self.vocabulary.find_unknown_words(text) if word != "it"]
 
     def _is_usable(self, text: str, character: str, reasons: list[str]) -> bool:
         """Return True if `text` needs no rewriting, and append any problems found to `reasons`."""

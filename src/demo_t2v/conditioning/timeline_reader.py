@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
 from typing import Any, Final
 
-from demo_t2v.conditioning.blend import Blend, MotionPromptError, fade
+from demo_t2v.conditioning.blend import Blend, MotionPromptError, make_fade
 from demo_t2v.conditioning.timeline import Timeline, as_blend
 from demo_t2v.core.messages import quoted
 
@@ -106,7 +106,7 @@ class TimelineReader:
         timeline = self.build_timeline(
             _to_entries(_parse_json(f"{{{text.rstrip(', ')}}}")), fills=True
         )
-        changes = [fade(*map(as_blend, pair)) for pair in pairwise(timeline.prompts)]
+        changes = [make_fade(*map(as_blend, pair)) for pair in pairwise(timeline.prompts)]
         return replace(timeline, prompts=(*changes, timeline.prompts[-1]))
 
     def read_value(self, value: Any) -> str | Timeline:

@@ -135,11 +135,11 @@ class Vocabulary:
         clips = ([word for word in tokenize(text) if word not in _STOP_WORDS] for text in texts)
         return [clip for clip in clips if clip]
 
-    def unknown(self, prompt: str) -> list[str]:
+    def find_unknown_words(self, prompt: str) -> list[str]:
         """Return the words and symbols in `prompt` that are not in the vocabulary, in order."""
         return [word for word in dict.fromkeys(tokenize(prompt)) if word not in self._words]
 
-    def nearest(self, prompt: str) -> tuple[str, bool]:
+    def find_nearest_prompt(self, prompt: str) -> tuple[str, bool]:
         """Find the known prompt that is most similar to `prompt`.
 
         Candidates are the stored `prompts` and combinations of `parts`. Characters carry the most
@@ -195,7 +195,7 @@ class Vocabulary:
 
     def describe(self, prompt: str) -> str:
         """Return a warning about unknown words or combinations in `prompt` (empty if none)."""
-        unknown, combination = self.unknown(prompt), self.find_unseen_combination(prompt)
+        unknown, combination = self.find_unknown_words(prompt), self.find_unseen_combination(prompt)
         if not prompt.strip() or (not unknown and not combination and tokenize(prompt)):
             return ""
         shown = ", ".join(unknown[:_MAX_WORDS_SHOWN]) + ", ..." * (len(unknown) > _MAX_WORDS_SHOWN)
@@ -205,7 +205,7 @@ class Vocabulary:
             problem = f"The model was not trained on this combination: {', '.join(combination)}."
         else:
             problem = "The prompt contains no words."
-        known, is_near = self.nearest(prompt)
+        known, is_near = self.find_nearest_prompt(prompt)
         suggestion = "The closest known prompt is" if is_near else "Try a prompt such as"
         return f"{problem} {suggestion} {quoted(known)}. {self.note}".rstrip(" ")
 
@@ -220,7 +220,9 @@ class Vocabulary:
             if len(self._logged) > _MAX_WARNINGS:
                 return
             message = self.describe(prompt)
-            unknown = " ".join(self.unknown(prompt) or self.find_unseen_combination(prompt))
+            unknown = " ".join(
+                self.find_unknown_words(prompt) or self.find_unseen_combination(prompt)
+            )
             if message and unknown not in self._logged:
                 self._logged.add(unknown)
                 summary = "More prompts contain words that the model was not trained on."

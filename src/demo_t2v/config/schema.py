@@ -98,7 +98,7 @@ class StrictConfig(BaseModel):
         tree = expand_dotted_keys(canonical_keys(data, cls)[0])
         for key in tree.keys() & cls.model_fields.keys():
             value, annotation = str(tree[key]), cls.model_fields[key].annotation
-            if value.lower() in choices(annotation):  # choices are case-insensitive
+            if value.lower() in get_literal_choices(annotation):  # choices are case-insensitive
                 tree[key] = value.lower()
             elif _SCIENTIFIC.fullmatch(value) and not is_text(annotation):
                 tree[key] = float(value)  # pydantic cannot parse "1e5" as an int
@@ -190,11 +190,11 @@ def get_aliases(field: FieldInfo) -> tuple[str, ...]:
     )
 
 
-def choices(annotation: Any) -> list[Any]:
+def get_literal_choices(annotation: Any) -> list[Any]:
     """Return the values of all `Literal` types in an annotation."""
     if get_origin(annotation) is Literal:
         return [*get_args(annotation)]
-    return [value for member in get_args(annotation) for value in choices(member)]
+    return [value for member in get_args(annotation) for value in get_literal_choices(member)]
 
 
 def is_text(annotation: Any) -> bool:

@@ -8,7 +8,7 @@ from pydantic_core import ErrorDetails
 
 from demo_t2v.config.field_types import UnquotedScalar
 from demo_t2v.config.schema import get_models, iter_fields, key_names
-from demo_t2v.core.messages import quoted, suggest
+from demo_t2v.core.messages import quoted, suggest_name
 
 
 def find_error_key(problem: ErrorDetails, tree: Any) -> str:
@@ -57,4 +57,6 @@ def _suggest_key(key: str, tag: str | int, kind: Any) -> str:
     ]
     fields = dict(pair for model in tagged or models for pair in iter_fields(model))
     keys = [name for name, field in fields.items() if not get_models(field.annotation)]
-    return suggest(key, keys, [name for model in tagged or models for name in key_names(model)])
+    return suggest_name(
+        key, keys, [name for model in tagged or models for name in key_names(model)]
+    )

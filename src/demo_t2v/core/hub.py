@@ -120,7 +120,7 @@ def download(
         RepositoryError: If the repository does not exist or is not accessible.
         ConnectionError: If the Hub cannot be reached and no complete snapshot is cached.
     """
-    cached = cached_folder(name, options)
+    cached = find_cached_snapshot(name, options)
     if cached is not None and not is_complete(cached):
         cached = None
     timeout = hub.constants.HF_HUB_ETAG_TIMEOUT if cached is None else FALLBACK_TIMEOUT
@@ -162,7 +162,7 @@ def check_certificates() -> None:
             ) from None
 
 
-def cached_folder(name: str, options: Mapping[str, Any]) -> Path | None:
+def find_cached_snapshot(name: str, options: Mapping[str, Any]) -> Path | None:
     """Return a revision's cached snapshot, which may be incomplete, or None if it is not cached."""
     kwargs = {key: options[key] for key in ("revision", "cache_dir") if key in options}
     try:

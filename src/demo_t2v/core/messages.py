@@ -20,7 +20,7 @@ _INVISIBLE: Final = re.compile(
 )
 
 
-def printable(text: str) -> str:
+def escape_control_characters(text: str) -> str:
     r"""Replace control characters with escape sequences such as `\x1b` and `\u202e`.
 
     This covers characters that move the cursor, change terminal colors or reverse the text
@@ -34,18 +34,20 @@ def quoted(value: object) -> str:
     if not isinstance(value, str):
         return repr(value)
     quote = '"' if "'" in value and '"' not in value else "'"
-    return quote + printable(value).replace("\n", r"\n").replace("\t", r"\t") + quote
+    return (
+        quote + escape_control_characters(value).replace("\n", r"\n").replace("\t", r"\t") + quote
+    )
 
 
-def suggest(name: str, known: Sequence[str], aliases: Iterable[str] = ()) -> str:
+def suggest_name(name: str, known: Sequence[str], aliases: Iterable[str] = ()) -> str:
     """Suggest the closest match for an unknown name, or list the valid names if none is close."""
     similar = get_close_matches(name, [*known, *aliases], n=1)
     return f"did you mean {similar[0]}?" if similar else f"expected one of: {', '.join(known)}"
 
 
-def printable_html(text: str) -> str:
+def escape_html(text: str) -> str:
     """Escape control characters and HTML in `text`."""
-    return escape(printable(text))
+    return escape(escape_control_characters(text))
 
 
 @lru_cache(maxsize=1000)

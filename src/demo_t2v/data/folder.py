@@ -20,7 +20,7 @@ from demo_t2v.data.file_types import has_common_extension as has_common_extensio
 from demo_t2v.data.file_types import media_type_from_extension as media_type_from_extension
 from demo_t2v.data.file_types import strip_media_extension as strip_media_extension
 from demo_t2v.data.video.decoding import is_video_file
-from demo_t2v.data.video.images import is_read_by_pillow
+from demo_t2v.data.video.images import requires_pillow
 
 _TEXT_EXTENSIONS: Final = TABLE_EXTENSIONS | {
     ".caption",
@@ -146,10 +146,10 @@ def _detect_media_type(file: Path) -> MediaType | None:
                 return "picture"
     except (OSError, SyntaxError, ValueError, struct.error, Image.DecompressionBombError):
         pass
-    return "video" if not is_read_by_pillow(file) and is_video_file(file) else None
+    return "video" if not requires_pillow(file) and is_video_file(file) else None
 
 
-def log_unused(folder: Path, files: Sequence[Path]) -> None:
+def warn_about_unused_files(folder: Path, files: Sequence[Path]) -> None:
     """Warn once per process about unused files in a folder, not counting text files."""
     names = [
         str(file.relative_to(folder))

@@ -36,15 +36,17 @@ class GuidedDenoiser:
         noise_level = float(timestep) / self.num_train_timesteps
         return self.guider(partial(self._predict, latents, timestep), noise_level)
 
-    def for_frames(self, window: slice) -> Self:
+    def select_frames(self, window: slice) -> Self:
         """Return a denoiser for a window of frames, slicing any per-frame embeddings."""
         negative = self.negative_prompt_embeds
-        if not (self.prompt_embeds.per_frame or (negative is not None and negative.per_frame)):
+        if not (
+            self.prompt_embeds.is_per_frame or (negative is not None and negative.is_per_frame)
+        ):
             return self
         return replace(
             self,
-            prompt_embeds=self.prompt_embeds.frames(window),
-            negative_prompt_embeds=negative and negative.frames(window),
+            prompt_embeds=self.prompt_embeds.select_frames(window),
+            negative_prompt_embeds=negative and negative.select_frames(window),
         )
 
     @cached_property
@@ -96,7 +98,7 @@ class GuidedDenoiser:
         return replace(motion, content=content.content)
 
 
-def join_attention(attention: Sequence[Tensor], windows: Sequence[slice]) -> Tensor:
+def merge_attention_maps(attention: Sequence[Tensor], windows: Sequence[slice]) -> Tensor:
     """Merge per-window attention maps from T steps into one tensor (B, T, F, h, w)."""
     steps = [attention[first:][: len(windows)] for first in range(0, len(attention), len(windows))]
     return torch.stack([average_windows(maps, windows, dim=1) for maps in steps], dim=1)

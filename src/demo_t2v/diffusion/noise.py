@@ -24,7 +24,7 @@ class NoiseProcess:
 
     scheduler: Any
 
-    def add(self, clean: Tensor, noise: Tensor, timesteps: Tensor) -> Tensor:
+    def add_noise(self, clean: Tensor, noise: Tensor, timesteps: Tensor) -> Tensor:
         """Add noise to clean latents."""
         noisy: Tensor = self.scheduler.add_noise(clean, noise, timesteps)
         return noisy

@@ -18,13 +18,13 @@ from demo_t2v.evaluation.metrics import (
     subject_consistency,
     warp_error,
 )
-from demo_t2v.evaluation.metrics.metric import Metric, variant_name
+from demo_t2v.evaluation.metrics.metric import Metric, format_variant_name
 from demo_t2v.evaluation.networks.clip import ClipEmbedder
 from demo_t2v.evaluation.networks.dino import Dino
 from demo_t2v.evaluation.networks.flow import VideoFlow
 from demo_t2v.evaluation.networks.i3d import I3D
 from demo_t2v.evaluation.networks.inception import InceptionV3
-from demo_t2v.evaluation.networks.network import FeatureNetwork
+from demo_t2v.evaluation.networks.network import VideoFeatureExtractor
 from demo_t2v.evaluation.networks.videomae import VideoMAE
 from demo_t2v.evaluation.protocol import FeatureExtractorConfig
 from demo_t2v.evaluation.results import MetricResult
@@ -47,11 +47,11 @@ def make_metrics(
         try:
             network = load()
         except (MissingWeightsError, ConnectionError) as error:
-            names = [variant_name(metric.name, variant) for metric in group]
+            names = [format_variant_name(metric.name, variant) for metric in group]
             missing += [MetricResult(name, None, {}, str(error)) for name in names]
             continue
         for metric in group:
-            bound = metric.by(network) if network else metric
+            bound = metric.with_extractor(network) if network else metric
             if metric.needs_real and not with_real:
                 reason = "Requires real videos. Pass their folder with --real."
                 missing.append(MetricResult(bound.name, None, {}, reason))
@@ -62,7 +62,7 @@ def make_metrics(
 
 def _iter_metric_groups(
     networks: FeatureExtractorConfig,
-) -> Iterator[tuple[str, Callable[[], FeatureNetwork | None], Sequence[Metric]]]:
+) -> Iterator[tuple[str, Callable[[], VideoFeatureExtractor | None], Sequence[Metric]]]:
     """Yield a (variant, loader, metrics) tuple for each feature extractor.
 
     The variant labels the metrics in the results if the extractor is unavailable.

@@ -9,7 +9,7 @@ from typing import Final
 from PIL import Image, ImageDraw
 
 from demo_t2v.evaluation.statistics import Estimate
-from demo_t2v.visualization.grids import label_font
+from demo_t2v.visualization.grids import load_label_font
 
 CHART_COLORS: Final = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9")
 """Colorblind-safe palette (Okabe and Ito, 2008)."""
@@ -35,7 +35,7 @@ def bar_chart(
         header_height + _PLOT_HEIGHT + 7 * _ROW // 2,
     )
     image = Image.new("RGB", size, "white")
-    draw, font = ImageDraw.Draw(image), label_font()
+    draw, font = ImageDraw.Draw(image), load_label_font()
     base, right = header_height + _PLOT_HEIGHT, size[0] - _RIGHT
 
     def to_pixel_y(value: float) -> float:

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from demo_t2v.evaluation.errors import TooFewVideosError
 from demo_t2v.evaluation.measured_video import MeasuredVideo
-from demo_t2v.evaluation.statistics import Estimate, assign_prompt_indices, student_quantile
+from demo_t2v.evaluation.statistics import Estimate, assign_prompt_indices, student_t_quantile
 from demo_t2v.evaluation.stored_features import StoredFeatures
 
 GROUPS: Final = 10
@@ -34,7 +34,7 @@ FRECHET: Final = {
     "interval": f"delete-a-group jackknife, {GROUPS} groups of videos",
     "extrapolation": f"line over 1 / N of both sets, {GROUPS} groups of videos",
 }
-"""Settings of `frechet` that are recorded in result files."""
+"""Settings of `frechet_from_videos` that are recorded in result files."""
 KERNEL: Final = {"kernel": "(x . y / D + 1)^3", "subsets": f"{SUBSETS}, of whole videos"}
 """Settings of `kernel_distance` that are recorded in result files."""
 SPLITS: Final = {"splits": GROUPS, "interval": "Student's t over the splits"}
@@ -45,7 +45,7 @@ Matrix = NDArray[np.float64]
 Videos = Sequence[StoredFeatures]
 
 
-def frechet(
+def frechet_from_videos(
     metric: str, videos: Sequence[MeasuredVideo], real: Sequence[MeasuredVideo]
 ) -> Estimate:
     """Compute the Frechet distance between the features of generated and real videos.
@@ -131,7 +131,7 @@ def kernel_distance(
         variance += np.var(total[use > 0] / use[use > 0], ddof=1) / len(total)
     value, half_width = (
         float(np.mean(values)),
-        student_quantile(num_prompts - 1) * float(np.sqrt(variance)),
+        student_t_quantile(num_prompts - 1) * float(np.sqrt(variance)),
     )
     extra = {"real videos": float(len(real)), "videos of a subset": float(size)}
     return Estimate(value, (value - half_width, value + half_width), len(videos), extra)

@@ -29,7 +29,7 @@ from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.model_zoo.resolve import HUB_ID
 from demo_t2v.synthetic.dataset import find_model_dataset
 from demo_t2v.training.config import AnyTrainConfig
-from demo_t2v.visualization.grids import contact_sheet
+from demo_t2v.visualization.grids import draw_contact_sheet
 
 CARD: Final = "README.md"
 SAMPLES: Final = "samples.png"
@@ -90,7 +90,7 @@ def write_card(folder: Path, info: CardInfo, overwrite: bool = False) -> list[Pa
     text = render(
         "model_card.md",
         {"yaml": lambda tree: yaml.safe_dump(tree, sort_keys=False, allow_unicode=True)},
-        metadata=front_matter(info, report, dataset.name if dataset else "sprites"),
+        metadata=build_front_matter(info, report, dataset.name if dataset else "sprites"),
         name=(info.repo or folder.resolve().name).rpartition("/")[2],
         info=info,
         defaults=model.defaults,
@@ -106,7 +106,7 @@ def write_card(folder: Path, info: CardInfo, overwrite: bool = False) -> list[Pa
         scores=_list_scores(report),
     )
     if samples:
-        sheet = contact_sheet((entry["path"], entry["prompt"]) for entry in samples)
+        sheet = draw_contact_sheet((entry["path"], entry["prompt"]) for entry in samples)
         with atomic_write(folder / SAMPLES) as partial:
             sheet.save(partial, "PNG", optimize=True)
     with atomic_write(folder / CARD) as partial:
@@ -114,7 +114,7 @@ def write_card(folder: Path, info: CardInfo, overwrite: bool = False) -> list[Pa
     return files
 
 
-def front_matter(info: CardInfo, report: Report | None, dataset: str = "sprites") -> str:
+def build_front_matter(info: CardInfo, report: Report | None, dataset: str = "sprites") -> str:
     """Build the card's YAML metadata, including the model's scores on the synthetic `dataset`."""
     results = [
         EvalResult(

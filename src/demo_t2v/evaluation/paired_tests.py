@@ -58,13 +58,13 @@ def paired_test(
     return replace(test, interval=interval(ALPHA))
 
 
-def paired_tests(pairs: Sequence[PairedValues]) -> list[PairedTest]:
+def run_paired_tests(pairs: Sequence[PairedValues]) -> list[PairedTest]:
     """Run `paired_test` on each pair and apply the Holm correction for multiple comparisons.
 
     Intervals are widened to match the adjusted p-values, so they exclude 0 only if p < 0.05.
     """
     comparisons = [_run_paired_test(*pair) for pair in pairs]
-    adjusted = holm([test.p for test, _ in comparisons])
+    adjusted = holm_correction([test.p for test, _ in comparisons])
     return [
         replace(test, p=p, interval=interval(ALPHA * test.p / p))
         for (test, interval), p in zip(comparisons, adjusted, strict=True)
@@ -82,14 +82,14 @@ def _run_paired_test(
     levels = np.unique(np.concatenate(by_prompt)).tolist()
     if levels in ([0, 1], [0, 100]) and not np.ptp(counts):
         cells = int((sums > 0).sum()), int((sums < 0).sum())
-        test = replace(test, p=mcnemar(*cells))
+        test = replace(test, p=mcnemar_test(*cells))
         return test, partial(_proportion_interval, test, levels[1], *cells, len(sums))
     flipped = _sum_with_sign_flips(np.stack([sums, counts], axis=1))
     test = replace(test, p=_compute_p_value(sums, flipped[:, 0]), method=SIGN_FLIPS)
     return test, partial(_invert_test, sums, counts, flipped)
 
 
-def mcnemar(only_first: int, only_second: int) -> float:
+def mcnemar_test(only_first: int, only_second: int) -> float:
     """Compute McNemar's exact two-sided p-value from the two discordant counts."""
     total, smaller = only_first + only_second, min(only_first, only_second)
     term, tail = comb(total, smaller), 0
@@ -101,7 +101,7 @@ def mcnemar(only_first: int, only_second: int) -> float:
     return min(1.0, float(2 * tail / 2**total))
 
 
-def sign_flips(differences: Values) -> float:
+def sign_flip_test(differences: Values) -> float:
     """Compute the two-sided p-value of a sign-flip test on the mean of `differences` (N,).
 
     The test is exact if there are at most FLIPS sign patterns. Otherwise it uses FLIPS random
@@ -162,7 +162,7 @@ def _invert_test(
     return bounds if is_known else None
 
 
-def holm(p_values: Sequence[float]) -> list[float]:
+def holm_correction(p_values: Sequence[float]) -> list[float]:
     """Adjust p-values to control the family-wise error rate.
 
     See Holm, "A simple sequentially rejective multiple test procedure", 1979.

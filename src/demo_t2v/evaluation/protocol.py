@@ -111,15 +111,15 @@ class FeatureExtractorConfig(StrictConfig):
     ] = None
 
 
-class EvaluationProtocol(FeatureExtractorConfig, Benchmark):
+class BenchmarkConfig(FeatureExtractorConfig, Benchmark):
     """A benchmark config: the benchmark definition plus its feature extractors."""
 
-    def changes(self, file: Path) -> dict[str, Any]:
+    def find_changed_settings(self, file: Path) -> dict[str, Any]:
         """Return the settings that differ from the config in `file`, ignoring paths and models.
 
         Raises ConfigError if the file is not a valid benchmark config.
         """
-        written: EvaluationProtocol = load(EvaluationProtocol, file)
+        written: BenchmarkConfig = load(BenchmarkConfig, file)
         compared = Benchmark.model_fields.keys() - {"prompts", "real"} | {"image_frames"}
         current, original = (
             config.model_dump(mode="json", include=compared) for config in (self, written)
@@ -127,7 +127,7 @@ class EvaluationProtocol(FeatureExtractorConfig, Benchmark):
         return {key: value for key, value in current.items() if value != original[key]}
 
 
-def list_builtin_protocols() -> dict[str, Path]:
+def list_builtin_benchmarks() -> dict[str, Path]:
     """Map the names of the built-in benchmarks to their files.
 
     The files are in `configs/evaluation/`. An installed package uses its bundled copy.
@@ -137,14 +137,14 @@ def list_builtin_protocols() -> dict[str, Path]:
     return {file.stem: file for file in sorted(folder.glob("*.yaml"))}
 
 
-def find_protocol(source: str) -> Path:
+def find_benchmark_config(source: str) -> Path:
     """Resolve a path, or a built-in benchmark name with or without `.yaml`, to a config file.
 
     Raises EvaluationError if there is no match.
     """
     if Path(source).is_file():
         return Path(source)
-    builtin = list_builtin_protocols()
+    builtin = list_builtin_benchmarks()
     found = builtin.get(source.removesuffix(".yaml"))
     if found is None:
         raise EvaluationError(
@@ -153,15 +153,15 @@ def find_protocol(source: str) -> Path:
     return found
 
 
-def load_protocol(
+def load_benchmark_config(
     file: Path, overrides: Iterable[str] = (), options: Mapping[str, Any] | None = None
-) -> EvaluationProtocol:
+) -> BenchmarkConfig:
     """Load a benchmark config, applying `overrides` and `options` as `config.load` does.
 
     The prompt file is looked up in the working directory first, then next to the config. Raises
     ConfigError if the config is invalid.
     """
-    protocol: EvaluationProtocol = load(EvaluationProtocol, file, overrides, options)
+    protocol: BenchmarkConfig = load(BenchmarkConfig, file, overrides, options)
     prompts = protocol.prompts
     if prompts is not None and not prompts.exists() and (file.parent / prompts).is_file():
         return protocol.model_copy(update={"prompts": file.parent / prompts})
@@ -178,10 +178,10 @@ def split_overrides(overrides: Iterable[str]) -> tuple[list[str], list[str]]:
     for override in overrides:
         key = override.partition("=")[0].strip().partition(".")[0]
         (name, *_), _ = canonical_keys({key: [None, None]}, InferenceConfig)
-        if name not in InferenceConfig.model_fields or key in EvaluationProtocol.model_fields:
+        if name not in InferenceConfig.model_fields or key in BenchmarkConfig.model_fields:
             benchmark.append(override)
         elif name in FIXED:
-            keys = ", ".join(EvaluationProtocol.model_fields)
+            keys = ", ".join(BenchmarkConfig.model_fields)
             raise ConfigError(
                 f"`{key}` is controlled by the benchmark config. Use one of its keys instead: "
                 f"{keys}"

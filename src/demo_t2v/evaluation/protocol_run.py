@@ -20,7 +20,7 @@ from demo_t2v.evaluation.all_metrics import make_metrics
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.measurement import check_videos, measure
 from demo_t2v.evaluation.metrics.metric import Metric
-from demo_t2v.evaluation.protocol import EvaluationProtocol
+from demo_t2v.evaluation.protocol import BenchmarkConfig
 from demo_t2v.evaluation.results import MetricResult, Results, read_results, save_results
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
 from demo_t2v.evaluation.synthetic.scoring import sprite_score
@@ -39,10 +39,10 @@ _NAME_LENGTH: Final = 40
 
 
 @dataclass(frozen=True)
-class ProtocolRun:
+class BenchmarkRun:
     """One run of a benchmark with a given model and generation settings."""
 
-    protocol: EvaluationProtocol
+    protocol: BenchmarkConfig
     changes: Mapping[str, Any]
     """Benchmark settings that were overridden."""
     subject: str
@@ -55,7 +55,7 @@ class ProtocolRun:
     @classmethod
     def prepare(
         cls,
-        protocol: EvaluationProtocol,
+        protocol: BenchmarkConfig,
         changes: Mapping[str, Any],
         folder: Path,
         overrides: Iterable[str] = (),
@@ -68,7 +68,7 @@ class ProtocolRun:
         gets a separate subfolder of `folder`. Raises EvaluationError, or any error from
         `Workload.prepare`.
         """
-        prompts = read_protocol_prompts(protocol)
+        prompts = read_benchmark_prompts(protocol)
         real = _list_real_videos(protocol)
         fixed = {key: getattr(protocol, key) for key in ("seed", "num_frames", "fps")}
         merged = {**(options or {}), **fixed}
@@ -179,7 +179,7 @@ class ProtocolRun:
             "seed": protocol.seed,
             "repeats": protocol.repeats,
             "prompts": len(self.prompts),
-            "prompts_sha256": prompts_hash(self.prompts),
+            "prompts_sha256": hash_prompts(self.prompts),
             "real_videos": len(self.real),
             "model": self.work.model.name,
             "fingerprint": self.work.model.fingerprint,
@@ -188,7 +188,7 @@ class ProtocolRun:
         }
 
 
-def prompts_hash(rows: Iterable[PromptRow]) -> str:
+def hash_prompts(rows: Iterable[PromptRow]) -> str:
     """Compute the SHA-256 of the prompts, including any per-row seeds and negative prompts."""
     trees: list[object] = []
     for row in rows:
@@ -197,7 +197,7 @@ def prompts_hash(rows: Iterable[PromptRow]) -> str:
     return hashlib.sha256(json.dumps(trees, ensure_ascii=False).encode()).hexdigest()
 
 
-def read_protocol_prompts(protocol: EvaluationProtocol) -> Sequence[PromptRow]:
+def read_benchmark_prompts(protocol: BenchmarkConfig) -> Sequence[PromptRow]:
     """Load a benchmark's prompts. Raises UserError if they are missing or invalid.
 
     With `sprite_score`, the prompts are generated from the benchmark's seed.
@@ -245,11 +245,11 @@ def _describe_conflict(results: Results, file: Path) -> str:
         return f"prompts {prompts[:8]}"
     if results.real_sha256 and existing.real_sha256 not in ("", results.real_sha256):
         return f"real {results.real_sha256[:8]}"
-    lost = sorted(existing.figures.keys() - results.figures.keys())
+    lost = sorted(existing.estimates.keys() - results.estimates.keys())
     return f"without {' '.join(lost)}" if lost else ""
 
 
-def _list_real_videos(protocol: EvaluationProtocol) -> list[VideoSource]:
+def _list_real_videos(protocol: BenchmarkConfig) -> list[VideoSource]:
     """List the benchmark's real videos. Raises EvaluationError if they are misconfigured."""
     if protocol.real is None:
         return []

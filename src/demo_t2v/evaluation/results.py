@@ -72,7 +72,7 @@ class Results:
     format: int = FORMAT
 
     @property
-    def figures(self) -> dict[str, Estimate]:
+    def estimates(self) -> dict[str, Estimate]:
         """The estimates of all computed metrics, by name."""
         return {metric.name: metric.figure for metric in self.metrics if metric.figure is not None}
 
@@ -140,7 +140,7 @@ def read_results(file: Path) -> Results:
     if results is None or not results.videos:
         raise EvaluationError(f"{file} contains incomplete or invalid results.")
     types = dict.fromkeys(_STRING_FIELDS, str) | dict.fromkeys(
-        (*_NUMERIC_FIELDS, *results.figures), (int, float)
+        (*_NUMERIC_FIELDS, *results.estimates), (int, float)
     )
     for row in results.videos:
         for key in types.keys() & row.keys():
@@ -168,7 +168,7 @@ def results_table(results: Results) -> Group:
     Metrics that were not computed are listed below the table, grouped by reason.
     """
     table = Table("metric", "value", "95% CI", "videos", "notes", title=results.subject)
-    for name, estimate in results.figures.items():
+    for name, estimate in results.estimates.items():
         interval = "{:.4g} to {:.4g}".format(*estimate.interval) if estimate.interval else ""
         notes = [*(f"{key} {value:.4g}" for key, value in estimate.extra.items()), *estimate.notes]
         table.add_row(

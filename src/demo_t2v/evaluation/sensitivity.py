@@ -37,7 +37,7 @@ from demo_t2v.training.data.features import load_tokenizer
 
 
 @dataclass(frozen=True)
-class Encoders:
+class TextEncoders:
     """The text encoders of a DEMO model, or the text encoder of a CLIP model."""
 
     name: str
@@ -45,14 +45,14 @@ class Encoders:
     conditioner: TextConditioner
 
     @classmethod
-    def of_model(cls, name: str) -> Self:
+    def from_model(cls, name: str) -> Self:
         """Load a DEMO model's content and motion encoders. Raises ModelError on failure."""
         model = resolve(name, demo_only=True)
         pipeline = model.load("cpu", "float32", without=DENOISING_COMPONENTS)
         return cls(name, model.fingerprint, pipeline.text_conditioner())
 
     @classmethod
-    def of_clip(cls, name: str) -> Self:
+    def from_clip(cls, name: str) -> Self:
         """Load the text encoder of a transformers CLIP model from a folder or Hub repository.
 
         The tokenizer must be in the same folder or in its `tokenizer` subfolder. Raises ModelError,
@@ -66,7 +66,7 @@ class Encoders:
         return cls(name, weights, TextConditioner(tokenizer, encoder, None))
 
     @torch.no_grad()
-    def states(self, prompts: Sequence[str]) -> dict[str, Tensor]:
+    def encode_prompts(self, prompts: Sequence[str]) -> dict[str, Tensor]:
         """Return the float64 [eot] embeddings (B, D) of the prompts, keyed by encoder name."""
         embeddings = self.conditioner(prompts)
         eot = torch.arange(len(prompts)), embeddings.eot_index.cpu()
@@ -93,7 +93,7 @@ class Sensitivity:
 
 
 def measure_sensitivity(
-    encoders: Sequence[Encoders],
+    encoders: Sequence[TextEncoders],
     lists: WordLists,
     *,
     groups: int,
@@ -109,9 +109,9 @@ def measure_sensitivity(
     for model in encoders:
         for part in lists.parts:
             distances: dict[str, list[dict[str, float]]] = {}
-            for prompts in lists.draw_groups(part, groups, seed):
-                for name, embeddings in model.states(prompts).items():
-                    distances.setdefault(name, []).append(mean_distances(embeddings))
+            for prompts in lists.sample_groups(part, groups, seed):
+                for name, embeddings in model.encode_prompts(prompts).items():
+                    distances.setdefault(name, []).append(mean_pairwise_distances(embeddings))
                 if on_group:
                     on_group()
             describes = "content" if part in lists.content else "motion"
@@ -126,7 +126,7 @@ def measure_sensitivity(
 
 def save_sensitivities(
     found: Sequence[Sensitivity],
-    encoders: Sequence[Encoders],
+    encoders: Sequence[TextEncoders],
     words: str,
     lists: WordLists,
     seed: int,
@@ -148,7 +148,7 @@ def save_sensitivities(
     write_json(tree, file)
 
 
-def mean_distances(states: Tensor) -> dict[str, float]:
+def mean_pairwise_distances(states: Tensor) -> dict[str, float]:
     """Average both `Sensitivity` distances over all pairs of embeddings (P, D), with P > 1."""
     first, second = (states[rows] for rows in torch.triu_indices(len(states), len(states), 1))
     mean_norms = (first.norm(dim=1) + second.norm(dim=1)) / 2

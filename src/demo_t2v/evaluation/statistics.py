@@ -54,7 +54,9 @@ class Proportion:
     """
 
     @classmethod
-    def of(cls, right: Sequence[bool] | NDArray[np.bool_], prompts: Sequence[str] = ()) -> Self:
+    def from_flags(
+        cls, right: Sequence[bool] | NDArray[np.bool_], prompts: Sequence[str] = ()
+    ) -> Self:
         """Compute the proportion from per-video correctness flags (N,)."""
         values = np.array(right, dtype=np.float64)
         return cls(int(values.sum()), len(values), _estimate_design_effect(values, prompts))
@@ -69,7 +71,7 @@ class Proportion:
         half_width = z / (1 + z * z / n) * sqrt(p * (1 - p) / n + z * z / (4 * n * n))
         return max(0.0, center - half_width), min(1.0, center + half_width)
 
-    def estimate(self, whole: float = 1.0) -> Estimate:
+    def to_estimate(self, whole: float = 1.0) -> Estimate:
         """Convert to an `Estimate`, scaled by `whole` (1 for a fraction, 100 for a percentage)."""
         low, high = self.interval
         value = whole * self.right / self.count
@@ -86,7 +88,7 @@ class Proportion:
         return f"{self.right / self.count:.1%} ({low:.0%} to {high:.0%})"
 
 
-def mean(
+def summarize_mean(
     metric: str, videos: Sequence[MeasuredVideo], _real: Sequence[MeasuredVideo] = ()
 ) -> Estimate:
     """Average a metric over the generated videos that have a value.
@@ -97,12 +99,14 @@ def mean(
     return _summarize(metric, videos, estimate_mean)
 
 
-def percentage(
+def summarize_percentage(
     metric: str, videos: Sequence[MeasuredVideo], _real: Sequence[MeasuredVideo] = ()
 ) -> Estimate:
     """Aggregate a binary metric whose per-video values are 0 or 100, with a Wilson interval."""
     return _summarize(
-        metric, videos, lambda values, prompts: Proportion.of(values > 0, prompts).estimate(100)
+        metric,
+        videos,
+        lambda values, prompts: Proportion.from_flags(values > 0, prompts).to_estimate(100),
     )
 
 
@@ -166,12 +170,12 @@ def mean_interval(values: Values, prompts: Sequence[str] = ()) -> tuple[float, f
     center = float(values.mean())
     if error <= 1e-12 * abs(center):  # zero up to rounding error
         return None
-    half_width = student_quantile(len(sums) - 1) * error
+    half_width = student_t_quantile(len(sums) - 1) * error
     return center - half_width, center + half_width
 
 
 @cache
-def student_quantile(degrees: int) -> float:
+def student_t_quantile(degrees: int) -> float:
     """Compute the 97.5% quantile of Student's t distribution with `degrees` >= 1.
 
     The finite series for the CDF (Abramowitz & Stegun, 1964, 26.7.3 and 26.7.4) is inverted by

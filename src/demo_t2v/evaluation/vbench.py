@@ -94,7 +94,7 @@ class PromptSuite:
                 prompts.setdefault(dimension, []).append(entry.prompt_en)
         return cls(prompts)
 
-    def samples(self, prompt: str) -> int:
+    def count_videos(self, prompt: str) -> int:
         """Return how many videos VBench evaluates for a prompt, or 0 if it is not in the suite."""
         limits = (
             get_videos_per_prompt(name)
@@ -103,7 +103,7 @@ class PromptSuite:
         )
         return max(limits, default=0)
 
-    def coverage(self, videos: Counter[str]) -> dict[str, Coverage]:
+    def compute_coverage(self, videos: Counter[str]) -> dict[str, Coverage]:
         """Compute each dimension's coverage, given the number of videos per prompt."""
         found = {}
         for dimension in filter(self.prompts.__contains__, DIMENSIONS):
@@ -115,7 +115,7 @@ class PromptSuite:
 
 
 @dataclass(frozen=True)
-class Export:
+class VBenchExport:
     """A set of videos from one model and one configuration, exported for VBench."""
 
     folder: str
@@ -138,7 +138,7 @@ def get_videos_per_prompt(dimension: str) -> int:
     return 25 if dimension == FLICKERING else 5
 
 
-def video_name(prompt: str, index: int) -> str:
+def format_video_name(prompt: str, index: int) -> str:
     """Build the VBench file name for a prompt and sample index.
 
     If the prompt is not a valid file name, invalid characters become "_", the name is truncated to
@@ -153,7 +153,7 @@ def video_name(prompt: str, index: int) -> str:
     return stem + suffix
 
 
-def split_name(name: str) -> tuple[str, int]:
+def parse_video_name(name: str) -> tuple[str, int]:
     """Parse a video name into (prompt, index) as VBench does. The index is -1 if absent."""
     stem = PurePosixPath(name).stem
     prompt, dash, index = stem.rpartition("-")
@@ -165,7 +165,7 @@ def export_videos(
     out: Path,
     suite: PromptSuite | None = None,
     on_video: Callable[[], None] | None = None,
-) -> Export:
+) -> VBenchExport:
     """Hard-link or copy the videos in `folder` to the new folder `out` under VBench names.
 
     The videos of each prompt are numbered in seed order.
@@ -176,7 +176,9 @@ def export_videos(
         UserError: If `out` already exists.
     """
     entries = _read_manifest_entries(folder)
-    coverage = suite.coverage(Counter(entry["prompt"] for _, entry in entries)) if suite else {}
+    coverage = (
+        suite.compute_coverage(Counter(entry["prompt"] for _, entry in entries)) if suite else {}
+    )
     if suite and not any(stats.videos for stats in coverage.values()):
         raise EvaluationError(
             f"{folder} contains none of VBench's standard prompts. Remove --full-info to "
@@ -192,7 +194,7 @@ def export_videos(
         _, first = entries[0]
         model, model_hash = (str(first.get(key, "")) for key in ("model", "model_hash"))
         settings = first.get("settings") or {}
-        export = Export(str(folder.absolute()), model, model_hash, settings, videos, coverage)
+        export = VBenchExport(str(folder.absolute()), model, model_hash, settings, videos, coverage)
         # Written as ASCII because VBench reads with the locale's encoding.
         write_json({row["file"]: row["prompt"] for row in videos}, partial / PROMPTS)
         write_json(asdict(export), partial / EXPORT)
@@ -241,7 +243,7 @@ def _export_video(
 ) -> dict[str, Any]:
     """Validate a video and link or copy it into `target`. Raises EvaluationError on failure."""
     name, prompt = entry["file"], entry["prompt"]
-    path, exported = folder / name, target / video_name(prompt, index)
+    path, exported = folder / name, target / format_video_name(prompt, index)
     if path.suffix.lower() != ".mp4":
         raise EvaluationError(
             f"VBench requires MP4 files, but got {path}. Generate with --format mp4."
@@ -262,15 +264,15 @@ def _export_video(
     return {"file": exported.name, "index": index, **video.describe(clip)}
 
 
-def read_export(folder: Path) -> Export:
+def read_export(folder: Path) -> VBenchExport:
     """Read the metadata written by `export_videos`. Raises EvaluationError if invalid."""
     file = folder / EXPORT
     problem = f"{file} was not written by `demo-t2v evaluate vbench export`."
-    export: Export = validate_json(Export, read_json(file), problem)
+    export: VBenchExport = validate_json(VBenchExport, read_json(file), problem)
     return export
 
 
-def coverage_notes(export: Export, suite: PromptSuite) -> list[str]:
+def list_coverage_warnings(export: VBenchExport, suite: PromptSuite) -> list[str]:
     """List warnings about standard prompts that lack videos and videos that VBench will ignore."""
     empty = [dimension for dimension, stats in export.coverage.items() if not stats.videos]
     notes = [f"No videos for {', '.join(empty)}."] if empty else []
@@ -281,7 +283,7 @@ def coverage_notes(export: Export, suite: PromptSuite) -> list[str]:
         if stats.videos and stats.incomplete
     ]
     counts = Counter(row["prompt"] for row in export.videos)
-    measured = {prompt: suite.samples(prompt) for prompt in counts}
+    measured = {prompt: suite.count_videos(prompt) for prompt in counts}
     if surplus := sum(
         max(0, counts[prompt] - limit) for prompt, limit in measured.items() if limit
     ):
@@ -293,7 +295,7 @@ def coverage_notes(export: Export, suite: PromptSuite) -> list[str]:
     return notes
 
 
-def vbench_commands(export: Export, out: Path) -> list[str]:
+def build_vbench_commands(export: VBenchExport, out: Path) -> list[str]:
     """Return the lines of a shell script that evaluates `out` and imports the results.
 
     The commands follow VBench's README, with the version pinned. VBench runs inside `out` because

@@ -20,9 +20,9 @@ from demo_t2v.evaluation.vbench import (
     EXPORT,
     FLICKERING,
     VIDEOS,
-    Export,
+    VBenchExport,
     check_dimension,
-    split_name,
+    parse_video_name,
     validate_json,
 )
 
@@ -87,7 +87,7 @@ def read_scores(files: Iterable[Path]) -> dict[str, DimensionScore]:
 
 
 def import_scores(
-    files: Sequence[Path], export: Export | None = None, vbench_version: str | None = None
+    files: Sequence[Path], export: VBenchExport | None = None, vbench_version: str | None = None
 ) -> Results:
     """Convert VBench result files to `Results`, with one row for each video in `export`.
 
@@ -121,7 +121,7 @@ def import_scores(
 
 
 def _build_video_rows(
-    scores: Mapping[str, DimensionScore], export: Export | None
+    scores: Mapping[str, DimensionScore], export: VBenchExport | None
 ) -> dict[str, dict[str, Any]]:
     """Build the metadata row of each video, keyed by folder and name and ordered per prompt."""
     if export:
@@ -133,12 +133,12 @@ def _build_video_rows(
             for video in export.videos
         }
     names = {name for score in scores.values() for name in score.videos}
-    order = sorted(names, key=lambda name: (name.partition("/")[0], split_name(name)))
-    return {name: {"name": name, "prompt": split_name(name)[0]} for name in order}
+    order = sorted(names, key=lambda name: (name.partition("/")[0], parse_video_name(name)))
+    return {name: {"name": name, "prompt": parse_video_name(name)[0]} for name in order}
 
 
 def _build_metric_result(
-    dimension: str, score: DimensionScore, export: Export | None, vbench_version: str | None
+    dimension: str, score: DimensionScore, export: VBenchExport | None, vbench_version: str | None
 ) -> MetricResult:
     name = f"VBench {dimension.replace('_', ' ')}"
     depends_on = {
@@ -150,7 +150,7 @@ def _build_metric_result(
     if not math.isfinite(score.value):
         return MetricResult(name, None, depends_on, "VBench returned a non-finite value.")
     values = np.array([*score.videos.values()])
-    prompts = [split_name(video)[0] for video in score.videos]
+    prompts = [parse_video_name(video)[0] for video in score.videos]
     notes = [NOTES[dimension]] if dimension in NOTES else []
     interval = None
     if not math.isclose(mean := float(values.mean()), score.value, rel_tol=0, abs_tol=1e-6):
@@ -159,7 +159,7 @@ def _build_metric_result(
             f"{mean:.4g}"
         )
     elif dimension in ("dynamic_degree", "human_action"):  # binary per-video values
-        interval = Proportion.of([bool(value) for value in values], prompts).interval
+        interval = Proportion.from_flags([bool(value) for value in values], prompts).interval
     else:
         estimate = estimate_mean(values, prompts)
         interval, notes = estimate.interval, [*notes, *estimate.notes]

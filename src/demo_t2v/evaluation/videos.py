@@ -14,7 +14,12 @@ import numpy as np
 
 from demo_t2v.core.atomic_io import digest
 from demo_t2v.data.clips.whole_clips import Frames, read_clip
-from demo_t2v.data.folder import VIDEO_EXTENSIONS, get_media_type, list_files, log_unused
+from demo_t2v.data.folder import (
+    VIDEO_EXTENSIONS,
+    get_media_type,
+    list_files,
+    warn_about_unused_files,
+)
 from demo_t2v.data.video import Sampling, VideoError
 from demo_t2v.evaluation.errors import EvaluationError, reading
 from demo_t2v.evaluation.measured_video import MeasuredVideo
@@ -135,7 +140,7 @@ def _scan_folder(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
     }
     frame_files -= video_files  # an animated PNG is a separate video
     others = {*files} - video_files - frame_files
-    log_unused(folder, sorted(file for file in others if not is_sheet(file.name)))
+    warn_about_unused_files(folder, sorted(file for file in others if not is_sheet(file.name)))
     manifests: dict[Path, dict[str, dict[str, Any]]] = {}
     videos = []
     for path in sorted(video_files | {file.parent for file in frame_files}):

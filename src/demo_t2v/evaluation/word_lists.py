@@ -53,7 +53,7 @@ class WordLists(StrictConfig):
             raise ValueError(f"{shared[0]!r} is listed under both content and motion.")
         return self
 
-    def draw_groups(self, part: str, count: int, seed: int = 0) -> list[list[str]]:
+    def sample_groups(self, part: str, count: int, seed: int = 0) -> list[list[str]]:
         """Sample `count` groups of prompts that differ only in the word for `part`.
 
         The other words are chosen at random, and the templates that contain `part` are used in

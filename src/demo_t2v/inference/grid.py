@@ -111,7 +111,7 @@ def _read_rows(values: Sequence[str], option: str) -> list[PromptRow]:
     ]
 
 
-def sheet_file(folder: OutputFolder, jobs: Sequence[Job]) -> Path:
+def get_sheet_path(folder: OutputFolder, jobs: Sequence[Job]) -> Path:
     """Return the path of the contact sheet. Its name includes the seed if the video names do."""
     video_format, seed_suffix = folder.settings["format"], f"-seed-{folder.settings.get('seed')}"
     has_seed = folder.file(jobs[0]).name.removesuffix(f".{video_format}").endswith(seed_suffix)
@@ -127,11 +127,11 @@ def save_sheet(
 ) -> Path:
     """Write a grid's contact sheet, keeping any existing sheet unless `overwrite` is set.
 
-    `write` must save the sheet to `sheet_file`, as `video_grid.write_sheet` does. If a different
+    `write` must save the sheet to `get_sheet_path`, as `write_grid_video` does. If a different
     sheet already has that name, a hash is appended to the new name. Raises OSError if writing
     fails.
     """
-    file = sheet_file(folder, jobs)
+    file = get_sheet_path(folder, jobs)
     with temporary_path(file, unique_suffix()) as scratch:
         scratch.mkdir()
         videos = {job: f"../{folder.file(job).name}" for job in jobs}

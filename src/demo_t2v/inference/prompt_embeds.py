@@ -121,7 +121,7 @@ def _build_motion_prompt(
             f"{config.model} has no speed calibration ({FILE}). Remove --speed, or calibrate the "
             "model with scripts/assets/calibrate_speed.py."
         )
-    knob = calibration.knob(job.speed, min(config.height, config.width), config.fps)
+    knob = calibration.speed_to_knob(job.speed, min(config.height, config.width), config.fps)
     return calibration.words.steer(_as_literal(job.prompt if motion is None else motion), knob)
 
 

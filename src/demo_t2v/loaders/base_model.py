@@ -54,7 +54,7 @@ class BaseModelRecord:
     """True if the file records the name, False if the name was inferred."""
 
 
-def built_in_base(path: Path) -> str | None:
+def find_built_in_base(path: Path) -> str | None:
     """Return the name of the built-in model that a LoRA or motion token was trained on.
 
     Args:
@@ -114,7 +114,7 @@ def base_metadata(name: str | None) -> dict[str, str]:
     return {} if name is None else {METADATA_KEY: name}
 
 
-def is_other_model(base: BaseModelRecord | None, model: str | None) -> bool:
+def is_base_mismatch(base: BaseModelRecord | None, model: str | None) -> bool:
     """Return True if `base` is known to differ from the loaded `model`.
 
     A few-step variant such as `sprites-fast` counts as the model it is derived from. An inferred
@@ -140,11 +140,11 @@ def describe_mismatch(kind: str, base: BaseModelRecord, model: str | None) -> st
     )
 
 
-def warn_if_other_model(
+def warn_on_base_mismatch(
     source: str | Path, kind: str, base: BaseModelRecord | None, model: str | None
 ) -> None:
     """Warn if a LoRA or motion token fits the loaded model but was trained on a different model."""
-    if base is not None and is_other_model(base, model):
+    if base is not None and is_base_mismatch(base, model):
         _log.warning(
             "%s: This %s was trained on %s, so it may not work as intended with %s. %s",
             *(source, kind, _describe_base(base), _describe_model(model), _suggest_fix(base)),

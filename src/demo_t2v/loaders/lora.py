@@ -28,9 +28,9 @@ from demo_t2v.loaders.base_model import (
     describe_mismatch,
     get_base_model,
     read_base,
-    warn_if_other_model,
+    warn_on_base_mismatch,
 )
-from demo_t2v.loaders.lora_files import METADATA, read_adapter
+from demo_t2v.loaders.lora_files import METADATA, read_lora
 from demo_t2v.loaders.lora_files import find_lora_file as find_lora_file
 from demo_t2v.loaders.lora_files import list_adaptable_layers as list_adaptable_layers
 from demo_t2v.loaders.model_folder import WEIGHT_NAME as WEIGHT_NAME
@@ -92,7 +92,7 @@ def merge_lora(network: nn.Module, source: str | Path, component: str) -> None:
     Raises:
         UserError: If the tensors do not match `network`.
     """
-    label, tensors, settings = read_adapter(source, WEIGHT_NAME)
+    label, tensors, settings = read_lora(source, WEIGHT_NAME)
     matrices, settings = (select_component(component, part) for part in (tensors, settings))
     scale = settings.get("lora_alpha", 1) / settings.get("r", 1)
     names = dict.fromkeys(name.partition(".lora_")[0] for name in matrices)
@@ -147,7 +147,7 @@ def write_adapter(
         save_tensors(partial, tensors, metadata)
 
 
-def load_adapter(
+def load_lora(
     networks: Mapping[str, Any],
     source: str | Path | Mapping[str, Tensor],
     name: str,
@@ -165,7 +165,7 @@ def load_adapter(
     """
     from peft.utils import set_peft_model_state_dict
 
-    label, tensors, settings = read_adapter(source, weight_name, networks["unet"], **options)
+    label, tensors, settings = read_lora(source, weight_name, networks["unet"], **options)
     base = None if isinstance(source, Mapping) else read_base(Path(label))
     model = get_base_model(networks["unet"])
     adapters, expected = [], dict[str, Shape]()
@@ -193,7 +193,7 @@ def load_adapter(
         raise UserError(f"{label}: {' '.join(str(error).split())}") from None
     if not adapters:
         raise UserError(f"{label}: No LoRA tensors were found.")
-    warn_if_other_model(label, "LoRA", base, model)
+    warn_on_base_mismatch(label, "LoRA", base, model)
     for module, matrices, config in adapters:
         module.add_adapter(config, name)
         set_peft_model_state_dict(module, matrices, name)

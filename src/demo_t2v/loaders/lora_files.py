@@ -69,7 +69,7 @@ def list_adaptable_layers(network: nn.Module) -> list[str]:
     return [name for name, layer in network.named_modules() if isinstance(layer, kinds)]
 
 
-def read_adapter(
+def read_lora(
     source: str | Path | Mapping[str, Tensor],
     weight_name: str,
     unet: DemoUNet | None = None,

@@ -59,13 +59,13 @@ class LoraMixin(LoraBaseMixin):
         """
         for option in options.keys() - {*HUB_OPTIONS, *_IGNORED_OPTIONS}:
             raise TypeError(f"load_lora_weights() got an unexpected keyword argument {option!r}.")
-        from demo_t2v.loaders.lora import load_adapter, require_peft
+        from demo_t2v.loaders.lora import load_lora, require_peft
 
         require_peft()
         name = self._resolve_adapter_name(adapter_name)
         hub_options = {key: options[key] for key in HUB_OPTIONS if options.get(key) is not None}
         networks = {key: getattr(self, key) for key in self._lora_loadable_modules}
-        load_adapter(
+        load_lora(
             networks, source, name, weight_name or WEIGHT_NAME, subfolder=subfolder, **hub_options
         )
         self.enable_lora()  # layers of earlier adapters may be disabled

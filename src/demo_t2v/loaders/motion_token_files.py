@@ -25,8 +25,8 @@ from demo_t2v.loaders.base_model import (
     base_metadata,
     describe_mismatch,
     have_same_shapes,
-    is_other_model,
-    warn_if_other_model,
+    is_base_mismatch,
+    warn_on_base_mismatch,
 )
 from demo_t2v.models.text import TextConditioner
 
@@ -148,7 +148,7 @@ def check_model(
     same_width = expected.shape == word.null_state.shape
     cosine = float(torch.cosine_similarity(expected, word.null_state, dim=0)) if same_width else 0
     fits = cosine >= MIN_COSINE
-    if base is not None and model is not None and is_other_model(base, model):
+    if base is not None and model is not None and is_base_mismatch(base, model):
         fits = fits or (same_width and have_same_shapes(base.name, model))
     if not fits and base is not None and base.name != (model or CUSTOM):
         raise MotionWordError(f"{source}: {describe_mismatch('motion token', base, model)}")
@@ -165,4 +165,4 @@ def check_model(
             f"{source}: This motion token has {len(word.vectors)} vectors, but a prompt is limited "
             f"to {encode.max_tokens} tokens. Learn it again with fewer `--vectors`."
         )
-    warn_if_other_model(source, "motion token", base, model)
+    warn_on_base_mismatch(source, "motion token", base, model)

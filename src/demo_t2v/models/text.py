@@ -36,7 +36,7 @@ class TextStates:
         return TextStates(change(self.content), motion, change(self.eot_index))
 
     @property
-    def per_frame(self) -> bool:
+    def is_per_frame(self) -> bool:
         """True if the motion embeddings have a frame dimension."""
         return self.motion is not None and self.motion.ndim == 4
 
@@ -49,14 +49,14 @@ class TextStates:
         if self.motion is None:
             return None
         motion, ends = self.motion, self.eot_index
-        if self.per_frame:
+        if self.is_per_frame:
             middle = ends.shape[1] // 2
             motion, ends = motion[:, middle], ends[:, middle]
         return motion[torch.arange(len(ends), device=ends.device), ends]
 
-    def frames(self, window: slice) -> TextStates:
+    def select_frames(self, window: slice) -> TextStates:
         """Select a range of frames. Embeddings shared by all frames are returned unchanged."""
-        if not self.per_frame:
+        if not self.is_per_frame:
             return self
         assert self.motion is not None
         return TextStates(self.content, self.motion[:, window], self.eot_index[:, window])

@@ -79,7 +79,9 @@ def render_pyramid(
     return np.asarray(image)
 
 
-def compose(background: NDArray[np.float32], figures: NDArray[np.uint8]) -> NDArray[np.uint8]:
+def composite_sprites(
+    background: NDArray[np.float32], figures: NDArray[np.uint8]
+) -> NDArray[np.uint8]:
     """Composite premultiplied sprites (F, H, W, 4) over a background (H, W, 3) in [0, 255].
 
     Returns uint8 RGB frames of shape (F, H, W, 3).

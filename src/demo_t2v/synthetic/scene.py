@@ -60,7 +60,7 @@ class Scene:
         return np.stack([mass.sum(2) @ coords / total, mass.sum(1) @ coords / total], 1)
 
     @cached_property
-    def ellipse_share(self) -> NDArray[np.float64]:
+    def ellipse_fraction(self) -> NDArray[np.float64]:
         """Fraction of <D, D> that a solid ellipse fitted to the foreground explains, (F,)."""
         mass, coords = self.opacity, _pixel_centers(self.opacity.shape[1])
         y, x = (coords - self.centers[:, axis, None] for axis in (0, 1))  # (F, N) each
@@ -86,7 +86,7 @@ def expand_background(rows: Floats) -> Floats:
     return rows[:, None] if rows.ndim == 2 else rows
 
 
-def read_pixels(frames: NDArray[np.uint8]) -> Floats:
+def preprocess_frames(frames: NDArray[np.uint8]) -> Floats:
     """Center-crop and downscale a uint8 RGB video (F, H, W, 3) to (F, SIDE, SIDE, 3) in [0, 1].
 
     Raises EvaluationError if the shape or dtype is invalid or the frames are too small.

@@ -139,7 +139,7 @@ def _build_defaults(clips: Path, name: str, model: str) -> dict[str, Any]:
     videos = VideoClips(
         clips, clips, frames=frames, fps=model_defaults.fps, repeat_frames=True, split=True
     )
-    captions = [caption for caption, _ in videos.look(0)]
+    captions = [caption for caption, _ in videos.inspect_videos(0)]
     if not captions:
         videos.clip(0, 0)  # raises an error explaining why no video is usable
     count = len(split_videos(videos))

@@ -63,7 +63,7 @@ class RunLogger:
         figures = {f"train/{name}": value for name, value in line.items() if name != "step"}
         self._call_backends(lambda backend: backend.add(step, figures))
         if self._samples:
-            self._log_previews(self._samples.after(step))
+            self._log_previews(self._samples.generate_due_previews(step))
 
     def seconds_left(self) -> float:
         """Estimate the time in seconds that the remaining previews will take."""

@@ -12,7 +12,7 @@ from transformers import CLIPTextModel
 
 from demo_t2v.config import ConfigError
 from demo_t2v.loaders.lora import add_lora
-from demo_t2v.loaders.lora_files import WEIGHT_NAME, read_adapter
+from demo_t2v.loaders.lora_files import WEIGHT_NAME, read_lora
 from demo_t2v.models.lora_targets import LoraTarget, get_lora_target_patterns
 from demo_t2v.models.state_dicts import StateDictError, check_state_dict, select_component
 from demo_t2v.models.unet import DemoUNet
@@ -37,7 +37,7 @@ def _load_pretrained(source: Path, networks: Mapping[str, Any], lora: Lora) -> N
     adapted: dict[str, nn.Module] = {
         name: network for name, network in networks.items() if getattr(network, "peft_config", None)
     }
-    label, tensors, settings = read_adapter(source, WEIGHT_NAME, networks["unet"])
+    label, tensors, settings = read_lora(source, WEIGHT_NAME, networks["unet"])
     rank, alpha = lora.rank, lora.alpha or lora.rank
     for key, name, expected in (("r", "rank", rank), ("lora_alpha", "alpha", alpha)):
         for component in adapted:

@@ -79,7 +79,7 @@ class PreviewGenerator:
         if not step:
             yield from self._generate(step)
 
-    def after(self, step: int) -> Iterator[tuple[int, Preview]]:
+    def generate_due_previews(self, step: int) -> Iterator[tuple[int, Preview]]:
         """Yield `(step, preview)` for the previews that became due since the last call."""
         interval, before = self._config.preview_interval, self._checked_step
         self._checked_step = step

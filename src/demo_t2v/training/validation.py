@@ -16,7 +16,7 @@ from demo_t2v.training.distributed.base import Engine
 
 
 @runtime_checkable
-class ValidatedTask(Protocol):
+class TaskWithValidation(Protocol):
     """A task that provides validation clips."""
 
     @property
@@ -30,7 +30,7 @@ class ValidatedTask(Protocol):
 def validation_loss(engine: Engine) -> dict[str, float]:
     """Return the mean validation loss, or an empty dict without validation clips (collective)."""
     task = engine.task
-    if not isinstance(task, ValidatedTask) or not task.held_out:
+    if not isinstance(task, TaskWithValidation) or not task.held_out:
         return {}
     total = torch.zeros((), device=engine.device)
     engine.module.eval()

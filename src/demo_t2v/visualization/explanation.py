@@ -20,7 +20,7 @@ from torch import Tensor
 from demo_t2v.config import ConfigError
 from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.data.clips import whole_clips
-from demo_t2v.data.clips.whole_clips import Frames, spread_indices
+from demo_t2v.data.clips.whole_clips import Frames, evenly_spaced_indices
 from demo_t2v.data.video import Sampling
 from demo_t2v.diffusion.guidance import ContentMotionGuidance, Denoiser
 from demo_t2v.diffusion.noise import NoiseProcess
@@ -172,7 +172,7 @@ def draw_explanation(explanation: Explanation, title: str, against: str) -> Imag
     the motion prompt `against` (if one was generated) and the difference heatmap.
     """
     frames = explanation.frames
-    indices = spread_indices(len(frames) - 1, min(COLUMNS, len(frames) - 1))
+    indices = evenly_spaced_indices(len(frames) - 1, min(COLUMNS, len(frames) - 1))
     quoted = f"\N{LEFT DOUBLE QUOTATION MARK}{against}\N{RIGHT DOUBLE QUOTATION MARK}"
     other = f"the motion prompt {quoted}" if against else "an empty motion prompt"
     attention, difference = explanation.attention, explanation.difference

@@ -13,7 +13,7 @@ from einops import rearrange
 from numpy.typing import NDArray
 from PIL import Image, ImageDraw, ImageFont
 
-from demo_t2v.data.clips.whole_clips import Frames, spread_indices
+from demo_t2v.data.clips.whole_clips import Frames, evenly_spaced_indices
 from demo_t2v.data.video import gif_bytes
 from demo_t2v.losses.optical_flow import lucas_kanade, video_flow
 from demo_t2v.visualization.grids import COLUMNS, GAP, image_grid
@@ -144,7 +144,7 @@ def resize_to_height(frame: NDArray[np.uint8], height: int = HEIGHT) -> Image.Im
 
 
 def _select_frame_indices(num_frames: int, columns: int = COLUMNS) -> list[int]:
-    return spread_indices(num_frames, min(columns, num_frames))
+    return evenly_spaced_indices(num_frames, min(columns, num_frames))
 
 
 def _draw_transparent_grid(rows: Sequence[Sequence[Image.Image]]) -> Image.Image:

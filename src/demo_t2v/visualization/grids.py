@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image, ImageDraw, ImageFont
 
-from demo_t2v.data.clips.whole_clips import Frames, read_frames, spread_indices
+from demo_t2v.data.clips.whole_clips import Frames, evenly_spaced_indices, read_frames
 
 COLUMNS: Final = 6
 """Number of frames per row of a contact sheet."""
@@ -59,16 +59,18 @@ def draw_labeled_grid(
     Text that does not fit is truncated with an ellipsis.
     """
     width, height = rows[0][1][0].size
-    table = [[label(text, label_width, height), *images] for text, images in rows]
+    table = [[draw_label(text, label_width, height), *images] for text, images in rows]
     if heads:
         lines = max(len(wrap_text(head, width, _MAX_HEADER_LINES)) for head in heads)
-        corner = label("", label_width, lines * _LINE_HEIGHT + _MARGIN)
-        table.insert(0, [corner, *(label(head, width, corner.height, "md") for head in heads)])
+        corner = draw_label("", label_width, lines * _LINE_HEIGHT + _MARGIN)
+        table.insert(0, [corner, *(draw_label(head, width, corner.height, "md") for head in heads)])
     grid = image_grid(table, gap=GAP)
     if not title:
         return grid
     lines = len(wrap_text(title, grid.width, _MAX_HEADER_LINES))
-    return image_grid([[label(title, grid.width, lines * _LINE_HEIGHT + _MARGIN, "md")], [grid]])
+    return image_grid(
+        [[draw_label(title, grid.width, lines * _LINE_HEIGHT + _MARGIN, "md")], [grid]]
+    )
 
 
 def wrap_text(text: str, width: int, most: int) -> list[str]:
@@ -78,19 +80,19 @@ def wrap_text(text: str, width: int, most: int) -> list[str]:
 
 
 @cache
-def label(text: str, width: int, height: int, anchor: str = "rm") -> Image.Image:
+def draw_label(text: str, width: int, height: int, anchor: str = "rm") -> Image.Image:
     """Render wrapped text on white, anchored at the right ("rm") or bottom center ("md")."""
     image = Image.new("RGB", (width, height), "white")
     lines = "\n".join(wrap_text(text, width, height // _LINE_HEIGHT))
     position = (
         (width - _MARGIN, height / 2) if anchor == "rm" else (width / 2, height - _MARGIN / 2)
     )
-    ImageDraw.Draw(image).text(position, lines, "black", label_font(), anchor, align="center")
+    ImageDraw.Draw(image).text(position, lines, "black", load_label_font(), anchor, align="center")
     return image
 
 
 @cache
-def label_font() -> Any:
+def load_label_font() -> Any:
     """Load the font used for labels and charts."""
     return ImageFont.load_default(16)
 
@@ -107,7 +109,7 @@ def draw_frame_strip(file: Path) -> Image.Image:
     return image_grid([sample_thumbnails(read_frames(file))], gap=2, mode="RGBA", fill="#00000000")
 
 
-def contact_sheet(videos: Iterable[tuple[Path, str]]) -> Image.Image:
+def draw_contact_sheet(videos: Iterable[tuple[Path, str]]) -> Image.Image:
     """Draw one row per (file, prompt) pair: the prompt, followed by evenly spaced frames.
 
     Each file is a video or a folder of PNG frames. `videos` must not be empty.
@@ -123,7 +125,9 @@ def contact_sheet(videos: Iterable[tuple[Path, str]]) -> Image.Image:
 def sample_thumbnails(frames: Frames) -> list[Image.Image]:
     """Select `COLUMNS` evenly spaced frames from (F, H, W, 3), resized to `FRAME_HEIGHT`."""
     size = (max(1, round(FRAME_HEIGHT * frames.shape[2] / frames.shape[1])), FRAME_HEIGHT)
-    return [resize_frame(frames[index], size) for index in spread_indices(len(frames), COLUMNS)]
+    return [
+        resize_frame(frames[index], size) for index in evenly_spaced_indices(len(frames), COLUMNS)
+    ]
 
 
 def resize_frame(frame: NDArray[np.uint8], size: tuple[int, int]) -> Image.Image:

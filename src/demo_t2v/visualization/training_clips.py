@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.data.clips.whole_clips import spread_indices
+from demo_t2v.data.clips.whole_clips import evenly_spaced_indices
 from demo_t2v.training.config import DenoiserTrainConfig, ShardsDataset
 from demo_t2v.training.data.sources import epoch_seed, open_source
 from demo_t2v.visualization.grids import CAPTION_WIDTH, draw_labeled_grid, sample_thumbnails
@@ -30,7 +30,7 @@ def write_clip_sheet(config: DenoiserTrainConfig, file: Path) -> None:
         return
     source = open_source(config, dataset)
     seed = epoch_seed(dataset.data_seed, 0)
-    indices = spread_indices(len(source), min(len(source), _ROWS))
+    indices = evenly_spaced_indices(len(source), min(len(source), _ROWS))
     clips = (source.clip(index, seed) for index in indices)
     # An unreadable video is replaced by another clip, which can produce duplicates.
     unique = {(clip.key, clip.caption): clip for clip in clips}

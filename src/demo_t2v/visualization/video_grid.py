@@ -15,7 +15,7 @@ from PIL import Image, ImageOps
 from demo_t2v.core.atomic_io import FRAME_PATTERN, atomic_write
 from demo_t2v.data.clips.whole_clips import StoredFrames
 from demo_t2v.data.video import FrameSequence, write_video
-from demo_t2v.inference.grid import Grid, sheet_file
+from demo_t2v.inference.grid import Grid, get_sheet_path
 from demo_t2v.inference.jobs import Job, split_batches
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.visualization.grids import draw_labeled_grid, resize_frame
@@ -37,7 +37,7 @@ def write_grid_video(grid: Grid, folder: OutputFolder, jobs: Sequence[Job]) -> P
     videos = [StoredFrames(folder.file(job)) for job in jobs]
     rows, columns = ([text for _, text in texts] for texts in (grid.rows, grid.columns))
     sheet = VideoGrid(split_batches(videos, len(columns)), rows, columns)
-    file, settings = sheet_file(folder, jobs), folder.settings
+    file, settings = get_sheet_path(folder, jobs), folder.settings
     with atomic_write(file, replaced=FRAME_PATTERN) as partial:
         write_video(sheet, partial, settings["fps"], settings["format"])
     return file
@@ -83,11 +83,11 @@ class VideoGrid:
     def _cell_size(self) -> tuple[int, int]:
         """The width and height of one cell."""
         _, height, width, _ = self.videos[0][0].shape
-        cell = cell_height(height, max(len(self.rows), len(self.columns)))
+        cell = compute_cell_height(height, max(len(self.rows), len(self.columns)))
         return max(1, round(width * cell / height)), cell
 
 
-def cell_height(height: int, count: int) -> int:
+def compute_cell_height(height: int, count: int) -> int:
     """Compute the cell height in pixels for a grid with `count` cells along its longer axis.
 
     The result is an integer multiple of the video `height`, unless the grid would exceed

@@ -44,7 +44,7 @@ class Example:
         """The tab that generates this example."""
         return "decompose" if self.motion_prompt or self.handles else "generate"
 
-    def request(self, limits: FormSpec) -> GenerationRequest:
+    def to_request(self, limits: FormSpec) -> GenerationRequest:
         """Build the request that reproduces this video."""
         values = limits.values(seed=self.seed, **self.handles)
         return limits.read_form(self.tab, self.prompt, self.motion_prompt, *values)
@@ -149,7 +149,7 @@ PROMPTS: Final = (
 _AVOIDED: Final = {"swings", "spins", "stands"}
 
 
-def built_in_name(model: str) -> str | None:
+def get_built_in_name(model: str) -> str | None:
     """Return the name of the built-in model that a `--model` value refers to, if any."""
     folder = built_in_folder(model) or Path(model)
     return next((name for name, path in BUILT_IN.items() if path == folder), None)
@@ -162,24 +162,24 @@ def sample_prompt(vocabulary: Vocabulary, prompt: str) -> str:
     return random.choice(preferred or known or [prompt])
 
 
-def example_videos(config: InferenceConfig) -> tuple[Example, ...]:
+def get_example_videos(config: InferenceConfig) -> tuple[Example, ...]:
     """Return the example videos for a model. Only unmodified built-in models have any."""
     modified = (config.lora, config.scheduler, config.cache) != (None, None, None)
     examples = {"tiny": TINY_EXAMPLES, "toys": TOY_EXAMPLES, "sprites": EXAMPLES}
-    return () if modified else examples.get(built_in_name(config.model) or "", ())
+    return () if modified else examples.get(get_built_in_name(config.model) or "", ())
 
 
-def example_grid(config: InferenceConfig) -> tuple[str, str]:
+def get_example_grid(config: InferenceConfig) -> tuple[str, str]:
     """Return the default content prompts and motion prompts of the Grid tab, one per line."""
-    if built_in_name(config.model) in _CHARACTER_MODELS:
+    if get_built_in_name(config.model) in _CHARACTER_MODELS:
         return "a dog in the park\na cat on the beach", "it runs to the left\nit jumps"
-    if built_in_name(config.model):
+    if get_built_in_name(config.model):
         return "a rocket at night\na duck on the grass", "a car moves up\na car moves to the left"
     return "a horse on a beach\na dog in a forest", "it runs\nit jumps"
 
 
-def example_prompts(config: InferenceConfig) -> tuple[str, ...]:
+def get_example_prompts(config: InferenceConfig) -> tuple[str, ...]:
     """Return the example prompts for a model."""
-    if built_in_name(config.model) in _CHARACTER_MODELS:
+    if get_built_in_name(config.model) in _CHARACTER_MODELS:
         return TOY_PROMPTS
-    return SPRITE_PROMPTS if built_in_name(config.model) else PROMPTS
+    return SPRITE_PROMPTS if get_built_in_name(config.model) else PROMPTS

@@ -61,7 +61,7 @@ class NumberField:
 
 
 @dataclass(frozen=True)
-class Seed(NumberField):
+class SeedField(NumberField):
     """A seed field limited to JavaScript's safe integers. Empty means a random 32-bit seed."""
 
     def check(self, name: str, value: Any) -> Any:
@@ -77,7 +77,7 @@ class Seed(NumberField):
 
 
 @dataclass(frozen=True)
-class Choice:
+class ChoiceField:
     """A dropdown that selects one of `names` or None. `none` is the label displayed for None."""
 
     names: tuple[str, ...]

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from demo_t2v.config.inference import label
-from demo_t2v.core.messages import printable
+from demo_t2v.core.messages import escape_control_characters
 from demo_t2v.web.request import GenerationRequest
 
 HISTORY_LENGTH: Final = 24
@@ -56,7 +56,7 @@ class GenerationResult:
         elif request.tab in ("decompose", "grid"):
             parts += [f"“{request.motion_prompt}”"] if request.motion_prompt else []
             parts += [f"{label(name).lower()} {value:g}" for name, value in request.handles.items()]
-        return printable(" · ".join(parts).replace("\n", " / "))
+        return escape_control_characters(" · ".join(parts).replace("\n", " / "))
 
 
 @dataclass(frozen=True)
@@ -83,6 +83,6 @@ class History:
         for result in self.results:
             shutil.rmtree(result.folder, ignore_errors=True)
 
-    def gallery(self) -> list[tuple[str, str]]:
+    def list_gallery_items(self) -> list[tuple[str, str]]:
         """Return a (GIF path, caption) pair for the last video of each result."""
         return [(str(result.videos[-1].gif), result.caption) for result in self.results]

@@ -15,16 +15,16 @@ from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.conditioning.motion_text import read_motion
 from demo_t2v.conditioning.motion_words import extract_plain_text
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.messages import printable_html
-from demo_t2v.web.examples import Example, example_grid, sample_prompt
+from demo_t2v.core.messages import escape_html
+from demo_t2v.web.examples import Example, get_example_grid, sample_prompt
 from demo_t2v.web.generation import StepUpdate
 from demo_t2v.web.history import GenerationResult, VideoFiles
 from demo_t2v.web.layout import PageLayout, describe_comparison, render_model_note
 from demo_t2v.web.request import BRANCH_GUIDANCE_FIELDS, SAMPLING, GenerationRequest, Tab
 from demo_t2v.web.results_panel import render_notes
-from demo_t2v.web.session import GenerationSession, error_message
+from demo_t2v.web.session import GenerationSession, format_error_message
 from demo_t2v.web.timeline_editor import UNQUEUED
-from demo_t2v.web.visitor import Update, Visitors
+from demo_t2v.web.visitor import Update, VisitorRegistry
 
 # Playback competes with generation for the CPU, so pause all videos while a request runs.
 _PAUSE_VIDEOS: Final = """(...inputs) => {
@@ -87,7 +87,7 @@ class Page:
 
     def __init__(self, session: GenerationSession) -> None:
         self.session = session
-        self.visitors = Visitors()
+        self.visitors = VisitorRegistry()
         selectable = {name: model.config for name, model in session.selectable.items()}
         self.layout = layout = PageLayout(session.config, session.limits, selectable)
         for tab in layout.tab_items:
@@ -110,7 +110,7 @@ class Page:
             )
         gr.on(
             [layout.prompt.change, layout.motion_prompt.change, layout.model.change],
-            self.hint,
+            self.show_prompt_hint,
             [layout.prompt, layout.motion_prompt, layout.model],
             [layout.hint, layout.suggestion_button],
             trigger_mode="always_last",
@@ -136,7 +136,7 @@ class Page:
                 **UNQUEUED,
             )
             layout.suggestion_button.click(
-                lambda prompt: session.vocabulary.nearest(prompt)[0],
+                lambda prompt: session.vocabulary.find_nearest_prompt(prompt)[0],
                 layout.prompt,
                 layout.prompt,
                 **UNQUEUED,
@@ -201,7 +201,7 @@ class Page:
         )
         timeline = [layout.motion_prompt, layout.settings["num_frames"], layout.settings["fps"]]
         opened.then(
-            self.enter,
+            self.on_page_load,
             [layout.visitor, layout.opened_tab, *timeline],
             [
                 layout.poll_timer,
@@ -215,13 +215,15 @@ class Page:
             ],
             **UNQUEUED,
         )
-        blocks.unload(self.leave)
+        blocks.unload(self.on_page_close)
 
     def _sample_random_prompt(self, prompt: str, selection: str | None) -> str:
         vocabulary = self.session.get_model(selection).vocabulary
         return sample_prompt(vocabulary, prompt) if vocabulary else prompt
 
-    def hint(self, prompt: str, motion_prompt: str, selection: str | None = None) -> list[Any]:
+    def show_prompt_hint(
+        self, prompt: str, motion_prompt: str, selection: str | None = None
+    ) -> list[Any]:
         """Warn about unknown words while the user types, and suggest a known prompt."""
         if self.session.selectable:
             return [self._preview_routing(prompt, motion_prompt, selection), gr.skip()]
@@ -235,8 +237,8 @@ class Page:
         text, motion = describe(prompt), ""
         with suppress(MotionPromptError):  # the user may still be typing
             words = extract_plain_text(read_motion(motion_prompt), self.session.motion_words)
-            motion = f'<span class="of-motion">{printable_html(describe(words))}</span>'
-        return [printable_html(text) or motion, gr.Button(visible=bool(text))]
+            motion = f'<span class="of-motion">{escape_html(describe(words))}</span>'
+        return [escape_html(text) or motion, gr.Button(visible=bool(text))]
 
     def _preview_routing(self, prompt: str, motion_prompt: str, selection: str | None) -> str:
         """Render a preview of the model choice and prompt substitutions for these prompts."""
@@ -258,12 +260,12 @@ class Page:
             f'<div class="of-motion">{with_motion}</div>'
         )
 
-    def enter(
+    def on_page_load(
         self, key: str, tab: str, motion: str, frames: int, fps: float, request: gr.Request
     ) -> list[Any]:
         """Register a visitor and restore their state. `tab` is empty unless this is a reload."""
         layout, is_known = self.layout, key in self.visitors
-        self.visitors.enter(key, str(request.session_hash))
+        self.visitors.start_session(key, str(request.session_hash))
         visitor = self.visitors[key]
         if not tab:
             rows = len(layout.timeline.outputs) + len(layout.results.outputs)
@@ -279,14 +281,14 @@ class Page:
             gr.skip() if is_known else None,  # a restarted server has lost the uploaded image
             gr.Tabs(selected=tab),
             *_show_prompts(tab),
-            visitor.history.gallery(),
+            visitor.history.list_gallery_items(),
             *layout.timeline.show(motion, frames, fps),
             *results,
         ]
 
-    def leave(self, request: gr.Request) -> None:
+    def on_page_close(self, request: gr.Request) -> None:
         """Record that a browser tab was closed."""
-        self.visitors.leave(str(request.session_hash))
+        self.visitors.end_session(str(request.session_hash))
 
     def run(
         self, tab: Tab, key: str, *form: Any, selection: str | None = None
@@ -298,12 +300,12 @@ class Page:
                 tab,
                 *form,
                 motion_words=self.session.motion_words,
-                notify=lambda line: gr.Warning(printable_html(line)),
+                notify=lambda line: gr.Warning(escape_html(line)),
             )
             request = self.session.route(request, selection)
         except Exception as error:
             visitor.waits = False
-            yield self.layout.results.show_error(error_message(error))
+            yield self.layout.results.show_error(format_error_message(error))
             return
         previews: tuple[str, ...] = ()
         for update in visitor.start(partial(self.session.generate, request)).stream_updates():
@@ -325,7 +327,11 @@ class Page:
         is_running, update = visitor.work.is_running, visitor.work.poll()
         if is_running:
             return [gr.skip(), gr.skip(), *self._render_update(update)]
-        return [gr.Timer(active=False), visitor.history.gallery(), *self._render_update(update)]
+        return [
+            gr.Timer(active=False),
+            visitor.history.list_gallery_items(),
+            *self._render_update(update),
+        ]
 
     def _render_update(self, update: Update | Exception | None) -> list[Any]:
         """Render the state of a generation. `update` is None before the first step."""
@@ -338,7 +344,7 @@ class Page:
                 return panel.show_progress(update)
             case None:
                 return panel.show_started()
-        return panel.show_error(error_message(update))
+        return panel.show_error(format_error_message(update))
 
     def load_result(self, key: str, selected: gr.SelectData) -> list[Any]:
         """Load the tab, settings and videos of a history entry."""
@@ -348,7 +354,7 @@ class Page:
     def load_example(self, example: Example, selection: str | None = None) -> list[Any]:
         """Load an example's tab, settings and video."""
         model = self.session.get_model(selection)
-        request = replace(example.request(model.limits), model=selection)
+        request = replace(example.to_request(model.limits), model=selection)
         shown = self.layout.results.show_example(
             VideoFiles(example.file), request.command(model.config)
         )
@@ -379,7 +385,7 @@ class Page:
         layout, session = self.layout, self.session
         fields = layout.settings | layout.handles
         names = [name for name in fields if name not in _KEPT_ON_MODEL_CHANGE]
-        grids = {example_grid(model.config) for model in session.selectable.values()}
+        grids = {get_example_grid(model.config) for model in session.selectable.values()}
 
         def show_model(selection: str) -> list[Any]:
             model = session.get_model(selection)
@@ -397,7 +403,7 @@ class Page:
             return [
                 model.limits.preset(*(values[name] for name in SAMPLING)),
                 *(values[name] for name in names),
-                *(example_grid(model.config) if grid in grids else grid),
+                *(get_example_grid(model.config) if grid in grids else grid),
             ]
 
         # `change` also fires after a reload or a click in the history, which restore their own
@@ -520,7 +526,7 @@ class Page:
     def _update_gallery(self, event: Any) -> None:
         options = {**UNQUEUED, "show_progress": "full"}
         event(
-            lambda key: self.visitors[key].history.gallery(),
+            lambda key: self.visitors[key].history.list_gallery_items(),
             self.layout.visitor,
             self.layout.gallery,
             **options,

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import gradio as gr
 
-from demo_t2v.core.messages import printable_html
+from demo_t2v.core.messages import escape_html
 from demo_t2v.web.generation import COMPARE_LABELS, StepUpdate
 from demo_t2v.web.history import GenerationResult, VideoFiles
 from demo_t2v.web.request import MAX_VIDEOS
@@ -169,7 +169,7 @@ class ResultsPanel:
 
     def show_error(self, message: str) -> Updates:
         """Show a one-line, plain-text error message."""
-        alert = f'<p role="alert">{printable_html(message)}</p>'
+        alert = f'<p role="alert">{escape_html(message)}</p>'
         return [alert, gr.Button(visible=False), _hide_preview(), *self.keep_results()]
 
     def _show_videos(
@@ -197,7 +197,7 @@ class ResultsPanel:
 
 def render_notes(notes: Sequence[str]) -> str:
     """Render the notes about a model choice or a substituted prompt as HTML."""
-    return "".join(f'<p role="note">{printable_html(note)}</p>' for note in notes)
+    return "".join(f'<p role="note">{escape_html(note)}</p>' for note in notes)
 
 
 def _hide_preview() -> Any:
@@ -210,7 +210,7 @@ def _render_queued_status() -> str:
 
 
 def _render_status(text: str) -> str:
-    return f'<p role="status">{printable_html(text)}</p>'
+    return f'<p role="status">{escape_html(text)}</p>'
 
 
 def _render_progress_bar(update: StepUpdate) -> str:

@@ -37,7 +37,7 @@ GenerateFunction = Callable[[GenerationRequest], Iterator[StepUpdate | Generatio
 """Yields a progress update after each step, then the result."""
 
 
-def error_message(error: Exception) -> str:
+def format_error_message(error: Exception) -> str:
     """Format an error for a visitor, on one line and without advice about CLI flags."""
     return _FLAG_ADVICE.sub("", _describe_error(error))
 
@@ -183,7 +183,7 @@ class GenerationSession:
         try:
             yield from self._generate(request)
         except Exception as error:
-            raise gr.Error(error_message(error), print_exception=False) from None
+            raise gr.Error(format_error_message(error), print_exception=False) from None
 
     def _run(
         self,

@@ -13,7 +13,7 @@ import gradio as gr
 from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.conditioning.motion_text import read_motion
 from demo_t2v.conditioning.timeline import Timeline
-from demo_t2v.core.messages import printable_html
+from demo_t2v.core.messages import escape_html
 from demo_t2v.web.request import MAX_MOTION_CHARS, MAX_PROMPT_CHARS
 
 MAX_ROWS: Final = 6
@@ -126,7 +126,7 @@ class TimelineEditor:
         """Show the first validation error below its row and hide all other errors."""
         error = find_row_error(_group_cells(cells), frames, crossfade)
         return [
-            gr.HTML(f'<p role="alert">{printable_html(error[1])}</p>', visible=True)
+            gr.HTML(f'<p role="alert">{escape_html(error[1])}</p>', visible=True)
             if error and error[0] == number
             else gr.HTML("", visible=False)
             for number in range(MAX_ROWS)

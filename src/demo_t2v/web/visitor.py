@@ -109,7 +109,7 @@ class Visitor:
         self.history = self.history.add(result)
 
 
-class Visitors:
+class VisitorRegistry:
     """All visitors, indexed by the key stored in their browser tab."""
 
     def __init__(self) -> None:
@@ -126,7 +126,7 @@ class Visitors:
         visitor.seen = time.monotonic()
         return visitor
 
-    def enter(self, key: str, session: str) -> None:
+    def start_session(self, key: str, session: str) -> None:
         """Register a Gradio session and discard visitors who left more than an hour ago."""
         self._open_sessions[session] = key
         for visitor_key, visitor in list(self._visitors.items()):
@@ -137,6 +137,6 @@ class Visitors:
                 del self._visitors[visitor_key]
                 visitor.history.delete_files()
 
-    def leave(self, session: str) -> None:
+    def end_session(self, session: str) -> None:
         """Record that a Gradio session has ended."""
         _ = self[self._open_sessions.pop(session, None)]

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 from demo_t2v.core.lazy_imports import lazy_exports
 
 if TYPE_CHECKING:
-    from demo_t2v.data.clips.bad_videos import BadVideos as BadVideos
+    from demo_t2v.data.clips.bad_videos import BadVideoTracker as BadVideoTracker
     from demo_t2v.data.clips.source import CaptionedClip as CaptionedClip
-    from demo_t2v.data.clips.source import ClipItems as ClipItems
+    from demo_t2v.data.clips.source import ClipDatasetAdapter as ClipDatasetAdapter
     from demo_t2v.data.clips.source import ClipSource as ClipSource
     from demo_t2v.data.clips.video_clips import VideoClips as VideoClips
     from demo_t2v.data.errors import ClipError as ClipError
@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 __getattr__ = lazy_exports(
     __name__,
     {
-        "demo_t2v.data.clips.bad_videos": ("BadVideos",),
-        "demo_t2v.data.clips.source": ("CaptionedClip", "ClipItems", "ClipSource"),
+        "demo_t2v.data.clips.bad_videos": ("BadVideoTracker",),
+        "demo_t2v.data.clips.source": ("CaptionedClip", "ClipDatasetAdapter", "ClipSource"),
         "demo_t2v.data.errors": ("ClipError",),
         "demo_t2v.data.clips.video_clips": ("VideoClips",),
     },

@@ -23,7 +23,7 @@ _EVIDENCE_THRESHOLD: Final = 20.0
 
 
 @dataclass
-class BadVideos:
+class BadVideoTracker:
     """Tracks how many videos this process has tried to read, and why each bad video failed.
 
     Each video is counted once, even if it is sampled repeatedly. The limit is enforced from the
@@ -56,7 +56,7 @@ class BadVideos:
         """The number of bad videos."""
         return len(self.reasons)
 
-    def count(self, key: str) -> None:
+    def record_attempt(self, key: str) -> None:
         """Record an attempt to read a video, whether or not it succeeds."""
         self._draws += 1
         if key not in self._known:
@@ -80,7 +80,7 @@ class BadVideos:
             raise ClipError(
                 f"{self.where}: {self.failed} of {self.tried} videos could not be used, which "
                 f"exceeds the allowed fraction of {self.max_share:g}. Fix or remove these files: "
-                f"{self.examples()}"
+                f"{self.format_examples()}"
             )
 
     def _exceeds_limit(self) -> bool:
@@ -103,7 +103,7 @@ class BadVideos:
             evidence += (1 - observed) * math.log((1 - observed) / (1 - allowed))
         return self.tried * evidence > _EVIDENCE_THRESHOLD
 
-    def examples(self) -> str:
+    def format_examples(self) -> str:
         """Format the first few bad videos and their failure reasons for a message."""
         return format_examples([f"{key} ({why.rstrip('.')})" for key, why in self.reasons.items()])
 

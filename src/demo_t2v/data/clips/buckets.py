@@ -48,14 +48,14 @@ class Buckets:
         """True if the clip shape depends on the video."""
         return self.multiple > 0 or bool(self.lengths)
 
-    def shape(self, file: Path) -> Shape:
+    def read_shape(self, file: Path) -> Shape:
         """Return the bucket shape that needs the least cropping. An image is a one-frame clip.
 
         Raises VideoError or OSError if the file cannot be read.
         """
-        return self.select_shape(self.measure(file))
+        return self.select_shape(self.read_metadata(file))
 
-    def measure(self, file: Path, *, with_aspect: bool = False) -> VideoMetadata:
+    def read_metadata(self, file: Path, *, with_aspect: bool = False) -> VideoMetadata:
         """Read the metadata of a video or image. Raises VideoError or OSError on failure.
 
         If all clips have the same shape, the aspect ratio is reported as 1 unless `with_aspect` is
@@ -69,8 +69,8 @@ class Buckets:
 
     def select_shape(self, file: VideoMetadata) -> Shape:
         """Return the clip shape for a file with the given metadata."""
-        frames = self.frames(file.frames, file.rate) if file.rate else 1
-        return Shape(frames, *self.size(file.aspect))
+        frames = self.select_num_frames(file.frames, file.rate) if file.rate else 1
+        return Shape(frames, *self.select_size(file.aspect))
 
     @cached_property
     def sizes(self) -> list[tuple[int, int]]:
@@ -80,13 +80,13 @@ class Buckets:
         wide = [(short, side**2 // short // step * step) for short in shorter]
         return [(side, side), *wide, *((width, height) for height, width in wide)]
 
-    def size(self, aspect: float) -> tuple[int, int]:
+    def select_size(self, aspect: float) -> tuple[int, int]:
         """Return the (height, width) bucket that needs the least cropping for an aspect ratio."""
         return max(
             self.sizes, key=lambda size: (visible_fraction(aspect, *size), size[0] * size[1])
         )
 
-    def frames(self, total: int, rate: Fraction) -> int:
+    def select_num_frames(self, total: int, rate: Fraction) -> int:
         """Return the longest clip length that a video of `total` frames at `rate` fps can fill.
 
         A length qualifies if the clip needs no frame rate above `sampling.fps`. If the video is too

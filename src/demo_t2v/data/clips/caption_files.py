@@ -19,8 +19,8 @@ from demo_t2v.data.folder import (
     format_examples,
     has_common_extension,
     list_files,
-    log_unused,
     strip_media_extension,
+    warn_about_unused_files,
 )
 from demo_t2v.data.table import TABLE_EXTENSIONS, Table, TableColumn, normalize_column_name
 from demo_t2v.data.video.paths import find_video
@@ -92,7 +92,9 @@ def read_folder(folder: Path, path_column: str, caption_column: str) -> Iterator
             key = moved.get(key, key)
             named |= _get_name_variants(PureWindowsPath(key).name)
             yield key, *texts
-        log_unused(folder, [clip for clip in clips if not _get_name_variants(clip.name) & named])
+        warn_about_unused_files(
+            folder, [clip for clip in clips if not _get_name_variants(clip.name) & named]
+        )
         return
     if not captions and folder not in parents and all(_find_table(p, tables) for p in parents):
         for parent in parents:  # splits of a Hugging Face dataset
@@ -108,7 +110,7 @@ def read_folder(folder: Path, path_column: str, caption_column: str) -> Iterator
             f"({format_examples(uncaptioned)}). Add a text file next to each clip, such as "
             f"{first.stem}.txt for {first.name}."
         )
-    log_unused(folder, [file for file in files if file not in captions])
+    warn_about_unused_files(folder, [file for file in files if file not in captions])
     for clip, caption in captions.items():
         yield clip.relative_to(folder).as_posix(), caption, "", ""
 

@@ -18,7 +18,7 @@ class SegmentedClips:
 
     def __init__(self, videos: VideoClips) -> None:
         self.videos = videos
-        counts = np.array([videos.pieces(row) for row in range(len(videos))])
+        counts = np.array([videos.count_segments(row) for row in range(len(videos))])
         self._rows = np.repeat(np.arange(len(counts)), counts)
         self._offsets = np.cumsum(counts) - counts
         """Index of the first segment of each row."""

@@ -27,7 +27,7 @@ import numpy as np
 
 from demo_t2v.core.atomic_io import atomic_write, make_folder, path_exists
 from demo_t2v.core.extras import install_command
-from demo_t2v.data.clips.bad_videos import BadVideos
+from demo_t2v.data.clips.bad_videos import BadVideoTracker
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.errors import ClipError, VideoError
@@ -73,7 +73,7 @@ def write_shards(clips: VideoClips, folder: Path, *, megabytes: float = 64, seed
                     written += 1
         if not written:
             raise ClipError(
-                f"{clips.bad.where}: None of the videos could be read: {clips.bad.examples()}"
+                f"{clips.bad.where}: No video could be read: {clips.bad.format_examples()}"
             )
     return written
 
@@ -83,12 +83,12 @@ def _group_samples(clips: VideoClips, seed: int, limit: int) -> Iterator[list[tu
     samples: list[tuple[bytes, bytes]] = []
     size = 0
     for row in np.random.default_rng(seed).permutation(len(clips)).tolist():
-        clips.bad.count(clips.name(row))
+        clips.bad.record_attempt(clips.get_display_name(row))
         try:
-            key, file, caption = clips.video(row)
+            key, file, caption = clips.get_video(row)
             video = file.read_bytes()
         except (ClipError, OSError) as error:
-            clips.bad.add(clips.name(row), error)
+            clips.bad.add(clips.get_display_name(row), error)
             continue
         text = json.dumps({"key": key, "caption": caption}, ensure_ascii=False)
         samples.append((video, text.encode("utf-8")))
@@ -106,7 +106,7 @@ def _add_to_tar(tar: tarfile.TarFile, name: str, content: bytes) -> None:
     tar.addfile(entry, io.BytesIO(content))
 
 
-def shard_files(folder: Path) -> list[Path]:
+def list_shard_files(folder: Path) -> list[Path]:
     """List the folder's shards in sorted order. Raises ClipError if there are none."""
     files = sorted(
         file
@@ -160,10 +160,10 @@ class ShardedClips:
         repeat_frames: bool = False,
     ) -> None:
         self.sampling = Sampling(frames, fps, resolution, repeat_frames)
-        self.bad = BadVideos(str(shards), max_bad_share)
+        self.bad = BadVideoTracker(str(shards), max_bad_share)
         self.epoch = 0
         self._seed, self._threads = seed, threads
-        files = [shards] if shards.is_file() else shard_files(shards)
+        files = [shards] if shards.is_file() else list_shard_files(shards)
         self._stream = _open_stream([str(file) for file in files], seed, rank, world_size)
         self._position: Mapping[str, Any] | None = None
 
@@ -174,7 +174,7 @@ class ShardedClips:
         skipped: list[str] = []
         for sample, position, future in self._prefetch():
             self._position = position
-            self.bad.count(sample["__key__"])
+            self.bad.record_attempt(sample["__key__"])
             try:
                 frames = future.result()
             except (ClipError, VideoError, OSError) as error:

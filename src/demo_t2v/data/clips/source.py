@@ -59,7 +59,7 @@ class ClipSource(Protocol):
 
 
 @dataclass(frozen=True)
-class ClipItems:
+class ClipDatasetAdapter:
     """Adapts a `ClipSource` to a PyTorch `DataLoader` whose sampler yields (index, seed) pairs."""
 
     source: ClipSource

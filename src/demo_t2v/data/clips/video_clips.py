@@ -13,7 +13,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from demo_t2v.data.clips.bad_videos import MIN_TRIED, BadVideos, describe_failure
+from demo_t2v.data.clips.bad_videos import MIN_TRIED, BadVideoTracker, describe_failure
 from demo_t2v.data.clips.buckets import Buckets, Shape, VideoMetadata
 from demo_t2v.data.clips.caption_files import read_folder, read_table
 from demo_t2v.data.clips.captions import find_video
@@ -21,7 +21,7 @@ from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.errors import ClipError, VideoError
 from demo_t2v.data.folder import format_examples, get_media_type, media_type_from_extension
 from demo_t2v.data.video.decoding import is_video_file
-from demo_t2v.data.video.images import read_still
+from demo_t2v.data.video.images import read_image_as_clip
 from demo_t2v.data.video.reading import sample_video
 from demo_t2v.data.video.sampling import Sampling
 
@@ -91,7 +91,7 @@ class VideoClips:
         """Segment counts of the videos that have more than one segment."""
         self._square_shapes = [Shape(length, resolution, resolution) for length in (frames, 1)]
         """Square clip shapes for videos and for images."""
-        self.bad = BadVideos(str(captions), max_bad_share)
+        self.bad = BadVideoTracker(str(captions), max_bad_share)
         self.folder = videos
         if not videos.is_dir():
             raise ClipError(f"{videos} is not a folder of videos.")
@@ -106,12 +106,12 @@ class VideoClips:
         if not len(self):
             raise ClipError(f"{captions} has a header but lists no videos.")
         if len(self) <= _MAX_CHECKED_ROWS:
-            self.bad.total = len({self.name(row) for row in range(len(self))})
+            self.bad.total = len({self.get_display_name(row) for row in range(len(self))})
 
     def __len__(self) -> int:
         return len(self._keys)
 
-    def video(self, index: int) -> tuple[str, Path, str]:
+    def get_video(self, index: int) -> tuple[str, Path, str]:
         """Return the key, file and caption of a row. Raises ClipError if a field is empty."""
         key, caption = self._keys[index], self._captions[index]
         if not key or not caption:
@@ -122,11 +122,11 @@ class VideoClips:
         """Return the `content` and `motion` captions of a row. A missing caption is empty."""
         return self._prompts.get(index, ("", ""))
 
-    def name(self, index: int) -> str:
+    def get_display_name(self, index: int) -> str:
         """Return the name used for a row in messages."""
         return self._keys[index] or f"row {index + 1}"
 
-    def missing(self) -> str | None:
+    def describe_missing(self) -> str | None:
         """Return a message that summarizes the missing videos, or None if all are present.
 
         Long tables are checked at evenly spaced rows. Raises ClipError if every video is missing.
@@ -167,7 +167,7 @@ class VideoClips:
         step = -(-len(self) // _MAX_CHECKED_ROWS)
         return range(-(-rows.start // step) * step, rows.stop, step)
 
-    def look(self, samples: int) -> list[tuple[str, VideoMetadata]]:
+    def inspect_videos(self, samples: int) -> list[tuple[str, VideoMetadata]]:
         """Inspect the dataset before training and return the usable videos' captions and metadata.
 
         Long tables are checked at evenly spaced rows. Unusable videos are reported to `bad.on_bad`,
@@ -175,22 +175,24 @@ class VideoClips:
         `samples` clips would abort because too many videos are bad.
         """
         share = self.bad.max_share if samples >= MIN_TRIED else 1.0
-        bad = BadVideos(self.bad.where, share, on_bad=self.bad.on_bad, total=self.bad.total)
+        bad = BadVideoTracker(self.bad.where, share, on_bad=self.bad.on_bad, total=self.bad.total)
         usable = []
         for row in range(0, len(self), -(-len(self) // MAX_INSPECTED_VIDEOS)):
-            name = self.name(row)
+            name = self.get_display_name(row)
             try:
-                _, file, caption = self.video(row)
-                metadata = self.buckets.measure(file, with_aspect=True)
+                _, file, caption = self.get_video(row)
+                metadata = self.buckets.read_metadata(file, with_aspect=True)
                 frames = self.buckets.select_shape(metadata).frames
-                replace(self.sampling, frames=frames).indices(metadata.frames, metadata.rate, None)
+                replace(self.sampling, frames=frames).sample_indices(
+                    metadata.frames, metadata.rate, None
+                )
             except FileNotFoundError:
                 continue  # reported by `missing`
             except (ClipError, VideoError, OSError) as error:
-                bad.count(name)
+                bad.record_attempt(name)
                 bad.add(name, error)
             else:
-                bad.count(name)
+                bad.record_attempt(name)
                 self._metadata[row] = metadata
                 usable.append((caption, metadata))
         bad.check_limit()
@@ -200,7 +202,7 @@ class VideoClips:
         """Return the rows that use the same video as row `index`, which is only that row."""
         return range(index, index + 1)
 
-    def pieces(self, row: int) -> int:
+    def count_segments(self, row: int) -> int:
         """Return the number of segments needed to cover a row's video.
 
         The result is 1 if `split` is off, or if the video is missing, unusable, or at most two
@@ -214,16 +216,16 @@ class VideoClips:
     def _cache_row_layout(self, row: int) -> None:
         """Compute and cache the shape and number of a row's clips."""
         if row not in self._shapes:
-            found = self._metadata.get(row) or self.buckets.measure(self.video(row)[1])
+            found = self._metadata.get(row) or self.buckets.read_metadata(self.get_video(row)[1])
             self._shapes[row] = self.buckets.select_shape(found)
-            if (pieces := self.pieces_of(found)) > 1:
+            if (pieces := self.count_segments_from_metadata(found)) > 1:
                 self._segment_counts[row] = pieces
 
-    def pieces_of(self, file: VideoMetadata) -> int:
+    def count_segments_from_metadata(self, file: VideoMetadata) -> int:
         """Return the number of segments for a file with the given metadata."""
         frames = self.buckets.select_shape(file).frames
         whole = replace(self.sampling, frames=frames)
-        return whole.pieces(file.frames, file.rate) if self.split else 1
+        return whole.count_segments(file.frames, file.rate) if self.split else 1
 
     def shapes(self) -> list[Shape | None]:
         """Return the clip shape of each row, with None for missing or unusable videos.
@@ -233,18 +235,18 @@ class VideoClips:
         if not self.buckets.has_variable_shape:
             return [self._get_square_shape(row) for row in range(len(self))]
         for row in range(len(self)):
-            name = self.name(row)
+            name = self.get_display_name(row)
             try:
                 self._cache_row_layout(row)
-                self.bad.count(name)
+                self.bad.record_attempt(name)
             except FileNotFoundError:
                 pass  # reported by `missing`
             except (ClipError, VideoError, OSError) as error:
-                self.bad.count(name)
+                self.bad.record_attempt(name)
                 self.bad.add(name, error)
         if not self._shapes:
             raise ClipError(
-                f"{self.bad.where}: None of the videos could be used: {self.bad.examples()}"
+                f"{self.bad.where}: None of the videos could be used: {self.bad.format_examples()}"
             )
         return [self._shapes.get(row) for row in range(len(self))]
 
@@ -278,9 +280,9 @@ class VideoClips:
         shape: Shape | None = None
         for row in self._iter_candidate_rows(index, seed):
             try:
-                key, file, caption = self.video(row)
+                key, file, caption = self.get_video(row)
                 row_shape = self._shapes.get(row) or (
-                    self.buckets.shape(file)
+                    self.buckets.read_shape(file)
                     if self.buckets.has_variable_shape
                     else self._get_square_shape(row)
                 )
@@ -293,13 +295,13 @@ class VideoClips:
             except FileNotFoundError as error:
                 skipped.append(f"{key}: {describe_failure(error)}")
             except (ClipError, VideoError, OSError) as error:
-                self.bad.count(self.name(row))
-                skipped.append(self.bad.add(self.name(row), error))
+                self.bad.record_attempt(self.get_display_name(row))
+                skipped.append(self.bad.add(self.get_display_name(row), error))
                 bad += 1
                 if bad == MIN_TRIED:
                     break
             else:
-                self.bad.count(key)
+                self.bad.record_attempt(key)
                 content, motion = self.prompts(row)
                 return CaptionedClip(
                     frames, caption, key, tuple(skipped), content=content, motion=motion
@@ -315,7 +317,7 @@ class VideoClips:
         """Read a clip of the given shape from a video or image."""
         size = (shape.height, shape.width)
         if shape.frames == 1 and not is_video_file(file):  # decided by content, not by extension
-            return read_still(file, size)
+            return read_image_as_clip(file, size)
         sampling = replace(self.sampling, frames=shape.frames, size=size, piece=piece)
         return sample_video(file, sampling, rng)
 

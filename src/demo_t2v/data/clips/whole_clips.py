@@ -39,7 +39,7 @@ def read_whole_clip(source: Path, frames: int, resolution: int) -> NDArray[np.ui
     return read_clip(source, sampling, Fraction(1))[0]
 
 
-def spread_indices(frames: int, count: int) -> list[int]:
+def evenly_spaced_indices(frames: int, count: int) -> list[int]:
     """Return `count` evenly spaced indices from the first frame to the last.
 
     Indices repeat if `count` exceeds `frames`.
@@ -93,7 +93,7 @@ def _sample_images(
         if len({frame.shape for frame in frames}) > 1:
             raise VideoError("The frames have different sizes.")
         return np.stack(frames), float(rate)
-    indices = sampling.indices(len(images), rate, rng)
+    indices = sampling.sample_indices(len(images), rate, rng)
     size = sampling.resolution, sampling.resolution
     # keep only one full-size image in memory
     opened = (_load_image(images[index]) for index in indices)

@@ -39,7 +39,7 @@ _SPLICE_WINDOW: Final = 3
 
 
 @contextmanager
-def ffmpeg_errors() -> Iterator[None]:
+def convert_ffmpeg_errors() -> Iterator[None]:
     """Convert FFmpeg errors to VideoError, unless they are also OSErrors."""
     try:
         yield
@@ -49,7 +49,7 @@ def ffmpeg_errors() -> Iterator[None]:
         raise VideoError(f"FFmpeg cannot read this file as a video ({error.strerror}).") from None
 
 
-def mean_rate(
+def compute_mean_fps(
     frames: int, seconds: Fraction, tick: Fraction, stated: Fraction | None = None
 ) -> Fraction | None:
     """Compute the mean frame rate, given the time in seconds between the first and last frame.
@@ -147,7 +147,9 @@ class VideoReader:
             self.last = self._find_last_timestamp()
             if kind[0] == "gif":
                 seconds = (self.last - self.first) * self.time_base
-                self.rate = mean_rate(self.count(), seconds, self.time_base) or self.rate
+                self.rate = (
+                    compute_mean_fps(self.count_frames(), seconds, self.time_base) or self.rate
+                )
         except BaseException:
             self.close()
             raise
@@ -161,11 +163,11 @@ class VideoReader:
         """Close the file."""
         self._container.close()
 
-    def count(self) -> int:
+    def count_frames(self) -> int:
         """Count the displayed frames by reading the whole file without decoding it."""
         return sum(map(_is_displayed, self._iter_packets()))
 
-    def frames(self) -> Iterator[av.VideoFrame]:
+    def iter_frames(self) -> Iterator[av.VideoFrame]:
         """Decode all frames in order."""
         return chain.from_iterable(map(self._decoder.decode, self._iter_packets()))
 

@@ -19,7 +19,7 @@ from PIL import Image, ImageCms, ImageOps
 
 from demo_t2v.core.extras import install_command
 from demo_t2v.data.errors import VideoError
-from demo_t2v.data.video.decoding import mean_rate
+from demo_t2v.data.video.decoding import compute_mean_fps
 
 with suppress(ImportError):  # optional dependency for iPhone photos
     from pillow_heif import register_heif_opener
@@ -50,7 +50,7 @@ def read_rgb_image(file: Path) -> Image.Image:
         raise VideoError(f"{file.name} is a HEIC photo. {hint}") from None
 
 
-def read_still(file: Path, size: tuple[int, int]) -> NDArray[np.uint8]:
+def read_image_as_clip(file: Path, size: tuple[int, int]) -> NDArray[np.uint8]:
     """Read an image as a resized, center-cropped, one-frame uint8 RGB clip (1, *size, 3).
 
     Raises the same errors as `read_rgb_image`.
@@ -73,11 +73,11 @@ def composite_on_white(picture: Image.Image) -> Image.Image:
     return picture.convert("RGB")
 
 
-def is_read_by_pillow(source: Path | BinaryIO) -> bool:
+def requires_pillow(source: Path | BinaryIO) -> bool:
     """Return True if the file must be read with Pillow instead of FFmpeg. May raise OSError."""
     if isinstance(source, Path):
         with source.open("rb") as stream:
-            return is_read_by_pillow(stream)
+            return requires_pillow(stream)
     source.seek(0)
     return _PILLOW_ONLY.match(source.read(16)) is not None
 
@@ -99,17 +99,17 @@ class AnimatedImageReader:
             ]
         self.first, self.last = self.times[0], self.times[-1]
         seconds = (self.last - self.first) * self.time_base
-        self.rate = mean_rate(len(self.times), seconds, self.time_base) or Fraction(25)
+        self.rate = compute_mean_fps(len(self.times), seconds, self.time_base) or Fraction(25)
 
     def close(self) -> None:
         """Close the file."""
         self._image.close()
 
-    def count(self) -> int:
+    def count_frames(self) -> int:
         """Return the number of frames."""
         return len(self.times)
 
-    def frames(self) -> Iterator[av.VideoFrame]:
+    def iter_frames(self) -> Iterator[av.VideoFrame]:
         """Decode all frames in order."""
         return self.frames_at(self.times)
 

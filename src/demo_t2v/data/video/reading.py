@@ -15,9 +15,9 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from demo_t2v.data.errors import VideoError, prefix_errors
-from demo_t2v.data.video.decoding import VideoReader, ffmpeg_errors, mean_rate
+from demo_t2v.data.video.decoding import VideoReader, compute_mean_fps, convert_ffmpeg_errors
 from demo_t2v.data.video.hdr import to_sdr
-from demo_t2v.data.video.images import AnimatedImageReader, composite_on_white, is_read_by_pillow
+from demo_t2v.data.video.images import AnimatedImageReader, composite_on_white, requires_pillow
 from demo_t2v.data.video.sampling import Sampling
 
 # By default, PyAV 16 always uses the BT.601 matrix when converting to RGB.
@@ -45,7 +45,7 @@ def read_video(file: Path) -> tuple[NDArray[np.uint8], float]:
         VideoError: If the file is not a video or its frames differ in size.
         OSError: If the file cannot be read.
     """
-    with prefix_errors(file), ffmpeg_errors(), closing(_open_reader(file)) as video:
+    with prefix_errors(file), convert_ffmpeg_errors(), closing(_open_reader(file)) as video:
         frames = [*_iter_rgb_frames(video)]
         if not frames or not video.rate:
             raise VideoError("The video has no frames.")
@@ -59,7 +59,7 @@ def decode_frames(source: BinaryIO) -> Iterator[NDArray[np.uint8]]:
 
     Raises VideoError if decoding fails. The message does not name the file.
     """
-    with ffmpeg_errors(), closing(_open_reader(source)) as video:
+    with convert_ffmpeg_errors(), closing(_open_reader(source)) as video:
         yield from _iter_rgb_frames(video)
 
 
@@ -106,10 +106,12 @@ def sample_clip(
             message does not name the file.
         OSError: If the file cannot be read.
     """
-    with ffmpeg_errors(), closing(_open_reader(source)) as video:
+    with convert_ffmpeg_errors(), closing(_open_reader(source)) as video:
         total, rate = _get_frame_count_and_rate(video, sampling)
         # Aim at the middle of each frame so that timestamp rounding cannot select its neighbor.
-        middles = [(index + Fraction(1, 2)) / rate for index in sampling.indices(total, rate, rng)]
+        middles = [
+            (index + Fraction(1, 2)) / rate for index in sampling.sample_indices(total, rate, rng)
+        ]
         ticks = [video.first + int(time / video.time_base) for time in middles]
         scaler = VideoReformatter()
         size = sampling.size or (sampling.resolution, sampling.resolution)
@@ -124,7 +126,7 @@ def sample_clip(
 
 def measure_length(source: Path, sampling: Sampling) -> tuple[int, Fraction]:
     """Return a video's frame count and rate without decoding. See `probe_video` for errors."""
-    with ffmpeg_errors(), closing(_open_reader(source)) as video:
+    with convert_ffmpeg_errors(), closing(_open_reader(source)) as video:
         return _get_frame_count_and_rate(video, sampling)
 
 
@@ -133,7 +135,7 @@ def probe_video(source: Path, sampling: Sampling) -> tuple[float, int, Fraction]
 
     Raises VideoError if the file is not a video, or OSError if it cannot be read.
     """
-    with ffmpeg_errors(), closing(_open_reader(source)) as video:
+    with convert_ffmpeg_errors(), closing(_open_reader(source)) as video:
         frame = next(video.frames_at([video.first]))
         aspect = frame.width * video.pixel_aspect / frame.height
         return (
@@ -143,13 +145,13 @@ def probe_video(source: Path, sampling: Sampling) -> tuple[float, int, Fraction]
 
 
 def _open_reader(source: Path | BinaryIO) -> VideoReader | AnimatedImageReader:
-    return AnimatedImageReader(source) if is_read_by_pillow(source) else VideoReader(source)
+    return AnimatedImageReader(source) if requires_pillow(source) else VideoReader(source)
 
 
 def _iter_rgb_frames(video: VideoReader | AnimatedImageReader) -> Iterator[NDArray[np.uint8]]:
     """Yield every frame as a display-ready RGB array (H, W, 3)."""
     scaler = VideoReformatter()  # reused, since `to_ndarray` would create one per frame
-    for frame in video.frames():
+    for frame in video.iter_frames():
         yield _prepare_for_display(
             scaler.reformat(_flatten_alpha(frame), **_RGB).to_ndarray(), frame
         )
@@ -167,8 +169,8 @@ def _get_frame_count_and_rate(
     rate = video.rate
     if rate and rate >= sampling.fps and seconds * Fraction(sampling.fps) >= sampling.frames:
         return round(seconds * rate) + 1, rate
-    total = video.count()
-    return total, mean_rate(total, seconds, video.time_base, rate) or Fraction(sampling.fps)
+    total = video.count_frames()
+    return total, compute_mean_fps(total, seconds, video.time_base, rate) or Fraction(sampling.fps)
 
 
 def _resize_and_crop(

@@ -55,7 +55,9 @@ class Sampling:
                 f"The frame count, frame rate and resolution must be positive, but got {values}."
             )
 
-    def indices(self, total: int, rate: Fraction, rng: np.random.Generator | None) -> list[int]:
+    def sample_indices(
+        self, total: int, rate: Fraction, rng: np.random.Generator | None
+    ) -> list[int]:
         """Choose the clip's frame indices in a video of `total` frames at `rate` fps.
 
         Frames are 1/fps seconds apart, rounded down to an index. If the video is too short for this
@@ -71,14 +73,14 @@ class Sampling:
             )
         step = self._compute_stride(total, rate)
         latest = int(total - 1 - (self.frames - 1) * step)
-        if self.piece is not None and (pieces := self.pieces(total, rate)) > 1:
+        if self.piece is not None and (pieces := self.count_segments(total, rate)) > 1:
             phase = rng.random() if rng else 0.0  # shared by all segments to keep them contiguous
             start = min(max(int((self.piece - 1 + phase) * total / (pieces - 1)), 0), latest)
         else:
             start = int(rng.integers(latest + 1)) if rng else 0
         return [start + int(number * step) for number in range(self.frames)]
 
-    def pieces(self, total: int, rate: Fraction) -> int:
+    def count_segments(self, total: int, rate: Fraction) -> int:
         """Return the number of clips that cover a video, or 1 for videos up to two clips long."""
         length = self.frames * max(rate / Fraction(self.fps), Fraction(1))
         return math.ceil(total / length) + 1 if total > 2 * length else 1

@@ -9,7 +9,7 @@ from demo_t2v.evaluation.videos import VideoClip
 
 def clip_consistency(clip: VideoClip, network: ClipEmbedder) -> float:
     """Compute the mean cosine similarity between the embeddings of adjacent frames."""
-    frames = network.frames(clip)
+    frames = network.embed_frames(clip)
     return float((frames[:-1] * frames[1:]).sum(dim=1).mean())
 
 

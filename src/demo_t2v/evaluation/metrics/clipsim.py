@@ -11,7 +11,7 @@ def clipsim(clip: VideoClip, network: ClipEmbedder) -> float | None:
     """Compute the mean cosine similarity between each frame and the prompt."""
     if not clip.prompt:
         return None
-    return float((network.frames(clip) @ network.embed_prompt(clip.prompt)).mean())
+    return float((network.embed_frames(clip) @ network.embed_prompt(clip.prompt)).mean())
 
 
 METRIC = Metric("CLIPSIM", clipsim, "higher")

@@ -10,7 +10,7 @@ from typing import Final
 
 from demo_t2v.evaluation.metrics.metric import Metric
 from demo_t2v.evaluation.networks.flow import TOP_FLOW_FRACTION, VideoFlow
-from demo_t2v.evaluation.statistics import percentage
+from demo_t2v.evaluation.statistics import summarize_percentage
 from demo_t2v.evaluation.videos import VideoClip
 
 FPS: Final = 8
@@ -49,7 +49,7 @@ def dynamic_degree(clip: VideoClip, network: VideoFlow) -> float:
 METRIC = Metric(
     "dynamic degree",
     dynamic_degree,
-    summary=percentage,
+    summary=summarize_percentage,
     depends_on={
         "largest share of the flow": TOP_FLOW_FRACTION,
         "threshold in sides": THRESHOLD,

@@ -8,7 +8,7 @@ from dataclasses import replace
 from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.evaluation.metrics.metric import Metric
 from demo_t2v.evaluation.networks.flow import VideoFlow
-from demo_t2v.evaluation.statistics import Estimate, mean
+from demo_t2v.evaluation.statistics import Estimate, summarize_mean
 from demo_t2v.evaluation.videos import VideoClip
 
 
@@ -25,11 +25,11 @@ def flow_score(clip: VideoClip, network: VideoFlow) -> dict[str, float]:
     }
 
 
-def summarize(
+def summarize_flow_scores(
     metric: str, videos: Sequence[MeasuredVideo], _real: Sequence[MeasuredVideo]
 ) -> Estimate:
     """Average the scores, adding a note if resolutions or frame rates differ."""
-    estimate = mean(metric, videos)
+    estimate = summarize_mean(metric, videos)
     scales = {round(_get_speed_scale(row.fps, row.height, row.width), 6) for row in videos}
     if len(scales) == 1:
         return estimate
@@ -42,4 +42,4 @@ def _get_speed_scale(fps: float, height: int, width: int) -> float:
     return fps / min(height, width)
 
 
-METRIC = Metric("flow score", flow_score, summary=summarize, min_frames=2)
+METRIC = Metric("flow score", flow_score, summary=summarize_flow_scores, min_frames=2)

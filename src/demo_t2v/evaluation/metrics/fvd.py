@@ -9,18 +9,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from demo_t2v.evaluation.distances import FRECHET, frechet
+from demo_t2v.evaluation.distances import FRECHET, frechet_from_videos
 from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.evaluation.metrics.metric import Metric
 from demo_t2v.evaluation.networks.network import features
 from demo_t2v.evaluation.statistics import Estimate
 
 
-def summarize(
+def summarize_fvd(
     metric: str, videos: Sequence[MeasuredVideo], real: Sequence[MeasuredVideo]
 ) -> Estimate:
     """Compute the Frechet distance, adding a note if frame rates differ."""
-    estimate = frechet(metric, videos, real)
+    estimate = frechet_from_videos(metric, videos, real)
     rates = {round(row.fps, 3) for row in (*videos, *real)}
     if len(rates) == 1:
         return estimate
@@ -28,4 +28,6 @@ def summarize(
     return replace(estimate, notes=[*estimate.notes, note])
 
 
-METRIC = Metric("FVD", features, "lower", summarize, FRECHET, needs_real=True, needs_one_size=True)
+METRIC = Metric(
+    "FVD", features, "lower", summarize_fvd, FRECHET, needs_real=True, needs_one_size=True
+)

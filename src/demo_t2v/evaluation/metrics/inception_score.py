@@ -14,9 +14,9 @@ from demo_t2v.evaluation.networks.inception import InceptionV3
 from demo_t2v.evaluation.videos import VideoClip
 
 
-def logits(clip: VideoClip, network: InceptionV3) -> NDArray[np.float64]:
+def compute_logits(clip: VideoClip, network: InceptionV3) -> NDArray[np.float64]:
     """Compute InceptionV3's logits (F, 1008) for each frame, without the bias term."""
     return network.logits(network.features(clip).astype(np.float64))
 
 
-METRIC = Metric("Inception Score", logits, "higher", inception_score, SPLITS)
+METRIC = Metric("Inception Score", compute_logits, "higher", inception_score, SPLITS)

@@ -8,10 +8,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, Self
 
 from demo_t2v.evaluation.measured_video import MeasuredVideo
-from demo_t2v.evaluation.statistics import Estimate, mean
+from demo_t2v.evaluation.statistics import Estimate, summarize_mean
 
 if TYPE_CHECKING:
-    from demo_t2v.evaluation.networks.network import FeatureNetwork
+    from demo_t2v.evaluation.networks.network import VideoFeatureExtractor
 
 Better = Literal["higher", "lower", ""]
 """The direction in which a metric improves, or "" if neither direction is better."""
@@ -32,7 +32,9 @@ class Metric:
     """
     better: Better = ""
     """The direction in which the metric improves."""
-    summary: Callable[[str, Sequence[MeasuredVideo], Sequence[MeasuredVideo]], Estimate] = mean
+    summary: Callable[[str, Sequence[MeasuredVideo], Sequence[MeasuredVideo]], Estimate] = (
+        summarize_mean
+    )
     """Aggregation function, called with the metric name, generated videos and real videos."""
     depends_on: Mapping[str, Any] = field(default_factory=dict)
     """JSON-serializable settings that affect the result."""
@@ -45,17 +47,17 @@ class Metric:
     min_frames: int = 1
     """Minimum number of frames per video."""
 
-    def by(self, network: FeatureNetwork) -> Self:
+    def with_extractor(self, network: VideoFeatureExtractor) -> Self:
         """Return a copy that uses `network` and records the extractor in its name and settings."""
         return replace(
             self,
-            name=variant_name(self.name, network.variant),
+            name=format_variant_name(self.name, network.variant),
             function=partial(self.function, network=network),
             depends_on={**network.depends_on, **self.depends_on},
             notes=(*self.notes, *network.notes),
         )
 
 
-def variant_name(metric: str, variant: str) -> str:
+def format_variant_name(metric: str, variant: str) -> str:
     """Append the extractor variant, if any, to a metric name."""
     return f"{metric} ({variant})" if variant else metric

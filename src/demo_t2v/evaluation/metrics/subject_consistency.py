@@ -15,7 +15,7 @@ def subject_consistency(clip: VideoClip, network: Dino) -> float:
 
     Negative similarities are clamped to 0, so the result is in [0, 1].
     """
-    frames = network.frames(clip)
+    frames = network.embed_frames(clip)
     to_previous, to_first = (frames[1:] * frames[:-1]).sum(dim=1), frames[1:] @ frames[0]
     return float((to_previous.clamp(min=0) + to_first.clamp(min=0)).mean() / 2)
 

@@ -10,11 +10,11 @@ from torch import Tensor
 from torch.nn import functional as F
 from transformers import CLIPModel, SiglipModel, SiglipTokenizer
 
-from demo_t2v.evaluation.networks.network import ImageNetwork
+from demo_t2v.evaluation.networks.network import ImageFeatureExtractor
 from demo_t2v.training.data.features import load_tokenizer
 
 
-class ClipEmbedder(ImageNetwork):
+class ClipEmbedder(ImageFeatureExtractor):
     """Wraps a transformers CLIP (arXiv 2103.00020) or SigLIP (arXiv 2303.15343) model."""
 
     option = "--clip"

@@ -8,10 +8,10 @@ from typing import Any
 from torch import Tensor
 from transformers import Dinov2Model
 
-from demo_t2v.evaluation.networks.network import ImageNetwork
+from demo_t2v.evaluation.networks.network import ImageFeatureExtractor
 
 
-class Dino(ImageNetwork):
+class Dino(ImageFeatureExtractor):
     """Extracts DINOv2's class token embedding for each frame (arXiv 2304.07193)."""
 
     option = "--dino"

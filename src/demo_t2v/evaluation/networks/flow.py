@@ -18,7 +18,7 @@ from demo_t2v.core.atomic_io import digest
 from demo_t2v.core.devices import process_device
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError
-from demo_t2v.evaluation.networks.network import FeatureNetwork, Features
+from demo_t2v.evaluation.networks.network import Features, VideoFeatureExtractor
 from demo_t2v.evaluation.videos import VideoClip
 from demo_t2v.losses.optical_flow import FlowEstimator, Raft, lucas_kanade, warp
 
@@ -45,7 +45,7 @@ class FlowStatistics:
     """Fraction of visible pixels."""
 
 
-class VideoFlow(FeatureNetwork):
+class VideoFlow(VideoFeatureExtractor):
     """Estimates optical flow and reduces it to a few statistics per frame pair."""
 
     preprocessing: Mapping[str, Any] = {
@@ -109,7 +109,7 @@ class VideoFlow(FeatureNetwork):
         for first, second in _iter_frame_pairs(frames):
             forward, backward = self._estimator(first, second), self._estimator(second, first)
             magnitude = forward.norm(dim=1)
-            visible = visible_pixels(forward, backward)
+            visible = compute_visibility_mask(forward, backward)
             error = ((warp(second, forward) - first) / 2).square().mean(dim=1)
             counted = visible | ~visible.any(dim=(1, 2), keepdim=True)
             mean_error = (error * counted).sum(dim=(1, 2)) / counted.sum(dim=(1, 2))
@@ -128,7 +128,7 @@ class VideoFlow(FeatureNetwork):
         return statistics
 
 
-def visible_pixels(forward: Tensor, backward: Tensor) -> Tensor:
+def compute_visibility_mask(forward: Tensor, backward: Tensor) -> Tensor:
     """Compute a boolean mask (N, H, W) of the first-frame pixels that stay visible.
 
     `forward` and `backward` are the flows (N, 2, H, W) between the two frames. A pixel is masked

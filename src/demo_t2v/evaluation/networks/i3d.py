@@ -13,7 +13,7 @@ from demo_t2v.core.devices import process_device
 from demo_t2v.core.weight_files import find_weight_file
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, reading
-from demo_t2v.evaluation.networks.network import FeatureNetwork, Features
+from demo_t2v.evaluation.networks.network import Features, VideoFeatureExtractor
 
 FILE: Final = "i3d_torchscript.pt"
 WEIGHTS: Final = (
@@ -22,7 +22,7 @@ WEIGHTS: Final = (
 """Name and source of the weights, for messages."""
 
 
-class I3D(FeatureNetwork):
+class I3D(VideoFeatureExtractor):
     """Extracts the 400 Kinetics-400 logits of a video with I3D (arXiv 1705.07750).
 
     The TorchScript model resizes the frames itself and is equivalent to the TensorFlow model of the

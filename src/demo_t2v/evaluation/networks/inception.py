@@ -16,7 +16,7 @@ from demo_t2v.core.devices import process_device
 from demo_t2v.core.extras import install_command
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, reading
-from demo_t2v.evaluation.networks.network import FeatureNetwork, Features
+from demo_t2v.evaluation.networks.network import Features, VideoFeatureExtractor
 
 WEIGHTS: Final = (
     "torch-fidelity's weights-inception-2015-12-05-6726825d.pth "
@@ -27,7 +27,7 @@ BATCH: Final = 32
 """Frames per forward pass."""
 
 
-class InceptionV3(FeatureNetwork):
+class InceptionV3(VideoFeatureExtractor):
     """Extracts the 2,048 final pooling features of each frame (arXiv 1512.00567, 1706.08500).
 
     torch-fidelity reproduces the weights and resizing of the TensorFlow model used for published

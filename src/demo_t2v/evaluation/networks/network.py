@@ -23,7 +23,7 @@ from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import atomic_write, describe_os_error, digest, make_folder
 from demo_t2v.core.devices import process_device
 from demo_t2v.core.messages import silence_library_logs
-from demo_t2v.data.clips.whole_clips import Frames, spread_indices
+from demo_t2v.data.clips.whole_clips import Frames, evenly_spaced_indices
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, prefix_errors
 from demo_t2v.evaluation.videos import VideoClip
 from demo_t2v.loaders.model_folder import ModelError, first_line, load_network, network_files
@@ -36,7 +36,7 @@ BATCH: Final = 16
 """Frames per forward pass."""
 
 
-class FeatureNetwork(ABC):
+class VideoFeatureExtractor(ABC):
     """Base class for models that extract features from video frames.
 
     Subclasses must set the class attributes before calling `__init__`.
@@ -101,7 +101,7 @@ class FeatureNetwork(ABC):
         """Compute a clip's features, prefixing any error with the clip's name."""
         frames = clip.frames
         if self._max_frames is not None and self._max_frames < len(frames):
-            frames = frames[spread_indices(len(frames), self._max_frames)]
+            frames = frames[evenly_spaced_indices(len(frames), self._max_frames)]
         with prefix_errors(clip.name):
             return self.extract(frames) if self._cache is None else self._extract_with_cache(frames)
 
@@ -131,12 +131,12 @@ class FeatureNetwork(ABC):
         return features
 
 
-def features(clip: VideoClip, network: FeatureNetwork) -> Features:
+def features(clip: VideoClip, network: VideoFeatureExtractor) -> Features:
     """Return a clip's features (N, D). This is the per-video function of FID, KID and FVD."""
     return network.features(clip)
 
 
-class ImageNetwork(FeatureNetwork):
+class ImageFeatureExtractor(VideoFeatureExtractor):
     """Base class for transformers image encoders, which use their saved image processor."""
 
     option: str
@@ -190,7 +190,7 @@ class ImageNetwork(FeatureNetwork):
     def depends_on(self) -> Mapping[str, Any]:
         return {self.option.removeprefix("--"): self.name, "sha256": self._hashes}
 
-    def frames(self, clip: VideoClip) -> Tensor:
+    def embed_frames(self, clip: VideoClip) -> Tensor:
         """Return the unit-norm embeddings (F, D) of a clip's frames."""
         return torch.from_numpy(self.features(clip))
 

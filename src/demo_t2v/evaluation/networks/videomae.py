@@ -14,7 +14,7 @@ from demo_t2v.core.devices import process_device
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError
-from demo_t2v.evaluation.networks.network import FeatureNetwork, Features
+from demo_t2v.evaluation.networks.network import Features, VideoFeatureExtractor
 from demo_t2v.loaders.model_folder import ModelError, load_network, network_files
 from demo_t2v.model_zoo.readers import read_json_object
 from demo_t2v.model_zoo.resolve import resolve_component
@@ -28,7 +28,7 @@ IMAGENET: Final = {"image_mean": [0.485, 0.456, 0.406], "image_std": [0.229, 0.2
 """Default normalization for models without a preprocessor config."""
 
 
-class VideoMAE(FeatureNetwork):
+class VideoMAE(VideoFeatureExtractor):
     """Extracts VideoMAE's pre-classifier features (1, D) (arXiv 2203.12602, 2404.12391).
 
     Models without a classifier use the mean of the last hidden states. As in CD-FVD, frames are

@@ -41,7 +41,7 @@ def collect_comparison_settings(results: Results) -> dict[str, Sequence[Any]]:
         if metric.figure:
             found |= {f"{metric.name}, {key}": [value] for key, value in metric.depends_on.items()}
     variants: dict[str, list[str]] = {}
-    for metric_name, network in (name.split(" (", 1) for name in results.figures if " (" in name):
+    for metric_name, network in (name.split(" (", 1) for name in results.estimates if " (" in name):
         variants.setdefault(f"{metric_name} by", []).append(network.rstrip(")"))
     found |= {name: values for name, values in variants.items() if len(values) == 1}
     return {
@@ -85,7 +85,7 @@ def merge_comparable_results(files: Iterable[tuple[Path, Results]]) -> list[Resu
             roles = {result.settings.get("role", "model") for result in (current, other)}
             if roles != {"model"}:
                 break  # score files may each include the same base model and real clips
-            if not current.figures.keys() & other.figures.keys():
+            if not current.estimates.keys() & other.estimates.keys():
                 columns[number] = first, _merge_results(other, current)
                 break
             if current.subject == other.subject:
@@ -111,7 +111,7 @@ def _get_video_set_key(results: Results) -> list[Any]:
 def _merge_results(one: Results, other: Results) -> Results:
     """Combine two results that cover the same videos with different metrics."""
     values = {row.get("name"): row for row in other.videos}
-    figures = one.figures | other.figures
+    figures = one.estimates | other.estimates
     return replace(
         one,
         settings={**other.settings, **one.settings},

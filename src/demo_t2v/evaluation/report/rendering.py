@@ -12,7 +12,7 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any, Final
 
-from demo_t2v.data.clips.whole_clips import spread_indices
+from demo_t2v.data.clips.whole_clips import evenly_spaced_indices
 from demo_t2v.data.video import VideoError
 from demo_t2v.evaluation.charts import compute_ticks
 from demo_t2v.evaluation.report.comparable import collect_comparison_settings
@@ -67,16 +67,16 @@ def render_report(
 ) -> str:
     """Render the report as `html`, `md` or `tex` (which requires the booktabs package).
 
-    The HTML version also includes the frames from `find_samples` and all evaluation settings.
+    The HTML version also includes the frames from `render_samples` and all evaluation settings.
     Non-UTF-8 bytes in file names are replaced with question marks.
     """
     text = render(
         f"report.{ending}",
-        {"latex": escape_latex, "latex_cell": latex_cell},
+        {"latex": escape_latex, "latex_cell": format_latex_cell},
         sections=sections,
         strips=strips,
         missing=missing,
-        section_tables=section_tables,
+        section_tables=build_section_tables,
         plot_figures=layout_interval_plot,
         number=format_number,
         describe=format_settings,
@@ -84,11 +84,11 @@ def render_report(
     return text.encode("utf-8", "replace").decode("utf-8")
 
 
-def section_tables(section: Section) -> list[TextTable]:
+def build_section_tables(section: Section) -> list[TextTable]:
     """Build a section's metric table and, if there are paired tests, its test table."""
     rows = []
     for metric, arrow in section.metrics.items():
-        estimates = [item.figures.get(metric) for item in section.columns]
+        estimates = [item.estimates.get(metric) for item in section.columns]
         counts = sorted({estimate.count for estimate in estimates if estimate and estimate.count})
         rows.append(
             [
@@ -129,14 +129,14 @@ def escape_latex(text: str) -> str:
     return re.sub(r"-(?=-)", "-{}", escaped)  # consecutive hyphens would become a dash
 
 
-def latex_cell(text: str) -> str:
+def format_latex_cell(text: str) -> str:
     """Format a LaTeX cell with the interval in a smaller font and typeset minus signs."""
     value, *interval = map(escape_latex, text.split("\n"))
     joined = " ".join([value, *(f"{{\\footnotesize {item}}}" for item in interval)])
     return re.sub(r"(?<![\w}])-(?=\d)", "$-$", joined)
 
 
-def find_samples(
+def render_samples(
     results: Sequence[Results],
 ) -> tuple[list[tuple[str, dict[str, str]]], list[str]]:
     """Render frame strips for up to `SAMPLES` videos that all results have in common.
@@ -152,7 +152,7 @@ def find_samples(
     videos = [(text, [*zip(stored, rows, strict=True)]) for text, rows in pair_videos(stored)]
     if not videos:
         videos = [(pair_videos([item])[0][0], [(item, item.videos[0])]) for item in stored]
-    chosen = [videos[n] for n in spread_indices(len(videos), min(SAMPLES, len(videos)))]
+    chosen = [videos[n] for n in evenly_spaced_indices(len(videos), min(SAMPLES, len(videos)))]
     strips, problems = [], defaultdict(list)
     for text, rows in chosen:
         found = {}
@@ -195,7 +195,7 @@ def format_settings(results: Results) -> dict[str, str]:
         "seeds": f"{len(set(seeds))} distinct, starting with {seeds[0]}" if seeds else "",
         **{
             f"{metric}, {key}": format_number(value)
-            for metric, estimate in results.figures.items()
+            for metric, estimate in results.estimates.items()
             for key, value in estimate.extra.items()
         },
         **{f"version of {name}": version for name, version in results.versions.items()},
@@ -224,7 +224,7 @@ def layout_interval_plot(
         An (index, column, estimate) tuple for each column that has the metric, the axis ticks, and
         a function that maps a value to its pixel position.
     """
-    rows = [(n, c, c.figures[metric]) for n, c in enumerate(columns) if metric in c.figures]
+    rows = [(n, c, c.estimates[metric]) for n, c in enumerate(columns) if metric in c.estimates]
     ends = [end for *_, estimate in rows for end in (estimate.value, *(estimate.interval or ()))]
     low, high = min(ends), max(ends)
     margin = (high - low) / 20 or abs(high) / 20 or 1.0

@@ -14,7 +14,7 @@ import yaml
 from demo_t2v.data.folder import strip_media_extension
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.metrics.metric import Better
-from demo_t2v.evaluation.paired_tests import PairedTest, PairedValues, paired_tests
+from demo_t2v.evaluation.paired_tests import PairedTest, PairedValues, run_paired_tests
 from demo_t2v.evaluation.report.comparable import merge_comparable_results
 from demo_t2v.evaluation.results import MetricResult, Results, group_notes_by_text, read_results
 from demo_t2v.evaluation.statistics import Estimate
@@ -89,7 +89,7 @@ def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[S
         scores.sort(key=lambda item: item.settings["role"] == REAL_CLIPS)
         tables.append((f"Sprite score, version {BENCHMARK_VERSION}", scores, None))
     pairs = [_collect_paired_values(results) for _, results, _ in tables]
-    tests = iter(paired_tests([values for item in pairs for *_, values in item]))
+    tests = iter(run_paired_tests([values for item in pairs for *_, values in item]))
     return [
         _build_section(
             title, results, [(metric, models, next(tests)) for metric, models, _ in item], name
@@ -104,7 +104,7 @@ def read_results_or_scores(file: Path) -> list[Results]:
     A score file yields one result per subject. Raises EvaluationError if the file is invalid.
     """
     if is_report(file):
-        return [subject.results() for subject in read_report(file).subjects]
+        return [subject.to_results() for subject in read_report(file).subjects]
     return [read_results(file)]
 
 
@@ -141,7 +141,7 @@ def _build_section(
     notes += dict.fromkeys(f"{item.subject}: {text}." for item in results for text in item.notes)
     if any(item.versions != results[0].versions for item in results):
         notes.append("The results were computed with different package versions.")
-    names = Counter(name for item in results for name in item.figures)
+    names = Counter(name for item in results for name in item.estimates)
     tested = {metric for metric, *_ in tests}
     untested = [name for name, count in names.items() if count > 1 and name not in tested]
     if untested and title == "Videos":  # synthetic scores always have paired tests
@@ -185,7 +185,7 @@ def _collect_paired_values(results: Sequence[Results]) -> list[tuple[str, str, P
         for one, other in combinations(results, 2)
     ]
     found: list[tuple[str, str, PairedValues]] = []
-    for metric in dict.fromkeys(name for item in results for name in item.figures):
+    for metric in dict.fromkeys(name for item in results for name in item.estimates):
         for models, videos in pairs:
             rows = [
                 (a[metric], b[metric], text)

@@ -19,7 +19,7 @@ from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import prefix_errors
 from demo_t2v.evaluation.measurement import measure
 from demo_t2v.evaluation.synthetic.prompts import HELD_OUT, TRAINED, SpritePrompt, list_prompts
-from demo_t2v.evaluation.synthetic.score import BENCHMARK_VERSION, REAL_CLIPS, Report, Subject
+from demo_t2v.evaluation.synthetic.score import BENCHMARK_VERSION, REAL_CLIPS, Report, SourceScores
 from demo_t2v.evaluation.synthetic.scoring import resolve_scoring_config, sprite_score
 from demo_t2v.evaluation.synthetic.toy_prompts import list_toy_prompts
 from demo_t2v.evaluation.videos import VideoSource
@@ -100,7 +100,7 @@ def evaluate(
         )
         settings = {"model_hash": info.fingerprint, **video_settings(runner.config)}
         results = score(videos, subject=info.name, settings=settings)
-        subjects.append(Subject.of(role, prompts, results))
+        subjects.append(SourceScores.from_results(role, prompts, results))
     num_frames, size = configs["model"].num_frames, configs["model"].height
     clips = (
         VideoSource(prompt.id, render_reference(prompt, num_frames, size), prompt.prompt)
@@ -110,7 +110,7 @@ def evaluate(
     results = score(
         clips, subject="sprite world" if world == "sprites" else world, settings=settings
     )
-    subjects.append(Subject.of(REAL_CLIPS, prompts, results))
+    subjects.append(SourceScores.from_results(REAL_CLIPS, prompts, results))
     return Report(config.seed, subjects, BENCHMARK_VERSION, results.versions)
 
 
@@ -129,4 +129,4 @@ def _select_dataset(model: ModelInfo, requested: DatasetName | None) -> DatasetN
 
 def render_reference(prompt: SpritePrompt, frames: int, side: int) -> Frames:
     """Render the ground-truth video (F, H, W, 3) of a prompt."""
-    return prompt.draw(frames, side)
+    return prompt.render_video(frames, side)

@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image, ImageOps
 
-from demo_t2v.data.clips.whole_clips import Frames, spread_indices
+from demo_t2v.data.clips.whole_clips import Frames, evenly_spaced_indices
 from demo_t2v.evaluation.charts import GROUP_WIDTH, bar_chart
 from demo_t2v.evaluation.results import package_versions, write_json
 from demo_t2v.evaluation.statistics import Proportion
@@ -30,9 +30,9 @@ from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.classifier import VideoClassification, classify_video
 from demo_t2v.synthetic.sprites.renderer import MOTIONS as WORDINGS
 from demo_t2v.synthetic.sprites.renderer import Trajectory
-from demo_t2v.synthetic.toys.captions import CaptionWriter, verb_phrase
+from demo_t2v.synthetic.toys.captions import CaptionWriter, get_verb_phrase
 from demo_t2v.synthetic.toys.classifier import classify_toys
-from demo_t2v.synthetic.toys.renderer import Act
+from demo_t2v.synthetic.toys.renderer import ActionSegment
 from demo_t2v.visualization.grids import draw_labeled_grid, image_grid, wrap_text
 
 CONTENTS: Final = (
@@ -72,7 +72,7 @@ _BORDER_COLORS: Final = {2: "#009E73", 1: "#E69F00", 0: "#D55E00"}  # by the num
 
 
 @dataclass(frozen=True)
-class Cell:
+class GridCell:
     """One video of a grid, with its requested attributes and its classification."""
 
     thing: str
@@ -92,13 +92,13 @@ class Cell:
         return self.seen.motion == self.motion
 
     @cached_property
-    def colours(self) -> NDArray[np.float64]:
+    def color_histogram(self) -> NDArray[np.float64]:
         """The video's color histogram."""
         return color_histogram(self.frames)
 
 
 @dataclass(frozen=True)
-class Distances:
+class DistanceSummary:
     """Mean distance between videos that share an attribute, and between videos that do not."""
 
     same: float
@@ -113,11 +113,11 @@ class ContentMotionGrid:
 
     handle: str
     """One of PROMPT_MODES."""
-    rows: Sequence[Sequence[Cell]]
+    rows: Sequence[Sequence[GridCell]]
     dataset: DatasetName = "sprites"
 
     @property
-    def cells(self) -> list[Cell]:
+    def cells(self) -> list[GridCell]:
         """All videos in row-major order."""
         return [cell for row in self.rows for cell in row]
 
@@ -134,7 +134,7 @@ class ContentMotionGrid:
             "both": [cell.has_correct_content and cell.has_correct_motion for cell in self.cells],
         }
         contents = [f"{cell.thing} {cell.background}" for cell in self.cells]
-        return {name: Proportion.of(values, contents) for name, values in counts.items()}
+        return {name: Proportion.from_flags(values, contents) for name, values in counts.items()}
 
     @property
     def relative_to_product(self) -> float | None:
@@ -146,15 +146,15 @@ class ContentMotionGrid:
         return both / (content * motion) if content and motion else None
 
     @property
-    def colours(self) -> Distances:
+    def colours(self) -> DistanceSummary:
         """Color distances between videos with the same content and with different content."""
         columns = list(zip(*self.rows, strict=True))
         return _compare_distances(
-            columns, self.rows, lambda a, b: total_variation(a.colours, b.colours)
+            columns, self.rows, lambda a, b: total_variation(a.color_histogram, b.color_histogram)
         )
 
     @property
-    def tracks(self) -> Distances:
+    def tracks(self) -> DistanceSummary:
         """Trajectory distances between videos with the same motion and with different motions."""
         columns = list(zip(*self.rows, strict=True))
         return _compare_distances(
@@ -177,16 +177,16 @@ class ContentMotionGrid:
 
 
 def _compare_distances(
-    matching: Sequence[Sequence[Cell]],
-    different: Sequence[Sequence[Cell]],
-    distance: Callable[[Cell, Cell], float],
-) -> Distances:
+    matching: Sequence[Sequence[GridCell]],
+    different: Sequence[Sequence[GridCell]],
+    distance: Callable[[GridCell, GridCell], float],
+) -> DistanceSummary:
     """Average the pairwise distances within the groups of `matching` and of `different`."""
     same, other = (
         float(np.mean([distance(*pair) for row in rows for pair in combinations(row, 2)]))
         for rows in (matching, different)
     )
-    return Distances(same, other, same / other if other else None)
+    return DistanceSummary(same, other, same / other if other else None)
 
 
 @dataclass(frozen=True)
@@ -236,7 +236,9 @@ def measure_disentanglement(
                 jobs.append(Job(name, prompt, 0, seed, motion_prompt, speed=speed))
         cells = []
         for request, video in zip(requests, runner.videos(jobs), strict=True):
-            cells.append(Cell(*request, video.frames, _classify(dataset, video.frames, request[2])))
+            cells.append(
+                GridCell(*request, video.frames, _classify(dataset, video.frames, request[2]))
+            )
             if on_video:
                 on_video()
         grids.append(ContentMotionGrid(mode, split_batches(cells, contents), dataset))
@@ -263,7 +265,7 @@ def plot_accuracy(variants: Sequence[Variant]) -> Image.Image:
     """Plot the joint accuracy, with one group per variant and one bar per mode."""
     rows = zip_longest(*(variant.grids for variant in variants))
     series = {
-        mode: [None if grid is None else grid.right["both"].estimate() for grid in grids]
+        mode: [None if grid is None else grid.right["both"].to_estimate() for grid in grids]
         for mode, grids in zip(PROMPT_MODES, rows, strict=False)
     }
     names = [variant.name.replace("_", " ") for variant in variants]  # allow line breaks
@@ -291,9 +293,9 @@ def draw_grids(variants: Sequence[Variant]) -> Image.Image:
     return image_grid(images, gap=20)
 
 
-def _render_strip(cell: Cell) -> Image.Image:
+def _render_strip(cell: GridCell) -> Image.Image:
     """Render four frames of a video inside a border that shows its score."""
-    frames = cell.frames[spread_indices(len(cell.frames), 4)]
+    frames = cell.frames[evenly_spaced_indices(len(cell.frames), 4)]
     images = [Image.fromarray(frame).resize((64, 64)) for frame in frames]
     return ImageOps.expand(
         image_grid([images]), 4, _BORDER_COLORS[cell.has_correct_content + cell.has_correct_motion]
@@ -339,12 +341,14 @@ def _make_prompts(
 def _write_caption(dataset: DatasetName, character: str, scene: str, motion: str) -> str:
     if dataset == "sprites":
         return write_caption(character, motion, "", scene)
-    return CaptionWriter().caption(character, [Act(motion)] if motion else [], scene, night=False)
+    return CaptionWriter().caption(
+        character, [ActionSegment(motion)] if motion else [], scene, night=False
+    )
 
 
 def _get_verb_phrase(dataset: DatasetName, motion: str) -> str:
     """Return a motion's bare verb phrase, such as "falls"."""
-    return WORDINGS[motion][0] if dataset == "sprites" else verb_phrase(motion)
+    return WORDINGS[motion][0] if dataset == "sprites" else get_verb_phrase(motion)
 
 
 def _classify(dataset: DatasetName, frames: Frames, motion: str) -> VideoClassification:

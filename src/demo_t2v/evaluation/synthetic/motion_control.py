@@ -22,7 +22,7 @@ from demo_t2v.synthetic.toys.classifier import (
     are_distinguishable,
     classify_toys,
 )
-from demo_t2v.synthetic.toys.renderer import CHARACTERS, Act
+from demo_t2v.synthetic.toys.renderer import CHARACTERS, ActionSegment
 from demo_t2v.synthetic.toys.sampling import (
     FIRST_ONLY_ACTIONS,
     LAST_ONLY_ACTIONS,
@@ -43,14 +43,14 @@ _STILL_ACTIONS: Final = ("stand", "sit")
 
 
 @dataclass(frozen=True)
-class Case:
+class BenchmarkCase:
     """A test case: the prompts of one video and the expected character, actions and scene."""
 
     prompt: str
     motion_prompt: str
     """Empty if the content prompt is also the motion prompt."""
     character: str
-    acts: tuple[Act, ...]
+    acts: tuple[ActionSegment, ...]
     scene: str = ""
     """Empty if the prompt does not specify a scene."""
     night: bool = False
@@ -59,10 +59,10 @@ class Case:
 
 
 @dataclass(frozen=True)
-class Verdict:
+class CaseResult:
     """A test case and the classification of its video."""
 
-    case: Case
+    case: BenchmarkCase
     result: ToyClassification
 
     @property
@@ -112,33 +112,33 @@ class Verdict:
         return ", ".join(parts)
 
 
-def make_cases(row: str, count: int, seed: int) -> list[Case]:
+def make_cases(row: str, count: int, seed: int) -> list[BenchmarkCase]:
     """Return `count` test cases for one of `ROWS`, or `NUM_SEEDS` cases for the row `seeds`.
 
     The cases cycle through the characters and balance the actions, including the pairs held out
     from training. `branch-off` uses the prompts of `plain`. Increasing `count` only appends cases.
     """
     if row == "seeds":
-        return [Case(SEEDS_PROMPT, "", "dog", (Act("run"),))] * NUM_SEEDS
+        return [BenchmarkCase(SEEDS_PROMPT, "", "dog", (ActionSegment("run"),))] * NUM_SEEDS
     stream = {"plain": 0, "branch-off": 0, "contradiction": 1, "timeline": 2, "then": 2}[row]
     return list(islice(_sample_cases(row, np.random.default_rng([seed, stream])), count))
 
 
-def _sample_cases(row: str, rng: np.random.Generator) -> Iterator[Case]:
+def _sample_cases(row: str, rng: np.random.Generator) -> Iterator[BenchmarkCase]:
     writer = CaptionWriter()
     uses: Counter[str] = Counter()
     pair_uses: Counter[tuple[str, str]] = Counter()
 
-    def sample_act(character: str, excluded: Sequence[str] = ()) -> Act:
+    def sample_act(character: str, excluded: Sequence[str] = ()) -> ActionSegment:
         actions = [action for action in CHARACTERS[character].actions if action not in excluded]
         rng.shuffle(actions)
         action = min(actions, key=lambda action: (pair_uses[character, action], uses[action]))
         uses[action] += 1
         pair_uses[character, action] += 1
-        return Act(action, sample_direction(character, action, rng))
+        return ActionSegment(action, sample_direction(character, action, rng))
 
     for character in cycle(rng.permutation(list(CHARACTERS)).tolist()):
-        acts: tuple[Act, ...]
+        acts: tuple[ActionSegment, ...]
         if row in ("timeline", "then"):
             first = sample_act(character, LAST_ONLY_ACTIONS)
             second = sample_act(character, (first.action, *FIRST_ONLY_ACTIONS))
@@ -148,7 +148,7 @@ def _sample_cases(row: str, rng: np.random.Generator) -> Iterator[Case]:
         scene = "" if rng.random() < _P_UNSPECIFIED_SCENE else sample_scene(character, acts, rng)
         night = bool(rng.random() < _P_NIGHT)
 
-        named_acts: tuple[Act, ...] = acts
+        named_acts: tuple[ActionSegment, ...] = acts
         motion_prompt = distractor = ""
         if row == "contradiction":
             others = [
@@ -157,21 +157,24 @@ def _sample_cases(row: str, rng: np.random.Generator) -> Iterator[Case]:
                 if are_distinguishable(character, acts[0].action, action)
             ]
             distractor = str(rng.choice(others))
-            named_acts, motion_prompt = (Act(distractor),), writer.motion(character, acts[0])
+            named_acts, motion_prompt = (
+                (ActionSegment(distractor),),
+                writer.motion(character, acts[0]),
+            )
         elif row == "timeline":
             segments = (f"{act.start}: {writer.motion(character, act)}" for act in acts)
             named_acts, motion_prompt = (), "; ".join(segments)
         prompt = writer.caption(character, named_acts, scene, night)
-        yield Case(prompt, motion_prompt, character, acts, scene, night, distractor)
+        yield BenchmarkCase(prompt, motion_prompt, character, acts, scene, night, distractor)
 
 
-def judge_video(case: Case, frames: NDArray[np.uint8]) -> Verdict:
+def classify_case(case: BenchmarkCase, frames: NDArray[np.uint8]) -> CaseResult:
     """Classify the video (F, H, W, 3) of a test case and check each frame for defects."""
     starts = [act.start for act in case.acts]
-    return Verdict(case, classify_toys(frames, starts, strict=True))
+    return CaseResult(case, classify_toys(frames, starts, strict=True))
 
 
-def count_distinct(verdicts: Iterable[Verdict]) -> int:
+def count_distinct(verdicts: Iterable[CaseResult]) -> int:
     """Count the combinations of scene, time of day and direction among the usable videos.
 
     A video is usable if the requested character is recognized, moves, and has no defects.
@@ -180,12 +183,12 @@ def count_distinct(verdicts: Iterable[Verdict]) -> int:
     return len({(result.scene, result.night, result.acts[0].act.direction) for result in results})
 
 
-def summarize(verdicts: Mapping[str, Sequence[Verdict]]) -> dict[str, Proportion | float | int]:
+def summarize(verdicts: Mapping[str, Sequence[CaseResult]]) -> dict[str, Proportion | float | int]:
     """Compute the table's metrics from the verdicts of each row that was run."""
     metrics: dict[str, Proportion | float | int] = {}
 
-    def add(label: str, group: Sequence[Verdict], attribute: str) -> None:
-        metrics[label] = Proportion.of([getattr(verdict, attribute) for verdict in group])
+    def add(label: str, group: Sequence[CaseResult], attribute: str) -> None:
+        metrics[label] = Proportion.from_flags([getattr(verdict, attribute) for verdict in group])
 
     if plain := verdicts.get("plain"):
         add("plain prompt: character and action correct", plain, "correct")

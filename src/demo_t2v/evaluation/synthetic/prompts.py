@@ -46,7 +46,7 @@ class SpritePrompt:
     held_out: bool
     seed: int
 
-    def see(self, frames: NDArray[np.uint8]) -> dict[str, Any]:
+    def classify_video(self, frames: NDArray[np.uint8]) -> dict[str, Any]:
         """Classify a video generated from this prompt and return the fields of `VideoScore`."""
         result = classify_video(frames)
         return {
@@ -57,7 +57,7 @@ class SpritePrompt:
             "deviation": None if result.thing is None else result.deviation,
         }
 
-    def draw(self, frames: int, side: int) -> NDArray[np.uint8]:
+    def render_video(self, frames: int, side: int) -> NDArray[np.uint8]:
         """Render the ground-truth video (F, H, W, 3) of this prompt."""
         path = sample_trajectory(self.motion, self.speed, np.random.default_rng(self.seed), frames)
         return render(self.thing, self.background, path, side)

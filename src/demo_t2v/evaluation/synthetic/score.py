@@ -63,13 +63,13 @@ class VideoScore:
     """Distance to the nearest motion in tolerance units, or None if there is no character."""
 
     @classmethod
-    def of(cls, prompt: SpritePrompt, seen: Mapping[str, Any]) -> Self:
+    def from_metrics(cls, prompt: SpritePrompt, seen: Mapping[str, Any]) -> Self:
         """Combine a prompt with the classification that `sprite_score` recorded for its video."""
         values = {**vars(prompt), **seen}
         return cls(**{spec.name: values[spec.name] for spec in fields(cls)})
 
     @property
-    def right(self) -> dict[str, bool]:
+    def criteria_met(self) -> dict[str, bool]:
         """Maps each of `CRITERIA` to True if the video meets it."""
         motion, content = self.seen_motion == self.motion, self.seen_thing == self.thing
         background = self.seen_background == self.background
@@ -77,7 +77,7 @@ class VideoScore:
 
 
 @dataclass(frozen=True)
-class Subject:
+class SourceScores:
     """The scores of one video source, whose `role` is `model`, `base` or `real clips`."""
 
     role: str
@@ -89,14 +89,14 @@ class Subject:
     """The model hash and the generation settings, if they are known."""
 
     @classmethod
-    def of(cls, role: str, prompts: Sequence[SpritePrompt], results: Results) -> Self:
+    def from_results(cls, role: str, prompts: Sequence[SpritePrompt], results: Results) -> Self:
         """Collect the `sprite_score` results in the order of `prompts`."""
         rows = {
             row["prompt"]: {key.removeprefix("sprite score, "): row[key] for key in row}
             for row in results.videos
         }
         scored = [prompt for prompt in prompts if prompt.prompt in rows]
-        videos = [VideoScore.of(prompt, rows[prompt.prompt]) for prompt in scored]
+        videos = [VideoScore.from_metrics(prompt, rows[prompt.prompt]) for prompt in scored]
         missing = [prompt.id for prompt in prompts if prompt.prompt not in rows]
         return cls(role, results.subject, videos, missing, results.settings)
 
@@ -104,7 +104,7 @@ class Subject:
         """Return the videos of either the held-out pairs or the trained pairs."""
         return [video for video in self.videos if video.held_out == held_out]
 
-    def per_motion(self) -> dict[str, tuple[Proportion, Counter[str]]]:
+    def summarize_by_motion(self) -> dict[str, tuple[Proportion, Counter[str]]]:
         """Return each requested motion's accuracy and the counts of its misclassifications."""
         results: dict[str, tuple[Proportion, Counter[str]]] = {}
         for motion in dict.fromkeys(video.motion for video in self.videos):
@@ -113,7 +113,7 @@ class Subject:
             results[motion] = Proportion(correct, count), seen
         return results
 
-    def results(self) -> Results:
+    def to_results(self) -> Results:
         """Convert the scores to generic `Results`, with accuracies as percentages.
 
         Rendered clips get no per-video values, which excludes them from the paired tests.
@@ -123,10 +123,10 @@ class Subject:
         for split, videos in splits.items():
             for criterion, accuracy in compute_accuracies(videos).items() if videos else ():
                 name = f"{criterion} right, {split} pairs (%)"
-                metrics.append(MetricResult(name, accuracy.estimate(100), {}, better="higher"))
+                metrics.append(MetricResult(name, accuracy.to_estimate(100), {}, better="higher"))
         rows = []
         for video in self.videos:
-            correct = {} if self.role == REAL_CLIPS else video.right
+            correct = {} if self.role == REAL_CLIPS else video.criteria_met
             values = {
                 f"{name} right, all pairs (%)": 100.0 * passed for name, passed in correct.items()
             }
@@ -154,7 +154,7 @@ class Subject:
             },
             "motions": {
                 motion: {**accuracy.as_json(), "seen instead": dict(confusions.most_common())}
-                for motion, (accuracy, confusions) in self.per_motion().items()
+                for motion, (accuracy, confusions) in self.summarize_by_motion().items()
             },
             "videos": [asdict(video) for video in self.videos],
         }
@@ -166,7 +166,7 @@ class Report:
 
     seed: int | None
     """Generation seed, or None if existing videos were scored."""
-    subjects: list[Subject]
+    subjects: list[SourceScores]
     version: int = 1
     """Benchmark version. Files that do not record one are version 1."""
     versions: Mapping[str, str] = field(default_factory=dict)
@@ -175,7 +175,7 @@ class Report:
 
 def compute_accuracies(videos: Iterable[VideoScore]) -> dict[str, Proportion]:
     """Return the proportion of videos that meet each of `CRITERIA`."""
-    results = [video.right for video in videos]
+    results = [video.criteria_met for video in videos]
     return {
         name: Proportion(sum(result[name] for result in results), len(results)) for name in CRITERIA
     }
@@ -191,7 +191,7 @@ def make_tables(report: Report) -> list[Table]:
             cells = map(str, compute_accuracies(videos).values())
             summary.add_row(subject.role, split, str(len(videos)), *cells)
         motions = Table("requested", "correct", "classified as", title=f"Motions: {subject.role}")
-        for motion, (accuracy, confusions) in subject.per_motion().items():
+        for motion, (accuracy, confusions) in subject.summarize_by_motion().items():
             misclassified = ", ".join(f"{name} {count}" for name, count in confusions.most_common())
             motions.add_row(motion, f"{accuracy.right}/{accuracy.count}", misclassified)
         all_tables.append(motions)

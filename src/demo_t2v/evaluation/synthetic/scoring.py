@@ -14,14 +14,14 @@ from typing import Any, Final
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.messages import quoted
-from demo_t2v.data.clips.whole_clips import spread_indices
+from demo_t2v.data.clips.whole_clips import evenly_spaced_indices
 from demo_t2v.evaluation.errors import EvaluationError, prefix_errors
 from demo_t2v.evaluation.measurement import check_videos, measure
 from demo_t2v.evaluation.metrics.metric import Metric
 from demo_t2v.evaluation.results import folder_display_name
-from demo_t2v.evaluation.statistics import percentage
+from demo_t2v.evaluation.statistics import summarize_percentage
 from demo_t2v.evaluation.synthetic.prompts import SpritePrompt
-from demo_t2v.evaluation.synthetic.score import BENCHMARK_VERSION, Report, Subject, VideoScore
+from demo_t2v.evaluation.synthetic.score import BENCHMARK_VERSION, Report, SourceScores, VideoScore
 from demo_t2v.evaluation.videos import VideoClip, VideoSource, find_common_model, list_videos
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.synthetic.scene import CLASSIFIER_RESOLUTION
@@ -76,7 +76,7 @@ def score_folder(
         processes=processes,
         on_video=on_video,
     )
-    subject = Subject.of("model", prompts, results)
+    subject = SourceScores.from_results("model", prompts, results)
     return Report(None, [subject], BENCHMARK_VERSION, results.versions)
 
 
@@ -118,7 +118,7 @@ def sprite_score(prompts: Iterable[SpritePrompt]) -> Metric:
         "sprite score",
         partial(_score_video, prompts={prompt.prompt: prompt for prompt in prompts}),
         "higher",
-        percentage,
+        summarize_percentage,
         {"benchmark version": BENCHMARK_VERSION},
         min_frames=MIN_FRAMES,
     )
@@ -138,8 +138,8 @@ def _score_video(clip: VideoClip, prompts: Mapping[str, SpritePrompt]) -> dict[s
     length = len(clip.frames)
     count = min(length, max(FRAMES, round(length * FPS / clip.fps)))
     with prefix_errors(clip.name):
-        seen = prompt.see(clip.frames[spread_indices(length, count)])
-    correct = VideoScore.of(prompt, seen).right
+        seen = prompt.classify_video(clip.frames[evenly_spaced_indices(length, count)])
+    correct = VideoScore.from_metrics(prompt, seen).criteria_met
     split = "held out" if prompt.held_out else "trained"
     criteria = {f"{name}, {split}": 100.0 * passed for name, passed in correct.items()}
     return {"right": 100.0 * correct["both"], **criteria, **seen}

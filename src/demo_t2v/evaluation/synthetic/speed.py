@@ -8,14 +8,14 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from demo_t2v.conditioning.speed import SpeedCalibration, SpeedError, SpeedWords
+from demo_t2v.conditioning.speed import SpeedAdverbs, SpeedCalibration, SpeedError
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.classifier import classify_video
 from demo_t2v.synthetic.sprites.renderer import BACKGROUNDS, MOTIONS, OBJECTS, SPEEDS, Trajectory
 
-WORDS: Final = SpeedWords(SPEEDS[0], SPEEDS[-1], tuple(BACKGROUNDS))
+WORDS: Final = SpeedAdverbs(SPEEDS[0], SPEEDS[-1], tuple(BACKGROUNDS))
 """Speed adverbs used in the `sprites` captions."""
 LINEAR_MOTIONS: Final = tuple(MOTIONS)[:8]
 """Motions along a straight line at constant speed."""

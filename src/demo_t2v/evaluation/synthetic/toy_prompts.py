@@ -16,7 +16,13 @@ from demo_t2v.evaluation.synthetic.prompts import HELD_OUT, TRAINED, SpritePromp
 from demo_t2v.inference.jobs import derive_video_seed
 from demo_t2v.synthetic.toys.captions import CaptionWriter
 from demo_t2v.synthetic.toys.classifier import classify_toys
-from demo_t2v.synthetic.toys.renderer import CHARACTERS, SPEEDS, Act, compute_track, render
+from demo_t2v.synthetic.toys.renderer import (
+    CHARACTERS,
+    SPEEDS,
+    ActionSegment,
+    compute_track,
+    render,
+)
 from demo_t2v.synthetic.toys.sampling import is_held_out_pair, sample_direction, sample_scene
 
 _AT_NIGHT: Final = " at night"
@@ -33,7 +39,7 @@ class ToyPrompt(SpritePrompt):
 
     direction: str = ""
 
-    def see(self, frames: NDArray[np.uint8]) -> dict[str, Any]:
+    def classify_video(self, frames: NDArray[np.uint8]) -> dict[str, Any]:
         """Classify a video generated from this prompt and return the fields of `VideoScore`."""
         result = classify_toys(frames)
         seen = result.acts[0] if result.acts else None
@@ -56,9 +62,9 @@ class ToyPrompt(SpritePrompt):
             "deviation": seen and seen.deviation,
         }
 
-    def draw(self, frames: int, side: int) -> NDArray[np.uint8]:
+    def render_video(self, frames: int, side: int) -> NDArray[np.uint8]:
         """Render the ground-truth video (F, H, W, 3) of this prompt."""
-        act = Act(self.motion, self.direction, self.speed)  # type: ignore[arg-type]
+        act = ActionSegment(self.motion, self.direction, self.speed)  # type: ignore[arg-type]
         scene = self.background.removesuffix(_AT_NIGHT)
         track = compute_track(self.thing, [act], frames)
         return render(track, scene, scene != self.background, side)
@@ -94,14 +100,16 @@ def _sample_prompts(
         for name, character in CHARACTERS.items()
         for action in character.actions
         if is_held_out_pair(name, action) == is_held_out
-        and not (known and known.unknown(CaptionWriter().motion(name, Act(action))))
+        and not (
+            known and known.find_unknown_words(CaptionWriter().motion(name, ActionSegment(action)))
+        )
     ]
     rng.shuffle(pairs)
     texts: set[str] = set()
     duplicates = 0
     for name, action in cycle(pairs):
         speed = str(rng.choice(SPEEDS, p=(0.1, 0.8, 0.1)))
-        act = Act(action, sample_direction(name, action, rng), speed)
+        act = ActionSegment(action, sample_direction(name, action, rng), speed)
         scene, night = sample_scene(name, (act,), rng), bool(rng.random() < 0.2)
         text = CaptionWriter().caption(name, [act], scene, night)
         if text in texts:

@@ -211,7 +211,7 @@ def read_torch_file(file: Path) -> dict[str, Tensor]:
     return content
 
 
-def check_intact(file: Path, tensors: Mapping[str, Tensor]) -> None:
+def verify_checksums(file: Path, tensors: Mapping[str, Tensor]) -> None:
     """Raise ModelError unless the tensors match the CRC checksums stored in the file.
 
     This is the only way to detect gaps left by a broken download. Files written before PyTorch 1.6

@@ -41,23 +41,23 @@ from demo_t2v.model_zoo.convert.files import (
     MOTION_ENCODER,
     NAMES,
     OfficialFiles,
-    check_intact,
     read_torch_file,
     read_weights,
     suggest_remedy,
+    verify_checksums,
 )
 from demo_t2v.model_zoo.convert.key_maps import (
-    autoencoder_from_original,
-    denoiser_from_original,
-    infer_autoencoder,
-    infer_denoiser_from_original,
+    convert_unet_from_official,
+    convert_vae_from_official,
+    infer_unet_from_official,
+    infer_vae,
 )
 from demo_t2v.model_zoo.convert.openclip import (
-    clip_from_openclip,
     clip_tokenizer,
+    convert_clip_from_openclip,
+    convert_text_from_openclip,
     infer_clip,
     infer_text_encoder,
-    text_from_openclip,
 )
 from demo_t2v.model_zoo.readers import OFFICIAL_REPOSITORIES, read_json_object
 from demo_t2v.models.state_dicts import StateDictError, check_state_dict, get_shapes
@@ -74,7 +74,7 @@ NEGATIVE_PROMPT: Final = (
 
 
 @dataclass(frozen=True)
-class SourceNetwork:
+class SourceComponent:
     """A component to convert and the source of its tensors."""
 
     network: Any
@@ -85,7 +85,7 @@ class SourceNetwork:
     """Returns the memory-mapped state dict."""
 
 
-SourceNetworks = dict[str, SourceNetwork]
+SourceNetworks = dict[str, SourceComponent]
 """Keyed by component: `unet`, `vae`, `content_encoder`, `motion_encoder` and `clip`."""
 
 
@@ -160,16 +160,21 @@ def _open_official(files: OfficialFiles) -> SourceNetworks:
     denoiser, vae, clip = files.denoiser, files.autoencoder, files.clip
     sources = {
         "unet": _open_file(
-            denoiser, (DEMO, BASE), infer_denoiser_from_original, denoiser_from_original
+            denoiser, (DEMO, BASE), infer_unet_from_official, convert_unet_from_official
         ),
-        "vae": _open_file(vae, (AUTOENCODER,), infer_autoencoder, autoencoder_from_original),
-        "content_encoder": _open_file(clip, (CLIP,), infer_text_encoder, text_from_openclip),
-        "clip": _open_file(clip, (CLIP,), infer_clip, clip_from_openclip),
+        "vae": _open_file(vae, (AUTOENCODER,), infer_vae, convert_vae_from_official),
+        "content_encoder": _open_file(
+            clip, (CLIP,), infer_text_encoder, convert_text_from_openclip
+        ),
+        "clip": _open_file(clip, (CLIP,), infer_clip, convert_clip_from_openclip),
     }
     if files.motion_encoder is not None:
         text_encoder = sources["content_encoder"].network
         sources["motion_encoder"] = _open_file(
-            files.motion_encoder, (MOTION_ENCODER,), lambda _: text_encoder, text_from_openclip
+            files.motion_encoder,
+            (MOTION_ENCODER,),
+            lambda _: text_encoder,
+            convert_text_from_openclip,
         )
     return sources
 
@@ -179,7 +184,7 @@ def _open_file(
     names: tuple[str, ...],
     infer: Callable[[Mapping[str, Tensor]], Any],
     key_map: Callable[[dict[str, Tensor], Any], dict[str, Tensor]],
-) -> SourceNetwork:
+) -> SourceComponent:
     """Open one official file, building its model with `infer` and renaming its keys with `key_map`.
 
     `names` are the official file names for this component. Raises ModelError if the file contains a
@@ -198,7 +203,7 @@ def _open_file(
             else suggest_remedy(file)
         )
         raise ModelError(f"{file}: {str(error).rstrip('.')}.{hint}") from None
-    return SourceNetwork(network, file, lambda: key_map(read_torch_file(file), network))
+    return SourceComponent(network, file, lambda: key_map(read_torch_file(file), network))
 
 
 def check_convertible(name: str | Path, index: Mapping[str, Any]) -> None:
@@ -231,9 +236,9 @@ def _open_diffusers(folder: Path) -> SourceNetworks:
         return state
 
     return {
-        "unet": SourceNetwork(unet, folder / "unet", read_denoiser),
-        "vae": SourceNetwork(vae, folder / "vae", vae.state_dict),
-        "content_encoder": SourceNetwork(encoder, folder / "text_encoder", lambda: encoder_state),
+        "unet": SourceComponent(unet, folder / "unet", read_denoiser),
+        "vae": SourceComponent(vae, folder / "vae", vae.state_dict),
+        "content_encoder": SourceComponent(encoder, folder / "text_encoder", lambda: encoder_state),
     }
 
 
@@ -286,7 +291,7 @@ def _add_motion_branch(sources: SourceNetworks) -> SourceNetworks:
 
     return {
         **sources,
-        "unet": SourceNetwork(unet, base.file, read),
+        "unet": SourceComponent(unet, base.file, read),
         "motion_encoder": sources["content_encoder"],
     }
 
@@ -351,7 +356,7 @@ def check_noise_schedule(file: Path) -> None:
 
 
 def _write_component(
-    source: SourceNetwork,
+    source: SourceComponent,
     folder: Path,
     dtype: ConvertedDtype | None,
     progress: Callable[[int], Any],
@@ -380,7 +385,7 @@ def _write_component(
     del state
     for file, names in plan.filename_to_tensors.items():
         state = source.read()  # reopening frees the previous shard's pages
-        check_intact(source.file, {name: state[name] for name in names})
+        verify_checksums(source.file, {name: state[name] for name in names})
         tensors = {name: _cast(state[name], target, f"{source.file}: {name}") for name in names}
         save_file(tensors, folder / file, metadata={"format": "pt"})
         progress(sum(tensor.numel() for tensor in tensors.values()))

@@ -19,7 +19,7 @@ from demo_t2v.models.unet import DemoUNet
 AUTOENCODER_PREFIX: Final = "first_stage_model."
 
 
-def modelscope_autoencoder(width: int = 128) -> AutoencoderKL:
+def build_modelscope_vae(width: int = 128) -> AutoencoderKL:
     """Build an untrained ModelScopeT2V VAE with `width` channels in its first level."""
     return AutoencoderKL(
         down_block_types=("DownEncoderBlock2D",) * 4,
@@ -31,17 +31,17 @@ def modelscope_autoencoder(width: int = 128) -> AutoencoderKL:
     )
 
 
-def infer_autoencoder(state: Mapping[str, Tensor]) -> AutoencoderKL:
+def infer_vae(state: Mapping[str, Tensor]) -> AutoencoderKL:
     """Build an untrained VAE that matches an official state dict, or raise StateDictError."""
     first = state.get(AUTOENCODER_PREFIX + "encoder.conv_in.weight")
     if first is None:
         raise StateDictError(
             f"Not an official VAE checkpoint: it has no {AUTOENCODER_PREFIX}encoder."
         )
-    return modelscope_autoencoder(first.shape[0])
+    return build_modelscope_vae(first.shape[0])
 
 
-def autoencoder_from_original(
+def convert_vae_from_official(
     state: Mapping[str, Tensor], network: AutoencoderKL
 ) -> dict[str, Tensor]:
     """Convert an official VAE state dict to the keys of `network`, which may be on the meta device.
@@ -95,7 +95,7 @@ def has_motion(names: Iterable[str]) -> bool:
     return any(name.startswith("middle_block.4.") for name in names)
 
 
-def infer_denoiser_from_original(state: Mapping[str, Tensor]) -> DemoUNet:
+def infer_unet_from_official(state: Mapping[str, Tensor]) -> DemoUNet:
     """Build an untrained UNet with 64-channel heads that matches an official state dict.
 
     Raises StateDictError if the tensors belong to another model.
@@ -145,24 +145,24 @@ def _infer_denoiser(
     return network
 
 
-def denoiser_from_original(state: Mapping[str, Tensor], unet: DemoUNet) -> dict[str, Tensor]:
+def convert_unet_from_official(state: Mapping[str, Tensor], unet: DemoUNet) -> dict[str, Tensor]:
     """Convert an official UNet state dict to the keys of `unet`, which may be on the meta device.
 
     Raises StateDictError if a tensor is missing, unexpected or has the wrong shape.
     """
-    ours, names = get_shapes(unet.state_dict()), original_names(unet)
+    ours, names = get_shapes(unet.state_dict()), map_official_names(unet)
     check_state_dict(state, {names[n]: _get_official_shape(n, shape) for n, shape in ours.items()})
     return {name: state[names[name]].reshape(shape) for name, shape in ours.items()}
 
 
 def denoiser_to_original(state: Mapping[str, Tensor], unet: DemoUNet) -> dict[str, Tensor]:
     """Convert a state dict of `unet` to the official keys and shapes."""
-    ours, names = get_shapes(unet.state_dict()), original_names(unet)
+    ours, names = get_shapes(unet.state_dict()), map_official_names(unet)
     check_state_dict(state, ours)
     return {names[n]: w.reshape(_get_official_shape(n, ours[n])) for n, w in state.items()}
 
 
-def original_names(unet: DemoUNet) -> dict[str, str]:
+def map_official_names(unet: DemoUNet) -> dict[str, str]:
     """Map each parameter name of `unet` to its official name."""
     modules = _map_official_modules(unet)
     names = {}

@@ -22,8 +22,8 @@ from torch import Tensor
 
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
-from demo_t2v.loaders.lora_files import WEIGHT_NAME, read_adapter
-from demo_t2v.model_zoo.convert.key_maps import original_names
+from demo_t2v.loaders.lora_files import WEIGHT_NAME, read_lora
+from demo_t2v.model_zoo.convert.key_maps import map_official_names
 from demo_t2v.models.state_dicts import (
     Shape,
     StateDictError,
@@ -53,7 +53,7 @@ def export_adapter(
     if unet is None:
         with torch.device("meta"):
             unet = DemoUNet(motion=False)
-    label, tensors, settings = read_adapter(source, WEIGHT_NAME, unet)
+    label, tensors, settings = read_lora(source, WEIGHT_NAME, unet)
     shared = {
         name: w
         for name, w in tensors.items()
@@ -118,7 +118,7 @@ def _compute_alpha(layer: str, rank: int, settings: Mapping[str, Any]) -> float:
 def _convert_to_comfyui(
     tensors: Mapping[str, Tensor], scales: Mapping[str, float], unet: DemoUNet
 ) -> dict[str, Tensor]:
-    names, state = original_names(unet), dict[str, Tensor]()
+    names, state = map_official_names(unet), dict[str, Tensor]()
     for layer, alpha in scales.items():
         name = names[f"{layer}.weight"].removesuffix(".weight")
         name = re.sub(r"\.op$", ".0.op", name)  # ComfyUI wraps this layer in another module

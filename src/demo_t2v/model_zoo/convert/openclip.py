@@ -118,7 +118,9 @@ def _get_required_shapes(state: Mapping[str, Tensor], names: tuple[str, ...]) ->
     return [state[name].shape for name in names]
 
 
-def text_from_openclip(state: Mapping[str, Tensor], encoder: CLIPTextModel) -> dict[str, Tensor]:
+def convert_text_from_openclip(
+    state: Mapping[str, Tensor], encoder: CLIPTextModel
+) -> dict[str, Tensor]:
     """Convert an OpenCLIP text tower to the keys of `encoder`, which may be on the meta device.
 
     The text projection and the image tower are dropped. Raises StateDictError if a tensor is
@@ -138,7 +140,7 @@ def text_tower(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
     }
 
 
-def clip_from_openclip(state: Mapping[str, Tensor], model: CLIPModel) -> dict[str, Tensor]:
+def convert_clip_from_openclip(state: Mapping[str, Tensor], model: CLIPModel) -> dict[str, Tensor]:
     """Convert both OpenCLIP towers to the keys of `model`, which may be on the meta device.
 
     Raises StateDictError if a tensor is missing, unexpected or has the wrong shape.

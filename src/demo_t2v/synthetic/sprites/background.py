@@ -8,7 +8,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from demo_t2v.synthetic.scene import Floats, Scene, read_pixels
+from demo_t2v.synthetic.scene import Floats, Scene, preprocess_frames
 from demo_t2v.synthetic.sprites.renderer import BACKGROUNDS, render_background
 
 _TOLERANCE: Final = 40 / 255
@@ -30,9 +30,9 @@ class SpriteScene(Scene):
         return ((self.rows + known) / 2).astype(np.float32)
 
 
-def read_scene(frames: NDArray[np.uint8]) -> Scene:
+def estimate_scene(frames: NDArray[np.uint8]) -> Scene:
     """Downscale a uint8 RGB video (F, H, W, 3) and estimate its background."""
-    pixels = read_pixels(frames)
+    pixels = preprocess_frames(frames)
     name, rows = fit_background(pixels)
     return SpriteScene(pixels, rows, name)
 

@@ -9,9 +9,9 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from demo_t2v.synthetic.sprites.background import read_scene
+from demo_t2v.synthetic.sprites.background import estimate_scene
 from demo_t2v.synthetic.sprites.renderer import MOTIONS, SPEEDS, Trajectory, sample_trajectory
-from demo_t2v.synthetic.sprites.tracker import Match, find_objects
+from demo_t2v.synthetic.sprites.tracker import ObjectMatch, find_objects
 
 MIN_EXPLAINED: Final = 0.6
 """Fraction of a frame's foreground that the object must explain to count as visible."""
@@ -50,19 +50,19 @@ def classify_video(frames: NDArray[np.uint8]) -> VideoClassification:
     The video may have any length, and is compared with motion templates of the same length. Raises
     EvaluationError if the video has an invalid shape or is smaller than 32x32.
     """
-    scene = read_scene(frames)
+    scene = estimate_scene(frames)
     match, runner_up = find_objects(scene)
     track, share = match.fitted_path
     visible = share >= MIN_EXPLAINED
     visible &= 1 - share <= MAX_RESIDUAL_RATIO * (1 - runner_up.fitted_path[1])
-    visible &= share >= scene.ellipse_share - MAX_ELLIPSE_LEAD
+    visible &= share >= scene.ellipse_fraction - MAX_ELLIPSE_LEAD
     recognized = bool(visible.mean() >= MIN_VISIBLE_FRAMES)
     motion, deviation = classify_motion(match, visible) if recognized else (None, np.inf)
     object_name = match.thing if recognized else None
     return VideoClassification(object_name, motion, track, share, scene.background, deviation)
 
 
-def classify_motion(match: Match, visible: NDArray[np.bool_]) -> tuple[str | None, float]:
+def classify_motion(match: ObjectMatch, visible: NDArray[np.bool_]) -> tuple[str | None, float]:
     """Find the motion closest to the object's path in the `visible` frames, and its deviation.
 
     The start position and size are ignored. Angles are compared by how much they reduce the

@@ -24,7 +24,7 @@ _TRAVELING_MOTIONS: Final = (
 """Motions that cross the frame."""
 
 
-class Sprites(SyntheticDataset):
+class SyntheticSpritesDataset(SyntheticDataset):
     """32 emoji objects that perform 18 rigid motions on 5 gradient backgrounds."""
 
     name = "sprites"
@@ -85,4 +85,4 @@ def _mentions_motion(prompt: str, motions: Iterable[str]) -> bool:
     return re.search(rf"\b({pattern})\b", prompt, re.IGNORECASE) is not None
 
 
-DATASET: Final = Sprites()
+DATASET: Final = SyntheticSpritesDataset()

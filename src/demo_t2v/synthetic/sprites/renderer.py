@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
-from demo_t2v.synthetic.rendering import build_pyramid, compose, render_pyramid
+from demo_t2v.synthetic.rendering import build_pyramid, composite_sprites, render_pyramid
 
 SHEET: Final = Path(__file__).parents[2] / "assets" / "sprites" / "sheet.png"
 CELL: Final = 64
@@ -86,7 +86,7 @@ class Trajectory:
     size: NDArray[np.float64]
     angle: NDArray[np.float64]
 
-    def frame(self, index: int) -> Trajectory:
+    def select_frame(self, index: int) -> Trajectory:
         """Return a trajectory that contains only the frame at `index`."""
         selection = slice(index, index + 1)
         return Trajectory(
@@ -171,4 +171,4 @@ def render(thing: str, background: str, path: Trajectory, resolution: int) -> ND
     """Render all frames of a clip: (F, H, W, 3)."""
     poses = zip(path.x, path.y, path.size, path.angle, strict=True)
     sprites = np.stack([render_sprite(thing, *pose, resolution) for pose in poses])  # (F, H, W, 4)
-    return compose(render_background(background, resolution), sprites)
+    return composite_sprites(render_background(background, resolution), sprites)

@@ -99,7 +99,7 @@ def sample_sprite_clip(
     background = list(BACKGROUNDS)[rng.integers(len(BACKGROUNDS))]
     path = sample_trajectory(motion, speed, rng, 16 if still else frames)
     if still:
-        path = path.frame(int(rng.integers(len(path.x))))
+        path = path.select_frame(int(rng.integers(len(path.x))))
     return Clip(
         frames=render(object_name, background, path, resolution),
         caption=write_caption(object_name, motion, speed, background, rng),

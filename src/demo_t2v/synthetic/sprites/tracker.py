@@ -43,7 +43,7 @@ MatchedPath = tuple[Trajectory, NDArray[np.float64]]
 
 
 @dataclass(frozen=True)
-class Match:
+class ObjectMatch:
     """The scores of one object in every pose, for a video of F frames."""
 
     scene: Scene
@@ -136,7 +136,7 @@ class Match:
         return Trajectory(x, y, size, turn), np.minimum(peak, 1.0)
 
 
-def find_objects(scene: Scene) -> tuple[Match, Match]:
+def find_objects(scene: Scene) -> tuple[ObjectMatch, ObjectMatch]:
     """Find the two objects whose explained fractions, summed over all frames, are highest."""
     windows = extract_windows(compute_frame_features(scene, COARSE), scene.centers, SHIFTS[COARSE])
     coarse = np.stack(
@@ -147,7 +147,7 @@ def find_objects(scene: Scene) -> tuple[Match, Match]:
     for index in np.argsort(-_sum_positive_scores(coarse.max((2, 3))))[:CANDIDATES]:
         centers = _find_best_centers(coarse[index], scene.centers)
         shares = _score_poses(extract_windows(features, centers, SHIFTS[FINE]), OBJECTS[index])
-        matches.append(Match(scene, OBJECTS[index], centers, shares))
+        matches.append(ObjectMatch(scene, OBJECTS[index], centers, shares))
     matches.sort(key=lambda match: -_sum_positive_scores(match.best_path[1]))
     first, second = sorted(
         matches[:2], key=lambda match: -_sum_positive_scores(match.fitted_path[1])

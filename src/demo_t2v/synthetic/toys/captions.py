@@ -16,7 +16,7 @@ from typing import Any, Final
 import numpy as np
 import yaml
 
-from demo_t2v.synthetic.toys.renderer import ASSETS, CHARACTERS, Act, get_default_scene
+from demo_t2v.synthetic.toys.renderer import ASSETS, CHARACTERS, ActionSegment, get_default_scene
 
 P_CANONICAL: Final = 0.4
 """Probability of choosing the canonical wording instead of a uniformly random one."""
@@ -62,7 +62,7 @@ def list_phrases(figures: Iterable[str] = CHARACTERS) -> Iterator[str]:
 def list_canonical_captions(figures: Iterable[str] = CHARACTERS) -> Iterator[str]:
     """Yield the canonical caption for each action of each character."""
     for character, action in _list_pairs(figures):
-        acts = [Act(action)]
+        acts = [ActionSegment(action)]
         yield CaptionWriter().caption(
             character, acts, get_default_scene(character, acts), night=False
         )
@@ -71,7 +71,8 @@ def list_canonical_captions(figures: Iterable[str] = CHARACTERS) -> Iterator[str
 def list_caption_parts(figures: Iterable[str] = CHARACTERS) -> list[list[str]]:
     """Return the canonical phrases for `Vocabulary.parts`: action, direction, scene and night."""
     action_text = [
-        CaptionWriter().motion(character, Act(action)) for character, action in _list_pairs(figures)
+        CaptionWriter().motion(character, ActionSegment(action))
+        for character, action in _list_pairs(figures)
     ]
     optional = (
         [*load_words().directions.values()],
@@ -81,7 +82,7 @@ def list_caption_parts(figures: Iterable[str] = CHARACTERS) -> list[list[str]]:
     return [action_text, *(["", *(wordings[0] for wordings in part)] for part in optional)]
 
 
-def verb_phrase(action: str) -> str:
+def get_verb_phrase(action: str) -> str:
     """Return an action's canonical verb phrase, such as "comes nearer"."""
     return _conjugate(load_words().actions[action][0], "s")
 
@@ -117,7 +118,7 @@ class CaptionWriter:
         self._rng = rng
         self._words = load_words()
 
-    def caption(self, figure: str, acts: Sequence[Act], scene: str, night: bool) -> str:
+    def caption(self, figure: str, acts: Sequence[ActionSegment], scene: str, night: bool) -> str:
         """Write a caption such as "a dog walks in the park".
 
         If `acts` is empty, the caption names no action ("a dog in the park"). An empty `scene` is
@@ -140,7 +141,7 @@ class CaptionWriter:
             text = f"{self._choose(self._words.openings)} {text}"
         return self._add_typo(text + self._write_style())
 
-    def motion(self, figure: str, act: Act) -> str:
+    def motion(self, figure: str, act: ActionSegment) -> str:
         """Write a motion prompt such as "a dog walks to the left", "it walks" or "walks"."""
         form = self._choose_form()
         subject, form = self._write_subject(figure, form)
@@ -168,7 +169,7 @@ class CaptionWriter:
         article = self._choose(other) if self._chance(0.3) else article
         return f"{article} {name}".strip(), form
 
-    def _write_action(self, figure: str, act: Act, form: str) -> str:
+    def _write_action(self, figure: str, act: ActionSegment, form: str) -> str:
         default_action = next(iter(CHARACTERS[figure].moves))
         name = "move" if act.action == default_action and self._chance(0.15) else act.action
         verb = self._choose(self._words.actions[name])

@@ -17,12 +17,12 @@ from demo_t2v.synthetic.toys.renderer import (
     CHARACTERS,
     GRID,
     SPEEDS,
-    Act,
+    ActionSegment,
     Direction,
     compute_track,
     get_loop_offsets,
 )
-from demo_t2v.synthetic.toys.sampling import travels
+from demo_t2v.synthetic.toys.sampling import is_traveling_action
 from demo_t2v.synthetic.toys.tracker import CharacterMatch, find_character, identify_scene
 
 MIN_EXPLAINED: Final = 0.6
@@ -42,10 +42,10 @@ _MIN_SEPARATION: Final = 1.5
 
 
 @dataclass(frozen=True)
-class RecognizedAct:
+class RecognizedAction:
     """The action recognized in one segment of a video."""
 
-    act: Act
+    act: ActionSegment
     """The best-matching action, with its direction and speed."""
     deviation: float
     """RMS distance between the track and that action, in units of `TOLERANCE`."""
@@ -59,7 +59,7 @@ class ToyClassification:
 
     figure: str | None
     """The character, or None if no character is recognized."""
-    acts: Sequence[RecognizedAct]
+    acts: Sequence[RecognizedAction]
     """One entry per segment. Empty if no character is recognized."""
     scene: str
     night: bool
@@ -92,20 +92,20 @@ def classify_toys(
     if (match.share >= MIN_EXPLAINED).mean() < MIN_VISIBLE_FRAMES:
         return ToyClassification(None, [], name, night, match.share, match.track, defects)
     segments = pairwise((*starts, len(frames)))
-    acts = [classify_act(match, start, end, strict=strict) for start, end in segments]
+    acts = [classify_action(match, start, end, strict=strict) for start, end in segments]
     return ToyClassification(match.figure, acts, name, night, match.share, match.track, defects)
 
 
-def classify_act(
+def classify_action(
     match: CharacterMatch, start: int, end: int, *, strict: bool = False
-) -> RecognizedAct:
+) -> RecognizedAction:
     """Find the action that best matches a character's track in frames [start, end)."""
     track = match.track[start:end]
     deviations = _measure_deviations(match.figure, track, match.lost[start:end], strict)
     best = min(deviations, key=deviations.__getitem__)
     limit = deviations[best] + TIE_MARGIN
     alike = frozenset(act.action for act, deviation in deviations.items() if deviation <= limit)
-    return RecognizedAct(
+    return RecognizedAction(
         replace(best, direction=_estimate_direction(track), start=start), deviations[best], alike
     )
 
@@ -123,7 +123,7 @@ def are_distinguishable(character: str, first: str, second: str) -> bool:
 @cache
 def _find_distinct_actions(character: str, action: str) -> frozenset[str]:
     """Return the actions that differ clearly from an ideal 16-frame clip of `action`."""
-    track = compute_track(character, [Act(action)])
+    track = compute_track(character, [ActionSegment(action)])
     same_sprites = np.zeros((len(track), len(CHARACTERS[character].loops)))
     deviations = _measure_deviations(character, track, same_sprites, strict=True)
     similar = {act.action for act, deviation in deviations.items() if deviation < _MIN_SEPARATION}
@@ -132,15 +132,15 @@ def _find_distinct_actions(character: str, action: str) -> frozenset[str]:
 
 def _measure_deviations(
     character: str, track: Track, lost: NDArray[np.float64], strict: bool
-) -> dict[Act, float]:
+) -> dict[ActionSegment, float]:
     """Return the RMS distance from `track` to each action. `lost` is as in `CharacterMatch`."""
     path = _normalize_path(track)
-    deviations: dict[Act, float] = {}
+    deviations: dict[ActionSegment, float] = {}
     for act, template in _build_action_templates(character, len(track)):
         if (
             strict
             and act.direction
-            and not (travels(character, act.action) or act.action == "jump")
+            and not (is_traveling_action(character, act.action) or act.action == "jump")
         ):
             continue
         error = ((path - _normalize_path(template)) ** 2).sum(1)
@@ -174,13 +174,13 @@ def _map_sprites_to_loops(character: str) -> NDArray[np.int64]:
 
 
 @cache
-def _build_action_templates(character: str, frames: int) -> Sequence[tuple[Act, Track]]:
+def _build_action_templates(character: str, frames: int) -> Sequence[tuple[ActionSegment, Track]]:
     """Return the ideal track of each of a character's actions, in both directions at all speeds."""
     tracks = []
     for action in CHARACTERS[character].actions:
         for speed in SPEEDS:
             for direction in ("", "left", "right"):
-                act = Act(action, direction, speed)
+                act = ActionSegment(action, direction, speed)
                 track = compute_track(character, [act], frames)
                 tracks += (
                     [(act, track)] if direction else [(act, track), (act, _mirror_track(track))]

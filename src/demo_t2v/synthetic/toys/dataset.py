@@ -19,7 +19,7 @@ from demo_t2v.synthetic.toys.renderer import CHARACTERS
 from demo_t2v.synthetic.toys.sampling import ToyClip, sample_toy_clip
 
 
-class Toys(SyntheticDataset):
+class SyntheticToysDataset(SyntheticDataset):
     """24 animated characters that perform up to three consecutive actions in 12 scenes."""
 
     name = "toys"
@@ -76,4 +76,4 @@ class Toys(SyntheticDataset):
         return Classification(result.figure, action, result.scene)
 
 
-DATASET: Final = Toys()
+DATASET: Final = SyntheticToysDataset()

@@ -20,7 +20,7 @@ import numpy as np
 from demo_t2v.synthetic.toys.captions import CaptionWriter
 from demo_t2v.synthetic.toys.renderer import (
     CHARACTERS,
-    Act,
+    ActionSegment,
     Direction,
     compute_track,
     get_default_scene,
@@ -28,10 +28,10 @@ from demo_t2v.synthetic.toys.renderer import (
 )
 from demo_t2v.synthetic.toys.sampling import (
     ToyClip,
-    sample_acts,
+    is_traveling_action,
+    sample_action_segments,
     sample_scene,
     swap_subject,
-    travels,
     weight_characters,
 )
 
@@ -59,7 +59,7 @@ P_KEEP_STILL: Final = 0.4
 P_CAPTION: Final = 0.6
 """Probability that the motion prompt is a whole caption, as in a call without `motion_prompt`."""
 _TIMING: Final = (0.7, 0.28, 0.02), (0.12, 0.76, 0.12)
-"""The `p_counts` and `p_quarters` arguments of `sample_acts`."""
+"""The `p_counts` and `p_quarters` arguments of `sample_action_segments`."""
 
 
 def sample_decomposed_clip(
@@ -72,7 +72,7 @@ def sample_decomposed_clip(
     names = weight_characters(figures, people_weight=4)
     character = names[rng.integers(len(names))]
     has_action = rng.random() >= P_NO_ACTION
-    default_act = Act(next(iter(CHARACTERS[character].moves)))
+    default_act = ActionSegment(next(iter(CHARACTERS[character].moves)))
     acts = _sample_shown_acts(character, frames, rng) if has_action else (default_act,)
 
     scene = named_scene = sample_scene(character, acts, rng)
@@ -83,7 +83,9 @@ def sample_decomposed_clip(
     night = bool(rng.random() < P_NIGHT)
 
     writer = CaptionWriter(rng)
-    unrelated_acts = sample_acts(character, frames, rng, *_TIMING) if rng.random() < 0.75 else ()
+    unrelated_acts = (
+        sample_action_segments(character, frames, rng, *_TIMING) if rng.random() < 0.75 else ()
+    )
     caption = writer.caption(character, unrelated_acts, named_scene, night)
     starts = [act.start for act in acts]
     # "..., then ..." gives no frame number, so it always means the middle of the clip.
@@ -98,7 +100,9 @@ def sample_decomposed_clip(
     track = compute_track(character, acts, frames)
     others = [name for name in OPEN_SCENES[get_default_scene(character, acts)] if name != scene]
     other_scene = named_scene or str(rng.choice(others or [scene]))
-    other_track = compute_track(character, sample_acts(character, frames, rng, *_TIMING), frames)
+    other_track = compute_track(
+        character, sample_action_segments(character, frames, rng, *_TIMING), frames
+    )
     return ToyClip(
         frames=render(track, scene, night, resolution),
         caption=caption,
@@ -112,15 +116,21 @@ def sample_decomposed_clip(
     )
 
 
-def _sample_shown_acts(character: str, frames: int, rng: np.random.Generator) -> tuple[Act, ...]:
-    """Sample the acts of a clip, with more reversals and fewer still clips than `sample_acts`."""
-    journeys = [action for action in CHARACTERS[character].moves if travels(character, action)]
+def _sample_shown_acts(
+    character: str, frames: int, rng: np.random.Generator
+) -> tuple[ActionSegment, ...]:
+    """Sample a clip's actions, with more reversals and fewer static clips than usual."""
+    journeys = [
+        action for action in CHARACTERS[character].moves if is_traveling_action(character, action)
+    ]
     if journeys and frames >= 8 and rng.random() < P_REVERSAL:
         action = str(rng.choice([action for action in journeys if action != "swim"] or journeys))
         ways: list[Direction] = ["left", "right"]
         first = int(rng.integers(2))
-        return Act(action, ways[first]), Act(action, ways[1 - first], start=frames // 2)
+        return ActionSegment(action, ways[first]), ActionSegment(
+            action, ways[1 - first], start=frames // 2
+        )
     while True:
-        acts = sample_acts(character, frames, rng, *_TIMING)
+        acts = sample_action_segments(character, frames, rng, *_TIMING)
         if any(act.action not in ("stand", "sit") for act in acts) or rng.random() < P_KEEP_STILL:
             return acts

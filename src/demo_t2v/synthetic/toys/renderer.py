@@ -21,7 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
-from demo_t2v.synthetic.rendering import Track, build_pyramid, compose, render_pyramid
+from demo_t2v.synthetic.rendering import Track, build_pyramid, composite_sprites, render_pyramid
 
 ASSETS: Final = Path(__file__).parents[2] / "assets" / "toys"
 CHARACTERS_FILE: Final = ASSETS / "figures.webp"
@@ -37,7 +37,7 @@ Direction = Literal["left", "right", ""]
 
 
 @dataclass(frozen=True)
-class Move:
+class ActionAnimation:
     """An action that has dedicated sprites."""
 
     loop: str
@@ -60,7 +60,7 @@ class Character:
     place: Habitat
     loops: Mapping[str, int]
     """Number of sprites in each animation loop."""
-    moves: Mapping[str, Move]
+    moves: Mapping[str, ActionAnimation]
     """Actions with dedicated sprites. The first one is the character's default action."""
     others: tuple[str, ...] = ()
     """Actions that move the whole sprite rigidly."""
@@ -82,27 +82,27 @@ Some (character, action) pairs with these actions are held out from training.
 def _make_person() -> Character:
     loops = dict.fromkeys(("walk", "run", "dance", "ride", "swim", "wave", "play"), PHASES)
     moves = {
-        "walk": Move("walk", 1),
-        "run": Move("run", 2),
-        "dance": Move("dance"),
-        "ride": Move("ride", 2, scale=1.1),
-        "swim": Move("swim", 1, scale=1.1, lift=4),
-        "wave": Move("wave", scale=1.1),
-        "play": Move("play", 1),
-        "sit": Move("sit", scale=0.8),
-        "stand": Move("stand"),
+        "walk": ActionAnimation("walk", 1),
+        "run": ActionAnimation("run", 2),
+        "dance": ActionAnimation("dance"),
+        "ride": ActionAnimation("ride", 2, scale=1.1),
+        "swim": ActionAnimation("swim", 1, scale=1.1, lift=4),
+        "wave": ActionAnimation("wave", scale=1.1),
+        "play": ActionAnimation("play", 1),
+        "sit": ActionAnimation("sit", scale=0.8),
+        "stand": ActionAnimation("stand"),
     }
     return Character("ground", loops | {"sit": 1, "stand": 1}, moves, ("jump", "fall"))
 
 
 def _make_animal() -> Character:
     moves = {
-        "walk": Move("walk", 1),
-        "run": Move("run", 2),
-        "play": Move("run", 1),
-        "swim": Move("run", 1, lift=4),
-        "sit": Move("stand", tilt=-22),
-        "stand": Move("stand"),
+        "walk": ActionAnimation("walk", 1),
+        "run": ActionAnimation("run", 2),
+        "play": ActionAnimation("run", 1),
+        "swim": ActionAnimation("run", 1, lift=4),
+        "sit": ActionAnimation("stand", tilt=-22),
+        "stand": ActionAnimation("stand"),
     }
     others = ("jump", "dance", "fall")
     return Character("ground", {"walk": PHASES, "run": PHASES, "stand": 1}, moves, others)
@@ -110,7 +110,11 @@ def _make_animal() -> Character:
 
 def _make_biped() -> Character:
     """Define a character that uses the same loop for walking and running."""
-    moves = {"walk": Move("walk", 1), "run": Move("walk", 2), "stand": Move("stand")}
+    moves = {
+        "walk": ActionAnimation("walk", 1),
+        "run": ActionAnimation("walk", 2),
+        "stand": ActionAnimation("stand"),
+    }
     others = ("jump", "dance", "fall")
     return Character("ground", {"walk": PHASES, "stand": 1}, moves, others)
 
@@ -119,7 +123,7 @@ def _make_one_loop_character(
     place: Habitat, loop: str, step: int, *others: str, pace: int = 2
 ) -> Character:
     """Define a character with a single animation loop."""
-    return Character(place, {loop: PHASES}, {loop: Move(loop, step, pace)}, others)
+    return Character(place, {loop: PHASES}, {loop: ActionAnimation(loop, step, pace)}, others)
 
 
 _FLIGHT: Final = ("rise", "land", "float")
@@ -135,10 +139,10 @@ CHARACTERS: Final[Mapping[str, Character]] = {
         "ground",
         {"hop": PHASES, "stand": 1},
         {
-            "jump": Move("hop", 1),
-            "run": Move("hop", 2),
-            "stand": Move("stand"),
-            "sit": Move("stand"),
+            "jump": ActionAnimation("hop", 1),
+            "run": ActionAnimation("hop", 2),
+            "stand": ActionAnimation("stand"),
+            "sit": ActionAnimation("stand"),
         },
         ("dance", "fall"),
     ),
@@ -157,7 +161,9 @@ CHARACTERS: Final[Mapping[str, Character]] = {
     "eagle": _make_one_loop_character("air", "fly", 1, *_FLIGHT),
     "penguin": _make_biped(),
     "dinosaur": _make_biped(),
-    "rocket": Character("air", {"fly": PHASES}, {"rise": Move("fly", pace=1)}, ("land", "float")),
+    "rocket": Character(
+        "air", {"fly": PHASES}, {"rise": ActionAnimation("fly", pace=1)}, ("land", "float")
+    ),
 }
 SCENES: Final = (
     *("park", "city", "forest", "beach", "sky", "sea", "meadow", "snow", "mountains", "desert"),
@@ -194,7 +200,7 @@ _ABOVE_GROUND: Final = 8
 
 
 @dataclass(frozen=True)
-class Act:
+class ActionSegment:
     """An action with its direction and speed, beginning at frame `start`."""
 
     action: str
@@ -203,7 +209,7 @@ class Act:
     start: int = 0
 
 
-def get_default_scene(name: str, acts: Sequence[Act]) -> str:
+def get_default_scene(name: str, acts: Sequence[ActionSegment]) -> str:
     """Return the character's default scene, which is used if the caption names none."""
     swims = any(act.action == "swim" for act in acts)
     return _DEFAULT_SCENES["swim" if swims else next(iter(CHARACTERS[name].moves))]
@@ -249,7 +255,7 @@ def render_scene(scene: str, night: bool, resolution: int) -> NDArray[np.float32
         return np.asarray(small).astype(np.float32)
 
 
-def compute_track(name: str, acts: Sequence[Act], frames: int = 16) -> Track:
+def compute_track(name: str, acts: Sequence[ActionSegment], frames: int = 16) -> Track:
     """Compute the track of a character performing `acts`, the first of which starts at frame 0.
 
     If an act has no direction, the character keeps facing the same way (initially right). Each
@@ -273,7 +279,7 @@ def compute_track(name: str, acts: Sequence[Act], frames: int = 16) -> Track:
             raise KeyError(act.action)
         facing = {"left": -1, "right": 1, "": facing}[act.direction]
         speed = (0.5, 1.0, 2.0)[SPEEDS.index(act.speed)]
-        move, has_sprites = get_move(character, act.action), act.action in character.moves
+        move, has_sprites = get_animation(character, act.action), act.action in character.moves
         step = move.step if has_sprites else int(bool(act.direction))
         rate = min(speed, 2 / max(1, step))  # running is already the top speed
         count, start_lift, start_x = character.loops[move.loop], lift, x
@@ -342,7 +348,7 @@ def _rigid_pose(action: str, steps: int) -> Pose:
     return Pose()
 
 
-def get_move(figure: Character, action: str) -> Move:
+def get_animation(figure: Character, action: str) -> ActionAnimation:
     """Return an action's sprites, or the best substitute if the action has none."""
     if action in figure.moves:
         return figure.moves[action]
@@ -368,4 +374,4 @@ def render(track: Track, scene: str, night: bool, resolution: int) -> NDArray[np
         render_pyramid(load_sprite(int(cell)), x, y, size, angle, resolution, width)
         for cell, x, y, size, angle, width in track.poses()
     ]
-    return compose(render_scene(scene, night, resolution), np.stack(sprites))
+    return composite_sprites(render_scene(scene, night, resolution), np.stack(sprites))

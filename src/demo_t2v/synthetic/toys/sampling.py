@@ -16,7 +16,7 @@ from demo_t2v.synthetic.toys.renderer import (
     RIGID_ACTIONS,
     SCENES,
     SPEEDS,
-    Act,
+    ActionSegment,
     Character,
     Direction,
     compute_track,
@@ -43,7 +43,7 @@ class ToyClip:
     motions: tuple[tuple[int, str], ...]
     """Motion prompts as (first frame, text) pairs."""
     figure: str
-    acts: tuple[Act, ...]
+    acts: tuple[ActionSegment, ...]
     scene: str
     night: bool
     truth: Track
@@ -94,12 +94,12 @@ def sample_toy_clip(
     length = 16 if still else frames
     names = weight_characters(figures, people_weight=5)
     character = names[rng.integers(len(names))]
-    acts = sample_acts(character, length, rng, _P_ACT_COUNTS, _P_QUARTERS)
+    acts = sample_action_segments(character, length, rng, _P_ACT_COUNTS, _P_QUARTERS)
     # One draw selects which prompts name the action: none (below 0.04), only the motion prompts
     # (below 0.25), the caption and separate motion prompts (below 0.5), or one shared caption.
     prompt_mode = 1.0 if alone else rng.random()
     if prompt_mode < 0.04:
-        acts = (Act(next(iter(CHARACTERS[character].moves))),)
+        acts = (ActionSegment(next(iter(CHARACTERS[character].moves))),)
     named_scene = sample_scene(character, acts, rng) if rng.random() < 0.85 else ""
     scene, night = named_scene or get_default_scene(character, acts), bool(rng.random() < 0.2)
     track = compute_track(character, acts, length)
@@ -131,13 +131,13 @@ def weight_characters(characters: Sequence[str], people_weight: int) -> list[str
     return names + (people_weight - 1) * [name for name in names if len(CHARACTERS[name].loops) > 4]
 
 
-def sample_acts(
+def sample_action_segments(
     character: str,
     frames: int,
     rng: np.random.Generator,
     p_counts: Sequence[float],
     p_quarters: Sequence[float],
-) -> tuple[Act, ...]:
+) -> tuple[ActionSegment, ...]:
     """Sample one to three consecutive acts.
 
     `p_counts` are the probabilities of one, two and three acts. `p_quarters` are the probabilities
@@ -150,8 +150,8 @@ def sample_acts(
 
 
 def swap_subject(
-    figure: str, act: Act, names: list[str], rng: np.random.Generator
-) -> tuple[str, Act]:
+    figure: str, act: ActionSegment, names: list[str], rng: np.random.Generator
+) -> tuple[str, ActionSegment]:
     """Return the character and act for a motion prompt, sometimes substituting another character.
 
     This teaches the model that a motion prompt determines the action but not the character.
@@ -165,7 +165,7 @@ def swap_subject(
     return figure, act
 
 
-def _sample_act(name: str, start: int, is_last: bool, rng: np.random.Generator) -> Act:
+def _sample_act(name: str, start: int, is_last: bool, rng: np.random.Generator) -> ActionSegment:
     """Sample an act that is not held out, with a bias toward the default action.
 
     Only the first act may start in the sky, and only the last may end in the sky or at a different
@@ -186,9 +186,9 @@ def _sample_act(name: str, start: int, is_last: bool, rng: np.random.Generator) 
     action = default_action if rng.random() < 0.2 else allowed[rng.integers(len(allowed))]
     direction = sample_direction(name, action, rng)
     speed = ""
-    if travels(name, action) and rng.random() < 0.3:
+    if is_traveling_action(name, action) and rng.random() < 0.3:
         speed = (SPEEDS[0], SPEEDS[2])[rng.integers(2)]
-    return Act(action, direction, speed, start)
+    return ActionSegment(action, direction, speed, start)
 
 
 def _has_unique_sprites(figure: Character, action: str) -> bool:
@@ -198,7 +198,7 @@ def _has_unique_sprites(figure: Character, action: str) -> bool:
     return loop != loops[0] and loops.count(loop) == 1 and figure.loops[loop] > 1
 
 
-def travels(name: str, action: str) -> bool:
+def is_traveling_action(name: str, action: str) -> bool:
     """Return True if the action moves the character across the frame."""
     moves = CHARACTERS[name].moves
     return action in moves and moves[action].step > 0
@@ -206,13 +206,13 @@ def travels(name: str, action: str) -> bool:
 
 def sample_direction(name: str, action: str, rng: np.random.Generator) -> Direction:
     """Sample a direction for 50% of the traveling actions and 30% of the jumps in place."""
-    is_traveling = travels(name, action)
+    is_traveling = is_traveling_action(name, action)
     if (is_traveling or action == "jump") and rng.random() < (0.5 if is_traveling else 0.3):
         return "left" if rng.integers(2) else "right"
     return ""
 
 
-def sample_scene(name: str, acts: tuple[Act, ...], rng: np.random.Generator) -> str:
+def sample_scene(name: str, acts: tuple[ActionSegment, ...], rng: np.random.Generator) -> str:
     """Sample a scene, with a bias toward scenes that suit the character."""
     habitat = CHARACTERS[name].place
     swims = habitat == "water" or any(act.action == "swim" for act in acts)

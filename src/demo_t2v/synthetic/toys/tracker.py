@@ -11,7 +11,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.synthetic.rendering import Track, render_pyramid
-from demo_t2v.synthetic.scene import CLASSIFIER_RESOLUTION, Floats, Scene, average_pool, read_pixels
+from demo_t2v.synthetic.scene import (
+    CLASSIFIER_RESOLUTION,
+    Floats,
+    Scene,
+    average_pool,
+    preprocess_frames,
+)
 from demo_t2v.synthetic.template_matching import (
     compute_frame_features,
     compute_sprite_features,
@@ -21,8 +27,8 @@ from demo_t2v.synthetic.template_matching import (
 from demo_t2v.synthetic.toys.renderer import (
     CHARACTERS,
     SCENES,
+    get_animation,
     get_loop_offsets,
-    get_move,
     load_sprite,
     render_scene,
 )
@@ -67,7 +73,7 @@ def identify_scene(frames: NDArray[np.uint8]) -> tuple[Scene, str, bool]:
     Raises:
         EvaluationError: If the video has an invalid shape or is smaller than 32x32.
     """
-    pixels = read_pixels(frames)
+    pixels = preprocess_frames(frames)
     candidates = [(name, night) for name in SCENES for night in (False, True)]
     name, night = min(
         candidates,
@@ -131,7 +137,7 @@ def _score_poses(windows: Floats, name: str) -> Floats:
 def _list_poses(name: str, resolution: int) -> Sequence[Pose]:
     """List a character's poses. The coarse search uses only every second sprite of a loop."""
     character, step = CHARACTERS[name], 1 + (resolution == COARSE)
-    turning_loop = get_move(character, "turn").loop
+    turning_loop = get_animation(character, "turn").loop
     poses = []
     for loop, length in character.loops.items():
         first = get_loop_offsets()[name, loop]

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from demo_t2v.data.clips.bad_videos import BadVideos
-from demo_t2v.data.clips.shards import shard_files
+from demo_t2v.data.clips.bad_videos import BadVideoTracker
+from demo_t2v.data.clips.shards import list_shard_files
 from demo_t2v.data.clips.source import CaptionedClip, ClipSource
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.training.config import (
@@ -52,7 +52,7 @@ class SourceChunks:
         return None if isinstance(self.source, VideoClips) else len(self.source)
 
     @property
-    def bad(self) -> BadVideos | None:
+    def bad(self) -> BadVideoTracker | None:
         """The tracker of unusable videos, or None if the source does not read video files."""
         return self.source.bad if isinstance(self.source, VideoClips) else None
 
@@ -68,7 +68,7 @@ class SourceChunks:
         seed = epoch_seed(self.seed, 0)
         for index in range(first, last if self.endless else min(last, len(self.source))):
             if isinstance(self.source, VideoClips) and split:
-                segments = range(self.source.pieces(index))
+                segments = range(self.source.count_segments(index))
                 yield from (self.source.clip(index, seed, piece) for piece in segments)
             else:
                 yield self.source.clip(index, seed)
@@ -96,9 +96,9 @@ class ShardChunks:
     """Always None, because all clips are used."""
 
     def __init__(self, config: DenoiserTrainConfig, dataset: ShardsDataset) -> None:
-        self._files = shard_files(dataset.folder)
+        self._files = list_shard_files(dataset.folder)
         self._config, self._dataset = config, dataset
-        self.bad = BadVideos(str(dataset.folder), dataset.max_bad_share)
+        self.bad = BadVideoTracker(str(dataset.folder), dataset.max_bad_share)
 
     def __len__(self) -> int:
         return len(self._files)
@@ -153,7 +153,7 @@ def compute_cache_keys(config: DenoiserTrainConfig, chunks: Chunks) -> tuple[str
         settings["multiple"] = get_resolution_multiple(config)
     match dataset:
         case ShardsDataset():
-            files = shard_files(dataset.folder)
+            files = list_shard_files(dataset.folder)
             settings["files"] = [(file.name, file.stat().st_size) for file in files]
         case CustomDataset():
             settings["videos"] = chunks.total

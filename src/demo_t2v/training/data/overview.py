@@ -41,15 +41,15 @@ def log_video_summary(
     source = source.source if isinstance(source, SourceChunks) else source
     if not isinstance(source, VideoClips):
         return
-    missing = source.missing()
+    missing = source.describe_missing()
     if rank() != 0:
         return
     if missing:
         _log.warning("%s", missing)
-    if usable := source.look(len(source) if samples is None else samples):
+    if usable := source.inspect_videos(len(source) if samples is None else samples):
         captions, files = zip(*usable, strict=True)
         vocabulary = Vocabulary.read(base) if base else None
-        clips = sum(map(source.pieces_of, files))
+        clips = sum(map(source.count_segments_from_metadata, files))
         for line in (
             _summarize_files(files, clips, len(source)),
             *_check_captions(captions, vocabulary),
@@ -92,7 +92,9 @@ def _check_captions(captions: Sequence[str], vocabulary: Vocabulary | None) -> I
         looks = looks if len(names) == 1 else "captions look like file names"
         yield f"{len(names):,} {looks}: {examples}"
     unknown = Counter(
-        word for text in captions for word in (vocabulary.unknown(text) if vocabulary else ())
+        word
+        for text in captions
+        for word in (vocabulary.find_unknown_words(text) if vocabulary else ())
     )
     if unknown:
         count = f"{len(unknown):,} word{'s' * (len(unknown) > 1)}"

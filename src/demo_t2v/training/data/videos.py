@@ -8,7 +8,7 @@ import zlib
 from pathlib import Path
 from typing import Any, Final
 
-from demo_t2v.data.clips.bad_videos import BadVideos
+from demo_t2v.data.clips.bad_videos import BadVideoTracker
 from demo_t2v.data.clips.segments import SegmentedClips
 from demo_t2v.data.clips.shards import ShardedClips
 from demo_t2v.data.clips.video_clips import VideoClips
@@ -95,6 +95,6 @@ class _BadVideoLog:
             _log.warning("Skipped %s", line, extra={"each": True})
 
 
-def log_bad_videos(bad: BadVideos) -> None:
+def log_bad_videos(bad: BadVideoTracker) -> None:
     """Log a warning for every unusable video that is found from now on."""
     bad.on_bad = _BadVideoLog()
