@@ -9,9 +9,13 @@ from typing import Any, Final
 
 import torch
 from diffusers import (
+    AutoencoderKLLTX2Audio,
+    AutoencoderKLLTX2Video,
     AutoencoderKLLTXVideo,
     AutoencoderKLWan,
     FlowMatchEulerDiscreteScheduler,
+    LTX2Pipeline,
+    LTX2VideoTransformer3DModel,
     LTXPipeline,
     LTXVideoTransformer3DModel,
     ModelMixin,
@@ -19,17 +23,21 @@ from diffusers import (
     WanPipeline,
     WanTransformer3DModel,
 )
+from diffusers.pipelines.ltx2 import LTX2TextConnectors, LTX2Vocoder
 from torch import nn
 from transformers import (
     CLIPTextConfig,
     CLIPTextModel,
     CLIPTokenizer,
+    Gemma3Config,
+    Gemma3ForConditionalGeneration,
     T5Config,
     T5EncoderModel,
     UMT5Config,
     UMT5EncoderModel,
 )
 
+from demo_t2v.backbones.specs import spec_for_pipeline
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.convert.importer import modelscope_scheduler
 from demo_t2v.model_zoo.convert.key_maps import modelscope_autoencoder
@@ -87,6 +95,28 @@ def ltx() -> LTXPipeline:
     )
 
 
+def ltx2() -> LTX2Pipeline:
+    """Build Lightricks/LTX-2 (19B), with the Gemma 3 12B text encoder."""
+    text = {"hidden_size": 3840, "intermediate_size": 15360, "num_hidden_layers": 48}
+    vision = {"hidden_size": 1152, "intermediate_size": 4304, "num_hidden_layers": 27}
+    gemma = Gemma3Config(
+        text_config=text | {"num_attention_heads": 16, "num_key_value_heads": 8},
+        vision_config=vision | {"num_attention_heads": 16, "image_size": 896, "patch_size": 14},
+    )
+    return LTX2Pipeline(
+        transformer=LTX2VideoTransformer3DModel(rope_type="split"),
+        connectors=LTX2TextConnectors(rope_type="split"),
+        vae=AutoencoderKLLTX2Video(
+            decoder_causal=False, spatial_compression_ratio=32, temporal_compression_ratio=8
+        ),
+        audio_vae=AutoencoderKLLTX2Audio(),
+        vocoder=LTX2Vocoder(),
+        text_encoder=Gemma3ForConditionalGeneration(gemma),
+        tokenizer=_tokenizer(),
+        scheduler=FlowMatchEulerDiscreteScheduler(use_dynamic_shifting=True),
+    )
+
+
 def _tokenizer() -> CLIPTokenizer:
     """Load an arbitrary tokenizer, since memory use depends only on the sequence length."""
     return CLIPTokenizer.from_pretrained(BUILT_IN["sprites"] / "tokenizer")
@@ -98,6 +128,7 @@ MODELS: Final[Mapping[str, Callable[[], Any]]] = {
     "Wan 2.1 14B": wan,
     "Wan 2.2 I2V-A14B": wan_image_to_video,
     "LTX-Video": ltx,
+    "LTX-2": ltx2,
 }
 
 
@@ -109,7 +140,8 @@ def save(name: str, folder: Path) -> None:
     for part, component in pipeline.components.items():
         if isinstance(component, nn.Module):
             half = "F16" if name == "DEMO" else "BF16"
-            _save(component, folder / part, "F32" if part == "vae" and name != "DEMO" else half)
+            in_float32 = part in spec_for_pipeline(pipeline).float32_components
+            _save(component, folder / part, "F32" if in_float32 else half)
         elif component is not None:
             component.save_pretrained(folder / part)
 

@@ -1,7 +1,9 @@
-"""Wan and LTX-Video pipelines with motion prompts, re-exported from `demo_t2v.backbones`.
+"""Wan, LTX-Video and LTX-2 pipelines with motion prompts, re-exported from `demo_t2v.backbones`.
 
 Saved models import this module, so its path must not change.
 """
+
+from typing import TYPE_CHECKING
 
 from demo_t2v.backbones.ltx import (
     LTXConditionMotionPipeline,
@@ -15,6 +17,18 @@ from demo_t2v.backbones.motion_prompts import (
     check_motion_arguments,
 )
 from demo_t2v.backbones.wan import WanImageToVideoMotionPipeline, WanMotionPipeline
+from demo_t2v.core.lazy_imports import lazy_exports
+
+if TYPE_CHECKING:
+    from demo_t2v.backbones.ltx2 import (
+        LTX2ImageToVideoMotionPipeline as LTX2ImageToVideoMotionPipeline,
+    )
+    from demo_t2v.backbones.ltx2 import LTX2MotionPipeline as LTX2MotionPipeline
+
+# LTX-2 needs newer versions of diffusers and transformers than the other models.
+__getattr__ = lazy_exports(
+    __name__, {"demo_t2v.backbones.ltx2": ("LTX2ImageToVideoMotionPipeline", "LTX2MotionPipeline")}
+)
 
 __all__ = [
     "LTXConditionMotionPipeline",

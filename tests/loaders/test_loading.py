@@ -327,11 +327,11 @@ def test_only_one_variant_is_downloaded_and_reused_offline(
             "CogVideoXPipeline",
             (
                 "Supported classes are DemoPipeline, WanPipeline, WanImageToVideoPipeline, "
-                "LTXPipeline, LTXConditionPipeline."
+                "LTXPipeline, LTXConditionPipeline, LTX2Pipeline."
             ),
         ),
-        ("LTX2Pipeline", "Use one of the LTX-Video text-to-video models 0.9.0 to 0.9.8."),
-        ("LTXLatentUpsamplePipeline", "Use one of the LTX-Video text-to-video models"),
+        ("LTX2HDRPipeline", "Use a text-to-video model: LTX-Video 0.9.0 to 0.9.8, or LTX-2."),
+        ("LTXLatentUpsamplePipeline", "Use a text-to-video model"),
     ],
 )
 def test_unsupported_pipeline_is_rejected_before_downloading_weights(

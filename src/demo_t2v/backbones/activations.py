@@ -109,6 +109,25 @@ def estimate_ltx_activations(
     return _estimate_dit_activations(networks, request, 32, 8, 35 * request.frames)
 
 
+def estimate_ltx2_activations(
+    networks: ComponentInfos, request: BatchSpec, _decode_chunk_size: int
+) -> dict[str, int]:
+    """Estimate the activation memory of each LTX-2 component, in bytes."""
+    config, connectors = networks["transformer"].config, networks["connectors"].config
+    pixels = request.batch * request.height * request.width
+    tokens = request.predictions * ((request.frames - 1) // 8 + 1) * (pixels // 32**2)
+    width = config["num_attention_heads"] * config["attention_head_dim"]
+    # The pipeline keeps the hidden states of all text encoder layers, for 1,024 tokens per prompt.
+    texts = request.rows * 1024 * connectors["caption_channels"] * connectors["text_proj_in_factor"]
+    values = dict.fromkeys(networks, 2 * texts) | {
+        "text_encoder": 3 * texts,
+        "connectors": 6 * texts,
+        "transformer": 2 * texts + tokens * 24 * width,
+        "vae": 2 * texts + pixels * 40 * request.frames,
+    }
+    return {name: count * request.item for name, count in values.items()}
+
+
 def _estimate_dit_activations(
     networks: ComponentInfos,
     request: BatchSpec,

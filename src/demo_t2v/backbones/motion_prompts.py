@@ -32,6 +32,7 @@ from demo_t2v.conditioning.pipeline_inputs import (
     check_length,
 )
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
+from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.atomic_io import make_readable
 from demo_t2v.diffusion.guidance import (
     NEGATIVES,
@@ -113,6 +114,10 @@ class MotionPromptMixin(DownloadMixin):
     def encode_texts(self, texts: list[str], length: int) -> TextInputs:
         """Encode T texts into embeddings (T, L, D) and, if the model uses one, a mask (T, L)."""
         raise NotImplementedError
+
+    def get_call_arguments(self, _config: ResolvedConfig, /) -> dict[str, Any]:
+        """Return any further call arguments that the CLI and web UI derive from their settings."""
+        return {}
 
     def for_pictures(self) -> Any:
         """Return an image-to-video pipeline that shares this pipeline's components."""

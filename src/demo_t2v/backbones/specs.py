@@ -5,7 +5,8 @@ To add a backbone, write its motion pipeline (see `wan.py`), export it from
 
 Wan's default settings come from `generate.py`, `wan/configs` and the READMEs of
 github.com/Wan-Video/Wan2.1 and Wan2.2. The diffusers checkpoints do not store these settings,
-apart from a flow shift written by the conversion script.
+apart from a flow shift written by the conversion script. LTX-2's default settings come from
+`ltx_pipelines/utils/constants.py` in github.com/Lightricks/LTX-2.
 """
 
 # ruff: noqa: RUF001  (Chinese commas)
@@ -35,6 +36,22 @@ _CAMERA_SHAKE: Final = "镜头晃动，"
 """Prepended to the negative prompt by Wan 2.1 I2V."""
 _LTX_NEGATIVE_PROMPT: Final = "worst quality, inconsistent motion, blurry, jittery, distorted"
 """From `ltx_video/inference.py` in github.com/Lightricks/LTX-Video."""
+_LTX2_NEGATIVE_PROMPT: Final = (
+    "blurry, out of focus, overexposed, underexposed, low contrast, washed out colors, excessive "
+    "noise, grainy texture, poor lighting, flickering, motion blur, distorted proportions, "
+    "unnatural skin tones, deformed facial features, asymmetrical face, missing facial features, "
+    "extra limbs, disfigured hands, wrong hand count, artifacts around text, inconsistent "
+    "perspective, camera shake, incorrect depth of field, background too sharp, background "
+    "clutter, distracting reflections, harsh shadows, inconsistent lighting direction, color "
+    "banding, cartoonish rendering, 3D CGI look, unrealistic materials, uncanny valley effect, "
+    "incorrect ethnicity, wrong gender, exaggerated expressions, wrong gaze direction, mismatched "
+    "lip sync, silent or muted audio, distorted voice, robotic voice, echo, background noise, "
+    "off-sync audio, incorrect dialogue, added dialogue, repetitive speech, jittery movement, "
+    "awkward pauses, incorrect timing, unnatural transitions, inconsistent framing, tilted "
+    "camera, flat lighting, inconsistent tone, cinematic oversaturation, stylized filters, or AI "
+    "artifacts."
+)
+"""`DEFAULT_NEGATIVE_PROMPT` of `diffusers.pipelines.ltx2.utils`, a module that imports torch."""
 _WAN_1_3B_WIDTH: Final = 1536
 """Hidden size of the Wan 2.1 1.3B transformer (5,120 in the 14B model)."""
 _DEMO_OPTIONS: Final = (
@@ -88,10 +105,14 @@ class BackboneSpec:
 
     pipeline_class: str
     """The class name in `model_index.json`."""
+    other_classes: tuple[str, ...] = ()
+    """Other pipeline classes whose checkpoints have the same components."""
     family: str
     """The model family name shown in messages."""
     motion_pipeline: str | None
     """Name of the subclass in `demo_t2v.motion_pipelines`, or None for `DemoPipeline`."""
+    min_versions: tuple[tuple[str, str], ...] = ()
+    """Packages and their minimum versions, where these exceed the requirements of this package."""
 
     # Components
     denoiser: str
@@ -99,6 +120,10 @@ class BackboneSpec:
     denoiser_class: str
     networks: tuple[str, ...]
     """Names of all components that may have weights."""
+    unused_components: tuple[str, ...] = ()
+    """Optional components that the CLI neither downloads nor loads."""
+    has_audio: bool = False
+    """True if the pipeline also returns `audio`, at the sample rate of its `vocoder`."""
     has_motion_encoder: bool = False
     """If False, the motion prompt is appended to the prompt and shares its text encoder."""
     float32_components: tuple[str, ...] = ()
@@ -107,16 +132,18 @@ class BackboneSpec:
     """The 16-bit dtype that `--dtype auto` selects."""
 
     # Default settings
-    defaults: Callable[[Config, Config, Config], ModelDefaults]
-    """Returns the default settings, given `model_index.json` and the denoiser and VAE configs."""
+    defaults: Callable[[Config, Config, Config, Config], ModelDefaults]
+    """Returns the default settings, given the index and the denoiser, VAE and scheduler configs."""
     call_defaults: ModelDefaults | None = None
-    """Defaults of the diffusers pipeline's `__call__`, or None if the model stores its defaults."""
+    """Defaults of the diffusers pipeline's `__call__`, if versions before 0.5 used them."""
     fps: Callable[[Config], int]
     """Returns the training frame rate, given `model_index.json`."""
 
     # Constraints
     size_multiple: Callable[[Config, Config], int]
     """Returns the required divisor of the height and width, given the denoiser and VAE configs."""
+    min_size: int = 0
+    """The minimum height and width in pixels, if larger than `size_multiple`."""
     temporal_ratio: int
     """Temporal compression ratio r of the VAE; `num_frames` must be r * k + 1."""
     supports_image: Callable[[Config], bool]
@@ -137,7 +164,7 @@ class BackboneSpec:
     """Estimates each component's activation memory in bytes, given the decode chunk size."""
 
 
-def _demo_defaults(index: Config, unet: Config, vae: Config) -> ModelDefaults:
+def _demo_defaults(index: Config, unet: Config, vae: Config, _scheduler: Config) -> ModelDefaults:
     negative_prompt = index.get("negative_prompt", "")
     if not isinstance(negative_prompt, str):
         raise TypeError(f"negative_prompt must be a string, but got {negative_prompt!r}")
@@ -180,7 +207,7 @@ def _wan_fps(index: Config) -> int:
     return 24 if _is_wan_ti2v(index) else 16
 
 
-def _wan_defaults(index: Config, transformer: Config, _vae: Config) -> ModelDefaults:
+def _wan_defaults(index: Config, transformer: Config, *_configs: Config) -> ModelDefaults:
     defaults = replace(
         _WAN_CALL_DEFAULTS, negative_prompt=_WAN_NEGATIVE_PROMPT, fps=_wan_fps(index)
     )
@@ -214,6 +241,28 @@ def _check_wan_denoiser(name: str, transformer: Config) -> None:
             f"{name} interpolates between two images, which the CLI does not support. In Python, "
             "pass `image` and `last_image` to WanImageToVideoMotionPipeline."
         )
+
+
+def is_ltx_2_0(transformer: Config) -> bool:
+    """Return True for LTX-2.0. Later versions modulate their text cross-attention."""
+    return not transformer.get("cross_attn_mod")
+
+
+def _ltx2_defaults(
+    _index: Config, transformer: Config, _vae: Config, scheduler: Config
+) -> ModelDefaults:
+    # For distilled checkpoints, the diffusers conversion script turns LTX-2's dynamic shift off.
+    distilled = scheduler.get("base_shift") == 0.95 and not scheduler.get("use_dynamic_shifting")
+    return ModelDefaults(
+        steps=8 if distilled else 40 if is_ltx_2_0(transformer) else 30,
+        guidance=1.0 if distilled else 3.0,
+        guidance_interval=ALL_NOISE_LEVELS,
+        negative_prompt=_LTX2_NEGATIVE_PROMPT,
+        frames=121,
+        side=512,
+        width=768,
+        fps=24,
+    )
 
 
 DEMO: Final = BackboneSpec(
@@ -284,8 +333,33 @@ LTX: Final = BackboneSpec(
 LTX_CONDITION: Final = replace(  # LTX-Video 0.9.7 and later
     LTX, pipeline_class="LTXConditionPipeline", motion_pipeline="LTXConditionMotionPipeline"
 )
+LTX2: Final = BackboneSpec(
+    pipeline_class="LTX2Pipeline",
+    other_classes=("LTX2ImageToVideoPipeline",),
+    family="LTX-2",
+    motion_pipeline="LTX2MotionPipeline",
+    min_versions=(("diffusers", "0.42"), ("transformers", "5.10")),
+    denoiser="transformer",
+    denoiser_class="LTX2VideoTransformer3DModel",
+    networks=("text_encoder", "connectors", "transformer", "vae", "audio_vae", "vocoder"),
+    unused_components=("prompt_enhancer", "processor", "duration_head"),
+    has_audio=True,
+    defaults=_ltx2_defaults,
+    fps=lambda _index: 24,
+    size_multiple=lambda _transformer, _vae: 32,
+    min_size=64,  # the VAE's reflection padding needs two latents per side
+    temporal_ratio=8,
+    supports_image=lambda _index: True,
+    unsupported_options=(
+        *LTX.unsupported_options,
+        # LTX-2 combines its own guidance terms inside the diffusers denoising loop.
+        *("content_guidance_scale", "motion_guidance_scale", "guidance_order"),
+        *("guidance_interval", "content_guidance_interval", "motion_guidance_interval"),
+    ),
+    activation_bytes=activations.estimate_ltx2_activations,
+)
 SPECS: Final[Mapping[str, BackboneSpec]] = {
-    spec.pipeline_class: spec for spec in (DEMO, WAN, WAN_IMAGE_TO_VIDEO, LTX, LTX_CONDITION)
+    spec.pipeline_class: spec for spec in (DEMO, WAN, WAN_IMAGE_TO_VIDEO, LTX, LTX_CONDITION, LTX2)
 }
 """The supported backbones by pipeline class."""
 DIFFUSERS_MODELS: Final[Mapping[str, ModelDefaults]] = {
@@ -301,13 +375,14 @@ def get_spec(index: Config, name: object = "The model") -> BackboneSpec:
         ModelError: If the class is not supported. The message refers to the model as `name`.
     """
     kind = class_name(index)
-    if kind in SPECS:
-        return SPECS[kind]
+    for spec in SPECS.values():
+        if kind in (spec.pipeline_class, *spec.other_classes):
+            return spec
     hint = f"Supported classes are {', '.join(SPECS)}."
     if kind == "TextToVideoSDPipeline":
         hint = f"Convert it first with `demo-t2v convert {name} FOLDER`."
-    elif kind.startswith("LTX"):  # the latent upsampler, or LTX-2
-        hint = "Use one of the LTX-Video text-to-video models 0.9.0 to 0.9.8."
+    elif kind.startswith("LTX"):  # such as a latent upsampler
+        hint = "Use a text-to-video model: LTX-Video 0.9.0 to 0.9.8, or LTX-2."
     raise ModelError(f"{name} has the unsupported pipeline class {kind}. {hint}")
 
 
@@ -333,7 +408,7 @@ def spec_for_networks(networks: ComponentInfos) -> BackboneSpec:
 
 def diffusers_defaults(index: Config, transformer: Config | None = None) -> ModelDefaults:
     """Return the official settings of a diffusers model, given its (first) transformer's config."""
-    return get_spec(index).defaults(index, transformer or {}, {})
+    return get_spec(index).defaults(index, transformer or {}, {}, {})
 
 
 def frame_rate(index: Config) -> int:

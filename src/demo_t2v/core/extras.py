@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import re
 import shlex
-from importlib.metadata import PackageNotFoundError, metadata, requires
+from collections.abc import Iterable
+from importlib.metadata import PackageNotFoundError, metadata, requires, version
 from typing import Final
+
+from demo_t2v.core.errors import UserError
 
 _NAME: Final = "demo-t2v"
 _EXTRA_REQUIREMENT: Final = re.compile(r"""([^;]+); extra == ['"]([\w-]+)['"]""")
@@ -24,6 +27,18 @@ def install_command(*extras: str) -> str:
     found = map(re.Match.groups, filter(None, map(_EXTRA_REQUIREMENT.fullmatch, requirements)))
     packages = dict.fromkeys(package for package, extra in found if extra in extras)
     return shlex.join(["pip", "install", *packages])
+
+
+def check_versions(feature: str, minimums: Iterable[tuple[str, str]]) -> None:
+    """Raise UserError if a package is older than the minimum version that `feature` requires."""
+
+    def parse(text: str) -> list[int]:
+        return [int(number) for number in re.findall(r"\d+", text)]
+
+    outdated = [f"{name}>={low}" for name, low in minimums if parse(version(name)) < parse(low)]
+    if outdated:
+        command = shlex.join(["pip", "install", *outdated])
+        raise UserError(f"{feature} requires {' and '.join(outdated)}. Run `{command}`.")
 
 
 def get_repository_url() -> str:

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
+    from demo_t2v.data.video.audio import Audio
+
 STDIN_PATH: Final = Path("-")
 PROMPT_FILE_EXTENSIONS: Final = (*sorted(TABLE_EXTENSIONS), ".md", ".txt")
 """Extensions of prompt files. An argument with such an extension is not treated as a prompt."""
@@ -101,12 +103,14 @@ class Job:
 class Video:
     """A generated video with RGB frames of shape (F, H, W, 3).
 
-    `seconds` is the generation time of the batch divided by the batch size.
+    `seconds` is the generation time of the batch divided by the batch size. `audio` is None unless
+    the model generates audio.
     """
 
     job: Job
     frames: NDArray[np.uint8]
     seconds: float
+    audio: Audio | None = None
 
 
 @dataclass(frozen=True)

@@ -58,6 +58,8 @@ if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
+    from demo_t2v.data.video.audio import Audio
+
 _ID_LENGTH: Final = 40
 _SLUG_LENGTH: Final = 60
 _log = logging.getLogger(__name__)
@@ -309,7 +311,12 @@ class OutputFolder:
         remove_stale_temp_files(self.path)
 
     def save(
-        self, job: Job, frames: NDArray[np.uint8], seconds: float, device: str = "cpu"
+        self,
+        job: Job,
+        frames: NDArray[np.uint8],
+        seconds: float,
+        device: str = "cpu",
+        audio: Audio | None = None,
     ) -> dict[str, Any]:
         """Write a video and its manifest record.
 
@@ -321,6 +328,7 @@ class OutputFolder:
             frames: RGB frames of shape (F, H, W, 3).
             seconds: The generation time.
             device: The name of the device that generated the video.
+            audio: The audio track, which only mp4 and webm can store.
 
         Returns:
             The manifest record.
@@ -328,13 +336,18 @@ class OutputFolder:
         Raises:
             OSError: If writing fails.
         """
-        entry = self.write(job, frames, seconds, device)
+        entry = self.write(job, frames, seconds, device, audio)
         self.record(entry)
         self.finish()
         return entry
 
     def write(
-        self, job: Job, frames: NDArray[np.uint8], seconds: float, device: str
+        self,
+        job: Job,
+        frames: NDArray[np.uint8],
+        seconds: float,
+        device: str,
+        audio: Audio | None = None,
     ) -> dict[str, Any]:
         """Write only the video, and return the record to append to the manifest.
 
@@ -347,7 +360,7 @@ class OutputFolder:
         make_folder(self.path)  # a concurrent command that failed may have removed it
         try:
             with temporary_path(file, unique_suffix()) as partial:
-                write_video(frames, partial, self.settings["fps"], self.settings["format"])
+                write_video(frames, partial, self.settings["fps"], self.settings["format"], audio)
                 file, sha256 = self._finalize_video(job, partial)
         except OSError as error:  # report the final location, not the temporary file
             raise OSError(error.errno, error.strerror or str(error), self.shown(file)) from error

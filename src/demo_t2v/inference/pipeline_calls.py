@@ -16,6 +16,7 @@ from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.messages import quoted
+from demo_t2v.data.video.audio import Audio
 from demo_t2v.diffusion.caching import CacheConfig
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.diffusion.schedulers import make_flow_scheduler, make_scheduler, set_timesteps
@@ -104,7 +105,15 @@ def get_pipeline_arguments(pipeline: Any, config: ResolvedConfig) -> dict[str, A
         arguments["guidance_scale_2"] = defaults.guidance_2
     if pipeline.vae.config.get("timestep_conditioning"):  # LTX-Video 0.9.1 and later
         arguments |= {"decode_timestep": 0.05, "decode_noise_scale": 0.025}
-    return arguments
+    return arguments | dict(pipeline.get_call_arguments(config))
+
+
+def get_audio(pipeline: Any, output: Any) -> list[Audio]:
+    """Return the audio track of each video in a pipeline output, if the model generates audio."""
+    if not spec_for_pipeline(pipeline).has_audio:
+        return []
+    sample_rate = pipeline.vocoder.config.output_sampling_rate
+    return [Audio(samples, sample_rate) for samples in output.audio.float().cpu().numpy()]
 
 
 def decode(pipeline: Any, output: Any, chunk: int) -> Iterator[NDArray[np.float32]]:

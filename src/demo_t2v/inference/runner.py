@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import zip_longest
 from typing import Any, Final, Self, TypeVar
 
 import numpy as np
@@ -25,6 +26,7 @@ from torch import Tensor
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.devices import as_device_error, free_memory, get_name_and_memory, resolve_device
+from demo_t2v.data.video.audio import Audio
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.inference.jobs import (
     Failure,
@@ -40,6 +42,7 @@ from demo_t2v.inference.pipeline_calls import (
     check_prompts,
     check_steps,
     decode,
+    get_audio,
     get_callback_tensor_names,
     get_pipeline_arguments,
     prepare,
@@ -100,6 +103,8 @@ class DenoisedBatch:
     seconds: float
     attention: Tensor | None = None
     """The motion attention maps of shape (B, T, F, h, w), if requested."""
+    audio: Sequence[Audio] = ()
+    """The audio track of each video, if the model generates audio."""
 
 
 @dataclass
@@ -314,7 +319,8 @@ class Runner:
                 on_progress(-counted)
             raise
         seconds = time.monotonic() - started
-        return DenoisedBatch(jobs, output.frames, seconds, getattr(output, "attention", None))
+        attention, audio = getattr(output, "attention", None), get_audio(self.pipeline, output)
+        return DenoisedBatch(jobs, output.frames, seconds, attention, audio)
 
     def _finish(
         self, done: DenoisedBatch | Failure, finish: Callable[[Video | Failure], R]
@@ -331,14 +337,15 @@ class Runner:
             error = _detach_traceback(error)
             return [finish(Failure(job, error)) for job in done.jobs]
         seconds = (done.seconds + time.monotonic() - started) / len(done.jobs)
-        return [
-            finish(
-                Failure(job, video)
-                if isinstance(video, ArithmeticError)
-                else Video(job, video, seconds)
-            )
-            for job, video in zip(done.jobs, videos, strict=True)
-        ]
+        results = []
+        for job, video, audio in zip_longest(done.jobs, videos, done.audio):
+            if isinstance(video, ArithmeticError):
+                results.append(finish(Failure(job, video)))
+            elif audio is not None and not np.isfinite(audio.samples).all():
+                results.append(finish(Failure(job, ArithmeticError(_NON_FINITE_MESSAGE))))
+            else:
+                results.append(finish(Video(job, video, seconds, audio)))
+        return results
 
     @torch.no_grad()  # grad mode is per thread, and decoding runs in a worker thread
     def decode(self, latents: Tensor) -> list[NDArray[np.uint8] | ArithmeticError]:
@@ -375,7 +382,9 @@ class Runner:
         """Write a video and return its manifest record, or return the record of a failure."""
         if isinstance(result, Failure):
             return "failed", result.entry
-        return "made", folder.write(result.job, result.frames, result.seconds, self.device)
+        return "made", folder.write(
+            result.job, result.frames, result.seconds, self.device, result.audio
+        )
 
     @property
     def dtype(self) -> str:

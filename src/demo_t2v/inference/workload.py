@@ -21,6 +21,7 @@ from demo_t2v.core.atomic_io import digest
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.launch import is_launched, world_size
 from demo_t2v.core.messages import log_once, quoted
+from demo_t2v.data.video.audio import AUDIO_CODECS
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.inference import legacy_defaults
 from demo_t2v.inference.backends.processes import Coordinator, Counts
@@ -168,6 +169,11 @@ class Workload:
         missing = coordinator.find_missing(folder, jobs, overwrite)
         if missing:
             warn_about_size(model, complete)
+            if model.spec.has_audio and config.format not in AUDIO_CODECS:
+                log_once(
+                    f"The {config.format} format cannot store the generated audio, so it is "
+                    "discarded. Use --format mp4 or webm to keep it."
+                )
         shared = {} if loaded is None else loaded
         return cls(model, complete, folder, jobs, missing, coordinator, new_folders, shared)
 

@@ -267,6 +267,8 @@ def _has_all_shards(files: Sequence[Path]) -> bool:
 
 def _select_files(weights: _Weights, variant: str | None) -> list[Path]:
     files = weights.get(variant) or weights.get(None, [])
+    # Lightricks/LTX-2 has a second copy of its text encoder, under the file names of diffusers.
+    files = [f for f in files if not f.match("text_encoder/diffusion_pytorch_model*")] or files
     return [file for file in files if file.suffix == ".safetensors"] or files
 
 
@@ -281,6 +283,17 @@ def files_to_load(
         if name not in unused
         and any(Path(name).match(p) and name.count("/") == p.count("/") for p in patterns)
     ]
+
+
+def drop_unlisted_folders(
+    names: Iterable[str], index: Mapping[str, Any], without: Collection[str] = ()
+) -> list[str]:
+    """Drop the files in folders that hold no component of `index`, or a component in `without`.
+
+    Repositories may also hold alternative transformers or the models of other pipelines.
+    """
+    folders = {name for name, _, _ in components(index)} - {*without}
+    return [name for name in names if "/" not in name or name.partition("/")[0] in folders]
 
 
 def unused_weights(names: Iterable[str], variant: str | None = None) -> list[str]:

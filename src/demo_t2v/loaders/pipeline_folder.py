@@ -34,6 +34,7 @@ from demo_t2v.loaders.model_folder import (
     check_files,
     check_missing,
     components,
+    drop_unlisted_folders,
     files_to_load,
     first_line,
     has_weights,
@@ -67,6 +68,9 @@ class DownloadMixin:
     needs no network access.
     """
 
+    listed_components_only = False
+    """If True, folders that `model_index.json` does not list are not downloaded."""
+
     @classmethod
     def download(cls, pretrained_model_name: str | Path, **options: Any) -> str:
         """Download a model with its speed calibration and vocabulary, and return the local folder.
@@ -84,6 +88,9 @@ class DownloadMixin:
         def choose(repository: Repository) -> list[str]:
             patterns = (*MODEL_FILES, "*/*.bin", *EXTRA_FILES)
             files = files_to_load(repository.files, patterns, options.get("variant"))
+            if cls.listed_components_only and "model_index.json" in files:
+                index = cls.load_config(repository.download(["model_index.json"]))  # type: ignore[attr-defined]
+                files = drop_unlisted_folders(files, index)
             return [file for file in files if file.partition("/")[0] not in options]
 
         hub_options = {key: options[key] for key in HUB_OPTIONS if options.get(key) is not None}

@@ -5,11 +5,13 @@ from __future__ import annotations
 import logging
 import shutil
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
 import huggingface_hub as hub
 
+from demo_t2v.backbones.specs import get_spec
 from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.devices import get_name_and_memory, process_device, resolve_device
 from demo_t2v.core.hub import Repository, RepositoryError
@@ -19,6 +21,7 @@ from demo_t2v.loaders.model_folder import (
     EXTRA_FILES,
     MODEL_FILES,
     ModelError,
+    drop_unlisted_folders,
     files_to_load,
     has_weights,
 )
@@ -57,11 +60,13 @@ def download(
                 f"The Hub repository {name} is not a diffusers model: it has no {missing}."
             )
         folder = repository.download([config])
-        checks[config](read_json_object(folder / config))
+        checks[config](index := read_json_object(folder / config))
         patterns = COMPONENT_FILES if config == "config.json" else (*MODEL_FILES, *EXTRA_FILES)
         files = files_to_load(repository.files, patterns)
+        if unused := _get_unused_components(folder):
+            files = drop_unlisted_folders(files, index, unused)
         weights = [file for file in files if file.endswith((".safetensors", ".bin"))]
-        if has_weights(folder):  # possibly a variant that was requested from Python
+        if _is_complete(folder):  # possibly a variant that was requested from Python
             return [file for file in files if file not in weights]
         _check_resources(repository, weights, resolve_device(device, dtype)[1])
         return files
@@ -69,12 +74,23 @@ def download(
     if path_exists(Path(name)):
         raise ModelError(f"{name} is not a model folder.")
     try:
-        folder = download_files(name, choose, has_weights, EXTRA_FILES)
+        folder = download_files(name, choose, _is_complete, EXTRA_FILES)
     except RepositoryError as error:
         raise ModelError(str(error)) from None
     config = next(file for file in checks if (folder / file).is_file())
     checks[config](read_json_object(folder / config))  # not validated yet when offline
     return folder
+
+
+def _get_unused_components(folder: Path) -> Sequence[str]:
+    """Return the optional components of the model in `folder` that the CLI never loads."""
+    with suppress(ModelError):  # a single component, or a model that must be converted first
+        return get_spec(read_json_object(folder / "model_index.json")).unused_components
+    return ()
+
+
+def _is_complete(folder: Path) -> bool:
+    return has_weights(folder, _get_unused_components(folder))
 
 
 def _check_resources(repository: Repository, weights: Sequence[str], precision: str) -> None:

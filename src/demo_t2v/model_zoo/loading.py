@@ -42,12 +42,13 @@ def load_folder(
     check_dtype(device, precision)
     silence_library_logs()
     variant = infer_variant(base or folder)
+    spec = get_spec({"_class_name": kind}, folder)
+    without = (*without, *spec.unused_components)
     _check_safetensors(base or folder, variant, without)
     pipeline_class: Any = DemoPipeline
     dtype: Any = getattr(torch, precision)
     if base:  # merge the LoRA in float32 before casting
         dtype = {"default": dtype, "unet": torch.float32}
-    spec = get_spec({"_class_name": kind}, folder)
     if spec.motion_pipeline is not None:
         from demo_t2v import motion_pipelines  # the Wan and LTX pipelines are slow to import
 

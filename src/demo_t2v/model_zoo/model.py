@@ -24,6 +24,7 @@ from demo_t2v.config.inference import (
     ResolvedConfig,
 )
 from demo_t2v.core.devices import resolve_device
+from demo_t2v.core.extras import check_versions
 from demo_t2v.core.messages import log_once
 from demo_t2v.diffusion.guidance import (
     NO_MOTION_BRANCH,
@@ -145,7 +146,7 @@ class ModelInfo:
         """The default generation settings. Raises ModelError if the config is invalid."""
         spec = self.spec
         try:
-            return spec.defaults(self.index, self.denoiser, self.autoencoder)
+            return spec.defaults(self.index, self.denoiser, self.autoencoder, self.scheduler)
         except (KeyError, TypeError, ValueError) as error:
             problem = f"missing key {error}" if isinstance(error, KeyError) else error
             raise ModelError(f"{self.name} has an invalid config ({problem}).") from None
@@ -251,6 +252,11 @@ class ModelInfo:
                     f"a multiple of {unit}{' plus 1' * first}, such as {below} or {below + unit}"
                 )
                 raise ConfigError(f"`{name}` must be {expected}, but got {value}.")
+        if min(config.height, config.width) < self.spec.min_size:
+            raise ConfigError(
+                f"`height` and `width` must be at least {self.spec.min_size}, but got "
+                f"{config.height}x{config.width}."
+            )
         window = config.window_frames or self.defaults.frames
         if config.window_stride is not None and config.window_stride > window:
             raise ConfigError(
@@ -333,6 +339,7 @@ def check_pipeline_class(
         )
     if demo_only and spec is not DEMO:
         raise ModelError(f"{name} is a {spec.pipeline_class}, but a DEMO model is required.")
+    check_versions(spec.family, spec.min_versions)
 
 
 def read_defaults(folder: Path) -> ModelDefaults:

@@ -20,7 +20,7 @@ from demo_t2v.data.video import write_video
 from demo_t2v.diffusion.guidance import ContentMotionGuidance
 from demo_t2v.diffusion.windows import average_windows, split_windows
 from demo_t2v.inference.grid import Grid
-from demo_t2v.inference.jobs import Job, make_jobs, split_batches
+from demo_t2v.inference.jobs import Job, Video, make_jobs, split_batches
 from demo_t2v.inference.outputs import OutputFolder, file_name
 from demo_t2v.inference.pipeline_calls import get_callback_tensor_names, set_sampler
 from demo_t2v.inference.runner import CancelledError, Runner, Step
@@ -69,21 +69,21 @@ class Generation:
         set_sampler(self.pipeline, self.config)
         batches = self._plan_batches()
         videos = [
-            frames
+            video
             for number, (strength, jobs) in enumerate(batches)
-            for frames in self._generate_batch(jobs, strength, number, len(batches))
+            for video in self._generate_batch(jobs, strength, number, len(batches))
         ]
         if grid := self.request.grid:
             files: tuple[VideoFiles, ...] = (self._write_grid(grid, videos),)
         else:
             files = tuple(
-                self._write_video_files(number, frames) for number, frames in enumerate(videos)
+                self._write_video_files(number, video) for number, video in enumerate(videos)
             )
         result = GenerationResult(
             request=self.request,
             folder=self.folder,
             videos=files,
-            picture=self._write_figure(videos),
+            picture=self._write_figure([video.frames for video in videos]),
             command=self.request.command(self.base),
             seconds=time.monotonic() - started,
         )
@@ -112,12 +112,11 @@ class Generation:
 
     def _generate_batch(
         self, jobs: Sequence[Job], strength: float, batch: int, batches: int
-    ) -> Iterator[NDArray[np.uint8]]:
-        """Generate the videos (F, H, W, 3) of batch number `batch` out of `batches`."""
+    ) -> Iterator[Video]:
+        """Generate the videos of batch number `batch` out of `batches`."""
         config = get_model_info(self.pipeline).complete(self.request.config(self.base, strength))
         runner = Runner(self.pipeline, config, max_pending=0)
-        videos = runner.videos(jobs, on_step=partial(self._after_step, batch, batches))
-        return (video.frames for video in videos)
+        return runner.videos(jobs, on_step=partial(self._after_step, batch, batches))
 
     def _after_step(self, batch: int, batches: int, step: Step) -> None:
         self._check_cancelled()
@@ -168,22 +167,22 @@ class Generation:
         frames = (videos * 255).round().byte().cpu().numpy()  # (B, F', H, W, 3)
         return tuple(gif_data_uri(video, self.config.fps / stride) for video in frames)
 
-    def _write_video_files(self, number: int, frames: NDArray[np.uint8]) -> VideoFiles:
+    def _write_video_files(self, number: int, video: Video) -> VideoFiles:
         self._check_cancelled()
         job = Job("demo", self.request.prompt, number, self.request.seed)
         mp4, gif = (self.folder / file_name(job, extension) for extension in ("mp4", "gif"))
-        write_video(frames, mp4, self.config.fps, "mp4")
-        write_video(frames, gif, self.config.fps, "gif")
+        write_video(video.frames, mp4, self.config.fps, "mp4", video.audio)
+        write_video(video.frames, gif, self.config.fps, "gif")
         return VideoFiles(mp4, gif)
 
-    def _write_grid(self, grid: Grid, videos: Sequence[NDArray[np.uint8]]) -> VideoFiles:
+    def _write_grid(self, grid: Grid, videos: Sequence[Video]) -> VideoFiles:
         """Write the videos and tile them into a grid, exactly as `demo-t2v grid` does."""
         fps = self.config.fps
         folder = OutputFolder(self.folder, self.base.model, {"format": "mp4", "fps": fps})
         jobs = grid.jobs(self.request.seed)
-        for job, frames in zip(jobs, videos, strict=True):
+        for job, video in zip(jobs, videos, strict=True):
             self._check_cancelled()
-            write_video(frames, folder.file(job), fps, "mp4")
+            write_video(video.frames, folder.file(job), fps, "mp4")
         mp4 = write_grid_video(grid, folder, jobs)
         gif = mp4.with_suffix(".gif")
         write_video(StoredFrames(mp4), gif, fps, "gif")

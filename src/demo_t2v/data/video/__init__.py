@@ -8,6 +8,7 @@ from demo_t2v.core.lazy_imports import lazy_exports
 
 if TYPE_CHECKING:
     from demo_t2v.data.errors import VideoError as VideoError
+    from demo_t2v.data.video.audio import Audio as Audio
     from demo_t2v.data.video.reading import decode_frames as decode_frames
     from demo_t2v.data.video.reading import measure_length as measure_length
     from demo_t2v.data.video.reading import probe_video as probe_video
@@ -25,6 +26,7 @@ __getattr__ = lazy_exports(
     __name__,
     {
         "demo_t2v.data.errors": ("VideoError",),
+        "demo_t2v.data.video.audio": ("Audio",),
         "demo_t2v.data.video.reading": (
             "decode_frames",
             "probe_video",

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from demo_t2v.data.errors import VideoError
+from demo_t2v.data.video.audio import AUDIO_CODECS, Audio, add_audio_stream
 from demo_t2v.data.video.palette import apply_palette, compute_palette
 
 Format = Literal["mp4", "webm", "gif", "png"]
@@ -48,6 +49,7 @@ def write_video(
     file: Path,
     fps: int,
     format: Format,  # noqa: A002
+    audio: Audio | None = None,
 ) -> None:
     """Write RGB frames to a video file.
 
@@ -57,6 +59,8 @@ def write_video(
         fps: Frame rate. Ignored for `png`.
         format: `mp4` (H.264) or `webm` (VP9), both yuv420p in BT.709; `gif`, which loops forever;
             or `png`, a folder of `0000.png`, `0001.png`, and so on.
+        audio: The audio track, encoded as AAC in `mp4` and as Opus in `webm`. Ignored for `gif` and
+            `png`.
 
     Raises:
         VideoError: If the format does not support the frames or the frame rate.
@@ -77,7 +81,7 @@ def write_video(
         for index, frame in enumerate(frames):
             Image.fromarray(frame).save(file / f"{index:04d}.png")
         return
-    _encode(frames, str(file.absolute()), fps, format)
+    _encode(frames, str(file.absolute()), fps, format, audio)
     # FFmpeg can swallow errors, such as a full disk, that occur while closing the file.
     written = _count_packets(file)
     if written != len(frames):
@@ -98,8 +102,9 @@ def _encode(
     target: str | BinaryIO,
     fps: int | Fraction,
     format: str,  # noqa: A002
+    audio: Audio | None = None,
 ) -> None:
-    """Encode the frames to a file or an open stream."""
+    """Encode the frames and audio to a file or an open stream."""
     codec, pixels, options = _CODECS[format]
     muxing = {"mp4": {"movflags": "+faststart"}, "webm": {"fflags": "+bitexact"}}.get(format, {})
     with av.open(target, "w", format=format, options=muxing) as container:
@@ -112,6 +117,8 @@ def _encode(
             av_frames = apply_palette(av_frames, compute_palette(_add_timestamps(frames, fps)))
         else:
             av_frames = _convert_to_bt709(av_frames, stream)
+        if audio is not None and format in AUDIO_CODECS:
+            container.mux(add_audio_stream(container, audio, format))
         for av_frame in av_frames:
             container.mux(stream.encode(av_frame))
         container.mux(stream.encode())
@@ -140,15 +147,17 @@ def _add_timestamps(frames: FrameSequence, fps: int | Fraction) -> Iterator[av.V
 def _convert_to_bt709(
     av_frames: Iterator[av.VideoFrame], stream: av.VideoStream
 ) -> Iterator[av.VideoFrame]:
-    """Convert frames to BT.709, which players expect, and tag the stream accordingly."""
+    """Tag the stream as BT.709, which players expect, and convert the frames lazily."""
     stream.colorspace = stream.color_primaries = stream.color_trc = _BT709
     stream.color_range = ColorRange.MPEG
-    for av_frame in av_frames:
-        yield av_frame.reformat(
+    return (
+        av_frame.reformat(
             format=stream.pix_fmt,
             dst_colorspace=Colorspace.ITU709,
             dst_color_range=ColorRange.MPEG,
         )
+        for av_frame in av_frames
+    )
 
 
 def _count_packets(file: Path) -> int:

@@ -1,0 +1,448 @@
+"""LTX-2 pipelines with motion prompts that apply to both the video and the audio.
+
+The T texts of a timeline are concatenated in `encoder_hidden_states`. Each text cross-attention
+layer runs once per text, on the query tokens that use that text, and the outputs are summed:
+
+    output[q] = sum over t of weights[latent frame of q, t] * attention(q, text t)
+
+Wan and LTX-Video mix text embeddings instead, so blends and cross-fades work differently there.
+The denoising loop and all guidance terms come from diffusers unchanged.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial, wraps
+from typing import Any, Final
+
+import numpy as np
+import torch
+from diffusers.pipelines.ltx2.pipeline_ltx2 import LTX2Pipeline
+from diffusers.pipelines.ltx2.pipeline_ltx2_image2video import LTX2ImageToVideoPipeline
+from diffusers.pipelines.ltx2.utils import (
+    DISTILLED_SIGMA_VALUES,
+    apply_image_conditioning_crf,
+    resolve_default_image_crf,
+)
+from PIL import Image
+from torch import Tensor
+
+from demo_t2v.backbones.motion_prompts import MotionPromptMixin, WeightedTexts
+from demo_t2v.backbones.specs import is_ltx_2_0
+from demo_t2v.conditioning.motion_text import MotionPrompts
+from demo_t2v.conditioning.pipeline_inputs import (
+    add_var_keyword,
+    as_list,
+    check_arguments,
+    check_length,
+)
+from demo_t2v.config.inference import ResolvedConfig
+from demo_t2v.diffusion.guidance import PROMPTS, ContentMotionGuidance, make_guidance
+
+_DEFAULT_FRAMES: Final = 121
+_NO_GUIDANCE: Final = {
+    f"{modality}{name}": value
+    for modality in ("", "audio_")
+    for name, value in (
+        ("guidance_scale", 1.0),
+        ("stg_scale", 0.0),
+        ("modality_scale", 1.0),
+        ("guidance_rescale", 0.0),
+    )
+}
+"""Arguments that disable all of LTX-2's guidance terms, leaving one forward pass per step."""
+_CONFLICTING_ARGUMENTS: Final = {
+    "prompt_embeds": "Pass `prompt` instead.",
+    "enable_prompt_enhancement": "Call `enhance_prompt` first and pass its result as `prompt`.",
+}
+_NO_SEPARATE_GUIDANCE: Final = (
+    "LTX-2 has its own guidance terms and does not support separate content and motion guidance "
+    "or guidance intervals. Use `guidance_scale` and `audio_guidance_scale` instead."
+)
+
+
+class _CachedProjections:
+    """A view of an attention layer that projects one text to keys and values only once."""
+
+    def __init__(self, attn: Any) -> None:
+        self._attn = attn
+        self._results: dict[str, Tensor] = {}
+
+    def __getattr__(self, name: str) -> Any:
+        if name in ("to_k", "to_v"):
+            return partial(self._project, name)
+        return getattr(self._attn, name)
+
+    def _project(self, name: str, text: Tensor) -> Tensor:
+        if name not in self._results:
+            self._results[name] = getattr(self._attn, name)(text)
+        return self._results[name]
+
+
+class TimelineProcessor:
+    """A cross-attention processor that attends to each text separately and mixes the outputs.
+
+    Args:
+        processor: The layer's own processor.
+        get_readers: Given the number of query tokens and a device, returns for each video and each
+            of its texts the indices (n,) and weights (n, 1) of the queries that use the text.
+        length: The number of tokens L per text.
+        use_cache: Keep the keys and values of each text until `cache` is cleared.
+    """
+
+    def __init__(
+        self,
+        processor: Any,
+        get_readers: Callable[[int, torch.device], list[list[tuple[Tensor, Tensor]]]],
+        length: int,
+        use_cache: bool,
+    ) -> None:
+        self.processor, self.get_readers = processor, get_readers
+        self.length, self.use_cache = length, use_cache
+        self.cache: dict[tuple[int, int], _CachedProjections] = {}
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]  # shapes depend on the timeline
+    def __call__(
+        self,
+        attn: Any,
+        hidden_states: Tensor,
+        encoder_hidden_states: Tensor,
+        attention_mask: Tensor,
+        *rotary_embeddings: Any,
+    ) -> Tensor:
+        """Attend from queries (R, Q, D) to texts (R, T*L, D') with a mask (R, 1, T*L).
+
+        The last B rows are the videos. With CFG, they are preceded by B rows that use only their
+        first text, the negative prompt.
+        """
+
+        def attend(layer: Any, queries: Tensor, rows: slice, text: int) -> Tensor:
+            tokens = slice(text * self.length, (text + 1) * self.length)
+            states, mask = encoder_hidden_states[rows, tokens], attention_mask[rows, :, tokens]
+            result: Tensor = self.processor(layer, queries, states, mask, *rotary_embeddings)
+            return result
+
+        videos = self.get_readers(hidden_states.shape[1], hidden_states.device)
+        output = torch.zeros_like(hidden_states)
+        if negatives := len(hidden_states) - len(videos):
+            output[:negatives] = attend(attn, hidden_states[:negatives], slice(negatives), 0)
+        for video, texts in enumerate(videos):
+            rows = slice(negatives + video, negatives + video + 1)
+            for text, (indices, weights) in enumerate(texts):
+                if not len(indices):
+                    continue
+                layer = attn
+                if self.use_cache:
+                    layer = self.cache.setdefault((video, text), _CachedProjections(attn))
+                result = attend(layer, hidden_states[rows, indices], rows, text)
+                output[rows, indices] += weights.to(result.dtype) * result
+        return output
+
+
+class _LTX2Mixin(MotionPromptMixin):
+    """Timelines and the official sampling settings, shared by the LTX-2 pipelines."""
+
+    diffusers_class = "LTX2Pipeline"  # text-to-video and image-to-video share one checkpoint
+    listed_components_only = True
+    transformer: Any
+    connectors: Any
+    vae: Any
+    current_timestep: Any
+    vae_temporal_compression_ratio: int
+    encode_prompt: Callable[..., Any]
+    _execution_device: Any
+
+    @property
+    def frames_per_latent(self) -> int:
+        return int(self.vae_temporal_compression_ratio)
+
+    def count_latent_frames(self, num_frames: int) -> int:
+        return (num_frames - 1) // self.frames_per_latent + 1
+
+    def get_call_arguments(self, config: ResolvedConfig) -> dict[str, Any]:
+        arguments: dict[str, Any] = {}
+        if config.max_memory is not None:  # memory plans do not budget for the cache
+            arguments["cache_text_projections"] = False
+        if config.guidance_scale > 1:
+            block = 29 if is_ltx_2_0(self.transformer.config) else 28
+            return arguments | {"spatio_temporal_guidance_blocks": [block]}
+        is_distilled = config.num_inference_steps == len(DISTILLED_SIGMA_VALUES)
+        return arguments | _NO_GUIDANCE | {"distilled": is_distilled}
+
+    def locate_audio_tokens(self, count: int, fps: float) -> Tensor:
+        """Return the latent frame (count,) that is on screen in the middle of each audio token."""
+        seconds: Tensor = self.transformer.audio_rope.prepare_audio_coords(1, count, "cpu")[0, 0]
+        return ((seconds.mean(-1) * fps).floor() / self.frames_per_latent).ceil().long()
+
+    @contextmanager
+    def concatenate_texts(self, videos: Sequence[WeightedTexts], length: int) -> Iterator[None]:
+        """Temporarily append each video's remaining texts to the connectors' output for its first.
+
+        The connectors attend over their whole input, so concatenating the texts any earlier would
+        let one text change the embeddings of another.
+        """
+        # Encode all texts now, so that an offloaded text encoder moves to the GPU only once.
+        encoded = {}
+        for text in dict.fromkeys(text for texts, _ in videos for text in texts[1:]):
+            states, mask, *_ = self.encode_prompt(text, None, False, max_sequence_length=length)
+            encoded[text] = states.cpu(), mask.cpu()
+        count = max(len(texts) for texts, _ in videos)
+
+        def append(connectors: Any, inputs: Any, outputs: Sequence[Tensor]) -> tuple[Tensor, ...]:
+            # The outputs are the video embeddings, the audio embeddings and the mask.
+            joined = tuple(torch.cat([output] * count, dim=1) for output in outputs)
+            connected = {
+                text: connectors.forward(  # `forward` does not trigger this hook again
+                    *(tensor.to(inputs[0].device) for tensor in tensors),
+                    padding_side=self.tokenizer.padding_side,
+                )
+                for text, tensors in encoded.items()
+            }
+            for row, (texts, _) in enumerate(videos, start=-len(videos)):
+                for index, text in enumerate(texts[1:], start=1):
+                    for target, source in zip(joined, connected[text], strict=True):
+                        target[row, index * length : (index + 1) * length] = source[0]
+            return joined
+
+        with self.connectors.register_forward_hook(append):
+            yield
+
+    @contextmanager
+    def apply_timelines(
+        self, weights: Sequence[Tensor], length: int, fps: float, use_cache: bool
+    ) -> Iterator[None]:
+        """Temporarily make all tokens attend to the texts of their latent frame.
+
+        Args:
+            weights: For each video, the weights (N, T) of its T texts in its N latent frames.
+            length: The number of tokens per text.
+            fps: The frame rate, which aligns the audio tokens with the latent frames.
+            use_cache: Reuse the keys and values of each text for as long as they stay the same.
+        """
+        latents = max(map(len, weights))
+        readers: dict[tuple[str, torch.device], list[list[tuple[Tensor, Tensor]]]] = {}
+
+        def get_readers(
+            name: str, count: int, device: torch.device
+        ) -> list[list[tuple[Tensor, Tensor]]]:
+            if (name, device) not in readers:
+                if name == "audio_attn2":
+                    frames = self.locate_audio_tokens(count, fps).clamp(max=latents - 1)
+                else:  # video tokens are ordered by latent frame
+                    frames = torch.arange(count) * latents // count
+                readers[name, device] = [
+                    [_select_nonzero(text, device) for text in video.expand(latents, -1)[frames].T]
+                    for video in weights
+                ]
+            return readers[name, device]
+
+        processors: list[TimelineProcessor] = []
+        timestep = None
+
+        def clear_cache(*_: Any) -> None:
+            for processor in processors:
+                processor.cache.clear()
+
+        def clear_cache_on_new_step(*_: Any) -> None:
+            nonlocal timestep
+            if self.current_timestep is not timestep:
+                timestep = self.current_timestep
+                clear_cache()
+
+        with ExitStack() as stack:
+            for block in self.transformer.transformer_blocks:
+                for name in ("attn2", "audio_attn2"):
+                    attn = getattr(block, name)
+                    stack.callback(attn.set_processor, attn.processor)
+                    locate = partial(get_readers, name)
+                    processors.append(TimelineProcessor(attn.processor, locate, length, use_cache))
+                    attn.set_processor(processors[-1])
+            if hasattr(self.transformer, "prompt_adaln"):  # the timestep modulates the texts
+                hook = self.transformer.register_forward_pre_hook(clear_cache_on_new_step)
+                stack.enter_context(hook)
+            if self.vae is not None:  # free the memory for decoding
+                stack.enter_context(self.vae.decoder.register_forward_pre_hook(clear_cache))
+            yield
+
+    def can_cache_text_projections(self, given: Mapping[str, Any]) -> bool:
+        """Return True if a call with these arguments would reuse keys and values, and has room."""
+        block = self.transformer.transformer_blocks[0]
+        if next(block.parameters()).device != self._execution_device:  # the model is offloaded
+            return False
+        has_extra_passes = any(
+            (given[name] or 0) > _NO_GUIDANCE[name]
+            for name in ("stg_scale", "audio_stg_scale", "modality_scale", "audio_modality_scale")
+        )
+        return has_extra_passes or not hasattr(self.transformer, "prompt_adaln")
+
+
+def _add_timeline_support(call: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap an LTX-2 pipeline's `__call__` so that it accepts motion prompts."""
+    signature = inspect.signature(call)
+
+    @torch.no_grad()
+    def timeline_call(
+        self: _LTX2Mixin,
+        *args: Any,
+        motion_prompt: MotionPrompts | None = None,
+        motion_crossfade: float = 0.0,
+        fps: float | None = None,
+        distilled: bool = False,
+        cache_text_projections: bool | None = None,
+        guider: ContentMotionGuidance | None = None,
+        **options: Any,
+    ) -> Any:
+        """Generate videos with audio. Without the arguments below, this is the diffusers call.
+
+        Args:
+            self: The pipeline.
+            *args: The positional arguments of the diffusers pipeline.
+            motion_prompt: A string, blend or timeline, or a list with one per prompt. With a motion
+                prompt, `num_frames` defaults to 121 and is never predicted from the text.
+            motion_crossfade: The length of cross-fades in video frames.
+            fps: An alias of `frame_rate`.
+            distilled: Use the 8 noise levels of the distilled models, unshifted, and disable all
+                guidance. This overrides the number of steps and the guidance scales.
+            cache_text_projections: Keep the keys and values of a timeline's texts between forward
+                passes, which takes 1.1 GiB per text in bfloat16. By default, they are kept unless
+                the transformer is offloaded. Pass False if a callback changes the weights.
+            guider: An alternative to `guidance_scale`. Only standard CFG is supported.
+            **options: The keyword arguments of the diffusers pipeline.
+
+        Returns:
+            The frames and the audio (B, channels, samples), as in diffusers.
+
+        Raises:
+            MotionPromptError: If a motion prompt is invalid or too long.
+            ValueError: If arguments conflict, or if separate motion guidance is requested.
+        """
+        scales = [options.pop(f"{name}_guidance_scale", None) for name in ("content", "motion")]
+        if scales != [None, None] or (guider and guider != make_guidance(guider.content.value)):
+            raise ValueError(_NO_SEPARATE_GUIDANCE)
+        check_arguments(options, full_signature)
+        bound = signature.bind(self, *args, **options)
+        bound.apply_defaults()
+        kwargs = bound.arguments
+        kwargs["frame_rate"] = fps or kwargs["frame_rate"]
+        if guider is not None:
+            kwargs["guidance_scale"] = guider.content.value
+        with ExitStack() as stack:
+            if distilled:
+                sigmas = DISTILLED_SIGMA_VALUES
+                kwargs |= _NO_GUIDANCE | {"sigmas": sigmas, "num_inference_steps": len(sigmas)}
+                unshifted = {"use_dynamic_shifting": False, "shift": 1.0, "shift_terminal": None}
+                stack.enter_context(self.override_scheduler_config(**unshifted))
+            if motion_prompt is None:
+                return call(**kwargs)
+            _check_motion_arguments(kwargs)
+            if (latents := kwargs["latents"]) is not None and latents.ndim == 5:
+                kwargs["num_frames"] = (latents.shape[2] - 1) * self.frames_per_latent + 1
+            kwargs["num_frames"] = kwargs["num_frames"] or _DEFAULT_FRAMES
+            texts = self.texts(kwargs, motion_prompt, motion_crossfade, kwargs["frame_rate"])
+            videos = [_merge_repeated_texts(*video) for video in texts[PROMPTS]]
+            kwargs["prompt"] = [video_texts[0] for video_texts, _ in videos]
+            if any(
+                not torch.equal(weights, torch.ones_like(weights[:, :1])) for _, weights in videos
+            ):
+                if self.transformer._parallel_config is not None:
+                    raise ValueError(
+                        "LTX-2 timelines and blends do not support context parallelism. Use a "
+                        "single motion prompt or a single device."
+                    )
+                videos = _repeat(videos, kwargs["num_videos_per_prompt"])
+                _expand_batch(kwargs)
+                length = kwargs["max_sequence_length"]
+                if cache_text_projections is None:
+                    cache_text_projections = self.can_cache_text_projections(kwargs)
+                weights = [video_weights for _, video_weights in videos]
+                stack.enter_context(self.concatenate_texts(videos, length))
+                stack.enter_context(
+                    self.apply_timelines(
+                        weights, length, kwargs["frame_rate"], cache_text_projections
+                    )
+                )
+            return call(**kwargs)
+
+    added = inspect.signature(timeline_call).parameters.values()
+    keywords = [parameter for parameter in added if parameter.kind is parameter.KEYWORD_ONLY]
+    full_signature = inspect.Signature([*signature.parameters.values(), *keywords])
+    timeline_call.__signature__ = add_var_keyword(full_signature)  # type: ignore[attr-defined]
+    return timeline_call
+
+
+def _check_motion_arguments(given: Mapping[str, Any]) -> None:
+    """Raise ValueError for diffusers arguments that conflict with motion prompts."""
+    for name, fix in _CONFLICTING_ARGUMENTS.items():
+        if isinstance(given[name], Tensor) or given[name]:
+            raise ValueError(f"`{name}` cannot be combined with `motion_prompt`. {fix}")
+    if given["prompt"] is None:
+        raise ValueError("`prompt` is required.")
+
+
+def _merge_repeated_texts(texts: list[str], weights: Tensor) -> WeightedTexts:
+    """Return the distinct texts and their summed weights (N, T)."""
+    distinct = list(dict.fromkeys(texts))
+    columns = torch.tensor([distinct.index(text) for text in texts])
+    return distinct, torch.zeros(len(weights), len(distinct)).index_add_(1, columns, weights)
+
+
+def _select_nonzero(weights: Tensor, device: torch.device) -> tuple[Tensor, Tensor]:
+    """Return the indices (n,) and values (n, 1) of the nonzero weights."""
+    indices = weights.nonzero()[:, 0]
+    return indices.to(device), weights[indices, None].to(device)
+
+
+def _repeat(items: Sequence[Any], copies: int) -> list[Any]:
+    return [item for item in items for _ in range(copies)]
+
+
+def _expand_batch(kwargs: dict[str, Any]) -> None:
+    """Replace `num_videos_per_prompt` with repeated prompts and images.
+
+    With several prompts, diffusers repeats the embeddings and their masks in different orders.
+    """
+    copies, kwargs["num_videos_per_prompt"] = kwargs["num_videos_per_prompt"], 1
+    for name in ("prompt", "negative_prompt", "image"):
+        if isinstance(kwargs.get(name), list | tuple):
+            kwargs[name] = _repeat(kwargs[name], copies)
+    for name in ("negative_prompt_embeds", "negative_prompt_attention_mask"):
+        if kwargs[name] is not None and len(kwargs[name]) < len(kwargs["prompt"]):
+            kwargs[name] = kwargs[name].repeat_interleave(copies, 0)
+
+
+@wraps(LTX2ImageToVideoPipeline.__call__)
+def _call_image_to_video(self: LTX2ImageToVideoMotionPipeline, **kwargs: Any) -> Any:
+    """Run the diffusers pipeline, which by itself accepts only one image for the whole batch."""
+    if isinstance(images := kwargs["image"], list):
+        prompts = kwargs["prompt_embeds"] if kwargs["prompt"] is None else as_list(kwargs["prompt"])
+        check_length(len(prompts), "image", images)
+        crf = kwargs["image_crf"]
+        if crf := resolve_default_image_crf(self.text_encoder) if crf is None else crf:
+            arrays = (np.array(image.convert("RGB")) for image in images)
+            images = [Image.fromarray(apply_image_conditioning_crf(a, crf)) for a in arrays]
+        kwargs |= {"image": _repeat(images, kwargs["num_videos_per_prompt"]), "image_crf": 0}
+    return LTX2ImageToVideoPipeline.__call__(self, **kwargs)
+
+
+class LTX2ImageToVideoMotionPipeline(_LTX2Mixin, LTX2ImageToVideoPipeline):  # type: ignore[misc]
+    """diffusers' `LTX2ImageToVideoPipeline` with motion prompts.
+
+    `image` may be a list with one PIL image per prompt.
+    """
+
+    __call__ = _add_timeline_support(_call_image_to_video)
+
+    def prepare_latents(self, image: Tensor | None, batch_size: int, *args: Any) -> Any:
+        """Prepare the latents as in diffusers, which needs one image per generator."""
+        if image is not None and len(image) == 1 and any(isinstance(arg, list) for arg in args):
+            image = image.expand(batch_size, -1, -1, -1)
+        return super().prepare_latents(image, batch_size, *args)
+
+
+class LTX2MotionPipeline(_LTX2Mixin, LTX2Pipeline):  # type: ignore[misc]
+    """diffusers' `LTX2Pipeline` (text to video and audio) with motion prompts."""
+
+    image_to_video_class = LTX2ImageToVideoMotionPipeline
+    __call__ = _add_timeline_support(LTX2Pipeline.__call__)
