@@ -156,7 +156,7 @@ def test_cache_shared_across_conditions_is_rejected(ltx: LTXMotionPipeline) -> N
     )
     ltx.transformer.enable_cache(config)
     try:
-        with pytest.raises(ValueError, match="PyramidAttentionBroadcastConfig shares one state"):
+        with pytest.raises(ValueError, match="PyramidAttentionBroadcastConfig shares its state"):
             latents(ltx, motion_prompt=LEFT)
     finally:
         ltx.transformer.disable_cache()
@@ -291,7 +291,7 @@ def test_each_prompt_in_a_batch_uses_its_motion_prompt(wan: WanMotionPipeline) -
         ({"motion_guidance_scale": 7.0}, "requires a `motion_prompt`"),
         ({"motion_prompt": LEFT, "prompt": None}, "`prompt` is required"),
         ({"motion_prompt": [LEFT, UP]}, "has length 2, but the number of prompts is 1"),
-        ({"motion_prompt": [(0, LEFT), (17, UP)]}, "frame 17 is beyond the clip"),
+        ({"motion_prompt": [(0, LEFT), (17, UP)]}, "frame 17 is past the end of the video"),
         (
             {"motion_prompt": [(0, LEFT), (5, UP), (7, LEFT)]},
             (

@@ -111,13 +111,13 @@ def folder(files: Path) -> Iterator[Path]:
         ("generate 'a bell swings' --speed 3px", "3px applies only to motions that travel"),
         (
             "generate --prompts 'my two.csv' --repeat 1000000",
-            "2 prompts with 1,000,000 videos each",
+            "2 prompts with 1,000,000 videos per prompt",
         ),
         ("generate a --negative=~/x --speed 2", "Invalid speed '2'"),
         (f"generate '{'a car ' * 2000}'", "prompt has 11,999 characters, but the limit is 10,000"),
         ("generate a car", "'a' and 'car'"),
         ("generate \N{LEFT DOUBLE QUOTATION MARK}a car", "starts with a curly quote"),
-        ("generate a \N{EN DASH}steps 4", "long dash. Use two hyphens instead: --steps"),
+        ("generate a \N{EN DASH}steps 4", "em dash. Use two hyphens instead: --steps"),
         ("generate 'my two.csv'", "Run `demo-t2v generate --prompts 'my two.csv'`"),
         ("generate clip.yaml", "Run `demo-t2v generate --config clip.yaml`"),
         ("generate cat.jpg", "cat.jpg is a file, not a prompt. Describe the video"),
@@ -151,7 +151,10 @@ def folder(files: Path) -> Iterator[Path]:
             "generate a --motion '1: b; 2: c'",
             "begins at frame 1. The first motion must begin at frame 0",
         ),
-        ("generate a --motion-prompt '0: b; 99: c'", "timeline: frame 99 is beyond the clip; its"),
+        (
+            "generate a --motion-prompt '0: b; 99: c'",
+            "timeline: frame 99 is past the end of the video",
+        ),
         (
             "generate a --motion '0: b' --motion-prompt c",
             "--motion and --motion-prompt cannot be combined",
@@ -162,7 +165,7 @@ def folder(files: Path) -> Iterator[Path]:
         ("generate a --motion-crossfade nan", "motion_crossfade: Input should be a finite number"),
         (
             "generate --model model --prompts late.csv",
-            "id 'x': Invalid timeline: frame 9 is beyond",
+            "id 'x': Invalid timeline: frame 9 is past the end",
         ),
         ("generate --prompts zero.csv", "id 'x': Invalid blend: all weights are 0"),
         ("generate --prompts deep.jsonl", "deep.jsonl: The JSON is nested too deeply"),
@@ -188,7 +191,7 @@ def folder(files: Path) -> Iterator[Path]:
         ),
         (
             "grid --content a --motion falls motion_prompt=b",
-            "takes its motion prompts from --motion",
+            "must be passed with --motion",
         ),
         ("grid --content a --motion falls --out memory://grid", "needs a local output folder"),
         ("grid --content a --motion falls --model sprites-base", "has no motion branch"),

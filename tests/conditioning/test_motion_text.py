@@ -217,8 +217,8 @@ def test_ordinary_text_is_not_a_timeline(text: str) -> None:
 @pytest.mark.parametrize(
     ("text", "line"),
     [
-        ("[0s: a] [2s: b]", "frame 16 is beyond the clip; its last frame is 15"),
-        ("[0s: a] [1s-3s: b]", "'b' ends at frame 23, beyond the clip; its last frame is 15"),
+        ("[0s: a] [2s: b]", "frame 16 is past the end of the video, whose last frame is 15"),
+        ("[0s: a] [1s-3s: b]", "'b' ends at frame 23, but the last frame of the video is 15"),
         (
             "[0s-1.5s: a] [1s: b]",
             "'b' begins at frame 8, but the previous motion ends at frame 11",
@@ -228,14 +228,17 @@ def test_ordinary_text_is_not_a_timeline(text: str) -> None:
             "[0s: a] [1s b]",
             "has a number in brackets without a motion. Use the format `[1s: waves]",
         ),
-        ("[0s: a] [1s: b] c", "'c' has no start time, and no frames are left for it"),
-        ('"0": "a", "16": "b"', "frame 16 is beyond the clip"),
+        (
+            "[0s: a] [1s: b] c",
+            "'c' has no start time, and the other motions already cover every frame",
+        ),
+        ('"0": "a", "16": "b"', "frame 16 is past the end of the video"),
         ('"8": "a", "0": "b"', "frame 0 follows frame 8"),
         ('"0": "a", "0": "b"', "frame 0 follows frame 0"),
         ('"0": "a" "8": "b"', "is not valid JSON. Use the format `"),
         ('"0": "a", "8": 3', "3 is not a string"),
         ("a | ", "the motion prompt at frame 8 is empty"),
-        ("|".join("abcdefghijklmnopq"), "a motion lasts less than a frame in a video of 16 frames"),
+        ("|".join("abcdefghijklmnopq"), "shorter than one frame in a 16-frame video"),
         ("a [0-50] | b [40-90]", "'b [40-90]' begins at 40, but the previous motion ends at 50"),
         ("a [50-0] | b [0-9]", "'a' covers no frames"),
         (
@@ -247,9 +250,9 @@ def test_ordinary_text_is_not_a_timeline(text: str) -> None:
         ('{"local_prompts": "a"}', "local_prompts must be a list of strings"),
         ('{"local_prompts": ["a"], "mode": "hard"}', "unknown key 'mode'. The valid keys are glob"),
         ('{"global_prompt": "a cat", "local_prompts": ["a"]}', "global_prompt 'a cat' differs"),
-        ("0: a\n16: b", "frame 16 is beyond the clip"),
+        ("0: a\n16: b", "frame 16 is past the end of the video"),
         ("0: a\nb", "'b' has no start frame. Use the format `0: falls; 8: grows`"),
-        ("0: a 8: b", "there is no semicolon before `8:`"),
+        ("0: a 8: b", "expected a semicolon before `8:`"),
         ("a; 8: b", "'a' has no start frame"),
         (
             "0-5: a; 8-15: b",
@@ -258,13 +261,17 @@ def test_ordinary_text_is_not_a_timeline(text: str) -> None:
         ("7-0: a; 8: b", "'7-0' ends before it begins"),
         ("8: a; 9: b", "begins at frame 8. The first motion must begin at frame 0"),
         ("0: a; 1.5: b", "'1.5' is not a valid frame"),
-        ("-1: a; 8: b", "'-1' begins before the clip"),
+        ("-1: a; 8: b", "'-1' begins before the start of the video"),
         (
             "0s a; 1s b",
-            "'0s a' should begin with a frame and a colon. Use the format `0: falls; 8: grows`",
+            "'0s a' must begin with a frame number followed by a colon. Use the format `0: falls; "
+            "8: grows`",
         ),
-        ("Scene 1:\na\nScene 2:\nb", "'Scene 1:' should begin with a frame and a colon"),
-        ("0%: a; 50%: b", "'0%: a' should begin with a frame and a colon"),
+        (
+            "Scene 1:\na\nScene 2:\nb",
+            "'Scene 1:' must begin with a frame number followed by a colon",
+        ),
+        ("0%: a; 50%: b", "'0%: a' must begin with a frame number followed by a colon"),
     ],
 )
 def test_invalid_timeline_exits_with_code_2_and_a_one_line_error(
@@ -279,12 +286,12 @@ def test_invalid_timeline_exits_with_code_2_and_a_one_line_error(
     [
         ({}, "it is empty"),
         ({8: "a"}, "it begins at frame 8"),
-        ({"first": "a"}, "'first' is not a frame or a time"),
+        ({"first": "a"}, "'first' is not a valid frame number or timestamp"),
         ([(0, "a"), (8,)], r"\(8,\) has no start frame"),
         ([(0, None)], "None is not a string"),
         ([3], "3 has no start frame"),
         ([["a", "b"]], "'a' has no start frame"),
-        ([(True, "a")], "True is not a frame"),
+        ([(True, "a")], "True is not a valid frame"),
     ],
 )
 def test_invalid_timeline_values_are_rejected(value: Any, line: str) -> None:
@@ -357,7 +364,7 @@ def limits(tiny_pipeline: DemoPipeline) -> FormSpec:
     return FormSpec.of(tiny_pipeline, InferenceConfig())
 
 
-SHORT_CLIP = "beyond the clip|less than a frame|contains a tag"
+SHORT_CLIP = "past the end of the video|shorter than one frame|contains a tag"
 """Errors that occur only in the web UI, whose test model generates 8 frames."""
 
 

@@ -62,7 +62,9 @@ def test_frame_weights_are_nonnegative_and_sum_to_one(lengths: list[int], width:
 
 def test_timeline_must_fit_the_clip() -> None:
     timeline = Timeline((0, 16), ("rises", "falls"))
-    with pytest.raises(MotionPromptError, match="frame 16 is beyond the clip; its last frame is"):
+    with pytest.raises(
+        MotionPromptError, match="frame 16 is past the end of the video, whose last"
+    ):
         timeline.frame_weights(16)
     with pytest.raises(MotionPromptError, match="the segment at frame 16 has 4 frames, fewer than"):
         timeline.frame_weights(20, crossfade=5)

@@ -84,7 +84,7 @@ def test_warnings_are_capped(caplog: pytest.LogCaptureFixture) -> None:
     vocabulary = Vocabulary(SMALL.words, SMALL.prompts)
     vocabulary.warn(["a car falls", *(f"word{letter}" for letter in "abcdefghij")] * 2)
     assert len(caplog.messages) == 6
-    assert caplog.messages[-1].startswith("More prompts")
+    assert caplog.messages[-1].startswith("Other prompts")
 
 
 def test_motion_prompts_are_checked(

@@ -41,7 +41,8 @@ def test_static_and_blinking_videos(tmp_path):
     assert "clips[old] a[/b]" in done.stdout
     assert "temporal flickering" in done.stdout
     # Metrics that lack the same weights share one line, and its URL is not wrapped.
-    missing = "- FID, KID, Inception Score: Requires --inception with torch-fidelity's weights-"
+    missing = "- FID, KID, Inception Score: This metric requires InceptionV3 weights. Pass "
+    missing += "--inception with torch-fidelity's weights-"
     source = "inception-2015-12-05-6726825d.pth (https://github.com/toshas/torch-fidelity/"
     assert missing + source in done.stdout
     results = read_results(tmp_path / "r.json")
@@ -155,7 +156,7 @@ def test_video_with_changing_size_raises(tmp_path):
     joined = (tmp_path / ".a").read_bytes() + (tmp_path / ".b").read_bytes()
     (tmp_path / "one.mpg").write_bytes(joined)
     (video,) = list_videos(tmp_path)
-    with pytest.raises(EvaluationError, match=r"one\.mpg: The frames have different sizes"):
+    with pytest.raises(EvaluationError, match=r"one\.mpg: All frames must have the same size"):
         video.read()
 
 
@@ -165,7 +166,7 @@ def test_mismatched_or_corrupt_frames_raise(tmp_path):
     for number in range(3):
         Image.new("RGB", (32, 32 + number)).save(folder / f"{number}.png")
     (video,) = list_videos(tmp_path / "all")
-    with pytest.raises(EvaluationError, match="one: The frames have different sizes"):
+    with pytest.raises(EvaluationError, match="one: All frames must have the same size"):
         video.read()
     (folder / "1.png").write_bytes(b"no picture")
     with pytest.raises(EvaluationError, match=r"one: 1\.png is truncated or is not a valid"):

@@ -110,8 +110,8 @@ def test_results_record_their_settings(workspace: Path, results_file: Path) -> N
     assert fvd.figure.count == 4
     assert fvd.depends_on["extractor"] == "I3D"
     assert (
-        "Requires --inception with torch-fidelity's weights-inception"
-        in figures["FID"].not_computed
+        "This metric requires InceptionV3 weights. Pass --inception with torch-fidelity's "
+        "weights-inception" in figures["FID"].not_computed
     )
     manifest = read_manifest(results_file.with_suffix(""))
     assert {entry["model_hash"] for entry in manifest.values()} == {fingerprint}

@@ -265,7 +265,10 @@ def bad_folders(tmp_path_factory):
     ("words", "problem"),
     [
         (["--videos", "none"], "none is not a folder of videos"),
-        (["--videos", "others"], "others contains no video with a prompt id such as trained-"),
+        (
+            ["--videos", "others"],
+            "others contains no videos named after a benchmark prompt ID, such as trained-",
+        ),
         (["--videos", "broken"], "trained-000.mp4: FFmpeg cannot read this file as a video"),
         (["--videos", "twice"], "a/trained-000 and b/trained-000 both have the id trained-000"),
         (["--videos", "changed"], "generated from 'a dog', but trained-000 is 'a"),

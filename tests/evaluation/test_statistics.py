@@ -138,7 +138,7 @@ def test_non_finite_values_are_excluded() -> None:
         "skipped 1 video without a prompt",
         "skipped 2 videos with a non-finite value",
     ]
-    with pytest.raises(TooFewVideosError, match="No video has a finite value"):
+    with pytest.raises(TooFewVideosError, match="NaN or infinite for every video"):
         summarize_mean("blur", videos[1:2])
 
 

@@ -327,7 +327,7 @@ def test_clipsim_counts_videos_with_a_prompt(embedder):
         [VideoSource("one", moving_texture(1))],
     )
     (result,) = measure([metric], videos, subject="").metrics
-    assert "Requires prompts, but no video has one" in result.not_computed
+    assert "requires prompts, but no video has one" in result.not_computed
     found = estimate(metric, clip(moving_texture(1)), clip(moving_texture(1), prompt="a key"))
     notes = [
         "skipped 1 video without a prompt",

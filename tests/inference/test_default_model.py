@@ -127,10 +127,10 @@ def test_a_timeline_in_an_order_that_only_sprites_learned() -> None:
 @pytest.mark.parametrize(
     ("prompt", "generated", "explanation"),
     [
-        ("ein Wesen tanzt", "a dog", "Write it in English with one of these: man, woman"),
+        ("ein Wesen tanzt", "a dog", "in English and use one of these characters: man, woman"),
         ("一只狗在跑", "a dog", "does not know these words: 一只狗在跑"),
-        ("...", "a dog", "names no character"),
-        ("a zorblax flies at night", "a bird flies at night", "names no character"),
+        ("...", "a dog", "does not name a character"),
+        ("a zorblax flies at night", "a bird flies at night", "does not name a character"),
         ("a dog and a cat run", "a dog runs", "only one character at a time"),
         ("a dog flies in the park", "a dog jumps in the park", "the dog cannot fly (it can walk,"),
     ],

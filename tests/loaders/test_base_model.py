@@ -138,8 +138,16 @@ def load(pipeline: DemoPipeline, file: Path) -> None:
 @pytest.mark.parametrize(
     ("file", "model", "message"),
     [
-        ("sprites", "tiny", "trained on `sprites` and does not fit `tiny`. Use `--model sprites`"),
-        ("toys.old", "sprites", "trained on `toys` .* does not fit `sprites`. Use `--model toys`"),
+        (
+            "sprites",
+            "tiny",
+            "trained on `sprites` and is not compatible with `tiny`. Use `--model sprites`",
+        ),
+        (
+            "toys.old",
+            "sprites",
+            "trained on `toys` .* is not compatible with `sprites`. Use `--model toys`",
+        ),
         ("custom", "sprites", "not built in .* Pass its base model with `--model`"),
         ("tiny.token", "sprites", "token was trained on `tiny` .* Use `--model tiny`"),
         ("sprites.old-token", "tiny", "token was trained on `sprites` .* Use `--model sprites`"),

@@ -299,7 +299,7 @@ def other_noise(folder: Path) -> None:
         (other_noise, "scheduler_config.json: prediction_type is v_prediction"),
         (
             too_large("text_encoder", "final_layer_norm.bias", float("inf")),  # written last
-            "text_encoder: final_layer_norm.bias contains values that are not finite",
+            "text_encoder: final_layer_norm.bias contains NaN or infinite values",
         ),
         (
             too_large("unet", "conv_in.bias", 1e5),

@@ -91,7 +91,7 @@ def test_incompatible_lora_cannot_be_exported(tiny_pipeline: DemoPipeline, tmp_p
     for words, message in (
         (
             ["motion"],
-            "adapts only DEMO's motion branch, which other tools do not have. Train a LoRA",
+            "adapts only DEMO's motion branch, which other tools do not support. Train a LoRA",
         ),
         (["all"], "is not a LoRA for the ModelScopeT2V UNet. "),
         (["all", "--start-motion"], "--start-motion requires a base model, but all is a LoRA"),

@@ -253,7 +253,10 @@ def test_callback_can_replace_latents_and_interrupt(pipeline: DemoPipeline) -> N
             {"motion_prompt": ["a", "b"]},
             "`motion_prompt` has length 2, but the number of prompts is 1.",
         ),
-        ({"motion_prompt": [(0, "a"), (9, "b")]}, "frame 9 is beyond the clip; its last frame is"),
+        (
+            {"motion_prompt": [(0, "a"), (9, "b")]},
+            "frame 9 is past the end of the video, whose last frame is",
+        ),
         (
             {"negative_prompt": ["a", "b"]},
             "`negative_prompt` has length 2, but the number of prompts is 1.",

@@ -59,7 +59,7 @@ def test_student_timesteps_are_evenly_spaced_below_the_highest_noise_level() -> 
     assert uneven.timesteps.tolist() == [797, 531, 265]
     uneven.set_timesteps(3)  # as in training
     assert uneven.timesteps.tolist() == [797, 531, 265]
-    with pytest.raises(ValueError, match=r"must be linear or scaled_linear.*squaredcos_cap_v2"):
+    with pytest.raises(ValueError, match=r"requires a linear or scaled_linear.*squaredcos_cap_v2"):
         make_student_scheduler({**NOISE, "beta_schedule": "squaredcos_cap_v2"}, 0.8, 4)
 
 

@@ -294,9 +294,7 @@ def test_missing_videos_are_skipped_when_writing_shards(clips: VideoClips, tmp_p
     assert [c.key for c in ShardedClips(tmp_path / "shards", **SMALL)] == ["a.b/3.x"]
     (tmp_path / "b.csv").write_text("videoid,name\ngone,a\n", encoding="utf-8")
     none = VideoClips(tmp_path / "b.csv", folder, **SMALL)
-    with pytest.raises(
-        ClipError, match=r"b\.csv: None of the videos could be read: gone \(No such file"
-    ):
+    with pytest.raises(ClipError, match=r"b\.csv: No video could be read: gone \(No such file"):
         write_shards(none, tmp_path / "none")
     assert not (tmp_path / "none").exists()
 

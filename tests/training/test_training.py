@@ -149,7 +149,7 @@ def test_toys_text_encoder_trains_without_clip(stages: Path, tmp_path: Path) -> 
     content, motion = demo.condition.content_encoder, demo.condition.motion_encoder
     for name, tensor in content.state_dict().items():
         assert torch.equal(motion.state_dict()[name], tensor), name
-    with pytest.raises(ConfigError, match=r"^model: max_position_embeddings is required"):
+    with pytest.raises(ConfigError, match=r"^`model.max_position_embeddings` is required"):
         prepared_task(load(tmp_path, stage | {"model": TOWER}, "none"))
 
 

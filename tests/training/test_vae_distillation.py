@@ -99,7 +99,7 @@ def test_toys_latents_are_low_resolution_images(stages: Path) -> None:
             (f"autoencoder={stages}/autoencoder/final",),
             "This option requires a VAE with 7 latent channels, but .* has 4",
         ),
-        (("model.motion=true",), "The clips have no full-size frames to embed"),
+        (("model.motion=true",), "regularization loss needs full-resolution frames"),
         (
             (
                 f"train_dataset=[{small}, {{type: toys, clips: 9}}]",
@@ -143,7 +143,11 @@ def test_resuming_during_the_crop_phase_requires_the_same_batch_size(
     [
         (STUDENT, ("crop=20",), r"crop \(20\) must be a multiple of .* \(8\)"),
         (STUDENT, ("crop=72",), r"crop \(72\) .* at most 64"),
-        (STUDENT, ("crop=32", "train=encoder"), "crop is not supported when training the encoder"),
+        (
+            STUDENT,
+            ("crop=32", "train=encoder"),
+            "`crop` is not supported when training the encoder",
+        ),
         (STUDENT, ("resolution=128",), "16x16 latents, but the teacher .*8x8"),
         (STUDENT, ("model.colours=3",), "model"),
         (AUTOENCODER, ("crop=40",), r"crop \(40\) .* \(4\) and at most 32"),

@@ -124,7 +124,7 @@ def test_command_writes_a_png(workdir, words):
         ("car --motion-strength 0", "`--motion-strength 0` disables the motion branch"),
         ("car --frames 1", "`--frames` must be at least 2 to show motion, but got 1"),
         ("clip.mp4 --prompt car --frames 5", "Set `--frames` to at most 4"),
-        ("car --against '0: rises; 9: falls'", "frame 9 is beyond the clip"),
+        ("car --against '0: rises; 9: falls'", "frame 9 is past the end of the video"),
         ("car --model sprites-base", "sprites-base has no motion branch"),
     ],
 )

@@ -129,9 +129,9 @@ def test_zero_gpu_errors_reach_the_visitor(tmp_path, tiny_folder):
     video, *errors = re.findall(r"<p role=.*?>(.*)</p>", done.stdout)
     assert video.startswith("1 video in")
     assert errors == [
-        "Caching does not support HeunDiscreteScheduler, which calls the model several times a "
-        "step. Use a scheduler of order 1, such as dpm++.",
-        "Out of memory. Reduce the number of videos, the frames or the resolution.",
+        "Caching does not support HeunDiscreteScheduler, which calls the model multiple times per "
+        "step. Use a scheduler that calls the model once per step, such as dpm++.",
+        "Out of memory. Reduce the number of videos, the number of frames or the resolution.",
         "You have exceeded your free ZeroGPU quota (16s requested vs. 12s left). "
         "Try again in 1:00:00.",
     ]

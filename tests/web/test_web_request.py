@@ -136,7 +136,7 @@ def test_speed_range_matches_the_calibration(tiny_pipeline, monkeypatch):
         ({"motion": "1: rises; 2: falls"}, "Invalid timeline: it begins at frame 1."),
         (
             {"motion": "0: rises; 4: falls"},
-            "Invalid timeline: frame 4 is beyond the clip; its last",
+            "Invalid timeline: frame 4 is past the end of the video, whose last",
         ),
         ({"motion": "0: rises; 3: falls", "motion_crossfade": 2}, "Invalid timeline: the seg"),
         ({"prompt": "", "motions": "falls"}, "Enter 1 to 3 content prompts, one per line (got 0)"),
@@ -331,7 +331,11 @@ def test_prompts_survive_shell_and_cli_parsing(limits, tmp_path, monkeypatch):
         ([(1, "rises"), (0, "falls")], 0, (0, "The first motion must begin at frame 0")),
         ([(0, "rises"), (None, ""), (8, " ")], 0, (2, "the motion prompt at frame 8 is empty")),
         ([(0, "rises"), (None, "falls")], 0, (1, "Enter a start frame")),
-        ([(0, "rises"), (16, "falls")], 0, (1, "frame 16 is beyond the clip; its last frame is")),
+        (
+            [(0, "rises"), (16, "falls")],
+            0,
+            (1, "frame 16 is past the end of the video, whose last frame is"),
+        ),
         ([(0, "rises"), (8, "falls; 9: grows")], 0, (1, "Remove `;`")),
         ([(0, "rises"), (8, "falls"), (12, "grows")], 5, (2, "the segment at frame 8 has 4")),
     ],

@@ -223,7 +223,7 @@ def test_example_videos_are_up_to_date(tmp_path, monkeypatch, model):
 
 
 def test_incompatible_cache_is_rejected(session, tmp_path, monkeypatch):
-    message = "HeunDiscreteScheduler, which calls the model several times"
+    message = "HeunDiscreteScheduler, which calls the model multiple times"
     incompatible = {"scheduler": "heun", "cache": "deep"}
     with pytest.raises(ConfigError, match=message):
         generate_all(session, modify(REQUEST, **incompatible))

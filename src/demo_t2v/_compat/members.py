@@ -162,7 +162,7 @@ def add_member_aliases(cls: type, renames: Mapping[str, str]) -> None:
     original = vars(cls).get("__init_subclass__")
 
     def init_subclass(subclass: Any, /, **kwargs: Any) -> None:
-        parent: Any = super(cls, subclass)  # type: ignore[arg-type]
+        parent: Any = super(cls, subclass)
         (original.__get__(None, subclass) if original else parent.__init_subclass__)(**kwargs)
         _sync_names(subclass, inherited)
 

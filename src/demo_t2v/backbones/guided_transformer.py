@@ -118,8 +118,8 @@ class GuidedTransformer:
     ) -> None:
         if isinstance(cache := getattr(transformer, "_cache_config", None), _SHARED_CACHES):
             raise ValueError(
-                f"{type(cache).__name__} shares one state across conditions, so it cannot be "
-                "combined with `motion_prompt` or `guider`. Use another cache, such as "
+                f"{type(cache).__name__} shares its state across guidance conditions, so it cannot "
+                "be combined with `motion_prompt` or `guider`. Use another cache, such as "
                 "FirstBlockCacheConfig."
             )
         self.transformer, self.inputs, self.guider = transformer, inputs, guider

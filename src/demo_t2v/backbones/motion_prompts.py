@@ -356,7 +356,7 @@ def add_motion_prompt_support(call: Callable[..., Any]) -> Callable[..., Any]:
         first = guider or make_guidance(kwargs["guidance_scale"], *scales)
         if first.bypass.value:
             raise ValueError(
-                "`bypass_guidance_scale` requires a motion branch, which this model lacks."
+                "`bypass_guidance_scale` requires a motion branch, but this model has none."
             )
         second, scale_2 = first, kwargs.get("guidance_scale_2")
         if scale_2 is not None:

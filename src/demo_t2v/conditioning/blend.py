@@ -144,8 +144,8 @@ def make_fade(first: Blend, last: Blend) -> Blend:
     for blend in (first, last):
         if any(start != end for start, end in blend.endpoint_weights):
             raise MotionPromptError(
-                f"Invalid blend: `{blend}` has changing weights, so it cannot also fade into the "
-                "next motion. Use a constant weight for each prompt."
+                f"Invalid blend: `{blend}` has time-varying weights, so it cannot also fade into "
+                "the next motion. Use a constant weight for each prompt."
             )
     if first == last:
         return first

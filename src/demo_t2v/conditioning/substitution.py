@@ -88,8 +88,8 @@ class PromptRewriter:
         if subject and (character := self.grammar.nearest_character(subject.concept)):
             return character
         reasons.append(
-            f"The prompt names no character that {self.name} can show. Write it in English with "
-            f"one of these: {', '.join(self.grammar.characters)}."
+            f"The prompt does not name a character that {self.name} can generate. Write the prompt "
+            f"in English and use one of these characters: {', '.join(self.grammar.characters)}."
         )
         motions = [motion for part in segments or [content] for motion in part.motions]
         return self.grammar.default_character(motions, content.scene)

@@ -75,14 +75,14 @@ class Timeline:
             )
         if self.starts[-1] >= num_frames:
             raise MotionPromptError(
-                f"Invalid timeline: frame {self.starts[-1]} is beyond the clip; its last frame is "
-                f"{num_frames - 1}."
+                f"Invalid timeline: frame {self.starts[-1]} is past the end of the video, whose "
+                f"last frame is {num_frames - 1}."
             )
         for first, second in pairwise((*self.starts, num_frames)):
             if len(self.starts) > 1 and second - first < crossfade:
                 raise MotionPromptError(
                     f"Invalid timeline: the segment at frame {first} has {second - first} frames, "
-                    f"fewer than the cross-fade of {crossfade:g}."
+                    f"which is shorter than the {crossfade:g}-frame cross-fade."
                 )
         starts = torch.tensor(self.starts, dtype=torch.float32)
         centers = torch.arange(num_frames)[:, None] + 0.5 - starts  # (F, P), in frames

@@ -93,8 +93,8 @@ class TimelineReader:
             )
         elif malformed := _find_malformed_entry(entries):
             raise MotionPromptError(
-                f"Invalid timeline: {quoted(malformed):.60} should begin with a frame and a colon. "
-                f"{_EXAMPLE}"
+                f"Invalid timeline: {quoted(malformed):.60} must begin with a frame number "
+                f"followed by a colon. {_EXAMPLE}"
             )
         return text
 
@@ -199,8 +199,8 @@ class TimelineReader:
         starts = [0, *ends[:-1]]
         if any(first >= last for first, last in zip(starts, ends, strict=True)):
             raise MotionPromptError(
-                "Invalid timeline: a motion lasts less than a frame in a video of "
-                f"{self.num_frames} frames."
+                "Invalid timeline: at least one segment would be shorter than one frame in a "
+                f"{self.num_frames}-frame video. Use fewer segments or more frames."
             )
         return _make_timeline(starts, prompts)
 
@@ -239,8 +239,8 @@ class TimelineReader:
         if starts and end is not None and self.num_frames is not None:
             if end > self.num_frames + 1:
                 raise MotionPromptError(
-                    f"Invalid timeline: {quoted(prompts[-1]):.60} ends at frame {end - 1}, beyond "
-                    f"the clip; its last frame is {self.num_frames - 1}."
+                    f"Invalid timeline: {quoted(prompts[-1]):.60} ends at frame {end - 1}, but the "
+                    f"last frame of the video is {self.num_frames - 1}."
                 )
             if end < self.num_frames and rest:
                 starts.append(end)
@@ -252,8 +252,8 @@ class TimelineReader:
                 )
         if rest and rest not in prompts:
             raise MotionPromptError(
-                f"Invalid timeline: {quoted(rest):.60} has no start time, and no frames are left "
-                "for it. Add a start time in brackets, as in `[1s: waves]`."
+                f"Invalid timeline: {quoted(rest):.60} has no start time, and the other motions "
+                "already cover every frame. Add a start time in brackets, as in `[1s: waves]`."
             )
         return _make_timeline(starts, prompts)
 
@@ -262,7 +262,8 @@ class TimelineReader:
         found = _TIME_PATTERN.fullmatch(" ".join(str(time).split()))
         if not found:
             raise MotionPromptError(
-                f"Invalid timeline: {quoted(time):.60} is not a frame or a time. {_EXAMPLE}"
+                f"Invalid timeline: {quoted(time):.60} is not a valid frame number or timestamp. "
+                f"{_EXAMPLE}"
             )
         first, unit, last, last_unit = found.group("first", "unit", "last", "last_unit")
         is_time = bool(unit or last_unit or ":" in found[0])
@@ -287,12 +288,13 @@ class TimelineReader:
             )
         if value < 0:
             raise MotionPromptError(
-                f"Invalid timeline: {quoted(time):.60} begins before the clip. {_EXAMPLE}"
+                f"Invalid timeline: {quoted(time):.60} begins before the start of the video. "
+                f"{_EXAMPLE}"
             )
         value *= self.fps if is_time and self.fps else 1
         if not math.isfinite(value) or (not is_time and value % 1):
             raise MotionPromptError(
-                f"Invalid timeline: {quoted(time):.60} is not a valid frame. {_EXAMPLE}"
+                f"Invalid timeline: {quoted(time):.60} is not a valid frame number. {_EXAMPLE}"
             )
         return round(value)
 
@@ -318,7 +320,7 @@ def _read_entry(text: str) -> tuple[str, str]:
         )
     if mark := _NEXT_TIME_LABEL.search(found["prompt"]):
         raise MotionPromptError(
-            f"Invalid timeline: there is no semicolon before `{mark[0].strip():.60}`. {_EXAMPLE}"
+            f"Invalid timeline: expected a semicolon before `{mark[0].strip():.60}`. {_EXAMPLE}"
         )
     return found["time"], found["prompt"].strip()
 

@@ -225,7 +225,9 @@ class Vocabulary:
             )
             if message and unknown not in self._logged:
                 self._logged.add(unknown)
-                summary = "More prompts contain words that the model was not trained on."
+                summary = (
+                    "Other prompts also contain unknown words. Further warnings are suppressed."
+                )
                 _log.warning("%s", message if len(self._logged) <= _MAX_WARNINGS else summary)
 
 

@@ -177,7 +177,8 @@ def expand_dotted_keys(tree: dict[str, Any], source: str = "") -> dict[str, Any]
         if isinstance(tree.get(parent), dict) and last in tree[parent]:
             where = f"{source}: " if source else ""
             raise ConfigError(
-                f"{where}{key} is set twice, once under its flag name. Remove the duplicate."
+                f"{where}{key} is set twice, under its config key and under its flag name. Remove "
+                "the duplicate."
             )
         assign(tree, key, value)
     return tree

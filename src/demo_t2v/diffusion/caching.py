@@ -54,7 +54,8 @@ class CacheConfig:
         if getattr(scheduler, "order", 1) > 1:
             raise ValueError(
                 f"Caching does not support {type(scheduler).__name__}, which calls the model "
-                "several times a step. Use a scheduler of order 1, such as dpm++."
+                "multiple times per step. Use a scheduler that calls the model once per step, such "
+                "as dpm++."
             )
         if num_steps < self.interval:
             raise ValueError(
@@ -63,10 +64,9 @@ class CacheConfig:
             )
         if self.name == "forecast" and num_steps < MIN_FORECAST_INTERVALS * self.interval:
             raise ValueError(
-                f"The forecast cache needs "
-                f"{MIN_FORECAST_INTERVALS * self.interval} steps with an interval "
-                f"of {self.interval}, but got {num_steps}. Use the deep cache or a smaller "
-                "interval."
+                f"The forecast cache needs at least {MIN_FORECAST_INTERVALS * self.interval} steps "
+                f"with an interval of {self.interval}, but got {num_steps}. Use the deep cache or "
+                "a smaller interval."
             )
 
 

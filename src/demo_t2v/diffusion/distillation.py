@@ -37,8 +37,8 @@ def make_student_scheduler(
     """
     if config["beta_schedule"] not in ("linear", "scaled_linear") or config.get("trained_betas"):
         raise ValueError(
-            "`beta_schedule` must be linear or scaled_linear, without `trained_betas`, but is "
-            f"{config['beta_schedule']}."
+            "Distillation requires a linear or scaled_linear `beta_schedule` and no "
+            f"`trained_betas`, but got {config['beta_schedule']}."
         )
     full = DDIMScheduler(
         num_train_timesteps=config["num_train_timesteps"],

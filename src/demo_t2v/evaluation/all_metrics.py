@@ -53,7 +53,7 @@ def make_metrics(
         for metric in group:
             bound = metric.with_extractor(network) if network else metric
             if metric.needs_real and not with_real:
-                reason = "Requires real videos. Pass their folder with --real."
+                reason = "This metric requires real videos. Pass their folder with --real."
                 missing.append(MetricResult(bound.name, None, {}, reason))
             else:
                 metrics.append(bound)

@@ -67,7 +67,9 @@ def frechet_from_videos(
         features = [item for prompt in prompts for item in prompt]
         count = sum(item.shape[0] for item in features)
         if count < 2:
-            raise TooFewVideosError(f"Requires at least 2 {label} samples, but got {count}.")
+            raise TooFewVideosError(
+                f"This metric requires at least 2 {label} samples, but got {count}."
+            )
         width = features[0].shape[1]
         if len(features) <= width:  # count videos, since their frames are highly correlated
             notes.append(
@@ -109,7 +111,9 @@ def kernel_distance(
     video_sets = _group_by_prompt(metric, videos), _group_by_prompt(metric, real)
     num_prompts = min(map(len, video_sets))
     if num_prompts < 4:
-        raise TooFewVideosError(f"Requires at least 4 distinct prompts, but got {num_prompts}.")
+        raise TooFewVideosError(
+            f"This metric requires at least 4 distinct prompts, but got {num_prompts}."
+        )
     frames = max(video.shape[0] for prompts in video_sets for prompt in prompts for video in prompt)
     size = max(2, min(SUBSET_SIZE // frames, num_prompts // 2))
     rng, repeats = np.random.RandomState(SEED), np.random.default_rng(SEED)
@@ -148,7 +152,9 @@ def inception_score(
     """
     logits = _get_features(metric, videos)
     if len(logits) < GROUPS:
-        raise TooFewVideosError(f"Requires at least {GROUPS} videos, but got {len(logits)}.")
+        raise TooFewVideosError(
+            f"This metric requires at least {GROUPS} videos, but got {len(logits)}."
+        )
     order = np.random.RandomState(SEED).permutation(len(logits))
     bounds = [number * len(logits) // GROUPS for number in range(GROUPS + 1)]
     scores = [

@@ -22,7 +22,9 @@ _OptionalName = Annotated[PathOrName | None, BeforeValidator(none_if_off)]
 
 def _check_name(name: str) -> str:
     if not re.fullmatch(r"[a-z0-9][a-z0-9.-]*", name):
-        raise ValueError(f"must contain only a-z, 0-9, dots and dashes, but got {name[:40]!r}")
+        raise ValueError(
+            f"The name must contain only a-z, 0-9, dots and dashes, but got {name[:40]!r}"
+        )
     return name
 
 

@@ -118,11 +118,11 @@ def _summarize(
     """Apply `estimate` to the finite values, adding notes about any excluded videos."""
     measured = [row for row in videos if metric in row.findings]
     if not measured:
-        problem = "Requires prompts, but no video has one. Pass a prompt file with --prompts."
-        raise TooFewVideosError(problem if videos else "Requires at least one video.")
+        problem = "This metric requires prompts, but no video has one. Pass them with --prompts."
+        raise TooFewVideosError(problem if videos else "This metric requires at least one video.")
     rows = [row for row in measured if isfinite(row.findings[metric].value)]
     if not rows:
-        raise TooFewVideosError("No video has a finite value.")
+        raise TooFewVideosError("This metric is NaN or infinite for every video.")
     findings = [row.findings[metric] for row in rows]
     values = np.array([finding.value for finding in findings], dtype=np.float64)
     result = estimate(values, [row.prompt for row in rows])

@@ -218,7 +218,7 @@ def _read_manifest_entries(folder: Path) -> list[tuple[int, dict[str, Any]]]:
     for entry in entries:
         name, prompt, seed = (entry.get(key) for key in ("file", "prompt", "seed"))
         if not isinstance(prompt, str) or not isinstance(seed, int):
-            raise EvaluationError(f"{manifest} has no valid prompt and seed for {name}.")
+            raise EvaluationError(f"{manifest} does not record a valid prompt and seed for {name}.")
         for key in ("model_hash", "settings"):
             if entry.get(key) != first.get(key):
                 raise EvaluationError(

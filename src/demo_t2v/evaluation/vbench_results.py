@@ -80,7 +80,9 @@ def read_scores(files: Iterable[Path]) -> dict[str, DimensionScore]:
             for entry in entries:
                 name = "/".join(PurePosixPath(entry.video_path).parts[-2:])
                 if name in videos:
-                    raise EvaluationError(f"{file}: {dimension} has two values for {quoted(name)}.")
+                    raise EvaluationError(
+                        f"{file}: {dimension} has duplicate scores for {quoted(name)}."
+                    )
                 videos[name] = entry.video_results * scale
             scores[dimension] = DimensionScore(value, videos)
     return scores

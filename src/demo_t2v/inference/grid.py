@@ -154,7 +154,7 @@ def check_grid(config: InferenceConfig) -> None:
     """Raise ConfigError for options that a grid does not support. Warn about ignored options."""
     if config.motion or config.motion_prompt is not None:
         raise ConfigError(
-            "A grid takes its motion prompts from --motion. Remove the `motion` or "
+            "The motion prompts of a grid must be passed with --motion. Remove the `motion` or "
             "`motion_prompt` config key."
         )
     if "://" in config.out:

@@ -224,7 +224,7 @@ def make_jobs(
     prompts = [*prompts]
     if len(prompts) * repeat > MAX_VIDEOS:
         raise UserError(
-            f"{len(prompts):,} prompts with {repeat:,} videos each exceed the limit of "
+            f"{len(prompts):,} prompts with {repeat:,} videos per prompt would exceed the limit of "
             f"{MAX_VIDEOS:,} videos per command. Split the prompt file or lower --repeat."
         )
     jobs = []

@@ -135,7 +135,7 @@ def have_same_shapes(first: str, second: str) -> bool:
 def describe_mismatch(kind: str, base: BaseModelRecord, model: str | None) -> str:
     """Return the error message for a base model mismatch. `kind` is "LoRA" or "motion token"."""
     return (
-        f"This {kind} was trained on {_describe_base(base)} and does not fit "
+        f"This {kind} was trained on {_describe_base(base)} and is not compatible with "
         f"{_describe_model(model)}. {_suggest_fix(base)}"
     )
 

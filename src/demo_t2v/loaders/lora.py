@@ -186,7 +186,7 @@ def load_lora(
         if base is not None and base.name != (model or CUSTOM):
             raise UserError(f"{label}: {describe_mismatch('LoRA', base, model)}") from None
         raise UserError(
-            f"{label}: This LoRA does not fit the loaded model. Pass its base model with "
+            f"{label}: This LoRA is not compatible with the loaded model. Pass its base model with "
             f"`--model`. {error}"
         ) from None
     except (TypeError, ValueError) as error:  # peft rejected the settings

@@ -211,7 +211,7 @@ def _name_tensors(tensors: Sequence[Tensor], unet: DemoUNet) -> dict[str, Tensor
         if (up.shape[:1], down.shape[1:]) != (shape[:1], shape[1:]) or len(down) != up.shape[1]:
             raise StateDictError(
                 f"The LoRA matrices of {name} have shapes {tuple(up.shape)} and "
-                f"{tuple(down.shape)}, which do not fit its weight of shape {tuple(shape)}."
+                f"{tuple(down.shape)}, which do not match the layer's weight shape {tuple(shape)}."
             )
         if name == _GUIDANCE_EMBEDDING:
             _log.warning(

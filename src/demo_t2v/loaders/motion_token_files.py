@@ -54,16 +54,17 @@ class MotionToken:
         check_name(self.name)
         if self.vectors.ndim != 2 or not self.vectors.numel():
             raise MotionWordError(
-                f"Motion token {self.name} has vectors of shape {tuple(self.vectors.shape)}, but "
-                "(K, D) is expected."
+                f"Motion token {self.name} must have vectors of shape (K, D), but got "
+                f"{tuple(self.vectors.shape)}."
             )
         width = self.vectors.shape[1]
         if self.null_state.shape != (width,):
             raise MotionWordError(
-                f"The `vectors` and `null_state` of motion token {self.name} differ in width."
+                f"The `vectors` and `null_state` of motion token {self.name} have different "
+                "embedding dimensions."
             )
         if not (self.vectors.isfinite().all() and self.null_state.isfinite().all()):
-            raise MotionWordError(f"Motion token {self.name} contains values that are not finite.")
+            raise MotionWordError(f"Motion token {self.name} contains NaN or infinite values.")
 
     def save(self, file: Path) -> None:
         """Write the token to `file` atomically."""
@@ -155,7 +156,7 @@ def check_model(
     fix = "Pass its base model with `--model`, or learn the token again with this model."
     if not same_width:
         raise MotionWordError(
-            f"{source}: This motion token has vectors of width {len(word.null_state)}, but the "
+            f"{source}: This motion token has embedding dimension {len(word.null_state)}, but the "
             f"motion encoder expects {len(expected)}. {fix}"
         )
     if not fits:

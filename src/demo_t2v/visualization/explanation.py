@@ -88,7 +88,8 @@ def check_explainable(
     window = config.window_frames or model.defaults.frames
     if given and config.num_frames > window:
         raise ConfigError(
-            f"An input video must fit in one denoising window. Set `--frames` to at most {window}."
+            "The input video must fit in a single denoising window. Set `--frames` to at most "
+            f"{window}."
         )
     second = replace(replace_motion_prompt(job, against), id="--against")
     check_motion([job, second], config, model.speed_calibration)

@@ -48,7 +48,7 @@ def _describe_error(error: Exception) -> str:
     if isinstance(error, (RequestError, ConfigError, ArithmeticError)):
         return str(error)
     if is_out_of_memory(error):
-        return "Out of memory. Reduce the number of videos, the frames or the resolution."
+        return "Out of memory. Reduce the number of videos, the number of frames or the resolution."
     reason = first_line(as_device_error(error) or error).rstrip(".")
     return f"Generation failed: {reason}."
 

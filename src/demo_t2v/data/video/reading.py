@@ -50,7 +50,7 @@ def read_video(file: Path) -> tuple[NDArray[np.uint8], float]:
         if not frames or not video.rate:
             raise VideoError("The video has no frames.")
         if len({frame.shape for frame in frames}) > 1:
-            raise VideoError("The frames have different sizes.")
+            raise VideoError("All frames must have the same size.")
         return np.stack(frames), float(video.rate)
 
 

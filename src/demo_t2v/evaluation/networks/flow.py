@@ -81,8 +81,9 @@ class VideoFlow(VideoFeatureExtractor):
         """
         if weights is None:
             raise MissingWeightsError(
-                "Requires RAFT weights. Pass torchvision's raft_large_C_T_V1-22a6c225.pth with "
-                "--raft (from https://download.pytorch.org/models/)."
+                "This metric requires RAFT weights. Pass torchvision's "
+                "raft_large_C_T_V1-22a6c225.pth with --raft (from "
+                "https://download.pytorch.org/models/)."
             )
         try:
             raft = Raft(weights)

@@ -53,7 +53,9 @@ class InceptionV3(VideoFeatureExtractor):
         or torch-fidelity is not installed.
         """
         if weights is None:
-            raise MissingWeightsError(f"Requires --inception with {WEIGHTS}.")
+            raise MissingWeightsError(
+                f"This metric requires InceptionV3 weights. Pass --inception with {WEIGHTS}."
+            )
         _check_weights(weights)
         self.sha256 = digest(weights)
         self._device = process_device()
@@ -63,7 +65,7 @@ class InceptionV3(VideoFeatureExtractor):
             )
         except RuntimeError:
             raise EvaluationError(
-                f"{weights} contains the wrong weights. Expected {WEIGHTS}."
+                f"{weights} does not contain InceptionV3 weights. Expected {WEIGHTS}."
             ) from None
         self._network = network.to(self._device)
         super().__init__(feature_cache, max_frames)

@@ -154,8 +154,8 @@ class ImageFeatureExtractor(VideoFeatureExtractor):
         """
         if source is None:
             raise MissingWeightsError(
-                f"Requires {self.option} with a model folder or Hub repository, such as "
-                f"{self.example}."
+                f"This metric requires a pretrained model. Pass {self.option} with a model folder "
+                f"or Hub repository, such as {self.example}."
             )
         silence_library_logs()
         try:

@@ -45,7 +45,9 @@ class VideoMAE(VideoFeatureExtractor):
         model, ModelError if weights are missing, and ConnectionError if the Hub is unreachable.
         """
         if source is None:
-            raise MissingWeightsError(f"Requires --videomae with {WEIGHTS}.")
+            raise MissingWeightsError(
+                f"This metric requires VideoMAE weights. Pass --videomae with {WEIGHTS}."
+            )
         try:
             folder = resolve_component(str(source), "videomae")
         except ModelError as error:

@@ -101,8 +101,9 @@ def _match_videos(folder: Path, prompts: Iterable[SpritePrompt]) -> list[VideoSo
             )
     if not videos_by_id:
         raise EvaluationError(
-            f"{folder} contains no video with a prompt id such as {next(iter(requested), '')}. "
-            "Use --write-prompts FILE.csv to list the ids and prompts."
+            f"{folder} contains no videos named after a benchmark prompt ID, such as "
+            f"{next(iter(requested), '')}. Use --write-prompts FILE.csv to list the ids and "
+            "prompts."
         )
     return [replace(video, prompt=requested[key]) for key, video in videos_by_id.items()]
 

@@ -400,7 +400,7 @@ def _cast(tensor: Tensor, dtype: torch.dtype, name: str) -> Tensor:
     """Return a contiguous copy in `dtype`. `name` is used in error messages."""
     if not tensor.isfinite().all():
         raise ModelError(
-            f"{name} contains values that are not finite, possibly from a float16 overflow. Use a "
+            f"{name} contains NaN or infinite values, possibly from a float16 overflow. Use a "
             "float32 copy of the weights."
         )
     cast = tensor.to(dtype, copy=True).contiguous()  # safetensors rejects shared storage

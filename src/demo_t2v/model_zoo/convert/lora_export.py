@@ -61,7 +61,7 @@ def export_adapter(
     }
     if not shared:
         raise UserError(
-            f"{label} adapts only DEMO's motion branch, which other tools do not have. Train a "
+            f"{label} adapts only DEMO's motion branch, which other tools do not support. Train a "
             "LoRA with `lora.target=all` instead."
         )
     if len(shared) < len(tensors):

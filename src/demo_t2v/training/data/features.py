@@ -155,14 +155,19 @@ def _uses_rendered_latents(config: DenoiserTrainConfig) -> bool:
         return False
     channels, expected = latent_shape(config)[0], get_dataset("toys").latent_channels
     if len(rendered) > 1:
-        problem = "Set this option for all datasets, or cache the features by setting latents."
+        problem = (
+            "Set this option for all datasets, or set `latents` to a folder to cache the features."
+        )
     elif channels != expected:
         problem = (
             f"This option requires a VAE with {expected} latent channels, but {config.autoencoder} "
             f"has {channels}."
         )
     elif has_motion_branch(config) and config.regularization_weight:
-        problem = "The clips have no full-size frames to embed. Set regularization_weight: 0."
+        problem = (
+            "The regularization loss needs full-resolution frames, which this dataset does not "
+            "provide. Set regularization_weight: 0."
+        )
     else:
         return True
     raise ConfigError(f"small_pictures: {problem}")

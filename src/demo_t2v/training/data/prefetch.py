@@ -108,8 +108,8 @@ def _load_with_workers(task: Task, numbers: Iterator[range], workers: int) -> It
     """Load the given micro-batches in order, using forked worker processes."""
     if not hasattr(os, "fork"):
         raise ConfigError(
-            "num_workers is only supported on Linux and macOS. Set num_workers: 0 to load data in "
-            "a thread."
+            "`num_workers` is only supported on Linux and macOS. Set `num_workers: 0` to load data "
+            "in a thread."
         )
     os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")  # silences the fork warning
     loader: DataLoader[Any] = DataLoader(

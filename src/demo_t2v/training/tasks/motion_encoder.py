@@ -42,7 +42,9 @@ class MotionEncoderTask(SimpleTask):
         self.dataset = get_dataset(config.world)
         if config.clip is None:
             if "max_position_embeddings" not in config.model:
-                raise ConfigError("model: max_position_embeddings is required unless clip is set.")
+                raise ConfigError(
+                    "`model.max_position_embeddings` is required unless `clip` is set."
+                )
             tokenizer, sizes = build_tokenizer(config, dict(config.model))
         else:
             tokenizer = load_tokenizer(component_folder(config.clip, "tokenizer"))

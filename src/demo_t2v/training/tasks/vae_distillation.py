@@ -103,8 +103,8 @@ class VaeDistillationTask(SimpleTask):
             )
         if self.config.crop is not None and self.config.train == "encoder":
             raise ConfigError(
-                "crop is not supported when training the encoder, which needs full frames. Remove "
-                "the option."
+                "`crop` is not supported when training the encoder, which needs full frames. "
+                "Remove the option."
             )
         check_crop(self.config.crop, self.factor, self.config.resolution)
 
