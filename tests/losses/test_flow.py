@@ -118,6 +118,42 @@ def test_raft_resizes_its_input_and_rescales_the_final_flow() -> None:
     assert network.weight.grad is None  # frozen
 
 
+class ConvRaft(nn.Module):
+    """A nonlinear stand-in for RAFT that records its batch sizes."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.conv = nn.Conv2d(6, 2, 1)
+        self.batch_sizes: list[int] = []
+
+    def forward(self, first: Tensor, second: Tensor) -> list[Tensor]:
+        self.batch_sizes.append(len(first))
+        return [self.conv(torch.cat([first, second], dim=1)).tanh()]
+
+
+def test_chunked_raft_matches_one_call_and_saves_no_activations() -> None:
+    network = ConvRaft()
+    frames = torch.randn(2, 40, 3, 128, 128, requires_grad=True)
+    saved: list[Tensor] = []
+    with torch.autograd.graph.saved_tensors_hooks(lambda t: saved.append(t) or t, lambda t: t):
+        flow = Raft(network=network)(*frames)
+    assert network.batch_sizes == [32, 8]
+    input_storage = frames.untyped_storage().data_ptr()
+    assert all(not t.numel() or t.untyped_storage().data_ptr() == input_storage for t in saved)
+    expected, weights = network(*frames)[-1], torch.randn_like(flow)
+    assert_close(flow, expected)
+    assert_close(*(torch.autograd.grad(f, frames, weights) for f in (flow, expected)))
+
+
+@pytest.mark.parametrize(("pairs", "size"), [(270, 4), (15, 256), (15, 576), (2, 1440)])
+def test_raft_stays_within_the_batch_limit_of_cudnn(pairs: int, size: int) -> None:
+    """RAFT's `grid_sample` has one batch element per 8x8 pixels."""
+    with torch.device("meta"):
+        network, frames = ConvRaft(), torch.empty(pairs, 3, size, size)
+        assert Raft(network=network)(frames, frames).shape == (pairs, 2, size, size)
+    assert max(network.batch_sizes) * (max(size, 128) // 8) ** 2 <= 65_535
+
+
 def test_raft_weights_are_read_from_a_file(tmp_path: Path) -> None:
     torch.save({"weight": torch.tensor(2.0)}, tmp_path / "raft.pth")
     raft = Raft(tmp_path / "raft.pth", network=FakeRaft())

@@ -8,16 +8,21 @@ from __future__ import annotations
 
 import importlib
 import math
-import pickle
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 import torch
 from einops import rearrange
 from torch import Tensor, nn
 from torch.nn import functional as F
+from torch.utils.checkpoint import checkpoint
 
+from demo_t2v.core.errors import UserError
 from demo_t2v.core.extras import install_command
+from demo_t2v.core.torch_builds import find_torchvision_mismatch
+from demo_t2v.losses.raft_weights import download_default_weights, read_weights
 
 WINDOW: Final = 5
 """Size of the averaging window at each pyramid level, in pixels."""
@@ -29,7 +34,11 @@ DAMPING: Final = 1e-4
 """Added to the mean squared image gradients, so that flow tends to zero in flat regions."""
 _FIRST_CONV_KEY: Final = "feature_encoder.convnormrelu.0.weight"
 _RAFT_LARGE_CHANNELS: Final = 64  # channels of that layer in raft_large (32 in raft_small)
-_WRONG_WEIGHTS_MESSAGE: Final = "{} does not contain weights for this RAFT model."
+_RAFT_CHUNK_PIXELS: Final = 16 * 256 * 256
+"""Maximum number of pixels per RAFT call, summed over the first frames of all pairs. RAFT calls
+`grid_sample` with one batch element per 8x8 pixels, and cuDNN supports at most 65,535."""
+_RAFT_CHUNK_PIXELS_WITH_GRAD: Final = 32 * 128 * 128
+"""The same limit if gradients are needed. The activations of a chunk take 1 GiB in float32."""
 
 
 class FlowEstimator(Protocol):
@@ -147,27 +156,42 @@ def warp(frames: Tensor, flow: Tensor) -> Tensor:
 class Raft(nn.Module):
     """A frozen RAFT model (arXiv 2003.12039) that is differentiable with respect to the frames.
 
+    Frame pairs are processed in chunks with activation checkpointing, so RAFT's activations take
+    the same memory at any batch size.
+
     Args:
-        weights: Path to a torchvision RAFT state dict. If None, torchvision downloads the
-            `raft_small` weights.
+        weights: Path to a torchvision RAFT state dict. If neither `weights` nor `network` is given,
+            torchvision's `raft_small` weights are downloaded once.
         network: A module that maps two batches of frames (N, 3, H, W) in [-1, 1] to a list of
             flows, with the most refined last. H and W are multiples of 8 and at least 128. Defaults
             to torchvision's `raft_small` or `raft_large`, whichever matches `weights`.
 
     Raises:
-        ValueError: If torchvision is not installed or the file does not contain matching weights.
+        UserError: If torchvision cannot be imported, the download fails, or the file does not
+            contain matching weights.
     """
 
     def __init__(self, weights: Path | None = None, network: nn.Module | None = None) -> None:
         super().__init__()
-        state = None if weights is None else _load_weights(weights)
-        self.large = len((state or {}).get(_FIRST_CONV_KEY, ())) == _RAFT_LARGE_CHANNELS
-        self.network = network or _build_raft(self.large, download=state is None)
-        if state is not None:
+        remedy = ""
+        if weights is None and network is None:
+            _import_raft_models()  # fail before downloading
+            weights = download_default_weights()
+            remedy = " Delete the file to download it again."
+        state = {} if weights is None else read_weights(weights)
+        mismatch = UserError(f"{weights} does not contain weights for this RAFT model.{remedy}")
+        if weights is not None and not state:
+            raise mismatch
+        self.large = len(state.get(_FIRST_CONV_KEY, ())) == _RAFT_LARGE_CHANNELS
+        if network is None:
+            models = _import_raft_models()
+            network = (models.raft_large if self.large else models.raft_small)(weights=None)
+        self.network: nn.Module = network
+        if state:
             try:
                 self.network.load_state_dict(state)
             except RuntimeError:
-                raise ValueError(_WRONG_WEIGHTS_MESSAGE.format(weights)) from None
+                raise mismatch from None
         self.requires_grad_(False).eval()
 
     def forward(self, first: Tensor, second: Tensor) -> Tensor:
@@ -175,30 +199,32 @@ class Raft(nn.Module):
         height, width = first.shape[2:]
         scale = max(1.0, 128 / min(height, width))
         size = (8 * math.ceil(height * scale / 8), 8 * math.ceil(width * scale / 8))
+        self.network.to(first.device)
+        estimate: Callable[..., Tensor] = self._estimate
+        max_pixels = _RAFT_CHUNK_PIXELS
+        if torch.is_grad_enabled() and (first.requires_grad or second.requires_grad):
+            estimate = partial(checkpoint, estimate, use_reentrant=False, preserve_rng_state=False)
+            max_pixels = _RAFT_CHUNK_PIXELS_WITH_GRAD
+        chunk_size = max(1, max_pixels // math.prod(size))
+        chunks = zip(first.split(chunk_size), second.split(chunk_size), strict=True)
+        return torch.cat([estimate(*chunk, size) for chunk in chunks])
+
+    def _estimate(self, first: Tensor, second: Tensor, size: tuple[int, int]) -> Tensor:
+        """Run the network on frames resized to `size`, and resize the flow back."""
         frames = (resize(f, size).expand(-1, 3, -1, -1) for f in (first, second))
-        network = self.network.to(first.device)
-        return resize_flow(network(*frames)[-1], (height, width))
+        try:
+            flow = self.network(*frames)[-1]
+        finally:  # checkpointing ends a recomputation with an exception
+            # torchvision keeps the last correlation pyramid, and with it the encoder's activations.
+            correlation = getattr(self.network, "corr_block", None)
+            getattr(correlation, "corr_pyramid", []).clear()
+        return resize_flow(flow, (first.shape[2], first.shape[3]))
 
 
-def _build_raft(large: bool, download: bool) -> nn.Module:
+def _import_raft_models() -> Any:
+    """Import torchvision's optical flow models, raising UserError with the fix on failure."""
     try:
-        models = importlib.import_module("torchvision.models.optical_flow")
-    except ModuleNotFoundError:
-        raise ValueError(
-            f"RAFT requires torchvision. Install it with: {install_command('raft')}"
-        ) from None
-    build = models.raft_large if large else models.raft_small
-    network: nn.Module = build(weights="DEFAULT" if download else None)
-    return network
-
-
-def _load_weights(weights: Path) -> dict[str, Tensor]:
-    try:
-        state = torch.load(weights, map_location="cpu", weights_only=True)
-    except OSError as error:
-        raise ValueError(f"Cannot read {weights} ({error.strerror}).") from None
-    except (RuntimeError, TypeError, EOFError, pickle.UnpicklingError):
-        state = None
-    if not isinstance(state, dict):
-        raise ValueError(_WRONG_WEIGHTS_MESSAGE.format(weights))
-    return state
+        return importlib.import_module("torchvision.models.optical_flow")
+    except (ImportError, RuntimeError):  # a mismatched build raises RuntimeError
+        remedy = find_torchvision_mismatch() or f"Install it with: {install_command('raft')}"
+        raise UserError(f"RAFT requires torchvision. {remedy}") from None

@@ -1,0 +1,168 @@
+"""Diagnose a PyTorch build that does not match torchvision, the NVIDIA driver or the GPU."""
+
+from __future__ import annotations
+
+import ctypes
+import importlib
+import re
+import shlex
+import sys
+from importlib.machinery import PathFinder
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from demo_t2v.core.messages import log_once
+
+_INDEX: Final = "https://download.pytorch.org/whl"
+_TORCHVISION_MINOR_OFFSET: Final = 15
+"""torch 2.N is released together with torchvision 0.(N + 15)."""
+_MIN_DRIVER: Final = {12: 525, 13: 580}
+"""Oldest Linux driver for each major version of CUDA."""
+_TURING: Final = 75
+"""The lowest compute capability that the `cu130` build supports."""
+
+
+class _Version(NamedTuple):
+    """The version of torch or torchvision, such as `2.13.0+cu130`."""
+
+    major: int
+    minor: int
+    patch: int
+    build: str
+    """The local version, such as `cpu` or `cu130`. Empty on macOS."""
+
+    @property
+    def release(self) -> str:
+        return f"{self.major}.{self.minor}.{self.patch}"
+
+    def __str__(self) -> str:
+        return f"{self.release}+{self.build}" if self.build else self.release
+
+    def get_matching_torchvision(self) -> _Version:
+        """Return the torchvision version that was built against this torch version."""
+        return self._replace(major=0, minor=self.minor + _TORCHVISION_MINOR_OFFSET)
+
+
+def _read_version(package: str) -> _Version | None:
+    """Read a package's version without importing it. PyPI's metadata omits the local version."""
+    spec = PathFinder.find_spec(package)  # unlike `importlib.util`, this ignores `sys.modules`
+    if spec is None or spec.origin is None:
+        return None
+    file = Path(spec.origin).with_name("version.py")
+    source = file.read_text(encoding="utf-8") if file.is_file() else ""
+    match = re.search(r"""__version__ = ['"](\d+)\.(\d+)\.(\d+)[^+'"]*\+?([^'"]*)""", source)
+    return _Version(int(match[1]), int(match[2]), int(match[3]), match[4]) if match else None
+
+
+def _format_pip_command(*args: str) -> str:
+    """Format a pip command for this interpreter, whose environment may not be activated."""
+    return f"`{shlex.join([sys.executable, '-m', 'pip', *args])}`"
+
+
+def find_torchvision_mismatch() -> str | None:
+    """Return a message with the fix if torchvision was built for another torch, or else None."""
+    installed = _read_version("torchvision")
+    torch = _read_version("torch") if installed else None
+    if torch is None or installed == (expected := torch.get_matching_torchvision()):
+        return None
+    index = ("--index-url", f"{_INDEX}/{torch.build}") if torch.build else ()
+    requirement = f"torchvision=={expected.release}"
+    command = _format_pip_command("install", "--force-reinstall", "--no-deps", requirement, *index)
+    return (
+        f"torchvision {installed} was not built for torch {torch}. Install the matching build "
+        f"with {command}."
+    )
+
+
+def disable_broken_torchvision() -> None:
+    """Treat torchvision as not installed if it was built for another torch and fails to import.
+
+    transformers imports torchvision whenever it is installed, so the mismatch would otherwise break
+    every model with an unrelated error. torch is imported only if the versions differ.
+    """
+    if "torchvision" in sys.modules or not (mismatch := find_torchvision_mismatch()):
+        return
+    try:
+        importlib.import_module("torchvision")
+    except Exception:  # the type depends on the versions
+        for name in [name for name in sys.modules if name.startswith("torchvision.")]:
+            del sys.modules[name]
+        sys.modules["torchvision"] = None  # type: ignore[assignment]
+        log_once(f"{mismatch} Until then, RAFT and the Inception metrics are unavailable.")
+
+
+def diagnose_unused_gpu() -> str | None:
+    """Explain why torch cannot see this machine's NVIDIA GPU, or return None if there is none.
+
+    Call this function only if torch has found no accelerator.
+    """
+    import torch
+
+    driver = _query_driver_cuda_version()
+    if driver is None:
+        return None
+    if torch.version.cuda is None:
+        problem = (
+            f"This machine has an NVIDIA GPU, but torch {torch.__version__} lacks CUDA support."
+        )
+    elif (needed := int(torch.version.cuda.partition(".")[0])) > driver[0]:
+        required = (
+            f"driver {_MIN_DRIVER[needed]} or newer" if needed in _MIN_DRIVER else "a newer one"
+        )
+        problem = (
+            f"The NVIDIA driver supports only CUDA {driver[0]}.{driver[1]}, but torch "
+            f"{torch.__version__} was built for CUDA {torch.version.cuda} and needs {required}."
+        )
+    else:
+        return None
+    if driver[0] < min(_MIN_DRIVER):
+        return f"{problem} Update the driver, because no supported torch runs on CUDA {driver[0]}."
+    command = _format_install_command("cu126" if driver[0] == 12 else "cu130")
+    update = "Update the driver, or install" if torch.version.cuda else "Install"
+    return f"{problem} {update} a build for this driver with {command}."
+
+
+def diagnose_unsupported_gpu(index: int) -> str | None:
+    """Explain why torch has no kernels for the CUDA device `index`, or return None if it has."""
+    import torch
+
+    if torch.version.cuda is None:  # a ROCm build
+        return None
+    try:
+        major, minor = torch.cuda.get_device_capability(index)
+    except RuntimeError:  # CUDA cannot be initialized, as in a forked data loader worker
+        return None
+    capability = 10 * major + minor
+    targets = re.findall(r"(sm|compute)_(\d+)", " ".join(torch.cuda.get_arch_list()))
+    # Binary kernels (sm) run within one major version, and PTX (compute) on any later GPU.
+    if not targets or any(
+        int(target) <= capability and (kind == "compute" or int(target) // 10 == major)
+        for kind, target in targets
+    ):
+        return None
+    command = _format_install_command("cu126" if capability < _TURING else "cu130")
+    return (
+        f"torch {torch.__version__} has no kernels for the {torch.cuda.get_device_name(index)} "
+        f"(compute capability {major}.{minor}). Install a build for this GPU with {command}."
+    )
+
+
+def _format_install_command(build: str) -> str:
+    """Format the command that switches torch and torchvision to another build of their release."""
+    torch = _read_version("torch")
+    assert torch is not None
+    torch = torch._replace(build=build)
+    packages = f"torch=={torch}", f"torchvision=={torch.get_matching_torchvision()}"
+    return _format_pip_command("install", *packages, "--index-url", f"{_INDEX}/{build}")
+
+
+def _query_driver_cuda_version() -> tuple[int, int] | None:
+    """Return the newest CUDA version that the driver supports, or None if no GPU is visible."""
+    try:
+        driver = ctypes.CDLL("nvcuda.dll" if sys.platform == "win32" else "libcuda.so.1")
+    except OSError:
+        return None
+    version = ctypes.c_int()
+    if driver.cuInit(0) or driver.cuDriverGetVersion(ctypes.byref(version)):  # 0 means success
+        return None
+    return version.value // 1000, version.value % 1000 // 10
