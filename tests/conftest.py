@@ -35,6 +35,11 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ["FORK_SERVER"] = folder.name
         os.environ["HF_MODULES_CACHE"] = f"{folder.name}/modules"  # $HOME may be read-only
         fork_server.write_commands(Path(folder.name))
+        # A placeholder keeps `demo-t2v download base` from fetching RAFT's weights.
+        os.environ["TORCH_HOME"] = f"{folder.name}/torch"
+        raft_weights = Path(folder.name, "torch/hub/checkpoints/raft_small_C_T_V2-01064c6d.pth")
+        raft_weights.parent.mkdir(parents=True)
+        raft_weights.touch()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -1,5 +1,6 @@
 """`demo-t2v download --to FOLDER`, which `models/download.sh` runs."""
 
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -7,11 +8,13 @@ from types import SimpleNamespace
 import pytest
 from huggingface_hub import constants
 
+from demo_t2v.core.errors import UserError
 from demo_t2v.model_zoo.convert import folder_download
 from demo_t2v.model_zoo.convert.download import resolve_official_paths
 from helpers import in_process
 from helpers.http_server import refuse, serve
 from helpers.hub import FolderHub, hub_at
+from helpers.raft_server import WEIGHTS, raft_server
 
 REPOSITORY = "modelscope-damo-text-to-video-synthesis"
 FILES = {
@@ -57,12 +60,13 @@ def test_download_uses_the_official_layout_and_resumes(tmp_path: Path, hub: type
     hub.cut = "open_clip_pytorch_model.bin"
     done = in_process.run(tmp_path, *DOWNLOAD)
     assert done.returncode == 2
-    assert "into models/modelscopet2v; demo.pth, motion_encoder.pth from " in done.stderr
+    assert done.stderr.endswith(f"{REPOSITORY} into models/modelscopet2v.\n")
+    assert [name for name, _ in hub.sent[-2:]] == [*FILES["demo"][1]]  # despite the failure
     hub.cut = ""
     hub.sent.clear()
     done = in_process.run(tmp_path, *DOWNLOAD)
     assert done.returncode == 0, done.stderr
-    assert [name for name, _ in hub.sent] == ["open_clip_pytorch_model.bin", *FILES["demo"][1]]
+    assert [name for name, _ in hub.sent] == ["open_clip_pytorch_model.bin"]
     assert hub.sent[0][1] > 0
     stored = [f"models/modelscopet2v/{name}" for name in FILES["modelscopet2v"][1]]
     stored += [f"models/DEMO/{name}" for name in FILES["demo"][1]]
@@ -77,6 +81,91 @@ def test_download_uses_the_official_layout_and_resumes(tmp_path: Path, hub: type
         done = in_process.run(tmp_path, *DOWNLOAD)
     assert done.returncode == 2
     assert "Try again, or put text2video_pytorch_model.pth, " in done.stderr.splitlines()[-1]
+
+
+@pytest.mark.parametrize("kind", ["larger", "smaller", "link", "broken link", "folder"])
+def test_own_files_are_never_overwritten(tmp_path: Path, hub: type[Hub], kind: str) -> None:
+    own, elsewhere = tmp_path / "models/demo/demo.pth", tmp_path / "mine.pth"
+    own.parent.mkdir(parents=True)
+    if kind == "folder":
+        own.mkdir()
+    elif "link" in kind:
+        own.symlink_to(elsewhere)
+    if kind in ("larger", "smaller", "link"):
+        own.write_text("days of training" * (1 if kind == "smaller" else 100))
+    before = own.lstat()
+    done = in_process.run(tmp_path, *DOWNLOAD)
+    assert (done.returncode, hub.sent) == (2, [])
+    line = done.stderr.splitlines()[-1]
+    assert line.startswith("demo-t2v: models/demo/demo.pth already exists and is not the official")
+    assert "Move or delete it" in line
+    assert (own.lstat().st_ino, own.lstat().st_mtime_ns) == (before.st_ino, before.st_mtime_ns)
+
+
+def test_file_that_appears_during_the_download_is_kept(tmp_path: Path, hub: type[Hub]) -> None:
+    files = folder_download.download_to(tmp_path, dict([FILES["demo"]]))
+    own = next(files).with_name("motion_encoder.pth")
+    own.write_text("days of training")
+    with pytest.raises(UserError, match=r"motion_encoder\.pth already exists"):
+        next(files)
+    assert own.read_text() == "days of training"
+    own.unlink()
+    hub.sent.clear()
+    assert own in folder_download.download_to(tmp_path, dict([FILES["demo"]]))
+    assert (own.read_text(), hub.sent) == (own.name * 100, [])  # the download was kept too
+
+
+def test_lfs_pointer_does_not_count_as_complete_when_offline(tmp_path: Path) -> None:
+    for folder, (_, names) in FILES.items():
+        (tmp_path / "models" / folder).mkdir(parents=True)
+        for name in names:
+            (tmp_path / "models" / folder / name).write_text("weights")
+    (tmp_path / "models/demo/demo.pth").write_text("version https://git-lfs.github.com/spec/v1")
+    with refuse() as address, hub_at(address, tmp_path):
+        done = in_process.run(tmp_path, *DOWNLOAD)
+    assert done.returncode == 2
+    assert "Could not download Ryan-PR/DEMO (" in done.stderr.splitlines()[-1]
+
+
+@pytest.mark.parametrize("destination", [("--to", "models"), ()], ids=["folder", "cache"])
+@pytest.mark.parametrize(
+    ("missing", "other"), [("demo", "modelscopet2v"), ("modelscopet2v", "demo")]
+)
+def test_unreachable_repository_does_not_block_the_other_downloads(
+    tmp_path: Path, hub: type[Hub], missing: str, other: str, destination: tuple[str, ...]
+) -> None:
+    shutil.rmtree(hub.folder / FILES[missing][0])
+    with raft_server(tmp_path) as raft:
+        done = in_process.run(tmp_path, "download", "base", "demo", *destination)
+    assert done.returncode == 2
+    assert FILES[missing][0] in done.stderr.splitlines()[-1]
+    files = [tmp_path / line for line in done.stdout.splitlines()]
+    assert [file.read_text() for file in files] == [name * 100 for name in FILES[other][1]]
+    assert raft.read_bytes() == WEIGHTS
+
+
+@pytest.mark.usefixtures("hub")
+@pytest.mark.parametrize("content", [None, b"a proxy's login page"], ids=["offline", "corrupt"])
+def test_raft_download_failure_is_an_error_only_if_requested(
+    tmp_path: Path, content: bytes | None
+) -> None:
+    with raft_server(tmp_path, content) as raft:
+        for model, code in (("base", 0), ("raft", 2)):
+            done = in_process.run(tmp_path, "download", model)
+            assert done.returncode == code
+            for part in ("Could not download RAFT", "raft_weights=FILE", "flow=lucas_kanade"):
+                assert part in done.stderr.splitlines()[-1]
+    assert not any(raft.parent.iterdir())
+    with raft_server(tmp_path):
+        done = in_process.run(tmp_path, "download", "raft")
+    assert (done.returncode, done.stdout) == (0, f"{raft}\n")
+
+
+def test_destination_that_is_a_file_is_rejected(tmp_path: Path, hub: type[Hub]) -> None:
+    (tmp_path / "models").touch()
+    done = in_process.run(tmp_path, *DOWNLOAD)
+    assert (done.returncode, hub.sent) == (2, [])
+    assert "models: Cannot create this folder" in done.stderr.splitlines()[-1]
 
 
 def test_full_disk_is_reported_before_downloading(

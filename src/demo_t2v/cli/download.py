@@ -8,19 +8,23 @@ from typing import Annotated
 
 import typer
 
+from demo_t2v.core.errors import UserError
+
 
 class PublishedModel(StrEnum):
-    """The models with official weights."""
+    """The pretrained models that the official code uses."""
 
     base = "base"
     demo = "demo"
+    raft = "raft"
 
 
 def download(
     models: Annotated[
         list[PublishedModel] | None,
         typer.Argument(
-            help="Models to download: base, demo or both (default: demo).",
+            help="Models to download: base, demo or raft (default: demo). base includes raft, the "
+            "optical flow model used for training.",
             show_default=False,
         ),
     ] = None,
@@ -35,17 +39,34 @@ def download(
     """Download the official weights to the Hugging Face cache.
 
     Resumes an interrupted download and prints the file paths. Afterward, load the weights with
-    `--model Ryan-PR/DEMO` or the base model's repository ID.
+    `--model Ryan-PR/DEMO` or the base model's repository ID. RAFT's weights always go to the
+    torch.hub cache.
     """
-    from demo_t2v.model_zoo.convert.download import HUB_FILES, describe_licenses
+    from demo_t2v.losses.raft_weights import download_default_weights
+    from demo_t2v.model_zoo.convert.download import HUB_FILES, DownloadError, describe_licenses
     from demo_t2v.model_zoo.convert.download import download as download_files
     from demo_t2v.model_zoo.convert.folder_download import download_to
 
+    requested = models or [PublishedModel.demo]
     files: dict[str, tuple[str, ...]] = {}
-    for model in models or [PublishedModel.demo]:
-        for repository, names in HUB_FILES[model.value].items():
-            files[repository] = tuple(dict.fromkeys((*files.get(repository, ()), *names)))
+    for model in requested:
+        if model is not PublishedModel.raft:
+            for repository, names in HUB_FILES[model.value].items():
+                files[repository] = tuple(dict.fromkeys((*files.get(repository, ()), *names)))
     for line in describe_licenses(files):
         typer.echo(line, err=True)
-    for file in download_files(files) if to is None else download_to(to, files):
-        typer.echo(file)
+    failure = None
+    try:
+        for file in download_to(to, files) if to and files else download_files(files):
+            typer.echo(file)
+    except DownloadError as error:  # RAFT's weights come from another host
+        failure = error
+    if PublishedModel.raft in requested and failure is None:
+        typer.echo(download_default_weights())
+    elif {PublishedModel.base, PublishedModel.raft} & {*requested}:
+        try:
+            typer.echo(f"RAFT's weights are in {download_default_weights()}.", err=True)
+        except UserError as error:
+            typer.echo(f"{error} Generating videos does not need RAFT.", err=True)
+    if failure is not None:
+        raise failure

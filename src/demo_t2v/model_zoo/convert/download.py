@@ -79,6 +79,8 @@ class DownloadError(UserError, ConnectionError):
 def download(files: HubFiles) -> Iterator[Path]:
     """Download the files to the Hub cache and yield their paths, skipping completed files.
 
+    If one repository is unreachable, the other one is still downloaded.
+
     Raises:
         UserError: If there is not enough disk space.
         DownloadError: If a download fails.
@@ -88,19 +90,23 @@ def download(files: HubFiles) -> Iterator[Path]:
         _count_missing_bytes(files),
         "Set HF_HOME to use another disk.",
     )
+    failures = []
     for repository, names in files.items():
         for name in names:
             try:
                 yield _download(repository, name)
             except (hub.RepositoryError, ConnectionError) as error:
-                manual_steps = "; ".join(
-                    f"{', '.join(filenames)} from https://huggingface.co/{source}"
-                    for source, filenames in files.items()
-                )
-                raise DownloadError(
-                    f"Could not download {name} ({first_line(error)}). Try again, or put "
-                    f"{manual_steps} into one folder and pass that folder to --model."
-                ) from None
+                failures.append(f"{name} ({first_line(error)})")
+                break
+    if failures:
+        manual_steps = "; ".join(
+            f"{', '.join(names)} from https://huggingface.co/{repository}"
+            for repository, names in files.items()
+        )
+        raise DownloadError(
+            f"Could not download {' or '.join(failures)}. Try again, or put {manual_steps} into "
+            "one folder and pass that folder to --model."
+        )
 
 
 def check_disk_space(folder: Path, missing: int, remedy: str) -> None:
@@ -118,7 +124,7 @@ def check_disk_space(folder: Path, missing: int, remedy: str) -> None:
 
 
 def _count_missing_bytes(files: HubFiles) -> int:
-    """Return the total size of the uncached files, or 0 if the Hub does not report sizes."""
+    """Return the total size of the uncached files in the repositories that can be reached."""
     missing = 0
     for repository, names in files.items():
         for name in names:
@@ -128,7 +134,7 @@ def _count_missing_bytes(files: HubFiles) -> int:
                 url = hf_hub_url(repository, name)
                 missing += get_hf_file_metadata(url, timeout=hub.FALLBACK_TIMEOUT).size or 0
             except Exception:  # the download itself reports network errors
-                return 0
+                break
     return missing
 
 

@@ -2,28 +2,37 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 from filelock import FileLock
 from huggingface_hub import get_hf_file_metadata, hf_hub_url, try_to_load_from_cache
 from huggingface_hub.file_download import http_get
 from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]
 
+from demo_t2v.core.atomic_io import describe_broken_link, make_folder
 from demo_t2v.core.errors import UserError
 from demo_t2v.loaders.model_folder import first_line
 from demo_t2v.model_zoo.convert.download import FOLDERS, DownloadError, HubFiles, check_disk_space
+
+_LFS_HEADER: Final = b"version https://git-lfs"
+_MAX_LFS_POINTER_BYTES: Final = 1024
 
 
 def download_to(parent: Path, files: HubFiles) -> Iterator[Path]:
     """Download the files to `parent/modelscopet2v` and `parent/demo`, and yield their paths.
 
-    Folders created by `git clone` are reused. Completed files are skipped and partial ones resumed.
+    Folders created by `git clone` are reused, and their Git LFS pointers are replaced. No other
+    file is ever overwritten. Completed files are skipped and partial ones resumed. If one
+    repository is unreachable, the other one is still downloaded.
 
     Raises:
-        UserError: If there is not enough disk space.
+        UserError: If another file is in the way, or if there is not enough disk space. Both are
+            checked before downloading.
         DownloadError: If a download fails.
     """
     folders = {
@@ -31,28 +40,40 @@ def download_to(parent: Path, files: HubFiles) -> Iterator[Path]:
         or parent / names[0]
         for repository, names in FOLDERS.items()
     }
-    parent.mkdir(parents=True, exist_ok=True)
-    repository = ""
-    try:
-        with FileLock(parent / ".download.lock"):
-            downloads = []
-            for repository, names in files.items():
-                downloads += [_Download.plan(repository, folders[repository] / n) for n in names]
-            missing = sum(download.missing for download in downloads)
-            check_disk_space(parent, missing, "Use --to to choose another disk.")
-            for download in downloads:
-                repository = download.repository
-                download.finish()
-                yield download.file
-    except UserError:
-        raise
-    except Exception as error:  # from the Hub client or its HTTP library
+    make_folder(parent)
+    downloads: dict[str, list[_Download]] = {}
+    failures: dict[str, Exception] = {}
+    with FileLock(parent / ".download.lock"):
+        for repository, names in files.items():
+            make_folder(folders[repository])
+            try:
+                downloads[repository] = [
+                    _Download.plan(repository, folders[repository] / name) for name in names
+                ]
+            except Exception as error:  # from the Hub client or its HTTP library
+                failures[repository] = error
+        planned = [download for group in downloads.values() for download in group]
+        for download in planned:
+            download.check_destination()
+        missing = sum(download.missing for download in planned)
+        check_disk_space(parent, missing, "Use --to to choose another disk.")
+        for repository, group in downloads.items():
+            try:
+                for download in group:
+                    download.finish()
+                    yield download.file
+            except UserError:
+                raise
+            except Exception as error:
+                failures[repository] = error
+    if failures:
+        reasons = " or ".join(f"{name} ({first_line(error)})" for name, error in failures.items())
         manual_steps = "; ".join(
             f"{', '.join(names)} from https://huggingface.co/{name} into {folders[name]}"
             for name, names in files.items()
+            if name in failures
         )
-        reason = f"Could not download {repository} ({first_line(error)})."
-        raise DownloadError(f"{reason} Try again, or put {manual_steps}.") from None
+        raise DownloadError(f"Could not download {reasons}. Try again, or put {manual_steps}.")
 
 
 @dataclass(frozen=True)
@@ -72,21 +93,37 @@ class _Download:
     def plan(cls, repository: str, file: Path) -> _Download:
         """Query the Hub for the file size and determine how much remains to be downloaded.
 
-        When offline, an existing file is assumed to be complete.
+        An existing file counts as complete if it has the official size, or if the Hub is offline.
         """
-        present = file.stat().st_size if file.is_file() else 0
+        has_content = file.is_file() and not _is_lfs_pointer(file)
         try:
             metadata = get_hf_file_metadata(hf_hub_url(repository, file.name))
         except Exception:
-            if present:
+            if has_content:
                 return cls(repository, file)
             raise
         size = metadata.size or 0
-        if present == size:
+        if has_content and file.stat().st_size == size:
             return cls(repository, file)
         partial = file.with_name(f"{file.name}.{str(metadata.etag)[:8]}.part")
+        if partial.is_file() and partial.stat().st_size > size:
+            partial.unlink()
         downloaded = partial.stat().st_size if partial.is_file() else 0
         return cls(repository, file, partial, size, size - downloaded)
+
+    def check_destination(self) -> None:
+        """Raise UserError if the download would replace anything but a Git LFS pointer."""
+        if self.partial is None or not os.path.lexists(self.file) or _is_lfs_pointer(self.file):
+            return
+        if self.file.is_file():
+            detail = f"it has {self.file.stat().st_size:,} bytes instead of {self.size:,}"
+        else:
+            detail = describe_broken_link(self.file) or "it is a folder"
+        raise UserError(
+            f"{self.file} already exists and is not the official file ({detail}), so it was not "
+            "overwritten. Move or delete it, or download to another folder with "
+            "`demo-t2v download --to FOLDER`."
+        )
 
     def finish(self) -> None:
         """Copy the file from the Hub cache, or download it.
@@ -95,9 +132,8 @@ class _Download:
         """
         if self.partial is None:
             return
-        self.file.parent.mkdir(exist_ok=True)
         cached = try_to_load_from_cache(self.repository, self.file.name)
-        if isinstance(cached, str):
+        if isinstance(cached, str) and Path(cached).stat().st_size == self.size:
             shutil.copyfile(cached, self.partial)
         else:
             with self.partial.open("ab") as stream:
@@ -109,4 +145,11 @@ class _Download:
                     expected_size=self.size,
                     displayed_filename=self.file.name,
                 )
+        self.check_destination()  # a download can take hours, so a file may have appeared since
         self.partial.replace(self.file)
+
+
+def _is_lfs_pointer(file: Path) -> bool:
+    """Return whether `file` is the placeholder that `git clone` leaves without Git LFS."""
+    is_small = file.is_file() and file.stat().st_size < _MAX_LFS_POINTER_BYTES
+    return is_small and file.read_bytes().startswith(_LFS_HEADER)
