@@ -7,6 +7,7 @@ VENV := .venv
 RUN := $(VENV)/bin/python -m
 # Bytecode is compiled on first import. Precompiling all packages would take longer than installing them.
 INSTALL := $(RUN) pip install --quiet --disable-pip-version-check --no-compile --constraint constraints.txt
+TORCH_INDEX := $(firstword $(filter https://download.pytorch.org/%,$(PIP_EXTRA_INDEX_URL)))
 PYTEST := $(RUN) pytest --numprocesses auto --maxprocesses 4 --max-worker-restart 0 \
 	--dist loadgroup --no-loadscope-reorder
 REFERENCES := torchvision==0.28.0 torch-fidelity==0.4.0 bitsandbytes==0.50.2 \
@@ -19,9 +20,10 @@ demo: $(VENV)/.core
 	time $(RUN) demo_t2v generate "$$PROMPT" --out outputs/demo --overwrite
 
 # ARGS="--max-memory 4GB" passes options to `demo-t2v generate`, which picks the fastest offloading strategy that fits.
+# Without a usable GPU, the target stops before downloading, unless ARGS contains `--device cpu`.
 # A batch size of 1 needs the least VRAM. Offloading needs accelerate, which is part of the `train` extra.
 published: $(VENV)/.train
-	@echo "Generating three videos with the official DEMO weights. Without a GPU, each takes about an hour."
+	$(VENV)/bin/python scripts/check_device.py $(ARGS)
 	$(RUN) demo_t2v download --to models
 	$(RUN) demo_t2v generate --prompts prompts/published.txt --model models/demo \
 		--out outputs/published --overwrite --batch-size 1 $(ARGS)
@@ -58,9 +60,11 @@ bench: $(VENV)/.dev
 clean:
 	rm -rf $(VENV) dist site .coverage* .hypothesis .import_linter_cache .pytest_cache .ruff_cache
 
+# The environment remembers a PyTorch index, so that a later `pip install` gets a torchvision that matches its torch.
 # Containers set PYTHONDONTWRITEBYTECODE, which would recompile every package on each start.
 $(VENV)/bin/python:
 	$(PYTHON) -m venv $(VENV)
+	$(if $(TORCH_INDEX),$(RUN) pip config --quiet --site set global.extra-index-url $(TORCH_INDEX))
 	echo 'import sys; sys.dont_write_bytecode = False' > \
 		"$$($(VENV)/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/keep_bytecode.pth"
 

@@ -14,7 +14,11 @@ import torch
 from PIL import Image
 
 from demo_t2v.config import ConfigError, InferenceConfig
-from demo_t2v.core.build_tools import check_compiler, warn_about_build_locks
+from demo_t2v.core.build_tools import (
+    announce_deepspeed_builds,
+    check_compiler,
+    warn_about_build_locks,
+)
 from demo_t2v.core.errors import UserError
 from demo_t2v.inference.runner import Runner
 from demo_t2v.loaders.lora import add_lora
@@ -134,3 +138,22 @@ def test_cli_output_matches_with_and_without_compile(
         frames.append([np.asarray(Image.open(file)) for file in sorted(out.glob("*/*.png"))])
     assert np.ptp(frames[0]) > 0
     assert np.abs(np.subtract(*frames, dtype=int)).max() <= 2
+
+
+def test_deepspeed_announces_only_operators_that_are_not_built_yet(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    from deepspeed.ops.op_builder.builder import OpBuilder
+    from deepspeed.ops.op_builder.cpu import CPUAdamBuilder
+
+    monkeypatch.setenv("TORCH_EXTENSIONS_DIR", str(tmp_path))
+    monkeypatch.setattr(
+        OpBuilder, "jit_load", lambda _: (tmp_path / "cpu_adam/cpu_adam.so").touch()
+    )
+    caplog.clear()
+    for _ in range(2):
+        announce_deepspeed_builds()
+    for _ in range(2):
+        CPUAdamBuilder().jit_load()
+    (message,) = caplog.messages
+    assert message.startswith("DeepSpeed is compiling its cpu_adam operator.")

@@ -3,11 +3,14 @@
 import errno
 import shlex
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import torch
 
+import check_device
 from demo_t2v.model_zoo.convert import importer
 from helpers import in_process
 from helpers.http_server import serve
@@ -67,3 +70,51 @@ def test_make_published_downloads_and_generates(
     names = [Path(line).stem for line in made.stdout.splitlines()]
     assert [name[:12] for name in names] == ["1-slow-motio", "2-an-old-man", "3-jockeys-ra"]
     assert made.stderr.startswith("3 generated (")
+
+
+def dry_run(target: str, folder: Path, *variables: str) -> list[str]:
+    make = ("make", "--dry-run", target, f"VENV={folder}/venv", *variables)
+    done = subprocess.run(make, cwd=ROOT, capture_output=True, text=True, check=True)
+    return done.stdout.splitlines()
+
+
+@pytest.mark.skipif(torch.accelerator.is_available(), reason="requires a machine without a GPU")
+@pytest.mark.parametrize(
+    ("args", "message"),
+    [
+        (SMALL, "No GPU found. To generate on the CPU, which takes about an hour per video, run `"),
+        ("--device cuda", "Device cuda is not available."),
+        ("--max-memroy 4GB", "No such option: --max-memroy"),
+        ("--device cpu --steps 0", "num_inference_steps"),
+        ("--device cpu --max-memory 4GB --quiet", None),
+        ("device=cpu", None),
+    ],
+)
+def test_device_and_options_are_checked_before_downloading(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    args: str,
+    message: str | None,
+) -> None:
+    recipe = dry_run("published", tmp_path, f"ARGS={args}")
+    download = next(number for number, line in enumerate(recipe) if "demo_t2v download" in line)
+    _, *command = shlex.split(recipe[download - 1])
+    assert command[0] == "scripts/check_device.py"
+    monkeypatch.setattr(sys, "argv", command)
+    if message is None:
+        check_device.main()
+        assert capsys.readouterr().out.startswith("Using CPU with ")
+        return
+    with pytest.raises(SystemExit, match="2"):
+        check_device.main()
+    (line,) = capsys.readouterr().err.splitlines()
+    assert message in line
+
+
+def test_environment_remembers_only_a_pytorch_index(tmp_path: Path) -> None:
+    index, other = "https://download.pytorch.org/whl/cpu", "https://user:token@example.org/simple"
+    recipe = dry_run("demo", tmp_path, f"PIP_EXTRA_INDEX_URL={other} {index}")
+    (line,) = (line for line in recipe if "pip config" in line)
+    assert line.endswith(f"--site set global.extra-index-url {index}")
+    assert "pip config" not in "".join(dry_run("demo", tmp_path, f"PIP_EXTRA_INDEX_URL={other}"))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import inspect
 import logging
 import os
 import shutil
@@ -10,6 +12,7 @@ import sysconfig
 from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
 from demo_t2v.core.errors import UserError
 
@@ -54,6 +57,27 @@ def warn_about_build_locks() -> None:
             "the file.",
             lock,
         )
+
+
+def announce_deepspeed_builds() -> None:
+    """Make DeepSpeed log a warning before it compiles an operator, which it does silently."""
+    from deepspeed.ops.op_builder.builder import OpBuilder
+    from torch.utils.cpp_extension import _get_build_directory
+
+    jit_load = inspect.unwrap(OpBuilder.jit_load)  # repeated calls must not nest the wrapper
+
+    @functools.wraps(jit_load)
+    def announce_and_load(builder: Any, *args: Any, **kwargs: Any) -> Any:
+        folder = Path(_get_build_directory(builder.name, verbose=False))
+        if not any(folder.glob(f"{builder.name}*.so")):
+            _log.warning(
+                "DeepSpeed is compiling its %s operator. This happens once per PyTorch build and "
+                "can take several minutes.",
+                builder.name,
+            )
+        return jit_load(builder, *args, **kwargs)
+
+    OpBuilder.jit_load = announce_and_load
 
 
 def _check_tools(

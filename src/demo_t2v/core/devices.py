@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import local_rank, world_size
+from demo_t2v.core.messages import log_once
+from demo_t2v.core.torch_builds import diagnose_unsupported_gpu, diagnose_unused_gpu
 
 if TYPE_CHECKING:
     import torch
@@ -32,13 +34,20 @@ def resolve_device(device: str, dtype: str) -> tuple[str, str]:
 
     The device `auto` selects the available accelerator and falls back to the CPU. If no device
     index is given, the index is derived from the local rank. The dtype `auto` selects float16 on
-    accelerators and float32 on the CPU. Raises UserError if the device is unavailable.
+    accelerators and float32 on the CPU.
+
+    If `auto` falls back to the CPU although the machine has a GPU, a warning explains why. Raises
+    UserError if the device is unavailable or if this build of torch does not support it.
     """
     accelerator = _get_accelerator_type()
     if device == "auto":
         device = accelerator or "cpu"
+        if accelerator is None and (problem := diagnose_unused_gpu()):
+            log_once(f"Running on the CPU. {problem}")
     kind, _, index = device.partition(":")
     count = _count_devices(kind)
+    if kind == "cuda" and not count and (problem := diagnose_unused_gpu()):
+        raise UserError(f"Device {device} is not available. {problem}")
     if not count or int(index or 0) >= count:
         indices = range(_count_devices(accelerator)) if accelerator else ()
         available = ["cpu", *(f"{accelerator}:{index}" for index in indices)]
@@ -49,7 +58,10 @@ def resolve_device(device: str, dtype: str) -> tuple[str, str]:
         dtype = "float32" if kind == "cpu" else "float16"
     if kind == "cpu":
         return kind, dtype
-    return f"{kind}:{index or local_rank() % count}", dtype
+    number = int(index or local_rank() % count)
+    if kind == "cuda" and (problem := diagnose_unsupported_gpu(number)):
+        raise UserError(f"{problem} To run on the CPU instead, set CUDA_VISIBLE_DEVICES=-1.")
+    return f"{kind}:{number}", dtype
 
 
 def process_device() -> str:
