@@ -66,7 +66,7 @@ def test_timeline_must_fit_the_clip() -> None:
         MotionPromptError, match="frame 16 is past the end of the video, whose last"
     ):
         timeline.frame_weights(16)
-    with pytest.raises(MotionPromptError, match="the segment at frame 16 has 4 frames, fewer than"):
+    with pytest.raises(MotionPromptError, match="the segment at frame 16 has 4 frames, which is"):
         timeline.frame_weights(20, crossfade=5)
 
 

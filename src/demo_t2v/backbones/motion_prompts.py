@@ -104,7 +104,7 @@ class MotionPromptMixin(DownloadMixin):
 
     @property
     def frames_per_latent(self) -> int:
-        """The number of video frames per latent frame. The first latent frame covers just one."""
+        """The number of video frames per latent frame. The first latent frame is an exception."""
         raise NotImplementedError
 
     def count_latent_frames(self, num_frames: int) -> int:
@@ -238,7 +238,7 @@ class MotionPromptMixin(DownloadMixin):
         }
 
     def cut_prompt(self, prompt: str, motions: Sequence[str], length: int) -> str:
-        """Truncate `prompt` so that it fits in `length` tokens with the longest of `motions`.
+        """Truncate `prompt` so that it and the longest motion prompt fit in `length` tokens.
 
         A warning lists the removed words.
 

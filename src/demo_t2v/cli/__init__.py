@@ -137,7 +137,7 @@ def _walk_commands(command: Any) -> Iterator[Any]:
 
 
 def _customize_command(command: Any, ctx: Any) -> None:
-    """Install the help formatter, add `-o` for `--out`, and hide the `<bool>` after switches."""
+    """Install the help formatter, add `-o` for `--out`, and hide the metavar of boolean flags."""
     command.format_help = partial(format_help, command)
     for parameter in command.get_params(ctx):
         if getattr(parameter, "is_flag", False) and parameter.metavar is None:
@@ -211,7 +211,7 @@ def escape_unencodable_output() -> None:
 
 
 def _escape_character(error: UnicodeError) -> tuple[str | bytes, int]:
-    """Pass undecodable file name bytes through, and backslash-escape other characters."""
+    """Backslash-escape an unencodable character, but keep raw bytes from file names as is."""
     assert isinstance(error, UnicodeEncodeError)
     error.end = error.start + 1  # handle one character at a time
     is_raw_byte = "\udc80" <= error.object[error.start] <= "\udcff"

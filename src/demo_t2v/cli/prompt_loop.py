@@ -86,7 +86,7 @@ def _parse_line(context: Any, line: str, settings: InferenceConfig) -> Inference
 def _generate(
     settings: InferenceConfig, overwrite: bool, loaded: dict[str, Runner], initial: InferenceConfig
 ) -> None:
-    """Generate the videos, labeling their files with the options that differ from `first`."""
+    """Generate the videos, adding any options that differ from `first` to their file names."""
     label = "-".join(
         f"{flag(key).removeprefix('--')}-{getattr(settings, key)}"
         for key, (_, option) in inference_options().items()
@@ -103,7 +103,7 @@ def _generate(
 
 
 def _split_prompt_and_options(line: str) -> tuple[str, list[str]]:
-    """Split a line into the prompt, which needs no quotes, and the option arguments after it."""
+    """Split an input line into an unquoted prompt and the options that follow it."""
     for word in re.finditer(r"\S+", line):
         is_key_and_value = is_override(word[0]) and resembles_key(
             word[0].partition("=")[0], InferenceConfig

@@ -120,7 +120,7 @@ class _WarningHandler(logging.Handler):
             self.hidden[location] = self.hidden.get(location, (0, ""))[0] + 1, line
 
     def flush(self) -> None:
-        """Print the count and the most recent of the warnings suppressed per source line."""
+        """For each source line, print the number of suppressed warnings and the latest one."""
         for count, line in self.hidden.values():
             typer.echo(
                 f"Suppressed {count:,} similar warning{'s' * (count != 1)}. The last was: {line}",
@@ -145,7 +145,7 @@ def limit_repeated_warnings() -> Iterator[None]:
 
 
 class _ResilientFile(FileIO):
-    """A file that ignores write errors and switches to the null device if its reader exits.
+    """A file that ignores write errors and switches to the null device on a broken pipe.
 
     If the disk is full, only the current write is lost.
     """
@@ -168,7 +168,7 @@ def _redirect_to_null(fd: int) -> None:
 
 
 def protect_standard_streams() -> None:
-    """Keep the process running if a standard stream is closed or the reader of stderr exits.
+    """Keep the process running if a standard stream is closed or stderr is a broken pipe.
 
     Closed streams are reopened on the null device, so that the next file to be opened does not
     reuse the descriptor and receive the stream's output.
@@ -190,7 +190,7 @@ def protect_standard_streams() -> None:
 def reserve_stdout() -> Iterator[TextIO]:
     """Yield the real stdout while redirecting library and compiler output to stderr.
 
-    The process keeps running if the reader of stdout exits.
+    A broken pipe on stdout does not stop the process.
     """
     sys.stdout.flush()
     with TextIOWrapper(BufferedWriter(_ResilientFile(os.dup(1), "w"))) as report:

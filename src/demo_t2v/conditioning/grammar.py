@@ -35,7 +35,7 @@ class Grammar:
     accepts_any_phrase: bool = False
 
     def nearest_character(self, name: str) -> str | None:
-        """Return `name` if it is a known character, or else its fallback character or None."""
+        """Return `name` if it is a known character, otherwise its fallback (or None)."""
         return name if name in self.characters else self.character_fallbacks.get(name)
 
     def default_character(self, motions: Sequence[Motion], scene: str) -> str:

@@ -1,10 +1,10 @@
 """Control the speed of a motion with a calibrated scalar.
 
-This scalar, the knob, interpolates the motion embeddings linearly: -1 gives the embeddings of the
-prompt with "slowly", 0 the plain prompt, and 1 the prompt with "quickly". The direction between the
-embeddings of two prompts controls an attribute continuously, much as Concept Sliders (arXiv
-2311.12092) do in weight space. A calibration stores the measured speed of a model's videos at
-several knob values, and the knob for a requested speed is interpolated from them.
+This scalar, called the knob, interpolates the motion embeddings linearly: -1 gives the embeddings
+of the prompt with "slowly", 0 the plain prompt, and 1 the prompt with "quickly". The direction
+between the embeddings of two prompts controls an attribute continuously, much as Concept Sliders
+(arXiv 2311.12092) do in weight space. A calibration stores the measured speed of a model's videos
+at several knob values, and the knob for a requested speed is interpolated from them.
 """
 
 from __future__ import annotations

@@ -99,7 +99,7 @@ class TimelineReader:
         return text
 
     def read_json(self, text: str) -> str | Timeline:
-        """Parse a JSON timeline, or the FizzNodes variant with fades and no braces."""
+        """Parse a JSON timeline or a FizzNodes schedule, which has no braces and implies fades."""
         text = text if '"' in text else re.sub(_QUOTE, '"', text)
         if text[0] != '"':
             return self.read_value(_parse_json(text))
@@ -209,9 +209,9 @@ class TimelineReader:
     ) -> Timeline:
         """Build a timeline from (time, motion prompt) pairs.
 
-        Frames not covered by an entry use the motion prompt `rest`. If `rest` is empty, the last
-        motion continues to the end of the clip. If `rest` is empty and `fills` is True, the first
-        motion is also extended back to frame 0.
+        Frames not covered by an entry use the fallback motion prompt `rest`. Without a fallback,
+        the last motion continues to the end of the clip and, if `fills` is True, the first motion
+        starts at frame 0.
         """
         starts: list[int] = []
         prompts: list[Any] = []

@@ -79,7 +79,7 @@ class Vocabulary:
         return cls(sorted(words), list(prompts), similar or {})
 
     def join(self, other: Vocabulary) -> Vocabulary:
-        """Merge this vocabulary with `other`, using the note of `other` and its prompts first."""
+        """Merge this vocabulary with `other`, whose note and prompts take precedence."""
         prompts = dict.fromkeys([*other.prompts, *self.prompts])
         return replace(
             self,
@@ -122,14 +122,14 @@ class Vocabulary:
 
     @cached_property
     def _known_texts(self) -> dict[str, set[str]]:
-        """The set of words in each known prompt and each phrase in `parts`."""
+        """One set of words for each known prompt and for each phrase in `parts`."""
         return {text: set(tokenize(text)) for text in chain(self.prompts, *self.parts)}
 
     @cached_property
     def _subject_actions(self) -> list[list[str]]:
-        """The tokenized phrases of the first caption slot, each a character followed by an action.
+        """The tokenized "character action" phrases from the first entry of `parts`.
 
-        If all characters share the same actions, the slot holds only the character.
+        If all characters share the same actions, each phrase contains only the character.
         """
         texts = self.parts[0] if self.parts else ()
         clips = ([word for word in tokenize(text) if word not in _STOP_WORDS] for text in texts)
@@ -167,7 +167,7 @@ class Vocabulary:
         return best, similarity(best) > 0
 
     def _find_equivalents(self, token: str) -> Iterator[str]:
-        """Yield known equivalents of a word such as `frog's`, or of an emoji's name."""
+        """Yield known words that are equivalent to a word (such as `frog's`) or to an emoji."""
         names = re.findall(r"\w+", token) or unicodedata.name(token, "").lower().split()
         for name in names:
             singular = name.removesuffix("s")

@@ -29,8 +29,7 @@ class Option:
         metavar: Placeholder for the value in `--help`.
         shapes_video: Whether the option affects the video and is therefore stored in the manifest.
         label: Label in the web UI. Derived from the flag by default.
-        section: Title of the `--help` group that starts with this option and extends to the next
-            option that sets a section.
+        section: Title of a new `--help` group, which contains this option and the following ones.
         default: Description of the default, shown instead of the field's default value.
         common: Whether `generate --help` lists the option among the common options at the top.
     """
@@ -67,7 +66,7 @@ class StrictConfig(BaseModel):
     """Alias of `mutually_exclusive`. Subclasses may define or read either name."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Keep `mutually_exclusive` and `rivals` in sync. The most derived definition wins."""
+        """Keep `mutually_exclusive` in sync with its legacy alias, `rivals`."""
         super().__init_subclass__(**kwargs)
         for base in cls.__mro__:
             if defined := [name for name in ("mutually_exclusive", "rivals") if name in vars(base)]:

@@ -98,7 +98,7 @@ def unique_suffix() -> str:
 
 @contextmanager
 def temporary_path(path: Path, suffix: str = "") -> Iterator[Path]:
-    """Yield a temporary path next to `path`. The temporary path is cleared on entry and exit.
+    """Yield a temporary path next to `path`. Any file there is deleted on entry and on exit.
 
     `suffix` is added to the name and must differ between processes that may write `path`
     concurrently. Write failures inside the block are re-raised as an OSError that names `path`.
@@ -119,7 +119,7 @@ def temporary_path(path: Path, suffix: str = "") -> Iterator[Path]:
 
 
 def _get_write_errno(error: Exception, partial: Path) -> int:
-    """Return the errno of a failed write to `partial` or of a disk error, or 0 for other errors."""
+    """Return the errno if the error is a disk error or a failed write to `partial`, else 0."""
     if isinstance(error, OSError) and error.errno:
         code, filename = error.errno, str(error.filename or "")
     else:  # Rust libraries such as safetensors only report the errno in the message
@@ -129,7 +129,7 @@ def _get_write_errno(error: Exception, partial: Path) -> int:
 
 
 def remove_stale_temp_files(folder: Path) -> None:
-    """Delete temporary files left behind by killed processes, once they are a day old."""
+    """Delete temporary files that killed processes left behind more than a day ago."""
     with temporary_path(folder / "now", unique_suffix()) as new:
         new.touch()
         now = new.stat().st_mtime  # the file system's clock may differ from the local clock
@@ -189,8 +189,8 @@ def rename(partial: Path, path: Path, replaced: str = "") -> None:
 def rename_to_new(partial: Path, path: Path) -> bool:
     """Move a file or non-empty folder to `path`, or return False if `path` already exists.
 
-    If several processes race, exactly one succeeds on any file system, because the destination of a
-    file is first reserved with an exclusive create.
+    If several processes race, exactly one succeeds on any file system, because a file's destination
+    is first reserved by creating it in exclusive mode.
     """
     is_folder = partial.is_dir()
     try:
@@ -209,7 +209,7 @@ def rename_to_new(partial: Path, path: Path) -> bool:
 
 
 def _replace(partial: Path, path: Path) -> None:
-    """Rename to `path`, even on file systems that cannot rename over an existing file."""
+    """Rename a file to `path`, even if the file system cannot overwrite files by renaming."""
     try:
         partial.replace(path)
     except OSError:
@@ -252,7 +252,7 @@ def file_lock(
     remove: Callable[[], object],
     patience: float = 10.0,
 ) -> Iterator[None]:
-    """Hold an inter-process lock that is implemented with an exclusively created file.
+    """Hold an inter-process lock, implemented as a lock file.
 
     Cluster file systems may have no native locks, or locks that only work within one machine.
 

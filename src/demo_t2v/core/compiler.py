@@ -9,7 +9,7 @@ _RECOMPILE_LIMIT: Final = 64
 
 
 def compile_blocks(network: Any) -> None:
-    """Compile the repeated blocks of a diffusers model with static shapes, lazily on first use.
+    """Compile the repeated blocks of a diffusers model lazily, using static shapes.
 
     Blocks of the same class share code, so one compilation covers all blocks with the same shapes.
     Load LoRAs before calling this function. CUDA graphs are disabled because a block's graph would

@@ -65,7 +65,7 @@ def resolve_device(device: str, dtype: str) -> tuple[str, str]:
 
 
 def process_device() -> str:
-    """Return this process's default device: an indexed accelerator, or `cpu` if there is none."""
+    """Return this process's default device, such as `cuda:0`, or `cpu` without an accelerator."""
     return resolve_device("auto", "auto")[0]
 
 

@@ -92,7 +92,7 @@ def open_text(stream: BinaryIO, name: str, newline: str | None = "") -> TextIO:
 
 
 def describe_wrong_format(start: bytes) -> str:
-    """Return an error message for the header of an RTF, PDF, HTML or LFS file, or "" otherwise."""
+    """Return an error message if the data looks like an RTF, PDF, HTML or LFS file, else ""."""
     start = start.removeprefix(codecs.BOM_UTF8).lstrip().lower()
     return next((message for mark, message in _WRONG_FORMATS.items() if start.startswith(mark)), "")
 

@@ -71,7 +71,7 @@ class CacheConfig:
 
 
 class PassCache:
-    """Feature cache for one of the UNet forward passes that run at every denoising step."""
+    """Feature cache for a single UNet forward pass that recurs at every denoising step."""
 
     def __init__(self, config: CacheConfig) -> None:
         self._interval = config.interval

@@ -73,7 +73,7 @@ def solve_ode(
 def compute_distillation_target(
     latents: Tensor, solution: Tensor, alpha_bar: Tensor, next_alpha_bar: Tensor
 ) -> Tensor:
-    """Solve for the clean latents x0 whose DDIM step moves `latents` to `solution`.
+    """Solve for the clean latents x0 that make one DDIM step map `latents` to `solution`.
 
     All tensors have shape (B, ...). With x = `latents` at (a, s) and x' = `solution` at (a', s'),
     the step is x' = a' x0 + (s' / s)(x - a x0), so x0 = (x' - (s' / s) x) / (a' - (s' / s) a)

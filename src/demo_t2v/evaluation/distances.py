@@ -223,7 +223,7 @@ def polynomial_mmd(some: Sequence[Matrix], others: Sequence[Matrix]) -> float:
 def _mmd_with_contributions(
     first_set: Sequence[Matrix], second_set: Sequence[Matrix]
 ) -> tuple[float, Matrix, Matrix]:
-    """Return `polynomial_mmd` and each video's contribution (twice the mean of its terms)."""
+    """Compute `polynomial_mmd` along with each video's contribution to the estimate."""
     cross = _polynomial_kernel(np.concatenate(first_set), np.concatenate(second_set))
     value, contributions = 0.0, []
     for videos, across in ((first_set, cross.mean(axis=1)), (second_set, cross.mean(axis=0))):

@@ -112,7 +112,7 @@ def sign_flip_test(differences: Values) -> float:
 
 
 def _sum_with_sign_flips(columns: Values) -> Values:
-    """Sum `columns` (N, K) under each pattern of row signs, giving (flips, K)."""
+    """Sum the rows of `columns` (N, K) once per sign-flip pattern. Returns shape (flips, K)."""
     count = len(columns)
     if 2**count <= FLIPS:
         bits = np.arange(2**count)[:, None] >> np.arange(count) & 1
@@ -126,7 +126,7 @@ def _sum_with_sign_flips(columns: Values) -> Values:
 
 
 def _compute_p_value(differences: Values, flipped: Values) -> float:
-    """Compute the p-value from the sums (flips,) under all sign patterns."""
+    """Compute the p-value from the sums (flips,) of all sign-flip patterns."""
     tolerance = 1e-9 * np.abs(differences).sum()  # tolerance for comparing sums
     extreme = (np.abs(flipped) >= abs(differences.sum()) - tolerance).sum()
     is_sampled = 2 ** len(differences) > FLIPS

@@ -43,7 +43,7 @@ class Estimate:
 
 @dataclass(frozen=True)
 class Proportion:
-    """A binomial proportion: `right` correct videos out of `count`."""
+    """A binomial proportion, where `right` is the number of correct videos out of `count`."""
 
     right: int
     count: int

@@ -125,7 +125,7 @@ def import_scores(
 def _build_video_rows(
     scores: Mapping[str, DimensionScore], export: VBenchExport | None
 ) -> dict[str, dict[str, Any]]:
-    """Build the metadata row of each video, keyed by folder and name and ordered per prompt."""
+    """Build each video's metadata row, keyed by folder and name, and grouped by prompt."""
     if export:
         export_only = ("file", "index")
         return {

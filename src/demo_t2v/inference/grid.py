@@ -88,7 +88,7 @@ def read_grid(contents: Sequence[str], motions: Sequence[str]) -> Grid:
 
 
 def _read_rows(values: Sequence[str], option: str) -> list[PromptRow]:
-    """Read a prompt file, or number the given prompts.
+    """Read rows from a prompt file, or build numbered rows from the given prompts.
 
     A value with a leading space is always a prompt, even if it looks like a file name.
     """
@@ -112,7 +112,7 @@ def _read_rows(values: Sequence[str], option: str) -> list[PromptRow]:
 
 
 def get_sheet_path(folder: OutputFolder, jobs: Sequence[Job]) -> Path:
-    """Return the path of the contact sheet. Its name includes the seed if the video names do."""
+    """Return the contact sheet's path, which includes the seed if the video file names do."""
     video_format, seed_suffix = folder.settings["format"], f"-seed-{folder.settings.get('seed')}"
     has_seed = folder.file(jobs[0]).name.removesuffix(f".{video_format}").endswith(seed_suffix)
     name = SHEET + seed_suffix * has_seed

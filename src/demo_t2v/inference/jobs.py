@@ -190,7 +190,7 @@ def check_text(text: str, where: str, longest: int = MAX_PROMPT_LENGTH) -> None:
 
 
 def derive_video_seed(seed: int, name: str, repeat: int) -> int:
-    """Derive the seed of one sample, in [0, 2^48), deterministically from the arguments."""
+    """Deterministically derive the seed of one video, in the range [0, 2^48)."""
     digest = hashlib.sha256(f"{seed}/{repeat}/{name}".encode("utf-8", "surrogatepass")).digest()
     return int.from_bytes(digest[:6], "big")
 

@@ -180,7 +180,7 @@ def _read_header(file: Path) -> tuple[dict[str, Any], int]:
 
 
 def _read_layer_shapes(model: str) -> dict[str, list[int]]:
-    """Return a built-in model's weight shapes by layer, with `_` for `.` as in kohya's keys."""
+    """Return a built-in model's weight shapes, keyed by kohya-style layer names."""
     shapes = {}
     for component in ("unet", "content_encoder", "motion_encoder"):
         for file in network_files(BUILT_IN[model.removesuffix("-fast")] / component):
@@ -192,7 +192,7 @@ def _read_layer_shapes(model: str) -> dict[str, list[int]]:
 
 
 def _infer_lora_base(header: Mapping[str, Any]) -> str | None:
-    """Return the first legacy base that has every adapted layer in the required shape."""
+    """Return the first legacy base model whose layer shapes match the LoRA."""
     matrices = [
         (_UNET_PREFIX.sub("unet.", match["layer"]).replace(".", "_"), match["matrix"], entry)
         for key, entry in header.items()

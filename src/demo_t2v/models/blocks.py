@@ -68,7 +68,7 @@ class ForwardPass:
 
 
 class Block(nn.Module):
-    """A stack of layers, each with a ResNet block, temporal convolution and three transformers."""
+    """A stack of layers, each with a ResNet block, a temporal convolution and transformers."""
 
     def __init__(
         self, channels: Sequence[tuple[int, int]], sizes: LayerSizes, attention: int

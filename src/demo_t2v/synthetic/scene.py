@@ -35,7 +35,7 @@ class Scene:
 
     @cached_property
     def backdrop(self) -> Floats:
-        """The background to assume behind a matched sprite, in the shape of `rows`."""
+        """The background assumed to lie behind a matched sprite, with the same shape as `rows`."""
         return self.rows
 
     @cached_property
@@ -87,7 +87,7 @@ def expand_background(rows: Floats) -> Floats:
 
 
 def preprocess_frames(frames: NDArray[np.uint8]) -> Floats:
-    """Center-crop and downscale a uint8 RGB video (F, H, W, 3) to (F, SIDE, SIDE, 3) in [0, 1].
+    """Center-crop and downscale a uint8 RGB video (F, H, W, 3) to (F, N, N, 3) in [0, 1].
 
     Raises EvaluationError if the shape or dtype is invalid or the frames are too small.
     """
@@ -107,7 +107,7 @@ def preprocess_frames(frames: NDArray[np.uint8]) -> Floats:
 
 
 def _crop_and_resize(frame: NDArray[np.uint8]) -> Floats:
-    """Center-crop a frame (H, W, 3) and area-resample it to (SIDE, SIDE, 3) in [0, 1]."""
+    """Center-crop a frame (H, W, 3) and area-resample it to (N, N, 3) in [0, 1]."""
     size = min(frame.shape[:2])
     top, left = ((length - size) // 2 for length in frame.shape[:2])
     crop = frame[top : top + size, left : left + size].astype(np.float64)

@@ -126,7 +126,7 @@ def _compute_higher_order_terms(squares: Tensor) -> Tensor:
 
 
 def _compute_combined_multiplier(squares: Tensor) -> Tensor:
-    """Compute the product (K, N, N) of all iterations' polynomials, given X X^T.
+    """Combine all Newton-Schulz iterations into a single multiplier (K, N, N), given X X^T.
 
     The polynomials commute, so only small matrices are multiplied, which cuts the work for
     convolutions to a third. This shortcut is not accurate enough in bfloat16.

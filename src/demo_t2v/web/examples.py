@@ -163,7 +163,7 @@ def sample_prompt(vocabulary: Vocabulary, prompt: str) -> str:
 
 
 def get_example_videos(config: InferenceConfig) -> tuple[Example, ...]:
-    """Return the example videos for a model. Only unmodified built-in models have any."""
+    """Return a model's example videos, which exist only for unmodified built-in models."""
     modified = (config.lora, config.scheduler, config.cache) != (None, None, None)
     examples = {"tiny": TINY_EXAMPLES, "toys": TOY_EXAMPLES, "sprites": EXAMPLES}
     return () if modified else examples.get(get_built_in_name(config.model) or "", ())

@@ -62,7 +62,7 @@ class NumberField:
 
 @dataclass(frozen=True)
 class SeedField(NumberField):
-    """A seed field limited to JavaScript's safe integers. Empty means a random 32-bit seed."""
+    """A seed field limited to JavaScript's safe integers. If empty, a random seed is used."""
 
     def check(self, name: str, value: Any) -> Any:
         """Validate the seed, or sample a new one if the field is empty."""

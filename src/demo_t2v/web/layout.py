@@ -60,8 +60,8 @@ _COMPARE_TEXT: Final = (
 )
 _COMPARE_NOTES: Final = {
     "tiny": "With the branch off, `tiny` keeps the character and scene but performs an arbitrary "
-    "action, so try a distinctive one such as jumping or dancing. This shows how conditioning is "
-    "split in a model trained for that split. It is not a benchmark of the paper.",
+    "action, so try a distinctive one such as jumping or dancing. This illustrates how the model "
+    "separates content from motion. It is not a benchmark of the paper.",
     "toys": "`toys` also reads the action from the content prompt, so expect two similar videos. "
     "This is not a benchmark of the paper.",
 }
@@ -217,7 +217,7 @@ class PageLayout:
 
 
 def render_model_note(config: InferenceConfig, selection: str | None) -> str:
-    """Render the model's description as HTML, falling back to its name if there is no selector."""
+    """Render the model's description as HTML, or just its name if there is no model selector."""
     note = _MODEL_NOTES.get(get_built_in_name(config.model) or "", "")
     if selection is None:
         return note or f"Model: <b>{escape_html(config.model)}</b>"
@@ -287,7 +287,7 @@ def _create_preset_selector(limits: FormSpec) -> gr.Radio:
 
 
 def _create_settings(limits: FormSpec, image: gr.Image) -> tuple[dict[str, Any], gr.Button]:
-    """Create the shared settings and return their components by name and the Last seed button."""
+    """Create the shared settings. Returns their components by name and the "Last seed" button."""
     seeds = limits.fields["seed"]
     with gr.Row():
         seed = gr.Number(

@@ -263,7 +263,7 @@ class Page:
     def on_page_load(
         self, key: str, tab: str, motion: str, frames: int, fps: float, request: gr.Request
     ) -> list[Any]:
-        """Register a visitor and restore their state. `tab` is empty unless this is a reload."""
+        """Register a visitor and restore their state. `tab` is set only after a page reload."""
         layout, is_known = self.layout, key in self.visitors
         self.visitors.start_session(key, str(request.session_hash))
         visitor = self.visitors[key]

@@ -172,7 +172,7 @@ class VideoReader:
         return chain.from_iterable(map(self._decoder.decode, self._iter_packets()))
 
     def frames_at(self, ticks: list[int]) -> Iterator[av.VideoFrame]:
-        """Yield the frame displayed at each of `ticks`, which must increase and be >= `first`."""
+        """Yield the frame shown at each timestamp. `ticks` must be increasing and >= `first`."""
         frames = self._decode_before(ticks)
         (_, shown), count = next(frames), 0
         for time, frame in frames:

@@ -114,7 +114,7 @@ class AnimatedImageReader:
         return self.frames_at(self.times)
 
     def frames_at(self, ticks: list[int]) -> Iterator[av.VideoFrame]:
-        """Yield the frame displayed at each of `ticks`, which must be >= `first`."""
+        """Yield the frame displayed at each timestamp in `ticks`. All must be >= `first`."""
         for tick in ticks:
             with _convert_pillow_errors():
                 self._image.seek(bisect_right(self.times, tick) - 1)

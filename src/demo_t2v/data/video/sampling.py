@@ -81,7 +81,7 @@ class Sampling:
         return [start + int(number * step) for number in range(self.frames)]
 
     def count_segments(self, total: int, rate: Fraction) -> int:
-        """Return the number of clips that cover a video, or 1 for videos up to two clips long."""
+        """Return how many segments to split a video into (1 if at most two clips long)."""
         length = self.frames * max(rate / Fraction(self.fps), Fraction(1))
         return math.ceil(total / length) + 1 if total > 2 * length else 1
 

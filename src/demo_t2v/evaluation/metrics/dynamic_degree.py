@@ -27,9 +27,10 @@ MOVING_PAIRS: Final = 4 / 16
 def dynamic_degree(clip: VideoClip, network: VideoFlow) -> float:
     """Return 100 if the video is dynamic and 0 otherwise.
 
-    Every n-th frame is used, where n = max(1, round(fps / FPS)). A pair of these frames is moving
-    if the mean of its largest 5% of flow magnitudes exceeds THRESHOLD. The video is dynamic if at
-    least MOVING_PAIRS of the pairs (and at least one) are moving.
+    Every n-th frame is used, where n = max(1, round(fps / FPS)). A pair of consecutive sampled
+    frames counts as moving if the mean of the top 5% of its flow magnitudes exceeds THRESHOLD. The
+    video is dynamic if the fraction of moving pairs is at least MOVING_PAIRS and at least one pair
+    is moving.
 
     For frame rates below FPS, the threshold is scaled up in proportion to the frame interval. If a
     video has at most n frames, only the first and last are used, and the threshold is scaled down

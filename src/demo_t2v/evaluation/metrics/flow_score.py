@@ -15,8 +15,9 @@ from demo_t2v.evaluation.videos import VideoClip
 def flow_score(clip: VideoClip, network: VideoFlow) -> dict[str, float]:
     """Compute the mean flow magnitude over all pixels and frame pairs.
 
-    `pixels` depends on the resolution and frame rate. `sides a second` is independent of both: it
-    is the flow divided by the frame's shorter side and multiplied by the frame rate.
+    The `pixels` output depends on the resolution and frame rate. The normalized output, stored
+    under the key `sides a second`, is the flow divided by the frame's shorter side and multiplied
+    by the frame rate.
     """
     pixels = float(network.compute_statistics(clip).mean.mean())
     return {

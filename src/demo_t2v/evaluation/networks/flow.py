@@ -162,6 +162,6 @@ def _iter_frame_pairs(frames: Frames) -> Iterator[tuple[Tensor, Tensor]]:
 
 
 def _mean_of_largest(length: Tensor) -> Tensor:
-    """Average the top TOP_FLOW_FRACTION of each map (at least one pixel): (N, H, W) -> (N,)."""
+    """Average the largest values (fraction TOP_FLOW_FRACTION) of each map: (N, H, W) -> (N,)."""
     flat = length.flatten(1)
     return flat.topk(max(1, int(TOP_FLOW_FRACTION * flat.shape[1])), dim=1).values.mean(dim=1)

@@ -127,7 +127,7 @@ def _merge_results(one: Results, other: Results) -> Results:
 
 
 def _disambiguate_subject(file: Path, results: Results, all_results: Sequence[Results]) -> Results:
-    """Return the results with a suffix on the subject if another column has the same name."""
+    """Append a suffix to the results' name if another column has the same name."""
     fingerprints = [
         other.settings.get("fingerprint")
         for other in all_results
@@ -141,6 +141,6 @@ def _disambiguate_subject(file: Path, results: Results, all_results: Sequence[Re
 
 
 def _format_truncated(value: Any) -> str:
-    """Format a value in at most 40 characters."""
+    """Format a value, truncating it to 40 characters."""
     text = f"{value:g}" if isinstance(value, float) else " ".join(str(value).split())
     return text if len(text) <= 40 else f"{text[:37]}..."

@@ -46,7 +46,7 @@ class Section:
 
     @property
     def metrics(self) -> dict[str, str]:
-        """The metric names in display order, mapped to their arrows."""
+        """The metric names in display order, each mapped to its higher/lower-is-better arrow."""
         found: dict[str, str] = {}
         for metric in (metric for column in self.columns for metric in column.metrics):
             if metric.figure:

@@ -175,7 +175,7 @@ def classify_case(case: BenchmarkCase, frames: NDArray[np.uint8]) -> CaseResult:
 
 
 def count_distinct(verdicts: Iterable[CaseResult]) -> int:
-    """Count the combinations of scene, time of day and direction among the usable videos.
+    """Count the distinct (scene, time of day, direction) combinations among the usable videos.
 
     A video is usable if the requested character is recognized, moves, and has no defects.
     """
@@ -184,7 +184,7 @@ def count_distinct(verdicts: Iterable[CaseResult]) -> int:
 
 
 def summarize(verdicts: Mapping[str, Sequence[CaseResult]]) -> dict[str, Proportion | float | int]:
-    """Compute the table's metrics from the verdicts of each row that was run."""
+    """Compute the benchmark metrics from the results of each group of test cases."""
     metrics: dict[str, Proportion | float | int] = {}
 
     def add(label: str, group: Sequence[CaseResult], attribute: str) -> None:

@@ -66,7 +66,7 @@ class SpritePrompt:
 def list_prompts(
     num_trained: int = TRAINED, num_held_out: int = HELD_OUT, seed: int = 0
 ) -> list[SpritePrompt]:
-    """Return `num_trained` prompts with trained pairs, then `num_held_out` with held-out pairs.
+    """Return `num_trained` prompts seen in training, followed by `num_held_out` held-out ones.
 
     Each prompt has a different (object, motion) pair. Motions are balanced exactly, and objects
     are balanced as far as the available pairs allow. Increasing either count only appends prompts

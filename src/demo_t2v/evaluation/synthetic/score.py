@@ -78,7 +78,7 @@ class VideoScore:
 
 @dataclass(frozen=True)
 class SourceScores:
-    """The scores of one video source, whose `role` is `model`, `base` or `real clips`."""
+    """The scores of one video source: the model, the baseline or the rendered clips."""
 
     role: str
     name: str
@@ -162,7 +162,7 @@ class SourceScores:
 
 @dataclass(frozen=True)
 class Report:
-    """The scores of all subjects on the same prompts. The rendered clips come last."""
+    """The scores of all video sources on the same prompts. The rendered clips come last."""
 
     seed: int | None
     """Generation seed, or None if existing videos were scored."""
@@ -182,7 +182,7 @@ def compute_accuracies(videos: Iterable[VideoScore]) -> dict[str, Proportion]:
 
 
 def make_tables(report: Report) -> list[Table]:
-    """Format a report as an accuracy table followed by a per-motion table for each subject."""
+    """Format a report as an accuracy table followed by one per-motion table per source."""
     summary = Table("", "pairs", "videos", *CRITERIA, title="Accuracy with 95% intervals")
     all_tables = [summary]
     for subject in report.subjects:

@@ -94,7 +94,7 @@ def calibrate(
     min_correct = MIN_CORRECT * np.isfinite(baseline).sum()
 
     def summarize(speeds: NDArray[np.float64]) -> tuple[float, float]:
-        """Return the straight-line speed and the speed factor of the other motions."""
+        """Return the speed of linear motions and the relative speed of nonlinear motions."""
         return _finite_median(speeds[:num_across]), _finite_median((speeds / baseline)[num_across:])
 
     curves = {0.0: summarize(baseline)}

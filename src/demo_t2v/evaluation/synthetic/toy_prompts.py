@@ -76,7 +76,7 @@ def list_toy_prompts(
     seed: int = 0,
     known: Vocabulary | None = None,
 ) -> list[ToyPrompt]:
-    """Return `num_trained` prompts with trained pairs, then `num_held_out` with held-out pairs.
+    """Return `num_trained` prompts seen in training, followed by `num_held_out` held-out ones.
 
     Every (character, action) pair is used once before any pair is repeated with another scene,
     direction or speed. Pairs with words outside the vocabulary `known` are skipped. Raises

@@ -91,7 +91,7 @@ _LAYER_MODULES: Final = ("resnets", "attentions", "motion_attentions", "temp_att
 
 
 def has_motion(names: Iterable[str]) -> bool:
-    """Return True if official keys belong to DEMO, whose middle block has one more module."""
+    """Return True if the official keys are from DEMO, whose mid block has an extra module."""
     return any(name.startswith("middle_block.4.") for name in names)
 
 

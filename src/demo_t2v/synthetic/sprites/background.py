@@ -19,7 +19,7 @@ class SpriteScene(Scene):
 
     @cached_property
     def backdrop(self) -> Floats:
-        """The background to assume behind a matched sprite, in the shape of `rows`.
+        """The background assumed to lie behind a matched sprite, with the same shape as `rows`.
 
         The estimated and the known gradient are averaged, because a mismatch is ambiguous: the tint
         may affect the whole frame or only the background.

@@ -63,7 +63,7 @@ def classify_video(frames: NDArray[np.uint8]) -> VideoClassification:
 
 
 def classify_motion(match: ObjectMatch, visible: NDArray[np.bool_]) -> tuple[str | None, float]:
-    """Find the motion closest to the object's path in the `visible` frames, and its deviation.
+    """Return the motion that best matches the object's visible path, and the matching error.
 
     The start position and size are ignored. Angles are compared by how much they reduce the
     explained fraction, because a spinning ball looks the same as a stationary ball.

@@ -44,7 +44,7 @@ MatchedPath = tuple[Trajectory, NDArray[np.float64]]
 
 @dataclass(frozen=True)
 class ObjectMatch:
-    """The scores of one object in every pose, for a video of F frames."""
+    """Template-matching scores for every pose of one object, over a video of F frames."""
 
     scene: Scene
     thing: str
@@ -137,7 +137,7 @@ class ObjectMatch:
 
 
 def find_objects(scene: Scene) -> tuple[ObjectMatch, ObjectMatch]:
-    """Find the two objects whose explained fractions, summed over all frames, are highest."""
+    """Find the two objects that best match the foreground, summed over all frames."""
     windows = extract_windows(compute_frame_features(scene, COARSE), scene.centers, SHIFTS[COARSE])
     coarse = np.stack(
         [_score_poses(windows, object_name).max((3, 4)) for object_name in OBJECTS]
@@ -156,7 +156,7 @@ def find_objects(scene: Scene) -> tuple[ObjectMatch, ObjectMatch]:
 
 
 def _sum_positive_scores(shares: NDArray[Any]) -> NDArray[np.float64]:
-    """Sum the positive explained fractions over the last axis."""
+    """Sum the positive match scores over the last axis."""
     return np.asarray(np.clip(shares, 0, None).sum(-1), dtype=np.float64)
 
 

@@ -217,7 +217,7 @@ def _pluralize(name: str) -> str:
 
 
 def _conjugate(verb: str, form: str) -> str:
-    """Select a form from a verb entry such as "take off takes off taking off"."""
+    """Select a verb form from an entry that lists the base, third-person and -ing forms."""
     parts = verb.split()
     length = len(parts) // 3
     base, finite, participle = (

@@ -133,7 +133,7 @@ def _find_distinct_actions(character: str, action: str) -> frozenset[str]:
 def _measure_deviations(
     character: str, track: Track, lost: NDArray[np.float64], strict: bool
 ) -> dict[ActionSegment, float]:
-    """Return the RMS distance from `track` to each action. `lost` is as in `CharacterMatch`."""
+    """Return the RMS distance from `track` to each action. See `CharacterMatch` for `lost`."""
     path = _normalize_path(track)
     deviations: dict[ActionSegment, float] = {}
     for act, template in _build_action_templates(character, len(track)):
@@ -153,7 +153,7 @@ def _measure_deviations(
 
 
 def _is_tilted(track: Track) -> NDArray[np.bool_]:
-    """Detect the tilt of a sitting animal. A dancing animal leans less than the threshold."""
+    """Return True if an animal is tilted enough to be sitting rather than dancing."""
     return np.asarray(np.abs(track.angle) > 18)
 
 

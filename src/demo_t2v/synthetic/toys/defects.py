@@ -58,7 +58,7 @@ class Defects:
 
 
 def find_defects(scene: Scene, match: CharacterMatch) -> Defects:
-    """Check each frame of `scene` against the character that `find_character` matched in it."""
+    """Find the frames of `scene` in which the matched character is duplicated or missing."""
     poses, explained = _refine_at_edges(scene, match)
     sprites = _render_poses(poses)  # (F, N, N, 4)
     alpha = sprites[..., 3]
@@ -106,7 +106,7 @@ def _refine_at_edges(
 
 
 def _render_poses(poses: list[_Pose]) -> Floats:
-    """Render poses with premultiplied alpha: (F, SIDE, SIDE, 4) in [0, 1]."""
+    """Render poses with premultiplied alpha: (F, N, N, 4) in [0, 1]."""
     sprites = [
         render_pyramid(load_sprite(int(cell)), x, y, size, angle, 2 * CLASSIFIER_RESOLUTION, width)
         for cell, x, y, size, angle, width in poses

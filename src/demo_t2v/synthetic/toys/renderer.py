@@ -38,7 +38,7 @@ Direction = Literal["left", "right", ""]
 
 @dataclass(frozen=True)
 class ActionAnimation:
-    """An action that has dedicated sprites."""
+    """The animation of an action that has dedicated sprites."""
 
     loop: str
     step: int = 0
@@ -55,7 +55,7 @@ class ActionAnimation:
 
 @dataclass(frozen=True)
 class Character:
-    """The actions of a character, in addition to the ones in `COMMON_ACTIONS`."""
+    """A character and the actions that it can perform beyond `COMMON_ACTIONS`."""
 
     place: Habitat
     loops: Mapping[str, int]
@@ -256,9 +256,9 @@ def render_scene(scene: str, night: bool, resolution: int) -> NDArray[np.float32
 
 
 def compute_track(name: str, acts: Sequence[ActionSegment], frames: int = 16) -> Track:
-    """Compute the track of a character performing `acts`, the first of which starts at frame 0.
+    """Compute the track of a character performing a sequence of actions, starting at frame 0.
 
-    If an act has no direction, the character keeps facing the same way (initially right). Each
+    If an action has no direction, the character keeps facing the same way (initially right). Each
     caption therefore maps to a single clip, which speeds up training considerably. The animation
     advances with distance rather than time, so each sprite appears at the same grid offsets at
     every speed.
@@ -359,7 +359,7 @@ def get_animation(figure: Character, action: str) -> ActionAnimation:
 
 
 def _compute_center_heights(figure: Character, sizes: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return the y position of the character's center per frame, in `GRID` units without lift."""
+    """Return the character's y position in each frame, in `GRID` units and ignoring any lift."""
     if figure.place != "ground":
         return np.full(len(sizes), float(_CENTER_HEIGHTS[figure.place]))
     # Distant characters stand closer to the horizon.

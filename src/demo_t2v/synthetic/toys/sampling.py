@@ -28,7 +28,7 @@ from demo_t2v.synthetic.toys.renderer import (
 _P_ACT_COUNTS: Final = (0.7, 0.27, 0.03)
 """Probabilities that a clip has one, two or three acts."""
 _P_QUARTERS: Final = (0.15, 0.7, 0.15)
-"""Probabilities that a later act starts after one, two or three quarters of the clip."""
+"""Probabilities that a later action starts after one, two or three quarters of the clip."""
 FIRST_ONLY_ACTIONS: Final = ("fall", "land")
 LAST_ONLY_ACTIONS: Final = ("rise", "nearer", "away")
 """Actions that can only be the first or the last act of a clip, respectively."""
@@ -138,10 +138,10 @@ def sample_action_segments(
     p_counts: Sequence[float],
     p_quarters: Sequence[float],
 ) -> tuple[ActionSegment, ...]:
-    """Sample one to three consecutive acts.
+    """Sample one to three consecutive actions.
 
-    `p_counts` are the probabilities of one, two and three acts. `p_quarters` are the probabilities
-    that a later act starts after one, two or three quarters of the clip.
+    `p_counts` are the probabilities of one, two and three actions. `p_quarters` are the
+    probabilities that a later action starts after one, two or three quarters of the clip.
     """
     count = 1 + int(rng.choice(len(p_counts), p=p_counts)) if frames >= 8 else 1
     quarters = sorted(rng.choice([1, 2, 3], count - 1, replace=False, p=p_quarters))
@@ -152,7 +152,7 @@ def sample_action_segments(
 def swap_subject(
     figure: str, act: ActionSegment, names: list[str], rng: np.random.Generator
 ) -> tuple[str, ActionSegment]:
-    """Return the character and act for a motion prompt, sometimes substituting another character.
+    """Return the character and action for a motion prompt, sometimes swapping the character.
 
     This teaches the model that a motion prompt determines the action but not the character.
     """
@@ -166,11 +166,11 @@ def swap_subject(
 
 
 def _sample_act(name: str, start: int, is_last: bool, rng: np.random.Generator) -> ActionSegment:
-    """Sample an act that is not held out, with a bias toward the default action.
+    """Sample an action that is not held out, with a bias toward the default action.
 
-    Only the first act may start in the sky, and only the last may end in the sky or at a different
-    size. Without this restriction, the model would have to learn every action at many heights and
-    sizes.
+    Only the first action may start in the sky, and only the last may end in the sky or at a
+    different size. Without this restriction, the model would have to learn every action at many
+    heights and sizes.
     """
     character = CHARACTERS[name]
     excluded = (FIRST_ONLY_ACTIONS if start else ()) + (() if is_last else LAST_ONLY_ACTIONS)
@@ -192,7 +192,7 @@ def _sample_act(name: str, start: int, is_last: bool, rng: np.random.Generator) 
 
 
 def _has_unique_sprites(figure: Character, action: str) -> bool:
-    """Return True for a non-default action whose animation loop no other action uses."""
+    """Return True if the action is not the default and has its own animation loop."""
     loops = [move.loop for move in figure.moves.values()]
     loop = figure.moves[action].loop if action in figure.moves else loops[0]
     return loop != loops[0] and loops.count(loop) == 1 and figure.loops[loop] > 1

@@ -83,7 +83,7 @@ def identify_scene(frames: NDArray[np.uint8]) -> tuple[Scene, str, bool]:
 
 
 def find_character(scene: Scene) -> CharacterMatch:
-    """Find the character whose explained fraction, summed over all frames, is highest."""
+    """Find the character that best matches the foreground, summed over all frames."""
     windows = extract_windows(
         compute_frame_features(scene, COARSE), scene.centers, SEARCH_RADIUS[COARSE]
     )
@@ -172,7 +172,7 @@ def _compute_pose_features(name: str, resolution: int) -> tuple[tuple[slice, sli
 
 @cache
 def _render_backdrop(scene: str, night: bool) -> Floats:
-    """Render an empty scene: (SIDE, SIDE, 3) in [0, 1]."""
+    """Render an empty scene: (N, N, 3) in [0, 1]."""
     return np.asarray(
         average_pool(
             render_scene(scene, night, 2 * CLASSIFIER_RESOLUTION)[None], CLASSIFIER_RESOLUTION

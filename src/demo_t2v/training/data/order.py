@@ -104,7 +104,7 @@ class _ShuffledClips:
 
 
 class _Interleaver:
-    """Interleaves groups in random order at given frequencies.
+    """Interleaves groups in random order, sampling each group at a given frequency.
 
     `frequencies` is the mean number of turns per round for each group and may be fractional. Every
     group gets a turn in the first round and is at most one turn ahead of its expected count at the
@@ -120,7 +120,7 @@ class _Interleaver:
         """For each turn of the current round, the number of earlier turns of the same group."""
 
     def __call__(self, turn: int) -> tuple[int, int]:
-        """Return the group that takes `turn` and the number of its earlier turns."""
+        """Return the group selected at `turn` and how often that group was selected before."""
         if len(self._frequencies) == 1:
             return 0, turn
         if not 0 <= turn - self._start < len(self._groups):
@@ -143,5 +143,5 @@ class _Interleaver:
             self._prior_turns[self._groups == group] = taken[group] + np.arange(count)
 
     def _count_turns(self, rounds: int) -> list[int]:
-        """Return the number of turns each group has had after `rounds` rounds."""
+        """Return how often each group is selected in the first `rounds` rounds."""
         return [math.ceil(rounds * frequency) for frequency in self._frequencies]

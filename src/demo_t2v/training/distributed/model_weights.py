@@ -43,7 +43,7 @@ def trainable_parameters(model: nn.Module) -> Iterator[tuple[str, nn.Parameter]]
 
 
 def repeated_blocks(model: nn.Module) -> list[nn.Module]:
-    """List the sharding units that diffusers and transformers declare, innermost first."""
+    """List the repeated blocks that are sharded as units, innermost first."""
     names = {
         name
         for network in model.modules()
