@@ -209,9 +209,7 @@ def test_missing_weights_are_not_randomly_initialized(folder: Path, part: str) -
 def test_non_finite_weights_are_rejected(folder: Path) -> None:
     spoil(folder, "unet", lambda tensors: tensors["conv_out.bias"].fill_(1e5))
     load_pipeline(str(folder), "cpu", "float32")
-    with raises_model_error(
-        folder, r"conv_out\.bias contains values that are not finite, .*float32"
-    ):
+    with raises_model_error(folder, r"conv_out\.bias contains NaN or infinite values.*float32"):
         load_pipeline(str(folder), "cpu", "float16")
 
 

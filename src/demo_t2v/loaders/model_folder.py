@@ -201,8 +201,8 @@ def load_network(kind: Any, folder: Path, **options: Any) -> Any:
         )
     except UnpicklingError:  # torch's message would suggest unsafe loading
         raise ModelError(
-            f"{folder}: The weights are corrupt or reference executable code, so they were not "
-            "loaded. Download them again."
+            f"{folder}: The weights were not loaded because the file is corrupt or contains "
+            "pickled code. Download them again."
         ) from None
     except (OSError, ValueError, KeyError, TypeError, RuntimeError) as error:
         raise ModelError(f"{folder} cannot be loaded ({first_line(error)}).") from None
@@ -219,7 +219,7 @@ def init_arguments(network: Any) -> dict[str, Any]:
 
 
 def infer_variant(folder: Path) -> str | None:
-    """Return a model's variant (`fp16`) if one of its components exists only in that variant."""
+    """Return a variant such as `fp16` if one of the model's components has no other weights."""
     return _find_sole_variant(_group_weights(network.glob("*")) for network in folder.glob("*/"))
 
 

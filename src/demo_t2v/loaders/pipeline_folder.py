@@ -298,8 +298,8 @@ def check_weights(folder: Path, network: Any, variant: str | None = None) -> Non
     non_finite = [name for name, weight in weights.items() if not weight.isfinite().all()]
     if non_finite:
         raise ModelError(
-            f"{folder}: {non_finite[0]} contains values that are not finite, so the weights are "
-            "corrupt or overflow float16. Try `--dtype float32`."
+            f"{folder}: {non_finite[0]} contains NaN or infinite values. The weights are corrupt "
+            "or overflow in float16. Try `--dtype float32`."
         )
 
 

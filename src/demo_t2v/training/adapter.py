@@ -113,7 +113,7 @@ def _derive_name(clips: Path) -> str:
 
 
 def _matches_clips(config: AnyTrainConfig, clips: Path) -> bool:
-    """Return True if `clips` is the run's clip folder or seems to contain a cached video.
+    """Return True if `clips` is the run's clip folder or appears to be a moved copy of it.
 
     Only paths and sizes are compared here. The feature cache compares file contents later.
     """

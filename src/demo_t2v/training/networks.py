@@ -103,8 +103,8 @@ def _check_temporal_layers(config: DenoiserTrainConfig) -> None:
     where = "in this config" if "temporal" in config.model else f"in the image model {config.base}"
     hint = "Set `temporal: true`" if config.lora is None else "Use a video model as base"
     raise ConfigError(
-        f"model: temporal is false {where}, so frames would be denoised independently. {hint}, "
-        "or set `stills: true` to train on single frames."
+        f"`model.temporal` is false {where}, so frames would be denoised independently. {hint}, or "
+        "set `stills: true` to train on single frames."
     )
 
 
@@ -118,13 +118,13 @@ def _check_lora_base(config: DenoiserTrainConfig) -> None:
     for key in ("motion", "temporal", "frame_embedding"):
         if config.model.get(key) and not base.get(key):
             raise ConfigError(
-                f"model: {key} is true, but {config.base} has no such layers and a LoRA cannot add "
-                f"them. Remove model.{key}."
+                f"`model.{key}` is true, but {config.base} has no such layers and a LoRA cannot "
+                f"add them. Remove model.{key}."
             )
 
 
 def _check_motion_losses(config: DenoiserTrainConfig) -> None:
-    """Raise ConfigError if a motion loss needs frames that this config does not train on."""
+    """Raise ConfigError if a motion loss is enabled but training skips the frames it needs."""
     if (interval := config.frame_interval) is not None:
         if interval > config.num_frames // 2:
             raise ConfigError(
@@ -145,7 +145,7 @@ def _check_motion_losses(config: DenoiserTrainConfig) -> None:
 
 
 def _check_motion_dropout(config: DenoiserTrainConfig) -> None:
-    """Raise ConfigError if `p_motion_off` has no branch to skip or leaves nothing to train."""
+    """Raise ConfigError if `p_motion_off` is incompatible with the model or the frozen weights."""
     if not config.p_motion_off:
         return
     if not has_motion_branch(config):
@@ -157,8 +157,8 @@ def _check_motion_dropout(config: DenoiserTrainConfig) -> None:
     if motion_only:
         option = "lora.target: motion" if config.lora else "freeze_unet"
         raise ConfigError(
-            f"p_motion_off cannot be combined with {option}, because samples that skip the "
-            "motion branch would train nothing. Set p_motion_off: 0."
+            f"p_motion_off cannot be combined with {option}, because samples that skip the motion "
+            "branch would produce no gradients. Set p_motion_off: 0."
         )
 
 
@@ -193,7 +193,7 @@ def _check_distillation(config: DenoiserTrainConfig, distillation: Distillation)
         raise ConfigError("A distilled model does not use guidance. Remove guidance_interval.")
     if config.lora is not None and config.lora.target != "network":
         raise ConfigError(
-            f"lora.target must be network for distillation, not {config.lora.target}."
+            f"Distillation requires `lora.target: network`, but got {config.lora.target}."
         )
     micro_batches = world_size() * config.gradient_accumulation
     single_clip = config.batch_size <= micro_batches
@@ -248,8 +248,8 @@ def check_unet_compatibility(
     multiple = latent_multiple(unet.config)
     if side < multiple or side % multiple or config.resolution % side:
         raise ConfigError(
-            f"resolution: {config.resolution} pixels give a latent size of {side}, which must be a "
-            f"multiple of {multiple} and divide the resolution evenly."
+            f"`resolution` is {config.resolution}, which gives a latent size of {side}. The latent "
+            f"size must be a multiple of {multiple} and must divide the resolution evenly."
         )
     if unet.config.in_channels != channels:
         raise ConfigError(

@@ -59,13 +59,15 @@ class Distillation(StrictConfig):
 
 def _check_p_zero_content(p: float | None, info: ValidationInfo) -> float | None:
     if p is not None and info.data.get("p_zero_both"):
-        raise ValueError("This legacy key cannot be combined with p_zero_both. Remove one of them.")
+        raise ValueError(
+            "This legacy key cannot be combined with `p_zero_both`. Remove one of them."
+        )
     return p
 
 
 def _default_to_base(folder: Any, info: ValidationInfo) -> Any:
     if folder is None and info.data.get("base") is None:
-        raise ValueError("This key is required unless base is set.")
+        raise ValueError("This key is required unless `base` is set.")
     return info.data["base"] if folder is None else folder
 
 
@@ -75,12 +77,12 @@ PathDefaultingToBase = Annotated[ExpandedPath, BeforeValidator(_default_to_base)
 def _check_lora(lora: Lora | None, info: ValidationInfo) -> Lora | None:
     if lora is not None:
         if info.data.get("base") is None:
-            raise ValueError("LoRA training requires a pretrained model. Set base.")
+            raise ValueError("LoRA training requires a pretrained model. Set `base` to that model.")
         for key in ("freeze_unet", "stop_grad_index", "pretrained_motion_encoder"):
             if info.data.get(key):
                 raise ValueError(
-                    f"LoRA training keeps the base model frozen and does not support {key}. Remove "
-                    f"{key}."
+                    f"LoRA training keeps the base model frozen and does not support `{key}`. "
+                    "Remove it from the config."
                 )
     return lora
 
@@ -90,7 +92,7 @@ def _check_distillation(
 ) -> Distillation | None:
     if distillation is not None:
         if info.data.get("base") is None:
-            raise ValueError("Distillation requires a teacher model. Set base.")
+            raise ValueError("Distillation requires a teacher model. Set `base` to that model.")
         for key in (
             "freeze_unet",
             "stop_grad_index",
@@ -103,7 +105,9 @@ def _check_distillation(
             "p_pure_noise",
         ):
             if info.data.get(key):
-                raise ValueError(f"Distillation does not support {key}. Remove {key}.")
+                raise ValueError(
+                    f"Distillation does not support `{key}`. Remove it from the config."
+                )
     return distillation
 
 

@@ -112,12 +112,14 @@ class _CacheWriter:
 
     def __init__(self, config: DenoiserTrainConfig, *, any_videos: bool = False) -> None:
         if config.latents is None:
-            raise ConfigError("latents is not set. Set it to a folder for the feature cache.")
+            raise ConfigError(
+                "No feature cache is configured. Set `latents` to the folder for the cache."
+            )
         check_config(config)
         if config.encode_in_step:
             raise ConfigError(
-                "encode_in_step cannot be combined with latents, which encodes the clips in "
-                "advance. Remove one of them."
+                "`encode_in_step` cannot be combined with `latents`, which precomputes the "
+                "features. Remove one of them."
             )
         self.folder, self._base, self._any_videos = config.latents, config.base, any_videos
         self.chunks = open_chunks(config)
@@ -146,15 +148,15 @@ class _CacheWriter:
         return missing
 
     def _list_changes(self, file: Path, name: str, versions: Mapping[str, list[int]]) -> list[str]:
-        """List the changes since `file` was written. Raise ConfigError if it caches other data."""
+        """List the changes since `file` was written. Raises ConfigError for another dataset's file."""
         metadata, changes = _read_metadata(file), None
         if metadata.get("made_by") in self.made_by[name]:
             of_caption = self.extractor.features[name].of_caption
             changes = self._videos.changes(versions, metadata, of_caption)
         if changes is None:
             raise ConfigError(
-                f"{file} was computed from different clips or with a different model than this "
-                f"config uses. Delete {self.folder} or set latents to another folder."
+                f"{file} was computed from clips or a model that differ from those in this config. "
+                f"Delete {self.folder} or set `latents` to another folder."
             )
         return changes
 
@@ -203,10 +205,10 @@ class _CacheWriter:
                 save_file(named, partial, metadata=metadata)
 
     def _find_hash_index(self, number: int, names: list[str]) -> int:
-        """Return the index in `made_by` of the hash stored in the chunk's existing files.
+        """Return the position in `made_by` of the cache key that the chunk's existing files use.
 
-        The index is 0 if the hash is current or the chunk has no files. Older caches store one clip
-        per video, so features added to such a cache must use the same clips.
+        The position is 0 if the key is current or the chunk has no files. Older caches store one
+        clip per video, so features added to such a cache must use the same clips.
         """
         for name in self.made_by.keys() - {*names}:
             made_by = _read_metadata(feature_file(self.folder, number, name))["made_by"]
@@ -221,7 +223,7 @@ class _CacheWriter:
         if json.loads(_read_metadata(file)["captions"]) != captions:
             raise ConfigError(
                 f"{file} no longer matches the dataset because videos were added or removed. "
-                f"Delete {self.folder} or set latents to another folder."
+                f"Delete {self.folder} or set `latents` to another folder."
             )
 
     def open(self) -> FeatureCache:
@@ -297,7 +299,7 @@ def _read_metadata(file: Path) -> dict[str, str]:
             return stored.metadata() or {}
     except SafetensorError:
         raise ConfigError(
-            f"The cache file {file} is corrupt. Delete it so that it is computed again."
+            f"The cache file {file} is corrupt. Delete it and rerun the command to regenerate it."
         ) from None
 
 

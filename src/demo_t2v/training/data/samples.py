@@ -79,7 +79,7 @@ class Sample:
         return cls(caption=caption, tokens=tokens, frames=frames, motions=motions, **floats)
 
     def select_frames(self, places: Tensor) -> Sample:
-        """Select the frames at indices `places` (F,) and drop the flow, which no longer applies."""
+        """Select the frames at the given indices (F,), discarding the now invalid optical flow."""
         return replace(
             self,
             latents=None if self.latents is None else self.latents[:, places],
@@ -296,7 +296,7 @@ def _format_bucket_counts(shapes: Iterable[Iterable[Shape | None]]) -> str:
 
 
 def _open_cached(config: DenoiserTrainConfig) -> ClipSamples:
-    """Open the cached samples of the config's single dataset, which are the same every epoch."""
+    """Open the cached samples of a single-dataset config. They are the same in every epoch."""
     cache, pixels = open_cache(config), get_vae_scale_factor(config)
     shapes = {  # share one object per shape, as there may be millions of clips
         latents: Shape(latents[1], latents[2] * pixels, latents[3] * pixels)
@@ -310,7 +310,7 @@ def _open_cached(config: DenoiserTrainConfig) -> ClipSamples:
 
 
 def _open_uncached(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> ClipSamples:
-    """Open the config's single dataset with features computed on the fly."""
+    """Open the dataset of a single-dataset config, computing features on the fly."""
     (dataset,) = config.datasets
     assert not isinstance(dataset, ShardsDataset)
     if isinstance(dataset, FolderDataset | WebvidDataset):
@@ -341,13 +341,13 @@ def _check_uncached_options(config: DenoiserTrainConfig, extractor: FeatureExtra
     streams = any(isinstance(dataset, ShardsDataset) for dataset in config.datasets)
     if streams and config.validation_clips:
         raise ConfigError(
-            "validation_clips is not supported when streaming shards. Set it to 0, or cache the "
-            "clips by setting latents."
+            "validation_clips is not supported when streaming shards. Set it to 0, or set "
+            "`latents` to a folder to cache the clips."
         )
     if streams and len(config.datasets) > 1:
         raise ConfigError(
-            "train_dataset: Streamed shards cannot be mixed with other datasets. Cache all "
-            "datasets by setting latents."
+            "train_dataset: Streamed shards cannot be mixed with other datasets. Set `latents` to "
+            "a folder to cache all datasets first."
         )
     if not config.num_workers:
         return
@@ -359,7 +359,8 @@ def _check_uncached_options(config: DenoiserTrainConfig, extractor: FeatureExtra
     on_gpu = [name for name, feature in extractor.features.items() if feature.uses_device]
     if on_gpu and process_device() != "cpu":
         raise ConfigError(
-            "num_workers: Data loader workers cannot use the GPU, which is needed to compute "
-            f"{', '.join(on_gpu)}. Set num_workers: 0, cache the features by setting latents, or, "
-            "if only latents are affected, set encode_in_step: true."
+            "`num_workers` must be 0 because these features need the GPU, which data loader "
+            f"workers cannot use: {', '.join(on_gpu)}. To keep the workers, set `latents` to a "
+            "folder to cache the features. If only the latents need the GPU, `encode_in_step: "
+            "true` also works."
         )

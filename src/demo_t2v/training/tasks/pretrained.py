@@ -116,8 +116,8 @@ def get_unconditional_prompt(config: DenoiserTrainConfig) -> str:
     text = config.negative_prompt
     if config.lora and text not in (None, base_text):
         raise ConfigError(
-            f"negative_prompt: A LoRA must use the base model's value {base_text!r}, not {text!r}. "
-            "Remove this key."
+            f"negative_prompt: LoRA training must use the base model's value {base_text!r}, not "
+            f"{text!r}. Remove this key."
         )
     return base_text if text is None else text
 
