@@ -400,7 +400,7 @@ def test_videomae_loads_the_official_checkpoint_format(tmp_path, monkeypatch):
     np.testing.assert_array_equal(published, now)
     torch.save(state | {"a": MaliciousPickle()}, "published/pytorch_model.bin")
     with pytest.raises(
-        UserError, match=r"^published: The weights are corrupt or reference executable"
+        UserError, match=r"^published: The weights were not loaded because the file is"
     ):
         VideoMAE("published")
     assert not Path("made").exists()

@@ -268,7 +268,7 @@ def test_image_denoiser_trains_on_stills_and_initializes_the_video_model(stages:
         pass
     on_stills = f"base={stages}/stills/final"
     for separate in (on_stills, "model={motion: true}"), ("model.temporal=false",):
-        with pytest.raises(ConfigError, match=r"^model: temporal is false .* `temporal: true`"):
+        with pytest.raises(ConfigError, match=r"^`model.temporal` is false .* `temporal: true`"):
             prepared_task(load(stages, DENOISER, "separate", *separate))
     overrides = on_stills, "model={temporal: true}"
     base = prepared_task(load(stages, DENOISER, "on-stills", *overrides)).unet
@@ -327,7 +327,7 @@ def test_prompt_dropout_matches_the_reported_rates(
 
 
 def test_legacy_and_current_dropout_keys_cannot_be_combined() -> None:
-    with pytest.raises(ValidationError, match="cannot be combined with p_zero_both"):
+    with pytest.raises(ValidationError, match="cannot be combined with `p_zero_both`"):
         DenoiserTrainConfig(**NEEDED, p_zero_both=0.1, p_zero_content=0.1)
 
 

@@ -219,10 +219,10 @@ def test_distilled_lora_is_saved_as_a_small_loadable_model(
 @pytest.mark.parametrize(
     ("word", "message"),
     [
-        ("base=null", "distillation: Distillation requires a teacher model. Set base"),
-        ("freeze_unet=true", "distillation: .*Remove freeze_unet"),
-        ("min_snr_gamma=5", "distillation: .*Remove min_snr_gamma"),
-        ("p_motion_off=0.3", "distillation: .*Remove p_motion_off"),
+        ("base=null", "distillation: Distillation requires a teacher model. Set `base`"),
+        ("freeze_unet=true", "distillation: .*does not support `freeze_unet`"),
+        ("min_snr_gamma=5", "distillation: .*does not support `min_snr_gamma`"),
+        ("p_motion_off=0.3", "distillation: .*does not support `p_motion_off`"),
         ("distillation.solver_steps=0", "distillation.solver_steps: Input should be greater"),
         ("distillation.highest_noise_level=0", "highest_noise_level: Input should be greater"),
         ("distillation.p_real=2", "distillation.p_real: Input should be less"),
@@ -239,7 +239,7 @@ def test_distilled_lora_is_saved_as_a_small_loadable_model(
         ("batch_size=1", "distillation.p_other_motion requires at least two clips"),
         ("text_motion_weight=0.1", "text_motion_weight is not supported with distillation"),
         ("regularization_weight=0.1", "regularization_weight is not supported with distillation"),
-        ("lora={target: all}", "lora.target must be network for distillation, not all"),
+        ("lora={target: all}", "requires `lora.target: network`, but got all"),
         ("beta_end=0.01", "beta_end: A distilled model must use the base model's value"),
     ],
 )

@@ -119,10 +119,10 @@ def test_identical_lora_file_is_not_rewritten(base: Path, tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("override", "message"),
     [
-        ("base=null", "lora: LoRA training requires a pretrained model. Set base"),
-        ("freeze_unet=true", "lora: .*Remove freeze_unet"),
-        ("stop_grad_index=1", "lora: .*Remove stop_grad_index"),
-        ("pretrained_motion_encoder=a", "lora: .*Remove pretrained_motion_encoder"),
+        ("base=null", "lora: LoRA training requires a pretrained model. Set `base`"),
+        ("freeze_unet=true", "lora: .*does not support `freeze_unet`"),
+        ("stop_grad_index=1", "lora: .*does not support `stop_grad_index`"),
+        ("pretrained_motion_encoder=a", "lora: .*does not support `pretrained_motion_encoder`"),
     ],
 )
 def test_options_incompatible_with_lora_are_rejected(
@@ -174,7 +174,7 @@ def test_base_without_motion_branch_rejects_motion_lora(
     changed(tiny_pipeline, unet=tiny_unet(motion=False), motion_encoder=None).save_pretrained(still)
     with pytest.raises(UserError, match="requires motion transformers"):
         stages.prepared_task(adapter_stage(still, tmp_path, "motion"))
-    with pytest.raises(ConfigError, match=r"model: motion is true, but .* has no such layers"):
+    with pytest.raises(ConfigError, match=r"`model.motion` is true, but .* has no such layers"):
         stages.prepared_task(adapter_stage(still, tmp_path, "motion", "model={motion: true}"))
     task = stages.prepared_task(adapter_stage(still, tmp_path, "all", "lora={target: all}"))
     trained = [name for name, weight in task.model.named_parameters() if weight.requires_grad]

@@ -308,9 +308,7 @@ def test_unsupported_worker_configs_are_rejected(
         prepared_task(shards)
     monkeypatch.setattr(data_samples, "process_device", lambda: "cuda:0")
     words = [*LATENTS, "latents=null", "num_workers=2"]
-    with pytest.raises(
-        ConfigError, match=r"cannot use the GPU, which is needed to compute latents. Set"
-    ):
+    with pytest.raises(ConfigError, match=r"data loader workers cannot use: latents. To keep"):
         prepared_task(configure(world, tmp_path, "sprites", *words))
     prepared_task(configure(world, tmp_path, "sprites", *words, "encode_in_step=true"))
 
@@ -361,5 +359,7 @@ def test_encode_in_step_uses_float32_in_a_bf16_run(stages: Path) -> None:
 def test_encode_in_step_cannot_be_combined_with_a_cache(stages: Path) -> None:
     config = load(stages, DENOISER, "both", "encode_in_step=true")
     for use in (prepared_task, encode_clips):
-        with pytest.raises(ConfigError, match=r"^encode_in_step cannot be combined with latents"):
+        with pytest.raises(
+            ConfigError, match=r"^`encode_in_step` cannot be combined with `latents`"
+        ):
             use(config)

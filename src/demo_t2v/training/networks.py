@@ -119,7 +119,7 @@ def _check_lora_base(config: DenoiserTrainConfig) -> None:
         if config.model.get(key) and not base.get(key):
             raise ConfigError(
                 f"`model.{key}` is true, but {config.base} has no such layers and a LoRA cannot "
-                f"add them. Remove model.{key}."
+                "add them. Remove the key."
             )
 
 
@@ -248,8 +248,8 @@ def check_unet_compatibility(
     multiple = latent_multiple(unet.config)
     if side < multiple or side % multiple or config.resolution % side:
         raise ConfigError(
-            f"`resolution` is {config.resolution}, which gives a latent size of {side}. The latent "
-            f"size must be a multiple of {multiple} and must divide the resolution evenly."
+            f"resolution: {config.resolution} pixels give a latent size of {side}. The latent size "
+            f"must be a multiple of {multiple} and must divide the resolution evenly."
         )
     if unet.config.in_channels != channels:
         raise ConfigError(

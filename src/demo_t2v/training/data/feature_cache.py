@@ -112,9 +112,7 @@ class _CacheWriter:
 
     def __init__(self, config: DenoiserTrainConfig, *, any_videos: bool = False) -> None:
         if config.latents is None:
-            raise ConfigError(
-                "No feature cache is configured. Set `latents` to the folder for the cache."
-            )
+            raise ConfigError("latents is not set. Set it to a folder for the feature cache.")
         check_config(config)
         if config.encode_in_step:
             raise ConfigError(
@@ -148,15 +146,15 @@ class _CacheWriter:
         return missing
 
     def _list_changes(self, file: Path, name: str, versions: Mapping[str, list[int]]) -> list[str]:
-        """List the changes since `file` was written. Raises ConfigError for another dataset's file."""
+        """List the changes since `file` was written. Raises ConfigError if it is unrelated."""
         metadata, changes = _read_metadata(file), None
         if metadata.get("made_by") in self.made_by[name]:
             of_caption = self.extractor.features[name].of_caption
             changes = self._videos.changes(versions, metadata, of_caption)
         if changes is None:
             raise ConfigError(
-                f"{file} was computed from clips or a model that differ from those in this config. "
-                f"Delete {self.folder} or set `latents` to another folder."
+                f"{file} was computed from different clips or with a different model. Delete "
+                f"{self.folder} or set `latents` to another folder."
             )
         return changes
 
