@@ -13,8 +13,8 @@ import pytest
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.errors import UserError
 from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.synthetic import DATASET_NAMES
 from demo_t2v.synthetic.dataset import (
-    DATASET_NAMES,
     extract_motion_phrase,
     find_model_dataset,
     get_dataset,

@@ -13,6 +13,7 @@ from demo_t2v.cli.options import check_png_path
 from demo_t2v.cli.terminal import print_tables, progress
 from demo_t2v.core.atomic_io import atomic_write, check_writable
 from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL
+from demo_t2v.synthetic import DATASET_NAMES
 
 if TYPE_CHECKING:
     from demo_t2v.evaluation.sensitivity import Sensitivity
@@ -39,7 +40,7 @@ def sensitivity(
         typer.Option(
             metavar="NAME|FILE.yaml",
             show_default="matches the built-in model, otherwise english",
-            help="Word lists: english, toys, sprites or a YAML file.",
+            help=f"Word lists: english, {', '.join(DATASET_NAMES)} or a YAML file.",
         ),
     ] = None,
     groups: Annotated[int, typer.Option(min=2, help="Prompt groups per part of speech.")] = 32,

@@ -108,5 +108,6 @@ def load_grammar(family: str) -> Grammar:
 
 
 def get_grammar(model: str) -> Grammar:
-    """Return the grammar of a built-in model. `tiny` and `toys` use the same grammar."""
-    return load_grammar("sprites" if model.startswith("sprites") else "tiny")
+    """Return the grammar of a built-in model, or that of `tiny` if its family has none."""
+    family = model.partition("-")[0]
+    return load_grammar(family if (ASSETS / family / "grammar.yaml").is_file() else "tiny")

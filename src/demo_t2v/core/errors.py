@@ -24,3 +24,8 @@ class Stopped(Exception):  # noqa: N818 - not always an error
     def __init__(self, message: str, code: int = 1) -> None:
         super().__init__(message)
         self.code = code
+
+
+def summarize_error(error: BaseException) -> str:
+    """Return the first line of an exception's message, falling back to its class name."""
+    return (str(error).strip().splitlines() or [type(error).__name__])[0]

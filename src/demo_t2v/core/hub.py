@@ -17,7 +17,7 @@ from typing import Any, Final
 import huggingface_hub as hub
 
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import UserError, summarize_error
 
 FALLBACK_TIMEOUT: Final = 3.0
 """Timeout in seconds for Hub requests that have an offline fallback."""
@@ -133,7 +133,7 @@ def download(
         if cached is not None:
             return cached
         check_certificates()
-        reason = _summarize_error(error)
+        reason = _describe_download_error(error)
         if _is_inaccessible(error):
             raise RepositoryError(
                 f"{name} is neither a local folder nor a Hugging Face Hub repository that you "
@@ -185,11 +185,11 @@ def _record_revision(folder: Path, revision: str) -> None:
                 partial_file.write_text(folder.name)
 
 
-def _summarize_error(error: Exception) -> str:
+def _describe_download_error(error: Exception) -> str:
     """Summarize a download error in one line."""
     if isinstance(error, hub.errors.HfHubHTTPError):
         return f"{error.response.status_code} {error.response.reason_phrase}"
-    return (str(error).strip().splitlines() or [type(error).__name__])[0]
+    return summarize_error(error)
 
 
 def _is_inaccessible(error: Exception) -> bool:

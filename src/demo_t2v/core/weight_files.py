@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.errors import UserError
@@ -14,6 +14,8 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from demo_t2v.core.hub import Repository
+
+_MAX_HEADER_BYTES: Final = 16 << 20
 
 
 def find_weight_file(
@@ -120,6 +122,17 @@ def has_same_weights(one: Path, other: Path) -> bool:
 
 def _read_header_and_data(file: Path) -> tuple[Any, bytes]:
     """Return the parsed header of a safetensors file and the raw tensor data."""
+    header, offset = read_safetensors_header(file)
+    return header, file.read_bytes()[offset:]
+
+
+def read_safetensors_header(file: Path) -> tuple[dict[str, Any], int]:
+    """Return the header of a safetensors file and the offset of its tensor data."""
     with file.open("rb") as stream:
-        header = json.loads(stream.read(int.from_bytes(stream.read(8), "little")))
-        return header, stream.read()
+        size = int.from_bytes(stream.read(8), "little")
+        if size > _MAX_HEADER_BYTES:
+            raise ValueError("not a safetensors file")
+        try:
+            return json.loads(stream.read(size)), 8 + size
+        except RecursionError:
+            raise ValueError("not a safetensors file") from None

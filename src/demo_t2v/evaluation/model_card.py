@@ -27,6 +27,7 @@ from demo_t2v.model_zoo.fingerprint import fingerprint
 from demo_t2v.model_zoo.memory import read_networks
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.model_zoo.resolve import HUB_ID
+from demo_t2v.synthetic import DEFAULT_DATASET
 from demo_t2v.synthetic.dataset import find_model_dataset
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.visualization.grids import draw_contact_sheet
@@ -90,7 +91,7 @@ def write_card(folder: Path, info: CardInfo, overwrite: bool = False) -> list[Pa
     text = render(
         "model_card.md",
         {"yaml": lambda tree: yaml.safe_dump(tree, sort_keys=False, allow_unicode=True)},
-        metadata=build_front_matter(info, report, dataset.name if dataset else "sprites"),
+        metadata=build_front_matter(info, report, dataset.name if dataset else DEFAULT_DATASET),
         name=(info.repo or folder.resolve().name).rpartition("/")[2],
         info=info,
         defaults=model.defaults,
@@ -114,7 +115,9 @@ def write_card(folder: Path, info: CardInfo, overwrite: bool = False) -> list[Pa
     return files
 
 
-def build_front_matter(info: CardInfo, report: Report | None, dataset: str = "sprites") -> str:
+def build_front_matter(
+    info: CardInfo, report: Report | None, dataset: str = DEFAULT_DATASET
+) -> str:
     """Build the card's YAML metadata, including the model's scores on the synthetic `dataset`."""
     results = [
         EvalResult(

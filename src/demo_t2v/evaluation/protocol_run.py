@@ -73,7 +73,7 @@ class BenchmarkRun:
         fixed = {key: getattr(protocol, key) for key in ("seed", "num_frames", "fps")}
         merged = {**(options or {}), **fixed}
         config: InferenceConfig = load(InferenceConfig, None, overrides, merged)
-        if not protocol.sprite_score:  # the sprite score needs `sprites`, the schema default
+        if not protocol.sprite_score:  # the sprite score uses the schema's default model
             config = select_default_model(config)
         model = resolve(config.model, device=config.device, dtype=config.dtype)
         defaults: InferenceConfig = load(InferenceConfig, None, (), fixed)

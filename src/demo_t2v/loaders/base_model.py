@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from demo_t2v.conditioning.motion_words import WEIGHT_NAME as TOKEN_WEIGHT_NAME
+from demo_t2v.core.weight_files import read_safetensors_header
 from demo_t2v.loaders.model_folder import BUILT_IN, WEIGHT_NAME, network_files
 
 METADATA_KEY: Final = "demo_t2v_base_model"
@@ -34,7 +35,6 @@ model. The margin allows for bfloat16 rounding.
 
 _BASE_MODEL_ATTRIBUTE: Final = "_demo_t2v_base_model"
 _FILE_NAMES: Final = (WEIGHT_NAME, "adapter_model.safetensors", TOKEN_WEIGHT_NAME)
-_MAX_HEADER_BYTES: Final = 16 << 20
 # `tiny` has the shapes of `toys`, but it is newer than every file without a recorded base. The
 # layers of `sprites-base` are a subset of the layers of `sprites`, so it is tried first.
 _LEGACY_LORA_BASES: Final = ("toys", "sprites-base", "sprites")
@@ -75,7 +75,7 @@ def read_base(path: Path) -> BaseModelRecord | None:
             path = next((path / name for name in _FILE_NAMES if (path / name).is_file()), path)
         if not path.is_file():
             return None
-        header, data_offset = _read_header(path)
+        header, data_offset = read_safetensors_header(path)
         metadata = header.pop("__metadata__", None) or {}
         if name := metadata.get(METADATA_KEY):
             return BaseModelRecord(name if name in BUILT_IN else CUSTOM, recorded=True)
@@ -167,24 +167,12 @@ def _suggest_fix(base: BaseModelRecord) -> str:
     return f'Use `--model {base.name}`, or `from_pretrained("{base.name}")` in Python.'
 
 
-def _read_header(file: Path) -> tuple[dict[str, Any], int]:
-    """Return the header of a safetensors file and the offset of its tensor data."""
-    with file.open("rb") as stream:
-        size = int.from_bytes(stream.read(8), "little")
-        if size > _MAX_HEADER_BYTES:
-            raise ValueError("not a safetensors file")
-        try:
-            return json.loads(stream.read(size)), 8 + size
-        except RecursionError:
-            raise ValueError("not a safetensors file") from None
-
-
 def _read_layer_shapes(model: str) -> dict[str, list[int]]:
     """Return a built-in model's weight shapes, keyed by kohya-style layer names."""
     shapes = {}
     for component in ("unet", "content_encoder", "motion_encoder"):
         for file in network_files(BUILT_IN[model.removesuffix("-fast")] / component):
-            for key, entry in _read_header(file)[0].items():
+            for key, entry in read_safetensors_header(file)[0].items():
                 if key.endswith(".weight"):
                     layer = key.removeprefix("text_model.").removesuffix(".weight")
                     shapes[f"{component}.{layer}".replace(".", "_")] = entry["shape"]

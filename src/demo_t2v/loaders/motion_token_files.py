@@ -142,8 +142,7 @@ def check_model(
     """Raise MotionWordError if a motion token was learned with a different motion encoder.
 
     `base` is the token's base model and `model` is the name of the loaded model. If the two are
-    different built-in models with identical shapes, such as `toys` and `tiny`, a warning is logged
-    instead.
+    different built-in models with identical shapes, a warning is logged instead.
     """
     expected = null_state(encode)
     same_width = expected.shape == word.null_state.shape

@@ -12,7 +12,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Final, Protocol, get_args
+from typing import Any, Final, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,9 +20,8 @@ from numpy.typing import NDArray
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.errors import UserError
 from demo_t2v.data.clips.source import ClipSource
-from demo_t2v.synthetic import DatasetName
+from demo_t2v.synthetic import DATASET_NAMES, DatasetName
 
-DATASET_NAMES: Final[tuple[DatasetName, ...]] = get_args(DatasetName)
 _MIN_WORD_COVERAGE: Final = 0.8
 """Fraction of a dataset's words that a model must know to count as trained on that dataset."""
 _MAX_TOKENIZER_SIZE: Final = 10_000

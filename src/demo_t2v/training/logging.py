@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from demo_t2v.config import ConfigError, read_json
+from demo_t2v.core.errors import summarize_error
 from demo_t2v.core.extras import install_command
 from demo_t2v.data.video.writing import gif_bytes
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
@@ -74,7 +75,7 @@ class RunLogger:
             for step, video in samples:
                 self._log_preview(step, video)
         except Exception as error:
-            _log.warning("Skipping this round of previews: %s", _summarize_error(error))
+            _log.warning("Skipping this round of previews: %s", summarize_error(error))
 
     def _log_preview(self, step: int, video: Preview) -> None:
         self._call_backends(lambda backend: backend.show(step, video))
@@ -87,17 +88,13 @@ class RunLogger:
             except Exception as error:
                 self._backends.remove(backend)
                 file = self._config.log_dir / "metrics.jsonl"
-                name, reason = type(backend).__name__, _summarize_error(error)
+                name, reason = type(backend).__name__, summarize_error(error)
                 _log.warning(
                     "%s logging failed and was disabled, but metrics are still written to %s: %s",
                     name,
                     file,
                     reason,
                 )
-
-
-def _summarize_error(error: Exception) -> str:
-    return str(error).strip().partition("\n")[0] or type(error).__name__
 
 
 class LoggingBackend(Protocol):

@@ -21,6 +21,7 @@ from demo_t2v.loaders.model_folder import (
     component_folder,
 )
 from demo_t2v.models.unet import DemoUNet, latent_multiple
+from demo_t2v.synthetic import DATASET_NAMES
 from demo_t2v.training.config import (
     AnyTrainConfig,
     ClipTrainConfig,
@@ -52,10 +53,10 @@ def check_config(config: AnyTrainConfig) -> None:
             _check_component("clip", config.clip, "content_encoder", TEXT_ENCODER)
         case DenoiserTrainConfig():
             kinds = {dataset.type for dataset in config.datasets}
-            if config.p_motion_phrase and not kinds <= {"sprites", "toys"}:
+            if config.p_motion_phrase and not kinds.issubset(DATASET_NAMES):
                 raise ConfigError(
-                    "p_motion_phrase is only supported for the sprites and toys datasets. Set it "
-                    "to 0."
+                    f"p_motion_phrase is only supported for the {' and '.join(DATASET_NAMES)} "
+                    "datasets. Set it to 0."
                 )
             _check_component("autoencoder", config.autoencoder, "vae", AUTOENCODER)
             _check_component("clip", config.clip, "content_encoder", TEXT_ENCODER)

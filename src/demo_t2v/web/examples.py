@@ -1,4 +1,4 @@
-"""Example videos and prompts shown in the web UI.
+"""Model descriptions, example videos and example prompts shown in the web UI.
 
 `scripts/assets/example_videos.py` regenerates the video files.
 """
@@ -20,6 +20,20 @@ from demo_t2v.web.request import FormSpec, GenerationRequest, Tab
 EXAMPLES_FOLDER: Final = BUILT_IN["sprites"].parent / "examples"
 TOY_EXAMPLES_FOLDER: Final = BUILT_IN["toys"].parent / "examples"
 TINY_EXAMPLES_FOLDER: Final = BUILT_IN["tiny"].parent / "examples"
+MODEL_NOTES: Final = {
+    "tiny": "<b>tiny</b> is a 9M-parameter model that knows only 24 cartoon characters.",
+    "toys": "<b>toys</b> is the model that <b>tiny</b> was fine-tuned from.",
+    "sprites": "<b>sprites</b> is a small model with 32 objects, 18 motions and 5 backgrounds.",
+}
+"""The description of each model in the selector, in display order."""
+COMPARE_NOTES: Final = {
+    "tiny": "With the branch off, `tiny` keeps the character and scene but performs an arbitrary "
+    "action, so try a distinctive one such as jumping or dancing. This illustrates how the model "
+    "separates content from motion. It is not a benchmark of the paper.",
+    "toys": "`toys` also reads the action from the content prompt, so expect two similar videos. "
+    "This is not a benchmark of the paper.",
+}
+"""What to expect from the Compare tab, for the models that need an explanation."""
 _CHARACTER_MODELS: Final = ("tiny", "toys")
 
 

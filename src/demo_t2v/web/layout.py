@@ -12,8 +12,11 @@ from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import PRESETS, inference_options, label
 from demo_t2v.core.messages import escape_html
+from demo_t2v.inference.default_model import FALLBACK_MODEL
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.web.examples import (
+    COMPARE_NOTES,
+    MODEL_NOTES,
     Example,
     get_built_in_name,
     get_example_grid,
@@ -48,23 +51,13 @@ _INTRODUCTION: Final = (
     'separately (<a href="https://arxiv.org/abs/2410.24219" target="_blank" rel="noopener">paper'
     "</a>). This is an unofficial implementation."
 )
-_MODEL_NOTES: Final = {
-    "tiny": "<b>tiny</b> is a 9M-parameter model that knows only 24 cartoon characters.",
-    "toys": "<b>toys</b> is the model that <b>tiny</b> was fine-tuned from.",
-    "sprites": "<b>sprites</b> is a small model with 32 objects, 18 motions and 5 backgrounds.",
-}
-_AUTO_NOTE: Final = "Auto uses it unless only <b>sprites</b> knows your subject or motion."
+_AUTO_NOTE: Final = (
+    f"Auto uses it unless only <b>{FALLBACK_MODEL}</b> knows your subject or motion."
+)
 _COMPARE_TEXT: Final = (
     "Generates two videos from the same seed, with the motion branch off and on, and draws their "
     "optical flow."
 )
-_COMPARE_NOTES: Final = {
-    "tiny": "With the branch off, `tiny` keeps the character and scene but performs an arbitrary "
-    "action, so try a distinctive one such as jumping or dancing. This illustrates how the model "
-    "separates content from motion. It is not a benchmark of the paper.",
-    "toys": "`toys` also reads the action from the content prompt, so expect two similar videos. "
-    "This is not a benchmark of the paper.",
-}
 _DEFAULT_COMPARE_NOTE: Final = (
     "This shows how much this model relies on the branch. It is not a benchmark of the paper."
 )
@@ -218,7 +211,7 @@ class PageLayout:
 
 def render_model_note(config: InferenceConfig, selection: str | None) -> str:
     """Render the model's description as HTML, or just its name if there is no model selector."""
-    note = _MODEL_NOTES.get(get_built_in_name(config.model) or "", "")
+    note = MODEL_NOTES.get(get_built_in_name(config.model) or "", "")
     if selection is None:
         return note or f"Model: <b>{escape_html(config.model)}</b>"
     return f"{note} {_AUTO_NOTE}" if selection == AUTO else note
@@ -226,7 +219,7 @@ def render_model_note(config: InferenceConfig, selection: str | None) -> str:
 
 def describe_comparison(config: InferenceConfig) -> str:
     """Return the Markdown that explains what the Compare tab shows for a model."""
-    note = _COMPARE_NOTES.get(get_built_in_name(config.model) or "", _DEFAULT_COMPARE_NOTE)
+    note = COMPARE_NOTES.get(get_built_in_name(config.model) or "", _DEFAULT_COMPARE_NOTE)
     return f"{_COMPARE_TEXT} {note}"
 
 

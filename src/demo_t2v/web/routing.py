@@ -16,12 +16,13 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.core.messages import quoted
 from demo_t2v.inference.default_model import choose_model, substitute_prompt
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
+from demo_t2v.web.examples import MODEL_NOTES
 from demo_t2v.web.fields import RequestError
 from demo_t2v.web.request import FormSpec, GenerationRequest
 
 AUTO: Final = "auto"
 """The selector entry that picks a model for each prompt."""
-SELECTABLE_MODELS: Final = (DEFAULT_MODEL, "toys", "sprites")
+SELECTABLE_MODELS: Final = tuple(MODEL_NOTES)
 
 
 def route_request(
