@@ -228,7 +228,7 @@ def speeds(pipeline: DemoPipeline) -> Panel:
             value = f"{inwards(10 * number) / 10}{unit}"
             knob = calibration.speed_to_knob(value, side=side, fps=FPS)
             prompts.append(prompt)
-            motions.append(calibration.words.steer(prompt, knob))
+            motions.append(calibration.words.apply_speed(prompt, knob))
             captions.append([f"{' '.join(prompt.split()[:2])}\n--speed {value}"])
     return Panel(["speed"], 2, make_videos(pipeline, prompts, motion_prompt=motions), captions)
 

@@ -270,8 +270,8 @@ def test_long_prompt_is_truncated_to_fit_the_motion_prompt(
         "Truncated a prompt longer than 14 tokens. Dropped text: 'falls'",
     ]
     # A multi-token word is dropped entirely, while Chinese is cut at a token boundary.
-    assert wan.cut_prompt("moves zebrafish", [""], 5) == "moves"
-    assert wan.cut_prompt("\u5c0f\u718a\u732b", [""], 9) == "\u5c0f\u718a"
+    assert wan.truncate_prompt("moves zebrafish", [""], 5) == "moves"
+    assert wan.truncate_prompt("\u5c0f\u718a\u732b", [""], 9) == "\u5c0f\u718a"
 
 
 def test_each_prompt_in_a_batch_uses_its_motion_prompt(wan: WanMotionPipeline) -> None:

@@ -37,7 +37,7 @@ def test_every_written_prompt_is_in_the_vocabulary(model: str) -> None:
         for action in WORDS["actions"]:
             for direction in ("", "left", "counter-clockwise"):
                 motion = grammar.nearest_motion(character, Motion(action, direction, "slowly"))
-                prompt = grammar.write(character, [motion], "beach", night=True)
+                prompt = grammar.write_caption(character, [motion], "beach", night=True)
                 assert not vocabulary.find_unknown_words(prompt), prompt
                 subject = parse_prompt(prompt).subject
                 assert subject is not None

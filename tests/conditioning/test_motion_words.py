@@ -42,7 +42,7 @@ def pipeline(tiny_pipeline: DemoPipeline) -> DemoPipeline:
 
 @pytest.fixture(autouse=True)
 def _without_words(pipeline: DemoPipeline) -> None:
-    pipeline.unload_motion_words()
+    pipeline.unload_motion_tokens()
 
 
 def word_for(pipeline: DemoPipeline, text: str = "falls", name: str = "hop") -> MotionToken:
@@ -125,7 +125,7 @@ def test_angle_brackets_are_plain_text_without_loaded_tokens(
     before = motion_of(pipeline, "a <hop> car", "a <hop> car")
     pipeline.load_motion_word(file)
     other = motion_of(pipeline, None, "a <b> car")  # an ordinary prompt
-    pipeline.unload_motion_words(["hop"])
+    pipeline.unload_motion_tokens(["hop"])
     assert torch.equal(motion_of(pipeline, "a <hop> car", "a <hop> car"), before)
     assert torch.equal(motion_of(pipeline, None, "a <b> car"), other)
 

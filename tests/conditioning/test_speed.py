@@ -126,21 +126,21 @@ def test_adverb_position_matches_the_captions(speed: str, knob: float) -> None:
     plain = write_caption("car", "left", "", "in the sky")
     expected = write_caption("car", "left", SPEEDS[int(knob) + 1], "in the sky")
     for prompt in (plain, write_caption("car", "left", speed, "in the sky")):
-        assert WORDS.steer(prompt, knob) == Blend((plain, expected), ((0, 0), (1, 1)))
-    blend = WORDS.steer("at night, a car slowly falls.", 1)
+        assert WORDS.apply_speed(prompt, knob) == Blend((plain, expected), ((0, 0), (1, 1)))
+    blend = WORDS.apply_speed("at night, a car slowly falls.", 1)
     assert blend.prompts == ("at night, a car falls.", "at night, a car falls quickly.")
 
 
 def test_knob_blends_the_prompt_with_its_adverb() -> None:
     words = SpeedAdverbs("slowly", "quickly")
-    half = words.steer("a car falls", -0.5)
+    half = words.apply_speed("a car falls", -0.5)
     assert half == Blend(("a car falls", "a car falls slowly"), ((0.5, 0.5), (0.5, 0.5)))
-    beyond = words.steer("a car falls", 1.5)
+    beyond = words.apply_speed("a car falls", 1.5)
     assert beyond == Blend(("a car falls", "a car falls quickly"), ((-0.5, -0.5), (1.5, 1.5)))
-    ramp = words.steer(Blend(("a", "b"), ((1, 0), 2.0)), 0.25)
+    ramp = words.apply_speed(Blend(("a", "b"), ((1, 0), 2.0)), 0.25)
     assert ramp.prompts == ("a", "a quickly", "b", "b quickly")
     assert ramp.endpoint_weights == ((0.75, 0), (0.25, 0), (1.5, 1.5), (0.5, 0.5))
-    timeline = words.steer(Timeline((0, 8), ("a", "b:2 + c:1")), 0)
+    timeline = words.apply_speed(Timeline((0, 8), ("a", "b:2 + c:1")), 0)
     assert isinstance(timeline, Timeline)
     assert timeline.starts == (0, 8)
     assert [blend.prompts[::2] for blend in timeline.prompts] == [("a",), ("b", "c")]

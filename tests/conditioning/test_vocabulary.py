@@ -12,7 +12,7 @@ from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.tasks.pretrained import build_vocabulary
 
-SMALL = Vocabulary.of(["a car falls", "a frog falls", "a frog rises"], {"toad": "frog"})
+SMALL = Vocabulary.from_captions(["a car falls", "a frog falls", "a frog rises"], {"toad": "frog"})
 assert SMALL is not None
 SPRITES = Vocabulary.read(BUILT_IN["sprites"])
 assert SPRITES is not None
@@ -34,7 +34,7 @@ CLOSEST = "The closest known prompt is"
     ],
 )
 def test_describe_names_unknown_words(prompt: str, line: str) -> None:
-    found = SMALL.describe(prompt)
+    found = SMALL.format_warning(prompt)
     assert found == "" if not line else found.startswith(line), found
 
 
@@ -69,7 +69,7 @@ def test_suggestion_keeps_object_direction_speed_and_scene(prompt: str, near: st
 
 
 def test_stored_prompts_are_candidates_alongside_parts() -> None:
-    both = SPRITES.join(SMALL).join(Vocabulary.of(["a dragon sneezes"]))
+    both = SPRITES.join(SMALL).join(Vocabulary.from_captions(["a dragon sneezes"]))
     assert both.find_nearest_prompt("two dragons")[0] == "a dragon sneezes"
     assert both.find_nearest_prompt("the pig bounces on sand")[0] == "a pig bounces on the sand"
 
@@ -102,7 +102,7 @@ def test_round_trip_size_limit_and_invalid_file(tmp_path: Path) -> None:
     letters = "abcdefghij"
     many = (f"{a}{b}{c}{d}" for a in letters for b in letters for c in letters for d in letters)
     assert MAX_WORDS < 10**4
-    assert Vocabulary.of(many) is None
+    assert Vocabulary.from_captions(many) is None
     (tmp_path / "vocabulary.json").write_text("[]")
     with pytest.raises(VocabularyError, match=r"vocabulary.json is not a valid vocabulary"):
         Vocabulary.read(tmp_path)
@@ -157,7 +157,7 @@ def test_toys_suggestion_keeps_character_direction_and_scene(prompt: str, neares
 def test_unseen_combinations_are_reported(prompt: str, apart: str, nearest: str) -> None:
     vocabulary = Vocabulary.read(BUILT_IN["toys"])
     assert vocabulary is not None
-    line = vocabulary.describe(prompt)
+    line = vocabulary.format_warning(prompt)
     if not apart:
         assert line == ""
     else:

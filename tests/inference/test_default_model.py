@@ -94,7 +94,7 @@ def test_everyday_prompts() -> None:
     assert len(rows) >= 100
     for row in rows:
         assert route(row["prompt"]) == (row["model"], row["generated"], None)
-        assert VOCABULARIES[row["model"]].describe(row["generated"]) == ""
+        assert VOCABULARIES[row["model"]].format_warning(row["generated"]) == ""
 
 
 @pytest.mark.parametrize(

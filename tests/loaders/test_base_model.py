@@ -129,7 +129,7 @@ def load(pipeline: DemoPipeline, file: Path) -> None:
     """Load a LoRA or motion token and unload it again."""
     if file.name.endswith("token"):
         pipeline.load_motion_word(file)
-        pipeline.unload_motion_words()
+        pipeline.unload_motion_tokens()
     else:
         pipeline.load_lora_weights(file)
         pipeline.unload_lora_weights()

@@ -213,7 +213,9 @@ def test_each_frame_attends_only_to_its_embeddings() -> None:
     for sample, frame in ((0, 0), (0, 3), (1, 2)):
         frame_states = states[sample, frame][None]
         rows = query[3 * sample : 3 * sample + 3, frame][None]
-        alone, alone_map = block.attn2.with_map(rows, frame_states, ends[sample, frame][None])
+        alone, alone_map = block.attn2.forward_with_attention_map(
+            rows, frame_states, ends[sample, frame][None]
+        )
         torch.testing.assert_close(attended[3 * sample : 3 * sample + 3, frame], alone[0])
         torch.testing.assert_close(token_map.view(2, 3, 4)[sample, :, frame], alone_map[0])
 

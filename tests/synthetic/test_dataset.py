@@ -82,7 +82,7 @@ def test_built_in_models_have_a_dataset(model):
 @pytest.mark.parametrize("name", DATASET_NAMES)
 def test_fine_tune_keeps_the_dataset_of_its_base(name, tmp_path: Path):
     dataset = get_dataset(name)
-    own_captions = Vocabulary.of(["my hamster nibbles a cucumber"])
+    own_captions = Vocabulary.from_captions(["my hamster nibbles a cucumber"])
     dataset.vocabulary(["dog"]).join(own_captions).write(tmp_path)
     assert find_model_dataset(tmp_path) is dataset
 
@@ -95,7 +95,7 @@ def test_model_without_a_vocabulary_is_identified_by_its_tokenizer(name, tmp_pat
 
 def test_other_models_have_no_dataset(tmp_path: Path):
     assert find_model_dataset(tmp_path / "missing") is None
-    Vocabulary.of(["a dog runs in the park"]).write(tmp_path)
+    Vocabulary.from_captions(["a dog runs in the park"]).write(tmp_path)
     words = [*get_dataset("toys").common_words(), *map(str, range(40_000))]
     (tmp_path / "tokenizer").mkdir()
     tokens = {f"{word}</w>": index for index, word in enumerate(words)}

@@ -83,9 +83,9 @@ def test_word_lists_match_the_characters_scenes_and_actions() -> None:
 
 def test_canonical_caption() -> None:
     acts = [ActionSegment("walk", "left", "slowly"), ActionSegment("jump", start=8)]
-    caption = CaptionWriter().caption("elephant", acts, "snow", night=True)
+    caption = CaptionWriter().write_caption("elephant", acts, "snow", night=True)
     assert caption == "an elephant walks to the left slowly, then jumps in the snow at night"
-    assert CaptionWriter().motion("ufo", ActionSegment("rise")) == "a ufo rises"
+    assert CaptionWriter().write_motion_prompt("ufo", ActionSegment("rise")) == "a ufo rises"
 
 
 def test_trained_vocabulary_covers_the_captions() -> None:

@@ -12,6 +12,7 @@ MEMBERS: Final[Mapping[str, Mapping[str, str]]] = {
     "backbones.activations.BatchSpec": {"frames_at_once": "frames_per_pass"},
     "backbones.motion_prompts.MotionPromptMixin": {
         "count_latents": "count_latent_frames",
+        "cut_prompt": "truncate_prompt",
         "encode_pictures": "encode_condition_images",
         "encode_videos": "encode_weighted_texts",
         "guided": "apply_guidance",
@@ -21,6 +22,8 @@ MEMBERS: Final[Mapping[str, Mapping[str, str]]] = {
         "weigh_texts": "split_motion_prompt",
     },
     "conditioning.blend.Blend": {"ends": "endpoint_weights"},
+    "conditioning.grammar.Grammar": {"write": "write_caption"},
+    "conditioning.speed.SpeedAdverbs": {"steer": "apply_speed"},
     "conditioning.speed.SpeedCalibration": {"knob": "speed_to_knob"},
     "conditioning.timeline_reader.TimelineReader": {
         "frame": "parse_frame",
@@ -31,7 +34,9 @@ MEMBERS: Final[Mapping[str, Mapping[str, str]]] = {
     },
     "conditioning.vocabulary.Vocabulary": {
         "apart": "find_unseen_combination",
+        "describe": "format_warning",
         "nearest": "find_nearest_prompt",
+        "of": "from_captions",
         "unknown": "find_unknown_words",
     },
     "core.hub.Repository": {"count_values": "count_parameters"},
@@ -88,11 +93,17 @@ MEMBERS: Final[Mapping[str, Mapping[str, str]]] = {
     "evaluation.vbench.PromptSuite": {"coverage": "compute_coverage", "samples": "count_videos"},
     "evaluation.word_lists.WordLists": {"draw_groups": "sample_groups"},
     "inference.outputs.OutputFolder": {"take_names": "update_names"},
+    "loaders.motion_token_mixin.MotionTokenMixin": {"unload_motion_words": "unload_motion_tokens"},
     "model_zoo.convert.files.OfficialFiles": {"of": "from_unet_file"},
+    "models.attention.Attention": {"with_map": "forward_with_attention_map"},
     "models.text.TextStates": {"frames": "select_frames", "per_frame": "is_per_frame"},
     "synthetic.scene.Scene": {"centres": "centers", "ellipse_share": "ellipse_fraction"},
     "synthetic.sprites.renderer.Trajectory": {"frame": "select_frame"},
     "synthetic.sprites.tracker.ObjectMatch": {"path_with_angles": "find_path_near_angles"},
+    "synthetic.toys.captions.CaptionWriter": {
+        "caption": "write_caption",
+        "motion": "write_motion_prompt",
+    },
     "training.data.samples.Sample": {"at": "select_frames"},
     "training.distributed.base.Engine": {
         "average_weights": "gather_ema_weights",

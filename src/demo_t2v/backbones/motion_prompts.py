@@ -222,10 +222,10 @@ class MotionPromptMixin(DownloadMixin):
             for prompt, motion in zip(prompts, motions, strict=True)
         ]
         contents = [
-            self.cut_prompt(prompt, motion_texts, length)
+            self.truncate_prompt(prompt, motion_texts, length)
             for prompt, (motion_texts, _) in zip(prompts, motion_only, strict=True)
         ]
-        negatives = [self.cut_prompt(negative, [""], length) for negative in negatives]
+        negatives = [self.truncate_prompt(negative, [""], length) for negative in negatives]
         combined = [
             ([f"{content} {text}".strip() for text in motion_texts], weights)
             for content, (motion_texts, weights) in zip(contents, motion_only, strict=True)
@@ -237,7 +237,7 @@ class MotionPromptMixin(DownloadMixin):
             NEGATIVES: [_to_weighted_texts(text) for text in negatives],
         }
 
-    def cut_prompt(self, prompt: str, motions: Sequence[str], length: int) -> str:
+    def truncate_prompt(self, prompt: str, motions: Sequence[str], length: int) -> str:
         """Truncate `prompt` so that it and the longest motion prompt fit in `length` tokens.
 
         A warning lists the removed words.

@@ -73,7 +73,7 @@ class Grammar:
             motion.action in self.last_only for motion in motions[:-1]
         )
 
-    def write(
+    def write_caption(
         self, character: str, motions: Sequence[Motion], scene: str = "", night: bool = False
     ) -> str:
         """Compose a training-style caption. The motions must come from `nearest_motion`."""

@@ -61,7 +61,7 @@ class SpeedAdverbs:
     before: tuple[str, ...] = ()
     """The adverb is inserted before the first of these phrases, or at the end of the prompt."""
 
-    def steer(self, prompt: MotionPrompt, knob: float) -> Blend | Timeline:
+    def apply_speed(self, prompt: MotionPrompt, knob: float) -> Blend | Timeline:
         """Set the speed of a motion prompt.
 
         Args:
@@ -105,7 +105,7 @@ class SpeedCalibration:
 
         speeds = pipe.speed_calibration
         knob = speeds.speed_to_knob("3px", side=128, fps=8)
-        pipe(prompt, motion_prompt=speeds.words.steer(prompt, knob))
+        pipe(prompt, motion_prompt=speeds.words.apply_speed(prompt, knob))
 
     Raises:
         SpeedError: If the sequences differ in length, or are not finite and strictly increasing.
@@ -167,7 +167,7 @@ class SpeedCalibration:
             fps: The frame rate of the video.
 
         Returns:
-            The knob value for `SpeedAdverbs.steer`.
+            The knob value for `SpeedAdverbs.apply_speed`.
 
         Raises:
             SpeedError: If the speed is malformed or outside the calibrated range.

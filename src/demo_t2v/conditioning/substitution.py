@@ -133,4 +133,4 @@ class PromptRewriter:
         nearest = nearest[: self.grammar.max_actions]
         if not self.grammar.can_sequence(nearest):
             nearest = nearest[:1]
-        return self.grammar.write(character, nearest, scene, night)
+        return self.grammar.write_caption(character, nearest, scene, night)

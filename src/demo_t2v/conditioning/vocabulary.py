@@ -58,7 +58,9 @@ class Vocabulary:
     parts: Sequence[Sequence[str]] = field(default_factory=list)
 
     @classmethod
-    def of(cls, captions: Iterable[str], similar: Mapping[str, str] | None = None) -> Self | None:
+    def from_captions(
+        cls, captions: Iterable[str], similar: Mapping[str, str] | None = None
+    ) -> Self | None:
         """Build a vocabulary from training captions.
 
         Args:
@@ -193,7 +195,7 @@ class Vocabulary:
         fits = not characters or (len(characters) == 1 and not others)
         return [] if fits else [*sorted(characters), *sorted(others)]
 
-    def describe(self, prompt: str) -> str:
+    def format_warning(self, prompt: str) -> str:
         """Return a warning about unknown words or combinations in `prompt` (empty if none)."""
         unknown, combination = self.find_unknown_words(prompt), self.find_unseen_combination(prompt)
         if not prompt.strip() or (not unknown and not combination and tokenize(prompt)):
@@ -219,7 +221,7 @@ class Vocabulary:
         for prompt in prompts:
             if len(self._logged) > _MAX_WARNINGS:
                 return
-            message = self.describe(prompt)
+            message = self.format_warning(prompt)
             unknown = " ".join(
                 self.find_unknown_words(prompt) or self.find_unseen_combination(prompt)
             )

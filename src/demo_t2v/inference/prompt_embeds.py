@@ -122,7 +122,9 @@ def _build_motion_prompt(
             "model with scripts/assets/calibrate_speed.py."
         )
     knob = calibration.speed_to_knob(job.speed, min(config.height, config.width), config.fps)
-    return calibration.words.steer(_as_literal(job.prompt if motion is None else motion), knob)
+    return calibration.words.apply_speed(
+        _as_literal(job.prompt if motion is None else motion), knob
+    )
 
 
 def _as_literal(prompt: MotionPrompt) -> Blend | Timeline:

@@ -61,7 +61,7 @@ class MotionTokenMixin:
         check_model(word, encode, source, read_base(file), model)
         self.motion_words[name] = word.vectors
 
-    def unload_motion_words(self, names: Sequence[str] | None = None) -> None:
+    def unload_motion_tokens(self, names: Sequence[str] | None = None) -> None:
         """Unload motion tokens.
 
         Args:

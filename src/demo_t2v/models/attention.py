@@ -120,7 +120,9 @@ class Attention(nn.Module):
         """Attend from x (N, T, C) to `states` (N, L, D), or to x itself if `states` is None."""
         return self._merge_heads(scaled_dot_product_attention(*self._project_qkv(x, states)))
 
-    def with_map(self, x: Tensor, states: Tensor, token_index: Tensor) -> tuple[Tensor, Tensor]:
+    def forward_with_attention_map(
+        self, x: Tensor, states: Tensor, token_index: Tensor
+    ) -> tuple[Tensor, Tensor]:
         """Compute attention and also return the attention map of one token (DEMO, eq. 3).
 
         Given x (B, T, C) and `token_index` (B,), this returns the output (B, T, C) and the
@@ -232,7 +234,9 @@ class TransformerBlock(nn.Module):
         if token_index is None:
             attended = self.attn2(query, states)
         else:
-            attended, token_map = self.attn2.with_map(query, states, token_index.flatten())
+            attended, token_map = self.attn2.forward_with_attention_map(
+                query, states, token_index.flatten()
+            )
         if not per_frame:
             return attended.reshape(x.shape), token_map
         if token_map is not None:

@@ -232,7 +232,7 @@ class Page:
             return [gr.skip(), gr.skip()]
 
         def describe(text: str) -> str:  # drops the note, which mentions CLI flags
-            return vocabulary.describe(text).removesuffix(vocabulary.note).rstrip()
+            return vocabulary.format_warning(text).removesuffix(vocabulary.note).rstrip()
 
         text, motion = describe(prompt), ""
         with suppress(MotionPromptError):  # the user may still be typing

@@ -341,7 +341,7 @@ def _make_prompts(
 def _write_caption(dataset: DatasetName, character: str, scene: str, motion: str) -> str:
     if dataset == "sprites":
         return write_caption(character, motion, "", scene)
-    return CaptionWriter().caption(
+    return CaptionWriter().write_caption(
         character, [ActionSegment(motion)] if motion else [], scene, night=False
     )
 

@@ -159,12 +159,14 @@ def _sample_cases(row: str, rng: np.random.Generator) -> Iterator[BenchmarkCase]
             distractor = str(rng.choice(others))
             named_acts, motion_prompt = (
                 (ActionSegment(distractor),),
-                writer.motion(character, acts[0]),
+                writer.write_motion_prompt(character, acts[0]),
             )
         elif row == "timeline":
-            segments = (f"{act.start}: {writer.motion(character, act)}" for act in acts)
+            segments = (
+                f"{act.start}: {writer.write_motion_prompt(character, act)}" for act in acts
+            )
             named_acts, motion_prompt = (), "; ".join(segments)
-        prompt = writer.caption(character, named_acts, scene, night)
+        prompt = writer.write_caption(character, named_acts, scene, night)
         yield BenchmarkCase(prompt, motion_prompt, character, acts, scene, night, distractor)
 
 

@@ -79,7 +79,7 @@ def calibrate(
         rows = []
         for index, (object_name, motion, background) in enumerate(cases):
             prompt = write_caption(object_name, motion, "", background)
-            rows.append((str(index), prompt, str(WORDS.steer(prompt, knob))))
+            rows.append((str(index), prompt, str(WORDS.apply_speed(prompt, knob))))
         videos = runner.videos(make_jobs(rows, 1, runner.config.seed))  # same seeds for all knobs
         speeds = np.full(len(cases), np.nan)
         for index, video in enumerate(videos):

@@ -101,7 +101,10 @@ def _sample_prompts(
         for action in character.actions
         if is_held_out_pair(name, action) == is_held_out
         and not (
-            known and known.find_unknown_words(CaptionWriter().motion(name, ActionSegment(action)))
+            known
+            and known.find_unknown_words(
+                CaptionWriter().write_motion_prompt(name, ActionSegment(action))
+            )
         )
     ]
     rng.shuffle(pairs)
@@ -111,7 +114,7 @@ def _sample_prompts(
         speed = str(rng.choice(SPEEDS, p=(0.1, 0.8, 0.1)))
         act = ActionSegment(action, sample_direction(name, action, rng), speed)
         scene, night = sample_scene(name, (act,), rng), bool(rng.random() < 0.2)
-        text = CaptionWriter().caption(name, [act], scene, night)
+        text = CaptionWriter().write_caption(name, [act], scene, night)
         if text in texts:
             duplicates += 1
             if duplicates > _MAX_DUPLICATES:

@@ -63,7 +63,7 @@ def list_canonical_captions(figures: Iterable[str] = CHARACTERS) -> Iterator[str
     """Yield the canonical caption for each action of each character."""
     for character, action in _list_pairs(figures):
         acts = [ActionSegment(action)]
-        yield CaptionWriter().caption(
+        yield CaptionWriter().write_caption(
             character, acts, get_default_scene(character, acts), night=False
         )
 
@@ -71,7 +71,7 @@ def list_canonical_captions(figures: Iterable[str] = CHARACTERS) -> Iterator[str
 def list_caption_parts(figures: Iterable[str] = CHARACTERS) -> list[list[str]]:
     """Return the canonical phrases for `Vocabulary.parts`: action, direction, scene and night."""
     action_text = [
-        CaptionWriter().motion(character, ActionSegment(action))
+        CaptionWriter().write_motion_prompt(character, ActionSegment(action))
         for character, action in _list_pairs(figures)
     ]
     optional = (
@@ -118,7 +118,9 @@ class CaptionWriter:
         self._rng = rng
         self._words = load_words()
 
-    def caption(self, figure: str, acts: Sequence[ActionSegment], scene: str, night: bool) -> str:
+    def write_caption(
+        self, figure: str, acts: Sequence[ActionSegment], scene: str, night: bool
+    ) -> str:
         """Write a caption such as "a dog walks in the park".
 
         If `acts` is empty, the caption names no action ("a dog in the park"). An empty `scene` is
@@ -141,7 +143,7 @@ class CaptionWriter:
             text = f"{self._choose(self._words.openings)} {text}"
         return self._add_typo(text + self._write_style())
 
-    def motion(self, figure: str, act: ActionSegment) -> str:
+    def write_motion_prompt(self, figure: str, act: ActionSegment) -> str:
         """Write a motion prompt such as "a dog walks to the left", "it walks" or "walks"."""
         form = self._choose_form()
         subject, form = self._write_subject(figure, form)

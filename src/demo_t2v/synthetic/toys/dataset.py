@@ -56,7 +56,7 @@ class SyntheticToysDataset(SyntheticDataset):
 
     def vocabulary(self, characters: Collection[str] = ()) -> Vocabulary:
         names = [name for name in CHARACTERS if not characters or name in characters]
-        vocabulary = Vocabulary.of(captions.list_phrases(names))
+        vocabulary = Vocabulary.from_captions(captions.list_phrases(names))
         assert vocabulary is not None
         return replace(
             vocabulary,

@@ -86,16 +86,18 @@ def sample_decomposed_clip(
     unrelated_acts = (
         sample_action_segments(character, frames, rng, *_TIMING) if rng.random() < 0.75 else ()
     )
-    caption = writer.caption(character, unrelated_acts, named_scene, night)
+    caption = writer.write_caption(character, unrelated_acts, named_scene, night)
     starts = [act.start for act in acts]
     # "..., then ..." gives no frame number, so it always means the middle of the clip.
     p_caption = P_CAPTION if len(acts) == 1 else P_CAPTION / 2 * (starts[1:] == [frames // 2])
     if not has_action or rng.random() < p_caption:
         # The scene of a motion prompt is unreliable, so the model must read the content prompt.
         motion_scene = named_scene if rng.random() < 0.5 else sample_scene(character, acts, rng)
-        motions = [writer.caption(character, acts if has_action else (), motion_scene, night)]
+        motions = [writer.write_caption(character, acts if has_action else (), motion_scene, night)]
     else:
-        motions = [writer.motion(*swap_subject(character, act, names, rng)) for act in acts]
+        motions = [
+            writer.write_motion_prompt(*swap_subject(character, act, names, rng)) for act in acts
+        ]
 
     track = compute_track(character, acts, frames)
     others = [name for name in OPEN_SCENES[get_default_scene(character, acts)] if name != scene]

@@ -109,9 +109,12 @@ def sample_toy_clip(
         last = max(index for index, act in enumerate(acts) if act.start <= frame)
         acts = (replace(acts[last], start=0),)
     writer = CaptionWriter(rng)
-    caption = writer.caption(character, acts if prompt_mode > 0.25 else (), named_scene, night)
+    caption = writer.write_caption(
+        character, acts if prompt_mode > 0.25 else (), named_scene, night
+    )
     motions = tuple(
-        (act.start, writer.motion(*swap_subject(character, act, names, rng))) for act in acts
+        (act.start, writer.write_motion_prompt(*swap_subject(character, act, names, rng)))
+        for act in acts
     )
     return ToyClip(
         frames=render(track, "" if alone else scene, night, resolution),

@@ -177,7 +177,7 @@ def build_vocabulary(config: DenoiserTrainConfig) -> Vocabulary | None:
                 tables.append(read_captions(file, path, column))
             case _:
                 return None
-    found = Vocabulary.of(caption for table in tables for _, caption in table)
+    found = Vocabulary.from_captions(caption for table in tables for _, caption in table)
     return base_vocabulary.join(found) if base_vocabulary and found else found
 
 
