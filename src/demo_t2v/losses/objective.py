@@ -48,6 +48,8 @@ class DenoiserBatch:
     """Per-sample motion strength (B,): 0 skips the motion transformers and 1 applies them. None if
     they are never skipped.
     """
+    posterior_noise: Tensor | None = None
+    """Noise (B, C, F, h, w) for sampling the latents of `frames`. None selects the posterior mean."""
 
 
 @dataclass(frozen=True)
@@ -75,10 +77,12 @@ class Objective:
         video_motion_space: Literal["x0", "eps"] = "x0",
         min_snr_gamma: float | None = None,
         flow_estimator: FlowEstimator = lucas_kanade,
+        flow_resolution: int = 32,
     ) -> None:
         """Set up the objective for the training `scheduler`.
 
-        `flow_estimator` computes the optical flow of the attention maps.
+        `flow_estimator` computes the optical flow of the attention maps, after they have been
+        upsampled to `flow_resolution`.
         """
         self.video_motion_weight = video_motion_weight
         self.text_motion_weight = text_motion_weight
@@ -87,6 +91,7 @@ class Objective:
         self._video_motion_space = video_motion_space
         self._min_snr_gamma = min_snr_gamma
         self._flow_estimator = flow_estimator
+        self._flow_resolution = flow_resolution
 
     def __call__(
         self, batch: DenoiserBatch, noisy: Tensor, output: DenoiserOutput
@@ -104,7 +109,7 @@ class Objective:
             value = zero
             if is_video:
                 maps, estimator = output.attention_maps, self._flow_estimator
-                value = text_motion(maps, estimator, batch.flow, prompted=prompted)
+                value = text_motion(maps, estimator, batch.flow, self._flow_resolution, prompted)
             terms["text_motion"] = (self.text_motion_weight, value)
         image, state = batch.image, output.motion_state
         if self.regularization_weight and image is not None and state is not None:

@@ -32,6 +32,22 @@ def encode_clips(vae: AutoencoderKL, clips: Tensor, chunk: int | None = None) ->
     return rearrange(latents, "(b f) c h w -> b c f h w", b=len(clips))
 
 
+def encode_posterior(vae: AutoencoderKL, clips: Tensor) -> tuple[Tensor, Tensor]:
+    """Encode uint8 clips (B, F, H, W, 3) into the posterior's mean and standard deviation.
+
+    Both are scaled float32 tensors of shape (B, C, F, h, w).
+    """
+    pixels = to_pixels(rearrange(clips, "b f h w c -> (b f) h w c")).to(vae.dtype)
+    posterior = vae.encode(pixels).latent_dist
+    mean, std = (
+        rearrange(
+            part.float() * vae.config.scaling_factor, "(b f) c h w -> b c f h w", b=len(clips)
+        )
+        for part in (posterior.mean, posterior.std)
+    )
+    return mean, std
+
+
 def decode_clips(vae: AutoencoderKL, latents: Tensor, chunk: int | None = None) -> Tensor:
     """Decode latents (B, C, F, h, w) into float32 frames (B, F, H, W, 3) in [0, 1].
 

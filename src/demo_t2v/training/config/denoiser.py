@@ -140,6 +140,9 @@ class DenoiserTrainConfig(TrainConfig):
     encode_in_step: bool = False
     """Encode each micro-batch with the VAE inside the training step instead of clip by clip in the
     data loader. Use this on a GPU, which data loader workers cannot access."""
+    sample_latents: bool = False
+    """Sample the latents from the VAE's posterior in every step, as the official code does, instead
+    of using the posterior mean."""
     encode_text: bool = False
     """Also cache the content embeddings. This needs much more disk space but removes the content
     encoder from the training step."""
@@ -225,8 +228,12 @@ class DenoiserTrainConfig(TrainConfig):
     which use `eps` because their errors are amplified hundreds of times in `x0`."""
     flow: Literal["lucas_kanade", "raft"] = "lucas_kanade"
     """Optical flow estimator: Lucas-Kanade, which needs no weights, or RAFT-small."""
+    flow_resolution: Annotated[int, Field(ge=8)] = 32
+    """Resolution at which the text-motion loss compares the optical flow of the attention maps and
+    of the real clips. The official code uses 128."""
     raft_weights: OptionalPath = None
-    """Path to RAFT-small weights. If None, torchvision's weights are downloaded once."""
+    """Path to torchvision RAFT weights. If None, use the RAFT-small weights that `demo-t2v download
+    raft` stores in the torch.hub cache. Training downloads them first if they are missing."""
     validation_clips: Annotated[int, Field(ge=0)] = 0
     """Number of clips to hold out for validation. Their loss is logged as `validation_loss`, using
     fixed noise and timesteps."""

@@ -9,6 +9,7 @@ import hashlib
 import json
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -30,7 +31,7 @@ from demo_t2v.losses.optical_flow import (
     clip_flow,
     lucas_kanade,
 )
-from demo_t2v.models.autoencoder import encode_clips
+from demo_t2v.models.autoencoder import encode_clips, encode_posterior
 from demo_t2v.models.text import encode_penultimate_hidden_states, tokenize_prompts
 from demo_t2v.models.tokenizer import OpenCLIPTokenizer
 from demo_t2v.synthetic.dataset import extract_motion_phrase, get_dataset
@@ -38,8 +39,7 @@ from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.networks import get_latent_size_multiple, has_motion_branch
 
 MAX_FLOW_RESOLUTION: Final = 32
-"""Maximum flow resolution in pixels. The text-motion loss only compares the flow with small
-attention maps."""
+"""Default of `flow_resolution`. Flow at other resolutions is cached under a different name."""
 
 Compute = Callable[[CaptionedClip], Tensor]
 _DTYPES: Final = {torch.int64: torch.int32, torch.uint8: torch.uint8}
@@ -91,10 +91,14 @@ class FeatureExtractor:
 def required_features(config: DenoiserTrainConfig) -> list[Feature]:
     """List the features that a config needs, raising ConfigError if a required model is missing."""
     if _uses_rendered_latents(config):
-        video = RENDERED_LATENTS
+        features = [RENDERED_LATENTS]
+    elif config.encode_in_step:
+        features = [FRAMES]
     else:
-        video = FRAMES if config.encode_in_step else latents_feature(config)
-    features = [video, tokens_feature(config)]
+        features = (
+            posterior_features(config) if config.sample_latents else [latents_feature(config)]
+        )
+    features.append(tokens_feature(config))
     if config.p_distractor or config.p_pure_noise:
         features.append(distractor_feature(config))
     if config.encode_text:
@@ -142,6 +146,32 @@ def latents_feature(config: DenoiserTrainConfig) -> Feature:
     return Feature("latents", hash_model_folder(folder), load)
 
 
+def posterior_features(config: DenoiserTrainConfig) -> list[Feature]:
+    """Define the VAE's scaled posterior mean and standard deviation, each of shape (C, F, h, w).
+
+    Both features come from one VAE call. The mean has the same cache key as `latents_feature`.
+    """
+    folder = component_folder(config.autoencoder, "vae")
+    last: tuple[CaptionedClip, tuple[Tensor, Tensor]] | None = None
+
+    @cache
+    def load_vae() -> Any:
+        return load_network(AutoencoderKL, folder, dtype=torch.float32).eval().to(process_device())
+
+    def encode(clip: CaptionedClip, index: int) -> Tensor:
+        nonlocal last
+        if (encoded := last) is None or encoded[0] is not clip:
+            frames = torch.from_numpy(clip.frames[None]).to(process_device())
+            encoded = last = clip, encode_posterior(load_vae(), frames)
+        return encoded[1][index][0]
+
+    cache_key = hash_model_folder(folder)
+    return [
+        Feature("latents", cache_key, lambda: partial(encode, index=0)),
+        Feature("latents_std", cache_key, lambda: partial(encode, index=1)),
+    ]
+
+
 FRAMES: Final = Feature(
     "frames", "", lambda: lambda clip: torch.from_numpy(clip.frames), uses_device=False
 )
@@ -163,6 +193,8 @@ def _uses_rendered_latents(config: DenoiserTrainConfig) -> bool:
             f"This option requires a VAE with {expected} latent channels, but {config.autoencoder} "
             f"has {channels}."
         )
+    elif config.sample_latents:
+        problem = "The latents are rendered without a VAE posterior. Set sample_latents: false."
     elif has_motion_branch(config) and config.regularization_weight:
         problem = (
             "The regularization loss needs full-resolution frames, which this dataset does not "
@@ -273,10 +305,10 @@ def content_feature(config: DenoiserTrainConfig) -> Feature:
 def flow_feature(config: DenoiserTrainConfig) -> Feature:
     """Define the flow feature: optical flow between consecutive frames, shape (F-1, 2, h, w).
 
-    The flow is downscaled to at most `MAX_FLOW_RESOLUTION` pixels per side, or the same area for
+    The flow is downscaled to at most `flow_resolution` pixels per side, or the same area for
     non-square frames, and is measured in pixels at that resolution.
     """
-    side = min(MAX_FLOW_RESOLUTION, config.resolution)
+    side = min(config.flow_resolution, config.resolution)
 
     def load() -> Compute:
         estimator = flow_estimator(config)
@@ -293,7 +325,8 @@ def flow_feature(config: DenoiserTrainConfig) -> Feature:
 
     file = config.raft_weights
     weights = digest(file) if file and file.is_file() else file
-    return Feature("flow", f"{config.flow} {side} {weights}", load)
+    name = "flow" if side == min(MAX_FLOW_RESOLUTION, config.resolution) else f"flow_{side}"
+    return Feature(name, f"{config.flow} {side} {weights}", load)
 
 
 def flow_estimator(config: DenoiserTrainConfig) -> FlowEstimator:
@@ -326,14 +359,15 @@ def image_feature(config: DenoiserTrainConfig) -> Feature:
 
     def load() -> Compute:
         clip_model = load_network(CLIPModel, folder, dtype=torch.float32)
-        clip_model.requires_grad_(False).to(process_device())
-        preprocess = ImagePreprocessing.read(folder, clip_model.vision_model.embeddings.image_size)
+        # Drop the text encoder, which takes 1.3 GiB at full size.
+        vision_model = clip_model.vision_model.requires_grad_(False).to(process_device())
+        projection = clip_model.visual_projection.requires_grad_(False).to(process_device())
+        preprocess = ImagePreprocessing.read(folder, vision_model.embeddings.image_size)
 
         def embed(clip: CaptionedClip) -> Tensor:
             middle = torch.from_numpy(clip.frames[len(clip.frames) // 2])
             image = preprocess(rearrange(middle, "h w c -> 1 c h w")).to(process_device())
-            pooled = clip_model.vision_model(pixel_values=image).pooler_output
-            embedding: Tensor = clip_model.visual_projection(pooled)
+            embedding: Tensor = projection(vision_model(pixel_values=image).pooler_output)
             return embedding[0]
 
         return embed

@@ -68,12 +68,18 @@ class Sample:
     """Index (F,) of each frame in the original clip, or None if the clip is complete."""
     distractor: Tensor | None = None
     """Latents (C, F, h, w) of another clip with the same caption. None if `p_distractor` is 0."""
+    latents_std: Tensor | None = None
+    """Standard deviation (C, F, h, w) of the VAE's posterior, or None to use the mean `latents`."""
+    posterior_noise: Tensor | None = None
+    """Noise (C, F, h, w) with which the training step samples the latents of `frames`."""
 
     @classmethod
     def of(cls, caption: str, features: Mapping[str, Tensor]) -> Sample:
         """Build a sample from the output of a `FeatureExtractor`."""
-        names = ("latents", "content", "flow", "image", "distractor")
+        names = ("latents", "latents_std", "content", "image", "distractor")
         floats = {name: features[name].float() if name in features else None for name in names}
+        flows = (tensor.float() for name, tensor in features.items() if name.startswith("flow"))
+        floats["flow"] = next(flows, None)  # the name may include the resolution
         tokens, frames = features["tokens"].long(), features.get("frames")
         motions = features["motions"].long() if "motions" in features else None
         return cls(caption=caption, tokens=tokens, frames=frames, motions=motions, **floats)
@@ -83,12 +89,19 @@ class Sample:
         return replace(
             self,
             latents=None if self.latents is None else self.latents[:, places],
+            latents_std=None if self.latents_std is None else self.latents_std[:, places],
             frames=None if self.frames is None else self.frames[places],
             motions=None if self.motions is None else self.motions[places],
             distractor=None if self.distractor is None else self.distractor[:, places],
             flow=None,
             places=places,
         )
+
+    def sample_posterior(self, noise: Tensor) -> Sample:
+        """Sample the latents from the VAE's posterior, using standard normal noise (C, F, h, w)."""
+        if self.latents is None or self.latents_std is None:  # the clip is not encoded yet
+            return replace(self, posterior_noise=noise)
+        return replace(self, latents=self.latents + self.latents_std * noise, latents_std=None)
 
 
 class SampleSource(Protocol):
