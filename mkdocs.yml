@@ -18,6 +18,7 @@ nav:
   - Home: index.md
   - Tutorial: tour.md
   - How-to guides:
+      - Installation: installation.md
       - Generating videos: generation.md
       - Wan and LTX-Video: other_models.md
       - Web UI: web_page.md
