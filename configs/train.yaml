@@ -1,5 +1,6 @@
 # Trains full-size DEMO from the official ModelScopeT2V weights on a caption CSV and a folder of
-# videos. The values follow the official training; docs/paper.md lists the deliberate differences.
+# videos. This is a smaller run than the official recipe, configs/t2v_train_deepspeed.yaml;
+# docs/paper.md lists the differences.
 # pip install -r requirements.txt
 # demo-t2v download base
 # bash scripts/train_deepspeed.sh -- --config configs/train.yaml [key=value ...]

@@ -46,6 +46,16 @@ def extensions_folder() -> Path:
     return Path(os.environ.get("TORCH_EXTENSIONS_DIR") or get_default_build_root())
 
 
+def is_extension_built(name: str) -> bool:
+    """Return whether torch has cached the extension for this Python version and PyTorch build."""
+    from torch.utils.cpp_extension import _get_build_directory
+
+    try:
+        return Path(_get_build_directory(name, verbose=False), f"{name}.so").is_file()
+    except OSError:  # torch creates the folder, which fails if the cache is read-only
+        return False
+
+
 def warn_about_build_locks() -> None:
     """Warn about lock files in the extension cache.
 
@@ -62,14 +72,12 @@ def warn_about_build_locks() -> None:
 def announce_deepspeed_builds() -> None:
     """Make DeepSpeed log a warning before it compiles an operator, which it does silently."""
     from deepspeed.ops.op_builder.builder import OpBuilder
-    from torch.utils.cpp_extension import _get_build_directory
 
     jit_load = inspect.unwrap(OpBuilder.jit_load)  # repeated calls must not nest the wrapper
 
     @functools.wraps(jit_load)
     def announce_and_load(builder: Any, *args: Any, **kwargs: Any) -> Any:
-        folder = Path(_get_build_directory(builder.name, verbose=False))
-        if not any(folder.glob(f"{builder.name}*.so")):
+        if not is_extension_built(builder.name):
             _log.warning(
                 "DeepSpeed is compiling its %s operator. This happens once per PyTorch build and "
                 "can take several minutes.",

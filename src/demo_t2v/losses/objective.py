@@ -49,7 +49,7 @@ class DenoiserBatch:
     they are never skipped.
     """
     posterior_noise: Tensor | None = None
-    """Noise (B, C, F, h, w) for sampling the latents of `frames`. None selects the posterior mean."""
+    """Noise (B, C, F, h, w) for sampling the latents of `frames`, or None to use the mean."""
 
 
 @dataclass(frozen=True)
