@@ -27,7 +27,7 @@ from diffusers.pipelines.ltx2.utils import (
     resolve_default_image_crf,
 )
 from PIL import Image
-from torch import Tensor
+from torch import Tensor, nn
 
 from demo_t2v.backbones.motion_prompts import MotionPromptMixin, WeightedTexts
 from demo_t2v.backbones.specs import is_ltx_2_0
@@ -63,22 +63,27 @@ _NO_SEPARATE_GUIDANCE: Final = (
 )
 
 
-class _CachedProjections:
-    """A view of an attention layer that projects one text to keys and values only once."""
+class _TextAttention:
+    """A view of an attention layer that does only the work specific to one text.
 
-    def __init__(self, attn: Any) -> None:
-        self._attn = attn
-        self._results: dict[str, Tensor] = {}
+    The queries are already projected, the output projection is skipped, and the keys and values
+    are taken from `cache` if present. All other attributes are forwarded to the layer.
+    """
+
+    to_out: Final = (nn.Identity(), nn.Identity())
+
+    def __init__(self, attn: Any, queries: Tensor, cache: dict[str, Tensor]) -> None:
+        self._attn, self._cache = attn, cache
+        self.to_q = lambda _hidden_states: queries
+        self.to_k, self.to_v = partial(self._project, "to_k"), partial(self._project, "to_v")
 
     def __getattr__(self, name: str) -> Any:
-        if name in ("to_k", "to_v"):
-            return partial(self._project, name)
         return getattr(self._attn, name)
 
     def _project(self, name: str, text: Tensor) -> Tensor:
-        if name not in self._results:
-            self._results[name] = getattr(self._attn, name)(text)
-        return self._results[name]
+        if name not in self._cache:
+            self._cache[name] = getattr(self._attn, name)(text)
+        return self._cache[name]
 
 
 class TimelineProcessor:
@@ -86,7 +91,7 @@ class TimelineProcessor:
 
     Args:
         processor: The layer's own processor.
-        get_readers: Given the number of query tokens and a device, returns for each video and each
+        get_queries: Given the number of query tokens and a device, returns for each video and each
             of its texts the indices (n,) and weights (n, 1) of the queries that use the text.
         length: The number of tokens L per text.
         use_cache: Keep the keys and values of each text until `cache` is cleared.
@@ -95,13 +100,13 @@ class TimelineProcessor:
     def __init__(
         self,
         processor: Any,
-        get_readers: Callable[[int, torch.device], list[list[tuple[Tensor, Tensor]]]],
+        get_queries: Callable[[int, torch.device], list[list[tuple[Tensor, Tensor]]]],
         length: int,
         use_cache: bool,
     ) -> None:
-        self.processor, self.get_readers = processor, get_readers
+        self.processor, self.get_queries = processor, get_queries
         self.length, self.use_cache = length, use_cache
-        self.cache: dict[tuple[int, int], _CachedProjections] = {}
+        self.cache: dict[tuple[int, int], dict[str, Tensor]] = {}
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]  # shapes depend on the timeline
     def __call__(
@@ -117,27 +122,31 @@ class TimelineProcessor:
         The last B rows are the videos. With CFG, they are preceded by B rows that use only their
         first text, the negative prompt.
         """
+        projected = attn.to_q(hidden_states)
+        output = torch.zeros_like(projected)
 
-        def attend(layer: Any, queries: Tensor, rows: slice, text: int) -> Tensor:
+        def attend(rows: slice, queries: Any, text: int, cache: dict[str, Tensor]) -> Tensor:
             tokens = slice(text * self.length, (text + 1) * self.length)
-            states, mask = encoder_hidden_states[rows, tokens], attention_mask[rows, :, tokens]
-            result: Tensor = self.processor(layer, queries, states, mask, *rotary_embeddings)
+            result: Tensor = self.processor(
+                _TextAttention(attn, projected[rows, queries], cache),
+                hidden_states[rows, queries],
+                encoder_hidden_states[rows, tokens],
+                attention_mask[rows, :, tokens],
+                *rotary_embeddings,
+            )
             return result
 
-        videos = self.get_readers(hidden_states.shape[1], hidden_states.device)
-        output = torch.zeros_like(hidden_states)
+        videos = self.get_queries(hidden_states.shape[1], hidden_states.device)
         if negatives := len(hidden_states) - len(videos):
-            output[:negatives] = attend(attn, hidden_states[:negatives], slice(negatives), 0)
+            output[:negatives] = attend(slice(negatives), slice(None), 0, {})
         for video, texts in enumerate(videos):
             rows = slice(negatives + video, negatives + video + 1)
-            for text, (indices, weights) in enumerate(texts):
-                if not len(indices):
-                    continue
-                layer = attn
-                if self.use_cache:
-                    layer = self.cache.setdefault((video, text), _CachedProjections(attn))
-                result = attend(layer, hidden_states[rows, indices], rows, text)
-                output[rows, indices] += weights.to(result.dtype) * result
+            for text, (queries, weights) in enumerate(texts):
+                if len(queries):
+                    cache = self.cache.setdefault((video, text), {}) if self.use_cache else {}
+                    output[rows, queries] += weights.to(output) * attend(rows, queries, text, cache)
+        for layer in attn.to_out:
+            output = layer(output)
         return output
 
 
@@ -222,21 +231,21 @@ class _LTX2Mixin(MotionPromptMixin):
             use_cache: Reuse the keys and values of each text for as long as they stay the same.
         """
         latents = max(map(len, weights))
-        readers: dict[tuple[str, torch.device], list[list[tuple[Tensor, Tensor]]]] = {}
+        cached_queries: dict[tuple[str, torch.device], list[list[tuple[Tensor, Tensor]]]] = {}
 
-        def get_readers(
+        def get_queries(
             name: str, count: int, device: torch.device
         ) -> list[list[tuple[Tensor, Tensor]]]:
-            if (name, device) not in readers:
+            if (name, device) not in cached_queries:
                 if name == "audio_attn2":
                     frames = self.locate_audio_tokens(count, fps).clamp(max=latents - 1)
                 else:  # video tokens are ordered by latent frame
                     frames = torch.arange(count) * latents // count
-                readers[name, device] = [
+                cached_queries[name, device] = [
                     [_select_nonzero(text, device) for text in video.expand(latents, -1)[frames].T]
                     for video in weights
                 ]
-            return readers[name, device]
+            return cached_queries[name, device]
 
         processors: list[TimelineProcessor] = []
         timestep = None
@@ -256,7 +265,7 @@ class _LTX2Mixin(MotionPromptMixin):
                 for name in ("attn2", "audio_attn2"):
                     attn = getattr(block, name)
                     stack.callback(attn.set_processor, attn.processor)
-                    locate = partial(get_readers, name)
+                    locate = partial(get_queries, name)
                     processors.append(TimelineProcessor(attn.processor, locate, length, use_cache))
                     attn.set_processor(processors[-1])
             if hasattr(self.transformer, "prompt_adaln"):  # the timestep modulates the texts
