@@ -6,6 +6,7 @@ from typing import Any
 import diffusers
 import pytest
 import torch
+from accelerate import cpu_offload
 from diffusers.pipelines.ltx2.utils import DISTILLED_SIGMA_VALUES
 from PIL import Image
 from torch import Tensor
@@ -177,6 +178,23 @@ def test_timeline_leaves_no_trace_after_an_error() -> None:
     with pytest.raises(ZeroDivisionError):
         generate(pipeline, "a dog", motion_prompt=SWITCH, callback_on_step_end=lambda *_: 1 / 0)
     torch.testing.assert_close(generate(pipeline, "a dog"), expected, rtol=0, atol=0)
+
+
+def test_timeline_rejects_context_parallelism(monkeypatch: pytest.MonkeyPatch) -> None:
+    pipeline, _ = make_pipelines("2.0")
+    monkeypatch.setattr(pipeline.transformer, "_parallel_config", object())
+    with pytest.raises(ValueError, match="do not support context parallelism"):
+        generate(pipeline, "a dog", motion_prompt=SWITCH)
+
+
+def test_timeline_works_with_sequential_offloading() -> None:
+    parts = ltx2_components("2.3")
+    pipeline = LTX2MotionPipeline(**parts)
+    expected = generate(pipeline, "a dog", motion_prompt=SWITCH, cache_text_projections=False)
+    for name in ("text_encoder", "connectors", "transformer"):
+        cpu_offload(parts[name], torch.device("cpu"))
+    actual = generate(pipeline, "a dog", motion_prompt=SWITCH)  # the cache is off by default
+    torch.testing.assert_close(actual, expected, rtol=0, atol=0)
 
 
 def test_timeline_refines_existing_latents() -> None:

@@ -109,6 +109,18 @@ def test_eight_unguided_steps_use_the_distilled_schedule(runner: Runner) -> None
     assert timesteps == pytest.approx([1000, 993.75, 987.5, 981.25, 975, 909.375, 725, 421.875])
 
 
+@pytest.mark.parametrize(("max_memory", "projections"), [(None, 2), (10**10, 4)])
+def test_memory_limit_disables_the_text_cache(
+    runner: Runner, max_memory: int | None, projections: int
+) -> None:
+    config = runner.config.model_copy(update={"max_memory": max_memory, "guidance_scale": 1})
+    calls: list[None] = []
+    layer = runner.pipeline.transformer.transformer_blocks[0].attn2.to_k
+    with layer.register_forward_hook(lambda *_: calls.append(None)):
+        replace(runner, config=config).denoise([Job("1", "a dog", 0, 0, motion="0: sits; 9: runs")])
+    assert len(calls) == projections
+
+
 def test_non_finite_audio_fails_the_video(runner: Runner) -> None:
     with (
         runner.pipeline.vocoder.register_forward_hook(lambda *call: call[2] * torch.nan),
@@ -196,12 +208,25 @@ def test_duplicate_text_encoder_is_counted_once(model: Path, runner: Runner) -> 
         (("--frames", 120), "must be a multiple of 8 plus 1, such as 113 or 121"),
     ],
 )
-def test_invalid_option_is_rejected_before_downloading_weights(
+def test_invalid_option_is_rejected(
     tmp_path: Path, repository: type[FolderHub], words: tuple[object, ...], message: str
 ) -> None:
     with serve(repository) as address, hub_at(address, tmp_path):
         done = in_process.run(tmp_path, "generate", "a dog", "--model", "org/name", *words)
     assert_one_line(done, 2, message)
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (("convert", "MODEL", "served", "--for-servers"), "LTX-2 needs a newer diffusers version"),
+        (("explain", "a dog", "--model", "MODEL"), "a DEMO model is required"),
+    ],
+)
+def test_unsupported_commands_are_refused(
+    tmp_path: Path, model: Path, words: tuple[str, ...], message: str
+) -> None:
+    in_process.assert_refused(tmp_path, message, *(model if w == "MODEL" else w for w in words))
 
 
 def test_old_diffusers_is_rejected_before_downloading_weights(

@@ -15,7 +15,7 @@ from typing import Final
 
 import torch
 
-from demo_t2v.backbones.specs import get_motion_pipeline_name
+from demo_t2v.backbones.specs import get_motion_pipeline_name, get_spec
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import silence_library_logs
@@ -45,6 +45,11 @@ def write_server_folder(model: Path, folder: Path) -> None:
     if folder.resolve().is_relative_to(model.resolve()):
         raise UserError(f"{folder} is inside the model folder. Choose a location outside it.")
     index = read_json_object(model / "model_index.json")
+    if (spec := get_spec(index, model)).min_versions:
+        raise UserError(
+            f"{spec.family} needs a newer diffusers version than SGLang and vLLM-Omni allow, so it "
+            "cannot be exported. Use `demo-t2v web` to serve it."
+        )
     variant = infer_variant(model)
     copied = 0
     with atomic_write(folder, new_folder=True) as partial:
