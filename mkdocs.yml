@@ -21,6 +21,7 @@ nav:
       - Installation: installation.md
       - Generating videos: generation.md
       - Wan and LTX-Video: other_models.md
+      - LTX-2: ltx2.md
       - Web UI: web_page.md
       - Serving: serving.md
       - Distributed inference: scaling.md
