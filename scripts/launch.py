@@ -2,9 +2,10 @@
 
     launch.py [OPTION]... generate|train CONFIG [OPTION]... [-- [ARG]...]
 
-OPTIONs go to DeepSpeed and ARGs go to the command. CONFIG is used if there are no ARGs or if all of
-them are KEY=VALUE overrides. The config and weights are checked before launching, so errors are
-reported once and the official weights are converted once rather than in every process.
+OPTIONs go to DeepSpeed and ARGs go to the command. KEY=VALUE overrides and --resume always go to
+the command, and CONFIG is used if there are no other ARGs. The config and weights are checked
+before launching, so errors are reported once and the official weights are converted once rather
+than in every process.
 """
 
 import logging
@@ -22,8 +23,7 @@ from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.errors import UserError
 from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.model_zoo.resolve import resolve
-from demo_t2v.training.config import AnyTrainConfig, find_models
-from demo_t2v.training.requirements import check_requirements
+from demo_t2v.training.config import AnyTrainConfig
 
 COMMANDS = ("generate", "train")
 KEY_AND_VALUE = re.compile(r"[\w.]+=.*", re.DOTALL)
@@ -34,10 +34,26 @@ def split(args: Sequence[str]) -> tuple[list[str], list[str]]:
     before = list(takewhile(lambda arg: arg not in COMMANDS, args))
     command, config, *others = args[len(before) :]
     after = list(takewhile(lambda arg: arg != "--", others))
-    command_args = others[len(after) + 1 :]
-    if all(map(KEY_AND_VALUE.fullmatch, command_args)):
+    options, overrides, resume = extract_overrides(after)
+    command_args = [*overrides, *resume, *others[len(after) + 1 :]]
+    if set(extract_overrides(command_args)[0]) <= {"--json"}:
         command_args = ["--config", config, *command_args]
-    return [*before, *after], [command, *command_args]
+    return [*before, *options], [command, *command_args]
+
+
+def extract_overrides(args: Sequence[str]) -> tuple[list[str], list[str], list[str]]:
+    """Separate arguments into other arguments, KEY=VALUE overrides and `--resume VALUE`."""
+    others, overrides, resume = [], [], []
+    for previous, arg in zip(["", *args], args, strict=False):
+        if "--resume" in (previous, arg):
+            resume.append(arg)
+        elif arg.startswith("--resume="):
+            resume += arg.split("=", 1)
+        elif KEY_AND_VALUE.fullmatch(arg) and previous != "--launcher_args":
+            overrides.append(arg)
+        else:
+            others.append(arg)
+    return others, overrides, resume
 
 
 def with_free_port(options: Sequence[str]) -> list[str]:
@@ -54,21 +70,27 @@ def with_free_port(options: Sequence[str]) -> list[str]:
     return [*options[:index], "--master_port", port, *options[index + 2 * has_port :]]
 
 
-def check(command: str, option: str, *args: str) -> None:
+def check(command: str, *args: str) -> None:
     """Validate `command --config FILE [KEY=VALUE]...`, raising UserError if it would fail."""
-    if option not in ("--config", "--cfg") or not all(map(KEY_AND_VALUE.fullmatch, args[1:])):
+    others, overrides, resume = extract_overrides(args)
+    if len(others) != 2 or others[0] not in ("--config", "--cfg"):
         return  # other arguments are validated by the launched processes
-    logging.disable()  # rank 0 will log the same warnings
     kind = InferenceConfig if command == "generate" else AnyTrainConfig
-    config = load(kind, Path(args[0]), args[1:])
-    logging.disable(logging.NOTSET)
-    if command == "generate":
+    logging.disable()  # rank 0 will log the same warnings
+    try:
+        config = load(kind, Path(others[1]), overrides)
+        if command == "train":
+            from demo_t2v.training.checkpointing import parse_resume
+            from demo_t2v.training.preflight import prepare_config
+
+            source = parse_resume(resume[-1] if resume else "auto")
+            prepare_config(config, source, before_launch=True)
+            return
         if config.infer_dataset.csv_path:
             read_prompts(config.infer_dataset.csv_path)
         resolve(config.model)
-    else:
-        check_requirements(config)
-        find_models(config)
+    finally:
+        logging.disable(logging.NOTSET)
 
 
 def main() -> None:

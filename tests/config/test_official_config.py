@@ -139,10 +139,52 @@ def test_overrides_accept_keys_of_both_projects(files: tuple[Path, Path]) -> Non
     assert (config.infer_dataset.csv_path, config.infer_dataset.repeat_times) == (Path("c.csv"), 5)
     config = load(InferenceConfig, files[0], ["pretrained=sprites", "out=d", "dtype=bfloat16"])
     assert (config.model, config.out, config.dtype) == ("sprites", "d", "bfloat16")
-    overrides = ["num_steps=2", "train_dataset.video_folder=v", "train_dataset.sample_fps=4"]
+    overrides = ["num_steps=8", "train_dataset.video_folder=v", "train_dataset.sample_fps=4"]
     config = load(AnyTrainConfig, files[1], [*overrides, "flow=raft"])
-    assert config.num_steps == 2  # not converted, because the key also exists in this project
+    assert config.num_steps == 2  # four micro-batches per step
     assert (config.train_dataset.video_dir, config.train_dataset.sample_fps) == (Path("v"), 4)
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"deepspeed_config": "own.json"},
+        {"deepspeed_config": "own.json", "num_steps": 160, "log_interval": 16},
+        {"pretrained": "sprites"},
+        {"pretrained": "workspace/checkpoints/00000500"},
+        {"num_steps": "1e3", "save_ckp_interval": 10},
+        {"train_dataset.type": "Mine", "train_dataset.csv_path": "a.csv", "train_dataset.k": 2},
+        {"train_dataset.resolution": [64, 64], "train_dataset.video_folder": "v"},
+        {"freeze_unet": False, "UNet.use_checkpoint": False, "sample_fps": 8, "seed": 1},
+    ],
+    ids=" ".join,
+)
+def test_overrides_act_like_the_same_keys_in_the_file(
+    files: tuple[Path, Path], caplog: pytest.LogCaptureFixture, values: dict[str, Any]
+) -> None:
+    Path("own.json").write_text(json.dumps(DEEPSPEED | {"gradient_accumulation_steps": 16}))
+    original = load(AnyTrainConfig, files[1])
+    caplog.clear()
+    overridden = load(AnyTrainConfig, files[1], [f"{key}={value}" for key, value in values.items()])
+    assert "require DeepSpeed" not in caplog.text
+    tree = TRAINING
+    for key, value in values.items():
+        tree = changed(tree, key, value)
+    files[1].write_text(json.dumps(tree))
+    assert overridden == load(AnyTrainConfig, files[1]) != original
+    assert str(overridden.base) == values.get("pretrained", str(original.base))
+
+
+def test_overrides_are_not_shadowed_by_the_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(ROOT)
+    file = Path("configs/t2v_train_deepspeed.yaml")
+    overrides = ["Pretrain.resume_checkpoint=a.pth", "resolution=[64, 64]", "num_steps=1e3"]
+    config = load(AnyTrainConfig, file, overrides)
+    assert (config.base, config.resolution, config.num_steps) == (Path("a.pth"), 64, 250)
+    with pytest.raises(ConfigError, match=r"missing\.json: cannot be read"):
+        load(AnyTrainConfig, file, ["deepspeed_config=missing.json"])
+    with pytest.raises(ConfigError, match=r"^command line: num_steps: .*greater than or equal"):
+        load(AnyTrainConfig, file, ["num_steps=0"])
 
 
 def test_training_can_start_from_demo_weights(files: tuple[Path, Path]) -> None:

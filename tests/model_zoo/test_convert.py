@@ -193,7 +193,7 @@ def test_checkpoint_exports_its_ema_weights(
     save_file(weights, tmp_path / "run/weights.safetensors")
     save_file(average, tmp_path / "run/average.safetensors")
     export(tmp_path / "run", tmp_path / "back", Path(CLIP), converted)
-    assert "Checkpoints do not record their noise schedule" in caplog.text
+    assert "This checkpoint does not record its noise schedule" in caplog.text
     originals = {"demo.pth": files["demo.pth"], "motion_encoder.pth": motion_encoder(files)}
     for (name, before), (actual, reference) in zip(originals.items(), layers.items(), strict=True):
         trained = {

@@ -28,6 +28,7 @@ from demo_t2v.training.tasks import make_task
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT
 from launch import split, with_free_port
 
+TRAIN = "train --config configs/t2v_train_deepspeed.yaml"
 GENERATE = "generate --config configs/t2v_inference_deepspeed.yaml"
 STAGES = ["autoencoder", "clip", "motion-encoder", "stills", "base", "demo", "decoder", "encoder"]
 STAGES += ["fast"]
@@ -59,7 +60,14 @@ def write_program(file: Path, lines: str) -> None:
         ("inference", "--include=localhost:0", "--include=localhost:0", GENERATE),
         ("inference", "-- batch_size=1", "", f"{GENERATE} batch_size=1"),
         ("inference", "-- --prompts a.csv out=b", "", "generate --prompts a.csv out=b"),
-        ("train", "", "", "train --config configs/t2v_train_deepspeed.yaml"),
+        ("train", "", "", TRAIN),
+        ("train", "-- --resume none seed=1", "", f"{TRAIN} --resume none seed=1"),
+        (
+            "train",
+            "--num_gpus 2 seed=1 --resume=none",
+            "--num_gpus 2",
+            f"{TRAIN} seed=1 --resume none",
+        ),
         ("train", "--num_gpus 2 -- --cfg a seed=1", "--num_gpus 2", "train --cfg a seed=1"),
     ],
 )

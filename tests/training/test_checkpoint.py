@@ -427,6 +427,24 @@ def test_missing_files_of_other_ranks_are_detected(broken: Path) -> None:
         assert validate_checkpoint(broken) is None
 
 
+@pytest.mark.parametrize("line", [b'{"step": 4, "lo', b"\0\0\0", b"\xff\xfe", b"", b"12", b"{}"])
+def test_corrupt_line_in_the_metrics_is_dropped(
+    reference: TinyConfig, broken: Path, line: bytes
+) -> None:
+    """A full disk leaves such a line in the middle, because training continues."""
+    copy = config(broken.parents[2])
+    file = copy.log_dir / "metrics.jsonl"
+    first, *others = file.read_bytes().splitlines(keepends=True)
+    file.write_bytes(b"".join([first, line, b"\n", *others]))
+    run(copy)
+    assert_same_run(copy, reference)
+
+
+def test_trained_weights_cannot_be_frozen_when_resuming(broken: Path) -> None:
+    with pytest.raises(ConfigError, match=r"trained weights for 0\.bias, which is frozen"):
+        run(config(broken.parents[2], frozen=True))
+
+
 def test_a_checkpoint_of_version_2_resumes(reference: TinyConfig, broken: Path) -> None:
     """Version 2 does not store the total number of skipped steps."""
     file = broken / "state.json"

@@ -8,8 +8,11 @@ import pytest
 import torch
 
 from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.core.errors import UserError
 from demo_t2v.inference.backends.deepspeed import read_settings
 from demo_t2v.training.distributed.deepspeed_config import apply_deepspeed_config, complete_settings
+from demo_t2v.training.lion import Lion
+from demo_t2v.training.requirements import check_requirements
 from helpers.processes import compiles
 from helpers.program import ROOT
 from helpers.tiny_task import run
@@ -128,7 +131,7 @@ def adam(**params: Any) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"zero_optimization": {"stage": 0}}, "zero_optimization.stage must be 1, 2 or 3"),
+        ({"zero_optimization": {"stage": 4}}, "zero_optimization.stage must be 0, 1, 2 or 3"),
         ({"train_batch_size": "8"}, 'train_batch_size must be an integer or "auto"'),
         (
             {"train_batch_size": 9, "train_micro_batch_size_per_gpu": 2},
@@ -137,12 +140,11 @@ def adam(**params: Any) -> dict[str, Any]:
         ({"gradient_accumulation_steps": 0}, "gradient_accumulation: .*greater than or equal to 1"),
         ({"gradient_clipping": 0}, "grad_clip: .*greater than 0"),
         ({"optimizer": []}, "optimizer and its params must be JSON objects"),
-        ({"optimizer": {"type": "Lion"}}, "optimizer.type must be Adam or AdamW, not 'Lion'"),
+        ({"optimizer": {"type": "Lamb"}}, "optimizer.type must be one of Adam, .*SGD, not 'Lamb'"),
         (
             adam(momentum=1),
             "optimizer.params.momentum is not supported.*: lr, betas, eps, weight_decay",
         ),
-        (adam(adam_w_mode=False, weight_decay=1), "optimizer.params.adam_w_mode must be true"),
         (adam(bias_correction=False), "optimizer.params.bias_correction must be true"),
         (adam(lr="fast"), "lr: .*valid number"),
     ],
@@ -176,9 +178,104 @@ def test_settings_that_cannot_be_completed(
         complete_settings(config(tmp_path, deepspeed_config=file), 1)
 
 
+@pytest.mark.parametrize(
+    ("optimizer", "expected"),
+    [
+        (
+            {"type": "SGD", "params": {"lr": 0.1, "momentum": 0.9}},
+            {"optimizer": "sgd", "lr": 0.1, "weight_decay": 0, "optimizer_args": {"momentum": 0.9}},
+        ),
+        ({"type": "Lion"}, {"optimizer": "lion", "lr": 1e-3, "betas": (0.9, 0.999)}),
+        (adam(adam_w_mode=False, weight_decay=1)["optimizer"], {"optimizer": "adam"}),
+        (adam(torch_adam=True, weight_decay=1)["optimizer"], {"optimizer": "adamw"}),
+    ],
+)
+def test_optimizer_is_read_from_the_json(
+    tmp_path: Path, optimizer: dict[str, Any], expected: dict[str, Any]
+) -> None:
+    file = zero(tmp_path, optimizer=optimizer)
+    merged = apply_deepspeed_config(config(tmp_path, deepspeed_config=file), 1)
+    assert merged.model_dump(include=set(expected)) == expected
+
+
+def test_only_cpu_adam_needs_a_compiler(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CXX", "no-compiler")
+    monkeypatch.setenv("TORCH_EXTENSIONS_DIR", str(tmp_path))
+    offload = {"stage": 2, "offload_optimizer": {"device": "cpu"}}
+    for settings in (
+        adam(torch_adam=True),
+        {"optimizer": {"type": "SGD"}},
+        {"zero_force_ds_cpu_optimizer": False},
+        {"zero_optimization": offload | {"stage": 0}},
+    ):
+        file = zero(tmp_path, **{"zero_optimization": offload} | settings)
+        merged = apply_deepspeed_config(config(tmp_path, deepspeed_config=file), 1)
+        check_requirements(merged)
+        assert complete_settings(merged, 1)[0]["zero_force_ds_cpu_optimizer"] is False
+    file = zero(tmp_path, zero_optimization=offload, **adam())
+    with pytest.raises(UserError, match=r'requires a C\+\+ compiler.*add "torch_adam": true'):
+        check_requirements(config(tmp_path, deepspeed_config=file))
+
+
+def test_lion_matches_a_hand_computed_update() -> None:
+    weight = torch.nn.Parameter(torch.tensor([1.0, 1.0]))
+    optimizer = Lion([weight], lr=0.1, betas=(0.9, 0.5), weight_decay=1.0)
+    for gradient in ([1.0, 1.0], [-4.0, -5.0]):  # 0.9 * 0.5 + 0.1 * g changes sign in between
+        weight.grad = torch.tensor(gradient)
+        optimizer.step()
+    assert weight.tolist() == pytest.approx([0.8 * 0.9 - 0.1, 0.8 * 0.9 + 0.1])
+
+
+def test_stage_0_uses_the_optimizer_and_scheduler_of_the_json(tmp_path: Path) -> None:
+    cycle = {"cycle_first_step_size": 3, "cycle_min_lr": 2e-3, "cycle_max_lr": 1e-2}
+    file = zero(
+        tmp_path,
+        zero_optimization={"stage": 0},
+        optimizer={"type": "SGD", "params": {"lr": 1e-2, "momentum": 0.9}},
+        scheduler={"type": "OneCycle", "params": cycle},
+    )
+    from_json = apply_deepspeed_config(config(tmp_path / "json", deepspeed_config=file), 1)
+    lines = run(from_json.model_copy(update={"num_steps": 4})) + run(from_json)
+    from_yaml = config(
+        tmp_path / "yaml", lr_schedule="one_cycle", warmup_steps=3, lr_floor=0.2, weight_decay=0,
+        optimizer="sgd", optimizer_args={"momentum": 0.9},
+    )  # fmt: skip
+    for step, metrics in curve(run(from_yaml)).items():
+        assert curve(lines)[step] == pytest.approx(metrics, rel=1e-4), step
+
+
+@compiles
+@pytest.mark.slow
+def test_other_optimizers_match_a_single_process(tmp_path: Path) -> None:
+    """Each run is resumed with a new weight decay, which the checkpoint must not override."""
+    first, second = [], []
+    for name, stage, params in (
+        ("SGD", 2, {"momentum": 0.9}),
+        ("Lion", 3, {}),
+        ("AdamW", 1, {"torch_adam": True}),
+        ("RMSprop", 0, {}),
+    ):
+        (tmp_path / name).mkdir()
+        file = zero(
+            tmp_path / name,
+            zero_optimization={"stage": stage, "offload_optimizer": {"device": "cpu"}},
+            optimizer={"type": name, "params": params | {"lr": 0.01, "weight_decay": "auto"}},
+        )
+        shared = {"deepspeed_config": file, "ema_decay": None, "lr_schedule": "constant"}
+        merged = apply_deepspeed_config(config(tmp_path / name, **shared), 2)
+        first.append(merged.model_copy(update={"num_steps": 4}))
+        second.append(merged.model_copy(update={"weight_decay": 2.0}))
+    for *halves, lines in zip(first, second, launch(*first, *second), strict=False):
+        alone = {"deepspeed_config": None, "log_dir": halves[0].log_dir.with_name("alone")}
+        expected = curve([line for half in halves for line in run(half.model_copy(update=alone))])
+        assert list(curve(lines)) == list(expected)
+        for step, metrics in curve(lines).items():
+            assert metrics == pytest.approx(expected[step], rel=1e-3), (halves[0].optimizer, step)
+
+
 def test_json_that_is_not_an_object_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "list.json").write_text("[]")
-    with pytest.raises(ConfigError, match="must be 1, 2 or 3"):
+    with pytest.raises(ConfigError, match="must contain a JSON object"):
         apply_deepspeed_config(config(tmp_path, deepspeed_config=tmp_path / "list.json"), 1)
 
 

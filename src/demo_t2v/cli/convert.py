@@ -12,7 +12,8 @@ import typer
 from demo_t2v.core.atomic_io import check_new_folder
 from demo_t2v.core.errors import UserError
 from demo_t2v.model_zoo.hub_download import download
-from demo_t2v.model_zoo.resolve import HUB_ID, is_official, resolve
+from demo_t2v.model_zoo.resolve import HUB_ID, is_official, resolve, resolve_training_output
+from demo_t2v.model_zoo.training_runs import Checkpoint, find_latest_weights, is_training_output
 
 
 class Precision(StrEnum):
@@ -24,7 +25,7 @@ class Precision(StrEnum):
 
 def convert(
     source: Annotated[
-        Path, typer.Argument(help="Official checkpoint files, a model folder or a LoRA.")
+        Path, typer.Argument(help="Official .pth files, a model folder, a checkpoint or a LoRA.")
     ],
     out: Annotated[Path, typer.Argument(help="Output folder, which must not exist yet.")],
     dtype: Annotated[
@@ -48,7 +49,7 @@ def convert(
         Path | None,
         typer.Option(
             metavar="FOLDER",
-            help="Model that the training run started from (with --published and a checkpoint).",
+            help="Model that a checkpoint was trained from, if it cannot be found automatically.",
         ),
     ] = None,
     for_servers: Annotated[
@@ -59,12 +60,14 @@ def convert(
     """Convert official checkpoints to a model folder, or export a model or LoRA.
 
     By default, SOURCE is a folder of official .pth files, one of those files, a diffusers
-    text-to-video-ms-1.7b folder or repository, or a repository fetched by `demo-t2v download`. With
+    text-to-video-ms-1.7b folder or repository, or a repository fetched by `demo-t2v download`. A
+    training checkpoint or an unfinished run is converted to a self-contained model folder. With
     --published, SOURCE is a model folder, a training run's log_dir or a checkpoint. With
     --for-servers, it is any model that `demo-t2v generate` accepts. If SOURCE is a LoRA, it is
     exported for diffusers and ComfyUI.
     """
-    options: dict[str, object] = {"--clip": clip, "--base": base}
+    is_trained = is_training_output(source) and not is_adapter(source)
+    options: dict[str, object] = {"--clip": clip, "--base": None if is_trained else base}
     if published or for_servers:
         options = {"--dtype": dtype, "--start-motion": start_motion}
     if for_servers:
@@ -90,6 +93,13 @@ def convert(
         if start_motion:
             raise UserError(f"--start-motion requires a base model, but {source} is a LoRA.")
         export_adapter(source, out, dtype.value if dtype else None)
+    elif is_trained and isinstance(checkpoint := find_latest_weights(source), Checkpoint):
+        if start_motion:
+            raise UserError(f"--start-motion is not supported for the checkpoint {source}.")
+        folder = resolve_training_output(checkpoint.files[-1], base=base)
+        from demo_t2v.model_zoo.checkpoint_pipeline import save_copy
+
+        save_copy(folder, out, (dtype or Precision.float32).value)
     else:
         from demo_t2v.model_zoo.convert.importer import check_convertible
         from demo_t2v.model_zoo.convert.importer import convert as convert_files
@@ -105,4 +115,5 @@ def convert(
 def is_adapter(source: Path) -> bool:
     """Return True if `source` is a LoRA file or folder rather than a model."""
     is_model = (source / "model_index.json").is_file()
-    return source.suffix == ".safetensors" or (any(source.glob("*lora*")) and not is_model)
+    is_lora_file = source.suffix == ".safetensors" and not is_training_output(source)
+    return is_lora_file or (any(source.glob("*lora*")) and not is_model)

@@ -8,13 +8,13 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
 from demo_t2v.cli.terminal import progress, reserve_stdout
 from demo_t2v.config import ConfigError, load
-from demo_t2v.core.launch import rank, world_size
+from demo_t2v.core.launch import rank
 from demo_t2v.core.messages import silence_library_logs
 
 if TYPE_CHECKING:
@@ -72,14 +72,8 @@ def train(
     """
     with reserve_stdout() as report, ExitStack() as stack:
         # Building the training schemas is slow, so import them only for this command.
-        from demo_t2v.training.config import (
-            AnyTrainConfig,
-            DenoiserTrainConfig,
-            adapt_config_to_device,
-            find_models,
-        )
+        from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
         from demo_t2v.training.config.denoiser import build_generate_command
-        from demo_t2v.training.requirements import check_requirements
         from demo_t2v.training.run_lock import lock_run
 
         if clips is not None and config is None:
@@ -93,20 +87,17 @@ def train(
             )
         folder_override = {"train_dataset.folder": clips} if clips else None
         requested = load(AnyTrainConfig, config, overrides or [], folder_override)
-        check_requirements(requested)
-        settings = find_models(requested)
+        from demo_t2v.training.checkpointing import parse_resume
+        from demo_t2v.training.preflight import prepare_config
+
+        source = parse_resume(resume)
+        settings = prepare_config(requested, source)
         stack.enter_context(lock_run(settings.log_dir))  # lock before encoding any clips
-        source: Any = resume if resume in ("auto", "none") else Path(resume)
         from demo_t2v.training.logging import RunLogger
         from demo_t2v.training.tasks import make_task
         from demo_t2v.training.trainer import train as run
 
         silence_library_logs()
-        if settings.deepspeed_config is not None:
-            from demo_t2v.training.distributed.deepspeed_config import apply_deepspeed_config
-
-            settings = apply_deepspeed_config(settings, world_size())
-        settings = adapt_config_to_device(settings)
         if clips and isinstance(settings, DenoiserTrainConfig) and rank() == 0:
             from demo_t2v.visualization.training_clips import write_clip_sheet
 
@@ -127,7 +118,7 @@ def train(
                     bar.print_line(_describe_prompt_dropout(settings))
                 logger.begin(step)
 
-            for line in run(task, settings, source, announce, logger.seconds_left):
+            for line in run(task, settings, source, announce, logger.seconds_left, requested):
                 if as_json:
                     print(json.dumps(line), file=report, flush=True)
                 else:

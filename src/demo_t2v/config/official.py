@@ -8,20 +8,19 @@ the official defaults. A top-level `pretrained` key specifies all weight files a
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from demo_t2v.config.field_types import ConfigError
+from demo_t2v.config.field_types import ConfigError, none_if_off, resolve_scalars
+from demo_t2v.config.schema import assign
 from demo_t2v.core.launch import world_size
 from demo_t2v.core.text_files import read_json
 
 Tree = Mapping[str, Any]
-_USED_WITHOUT_DEEPSPEED: Final = {
-    "optimizer.type",
-    "optimizer.params.lr",
-    "optimizer.params.weight_decay",
-}
+_USED_WITHOUT_DEEPSPEED: Final = {"optimizer.params.lr", "optimizer.params.weight_decay"}
 """Optimizer keys in a DeepSpeed config that also apply when training without DeepSpeed."""
 _TASKS: Final = {"inference_t2v_deepspeed": "generate", "train_t2v_deepspeed": "train"}
 _OFFICIAL_SECTIONS: Final = {
@@ -101,6 +100,16 @@ _OTHER_KEYS: Final = {
 }
 """All remaining keys that appear in official configs."""
 _DATASETS: Final = ("infer_dataset", "train_dataset")
+_WEBVID: Final = "WebVid10M"
+_CUSTOM_DATASET_KEYS: Final = (
+    "class",
+    "args",
+    "sample_fps",
+    "repeat_frames",
+    "data_seed",
+    "weight",
+)
+"""Keys of a translated custom dataset that are not arguments of its class."""
 _CUSTOM_DATASET_MODULE: Final = "tools.datasets.video_datasets"
 """The module that defines the custom dataset classes named by `train_dataset.type`."""
 
@@ -115,7 +124,59 @@ def is_official_key(dotted: str, fields: Collection[str]) -> bool:
     head, _, rest = dotted.partition(".")
     if head in _DATASETS:
         return rest in ("video_folder", "sample_n_frames", "resolution", "is_image", "type")
-    return head not in fields and (head in _OFFICIAL_SECTIONS | _OTHER_KEYS or dotted in _FIXED)
+    official = {*_OFFICIAL_SECTIONS, *_OTHER_KEYS, "pretrained"}
+    return head not in fields and (head in official or dotted in _FIXED)
+
+
+def merge_overrides(
+    tree: dict[str, Any], overrides: dict[str, Any], fields: Collection[str]
+) -> None:
+    """Move the overrides that need translation from `overrides` into the official config `tree`.
+
+    They then act like the same keys in the file. The remaining overrides are applied after
+    `translate`.
+    """
+    is_training = "train_dataset" in fields
+    if "Pretrain.resume_checkpoint" in overrides:  # the shorthand would take precedence
+        tree.pop("pretrained" if is_training else "model", None)
+    if is_training and isinstance(overrides.get("resolution"), list):
+        overrides["resolution"] = _get_square_size(resolve_scalars(overrides["resolution"]))
+    for key in list(overrides):
+        value = resolve_scalars(overrides[key])
+        if key == "deepspeed_config":  # with null, training still uses the file's JSON settings
+            is_set = none_if_off(overrides[key]) is not None
+            needs_translation = is_set and (is_training or _expand(value).is_file())
+            value = str(value)
+        elif key == "train_dataset":
+            needs_translation = isinstance(value, dict) and _is_class_name(value.get("type"))
+        else:
+            needs_translation = is_official_key(key, fields) or (
+                is_training and key in _STEP_COUNT_KEYS
+            )
+        if needs_translation:
+            assign(tree, key, value)
+            del overrides[key]
+    dataset = tree.get("train_dataset")
+    kind = dataset.get("type") if isinstance(dataset, dict) else None
+    if _is_class_name(kind) and kind != _WEBVID:  # these keys become constructor arguments
+        for key in [key for key in overrides if key.startswith("train_dataset.")]:
+            name = key.split(".")[1]
+            if name in tree["train_dataset"] or name not in _CUSTOM_DATASET_KEYS:
+                assign(tree, key, resolve_scalars(overrides.pop(key)))
+
+
+def _is_class_name(kind: Any) -> bool:
+    """Return True if a dataset type names a class. The built-in types are lowercase."""
+    return isinstance(kind, str) and not kind.islower()
+
+
+def _get_square_size(size: Any) -> Any:
+    """Return the side length of a square size such as [256, 256]. A number is returned as is."""
+    if not isinstance(size, list):
+        return size
+    if not size or any(side != size[0] for side in size):
+        raise ConfigError(f"resolution: Expected a square size such as [256, 256], but got {size}.")
+    return size[0]
 
 
 def translate(
@@ -149,8 +210,10 @@ def translate(
                 f"{key}: {json.dumps(value)} is not supported. The official weights require "
                 f"{json.dumps(expected)}."
             )
-    has_json = Path(str(flat.get("deepspeed_config"))).is_file()
+    has_json = _expand(flat.get("deepspeed_config")).is_file()
     ignored = _IGNORED if command == "train" else {"deepspeed_config"} if not has_json else set()
+    if not has_json:  # no DeepSpeed config supplies the learning rate
+        ignored = ignored - {"lr"}
     unused = [key for key in flat if key in ignored and flat[key] is not None]
     flat = {key: value for key, value in flat.items() if key not in ignored}
     translated = (
@@ -164,7 +227,7 @@ def translate(
     unused += [key for key in rest if key.partition(".")[0] in heads]
     unknown = {key: value for key, value in rest.items() if key not in unused}
     notes = [f"Ignoring keys that have no equivalent here: {', '.join(unused)}"] if unused else []
-    if command == "train" and "deepspeed_config" in given:
+    if command == "train" and "deepspeed_config" in given:  # DeepSpeed was turned off
         notes += _deepspeed_only_warnings(tree.get("deepspeed_config"))
     official = {
         key: value for key, value in translated.items() if key not in shared.keys() - _OTHER_KEYS
@@ -204,12 +267,10 @@ def _translate_training(flat: dict[str, Any], given: Collection[str]) -> dict[st
         flat.get("deepspeed_config"), needed="deepspeed_config" not in given
     )
     size, frames = flat.pop("resolution", [256, 256]), flat.pop("num_frames", 16)
-    size = flat.pop("train_dataset.resolution", size)
-    if not isinstance(size, list) or len(set(size)) != 1:
-        raise ConfigError(f"resolution: Expected a square size such as [256, 256], but got {size}.")
+    size = _get_square_size(flat.pop("train_dataset.resolution", size))
     translated = settings | {
         "task": "denoiser",
-        "resolution": size[0],
+        "resolution": size,
         "num_frames": flat.pop("train_dataset.sample_n_frames", frames),
         "train_dataset": _translate_dataset(flat),
         "model": {"motion": True, "dropout": flat.pop("UNet.dropout", 0.1)},
@@ -227,8 +288,11 @@ def _translate_training(flat: dict[str, Any], given: Collection[str]) -> dict[st
     if not {"base", "clip", "autoencoder"} <= set(given):
         translated |= dict.fromkeys(("base", "clip", "autoencoder"), _join_paths(files))
     for key in _STEP_COUNT_KEYS:
-        if type(flat.get(key)) is int:
-            translated[key] = -(-flat.pop(key) // settings.get("gradient_accumulation", 1))
+        with suppress(KeyError, TypeError, ValueError):  # validation reports invalid counts
+            count = float(flat[key])  # YAML reads 1e6 as a string
+            if count.is_integer() and count > 0:
+                translated[key] = -(-int(count) // settings.get("gradient_accumulation", 1))
+                del flat[key]
     return translated
 
 
@@ -239,7 +303,7 @@ _STEP_COUNT_KEYS: Final = ("num_steps", "save_ckp_interval", "log_interval")
 def _step_count_warnings(tree: Tree, translated: Tree) -> list[str]:
     """Return a warning about the step counts that were converted, if there are any."""
     changed = [
-        key for key in _STEP_COUNT_KEYS if key in translated and translated[key] != tree[key]
+        key for key in _STEP_COUNT_KEYS if key in translated and translated[key] != float(tree[key])
     ]
     if not changed:
         return []
@@ -254,12 +318,12 @@ def _translate_dataset(flat: dict[str, Any]) -> dict[str, Any]:
     """Translate `train_dataset`, which names WebVid, a built-in dataset type or a custom class."""
     keys = [key for key in flat if key.startswith("train_dataset.")]
     args = {key.partition(".")[2]: flat.pop(key) for key in keys}
-    kind, fps = args.pop("type", "WebVid10M"), flat.pop("sample_fps", 3)
-    if kind == "WebVid10M":
-        args["video_dir"] = args.pop("video_folder", None)
+    kind, fps = args.pop("type", _WEBVID), flat.pop("sample_fps", 3)
+    if kind == _WEBVID:
+        args["video_dir"] = args.pop("video_folder", args.get("video_dir"))
         args = {"sample_fps": fps, "repeat_frames": True} | args
         return {"type": "webvid"} | {k: v for k, v in args.items() if v is not None}
-    if kind.islower():
+    if not _is_class_name(kind):
         return {"type": kind} | args
     return {
         "type": "custom",
@@ -315,6 +379,9 @@ def _join_paths(files: list[str]) -> str:
         raise ConfigError(
             "Pretrain.resume_checkpoint is missing. Set it to the path of the UNet checkpoint."
         )
+    first = Path(str(files[0]))
+    if not (first.suffix in (".pth", ".bin") or any(first.rglob("*.pth"))):
+        return str(files[0])  # a model or a training checkpoint provides all components
     return ",".join(map(str, files)).rstrip(",")
 
 
@@ -323,13 +390,13 @@ def _read_deepspeed_settings(name: Any, needed: bool) -> dict[str, Any]:
 
     Raises UserError if the file is required but cannot be read.
     """
-    if not isinstance(name, str) or not (needed or Path(name).is_file()):
+    if not isinstance(name, str) or not (needed or _expand(name).is_file()):
         return {}
     settings = _read_json(name)
     flat = _flatten(settings)
     size = flat.get("train_micro_batch_size_per_gpu")
     accumulation = flat.get("gradient_accumulation_steps", 1)
-    accumulation = accumulation if type(accumulation) is int else 1
+    accumulation = accumulation if type(accumulation) is int and accumulation > 0 else 1
     translated = {
         "gradient_accumulation": accumulation,
         "lr": flat.get("optimizer.params.lr", 1e-3),
@@ -346,18 +413,26 @@ def _read_deepspeed_settings(name: Any, needed: bool) -> dict[str, Any]:
 
 def _deepspeed_only_warnings(name: Any) -> list[str]:
     """Return a warning about DeepSpeed config keys that are ignored without DeepSpeed."""
-    if not isinstance(name, str) or not Path(name).is_file():
+    if not isinstance(name, str) or not _expand(name).is_file():
         return []
-    keys = _flatten(_read_json(name)).keys() - _USED_WITHOUT_DEEPSPEED
+    flat = _flatten(_read_json(name))
+    keys = flat.keys() - _USED_WITHOUT_DEEPSPEED
+    if str(flat.get("optimizer.type")).lower() in ("adam", "adamw"):
+        keys.remove("optimizer.type")
     unused = sorted(key for key in keys if key.startswith(("optimizer.", "scheduler.")))
     return (
         [f"Ignoring keys in {name} that require DeepSpeed: {', '.join(unused)}"] if unused else []
     )
 
 
+def _expand(name: Any) -> Path:
+    """Expand environment variables and `~` in a path."""
+    return Path(os.path.expanduser(os.path.expandvars(str(name))))  # noqa: PTH111 (never raises)
+
+
 def _read_json(name: str) -> dict[str, Any]:
     """Read a JSON object from a file, or return an empty dict for any other JSON value."""
-    settings = read_json(Path(name))
+    settings = read_json(_expand(name))
     return settings if isinstance(settings, dict) else {}
 
 

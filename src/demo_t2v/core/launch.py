@@ -6,6 +6,7 @@ import gc
 import logging
 import os
 import signal
+import socket
 import sys
 from typing import Final, NoReturn
 
@@ -53,9 +54,15 @@ def world_size() -> int:
 
 
 def set_default_environment() -> None:
-    """Fill in single-process defaults for the distributed variables that DeepSpeed requires."""
+    """Fill in single-process defaults for the distributed variables that DeepSpeed requires.
+
+    A single process gets a free port, so that several runs can share a machine.
+    """
     if not is_launched():
         os.environ.pop("WORLD_SIZE", None)
+    if world_size() == 1 and "MASTER_PORT" not in os.environ:
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            os.environ["MASTER_PORT"] = str(server.getsockname()[1])
     for name, value in _SINGLE_PROCESS.items():
         os.environ.setdefault(name, value)
 

@@ -6,7 +6,7 @@ import hashlib
 import os
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Final
@@ -15,7 +15,13 @@ from filelock import FileLock, SoftFileLock
 
 from demo_t2v.core.atomic_io import atomic_write, describe_os_error, digest
 from demo_t2v.core.file_names import short_hash as short_hash
-from demo_t2v.loaders.model_folder import MODEL_FILES, ModelError, weights_folder
+from demo_t2v.loaders.model_folder import (
+    MODEL_FILES,
+    ModelError,
+    component_folder,
+    network_files,
+    weights_folder,
+)
 
 FINGERPRINT: Final = "fingerprint.txt"
 """The file in which a cached model folder stores its fingerprint."""
@@ -62,21 +68,47 @@ def fingerprint(folder: Path, base: Path | None = None) -> str:
     """
     if base is not None:
         return short_hash(f"{_ADAPTED_VERSION} {fingerprint(folder)} {fingerprint(base)}")
-    stored = folder / FINGERPRINT
-    if stored.is_file() and folder.parent == get_cache_root():  # a copy elsewhere may have changed
-        return stored.read_text(encoding="utf-8")
+    if stored := _read_stored_fingerprint(folder):
+        return stored
     combined = hashlib.sha256()
     files = {file: file for pattern in MODEL_FILES for file in folder.glob(pattern)}
     for component in folder.glob("*/"):  # shared weights are hashed as if they were stored here
         shared = weights_folder(component).glob("*.safetensors")
         files |= {component / file.name: file for file in shared}
     for path, file in sorted(files.items()):
+        combined.update(f"{path.relative_to(folder).as_posix()} {_hash_files([file])}\n".encode())
+    return combined.hexdigest()[:16]
+
+
+def fingerprint_weights(path: Path, components: Sequence[str]) -> str:
+    """Return a hash of a weight file, or of the weights of some components in a model folder.
+
+    Unlike `fingerprint`, this ignores configs, which contain paths and library versions. Raises
+    ModelError if a file cannot be read.
+    """
+    if path.is_file():
+        return short_hash(_hash_files([path]))
+    files = [file for name in components for file in network_files(component_folder(path, name))]
+    return _read_stored_fingerprint(path) or short_hash(_hash_files(files))
+
+
+def _read_stored_fingerprint(folder: Path) -> str | None:
+    """Return the fingerprint stored in a cache folder. A copy elsewhere may have been modified."""
+    stored = folder / FINGERPRINT
+    if stored.is_file() and folder.resolve().parent == get_cache_root().resolve():
+        return stored.read_text(encoding="utf-8")
+    return None
+
+
+def _hash_files(files: Sequence[Path]) -> str:
+    """Return the SHA-256 of each file, separated by spaces, or raise ModelError."""
+    hashes = []
+    for file in files:
         try:
-            content = _hash_file(file)
+            hashes.append(_hash_file(file))
         except OSError as error:
             raise ModelError(f"{file} cannot be read ({describe_os_error(error, file)}).") from None
-        combined.update(f"{path.relative_to(folder).as_posix()} {content}\n".encode())
-    return combined.hexdigest()[:16]
+    return " ".join(hashes)
 
 
 def _hash_file(file: Path) -> str:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import errno
 import json
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -16,11 +18,18 @@ from demo_t2v.loaders.model_folder import (
     built_in_folder,
     check_component,
 )
+from demo_t2v.model_zoo.checkpoint_cache import get_cached_checkpoint
 from demo_t2v.model_zoo.fingerprint import get_cache_root, get_cached_folder, short_hash
 from demo_t2v.model_zoo.model import Dtype, ModelInfo, check_pipeline_class
 from demo_t2v.model_zoo.readers import HUB_ID as HUB_ID
 from demo_t2v.model_zoo.readers import OFFICIAL_REPOSITORIES, read_json_object
 from demo_t2v.model_zoo.readers import is_official as is_official
+from demo_t2v.model_zoo.training_runs import (
+    Checkpoint,
+    find_latest_weights,
+    is_training_output,
+    list_checkpoints,
+)
 
 if TYPE_CHECKING:
     from demo_t2v.pipeline import DemoPipeline
@@ -41,13 +50,14 @@ def resolve(
     """Look up a model by name, downloading or converting it if necessary.
 
     Built-in names take precedence over local folders, so a folder named `sprites` must be written
-    as `./sprites`. The exception is `tiny` (see `built_in_folder`). Official weights are converted
-    once and stored in `get_cache_root()`.
+    as `./sprites`. The exception is `tiny` (see `built_in_folder`). Official weights and training
+    checkpoints are converted once and stored in `get_cache_root()`.
 
     Args:
-        name: A built-in name, a model folder or a Hub repository. For official weights, also a
-            folder of `.pth` files, the UNet file, or a comma-separated list of files (see
-            `OfficialFiles.find`).
+        name: A built-in name, a model folder, a Hub repository, a training checkpoint, or the
+            `log_dir` of a training run, which stands for the run's latest weights. For official
+            weights, also a folder of `.pth` files, the UNet file, or a comma-separated list of
+            files (see `OfficialFiles.find`).
         to_train: Add what training needs: motion transformers, CLIP's image tower, and the merged
             weights of an adapted model. Implies `demo_only`.
         demo_only: Reject Wan and LTX-Video models.
@@ -64,6 +74,9 @@ def resolve(
     folder = built_in_folder(name) or Path(name)
     if name and (folder / "model_index.json").is_file():
         check(read_json_object(folder / "model_index.json"))
+    elif name and is_training_output(folder):
+        check({"_class_name": "DemoPipeline"})
+        folder = resolve_training_output(folder, to_train)
     elif is_official(name):
         check({"_class_name": "DemoPipeline"})
         folder = _convert_cached(name, to_train)
@@ -84,10 +97,13 @@ def resolve(
             problem = f"cannot be read: {link}"
         if folder.parent == Path("models"):  # the weights folder of the official code
             remedy = f"run `bash models/download.sh`, or {remedy}"
-        if is_folder and (folder / "final/model_index.json").is_file():
-            remedy = f"use {folder / 'final'}"
-        elif is_folder and any(folder.glob("*lora*.safetensors")):
+        if is_folder and any(folder.glob("*lora*.safetensors")):
             problem, remedy = "is a LoRA, not a model", "pass it with `--lora` instead"
+        elif folder.parent.name == "checkpoints" and (saved := list_checkpoints(folder.parent)):
+            remedy = f"the latest checkpoint of this run is {saved[0]}"
+        elif is_folder and (folder / "metrics.jsonl").is_file():
+            problem = "is a training run without a checkpoint"
+            remedy = "wait for its first checkpoint, or stop the run with Ctrl-C to save one"
         raise ModelError(f"The model {name!r} {problem}. {remedy[0].upper()}{remedy[1:]}.")
     model = ModelInfo.read(name, folder, demo_only)
     if model.base is None or not to_train:
@@ -95,6 +111,47 @@ def resolve(
     from demo_t2v.model_zoo.adapted import materialize_adapted_model
 
     return ModelInfo.read(name, materialize_adapted_model(model))
+
+
+def resolve_training_output(path: Path, to_train: bool = False, base: Path | None = None) -> Path:
+    """Return a model folder with the weights of a checkpoint or the latest weights of a run.
+
+    Args:
+        path: A path for which `is_training_output` is true.
+        to_train: Include CLIP's image tower, if the run had one.
+        base: Another place to look for the model that the run started from.
+
+    Raises:
+        ModelError: If the checkpoint is corrupt or is not a model, or its base model is missing.
+    """
+    found = find_latest_weights(path, prefer_checkpoint=to_train)
+    if not isinstance(found, Checkpoint):
+        return found
+    found.check_is_model()
+    with _explain_full_cache(str(path)):
+        return get_cached_checkpoint(found, _resolve_source, to_train, base)
+
+
+def _resolve_source(name: str) -> Path:
+    """Resolve the name of a model that a training run started from, as that run did."""
+    path = Path(name)
+    if path.is_dir() and not (is_official(name) or is_training_output(path)):
+        return path  # may hold only some of a model's components
+    return resolve(name, to_train=True).folder
+
+
+@contextmanager
+def _explain_full_cache(name: str) -> Iterator[None]:
+    """Raise ModelError if the disk fills up while the model `name` is written to the cache."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        raise ModelError(
+            f"Not enough disk space in {get_cache_root()} to convert {name}. "
+            "Free several GB or set XDG_CACHE_HOME to another disk."
+        ) from None
 
 
 def _convert_cached(name: str, to_train: bool) -> Path:
@@ -116,18 +173,11 @@ def _convert_cached(name: str, to_train: bool) -> Path:
         [_CONVERSION_VERSION, states, "to train"] if to_train else [_CONVERSION_VERSION, states]
     )
     start_motion = to_train and files.motion_encoder is None
-    try:
+    with _explain_full_cache(name):
         return get_cached_folder(
             short_hash(json.dumps(source)),
             lambda folder: convert(files, folder, start_motion=start_motion, image_tower=to_train),
         )
-    except OSError as error:
-        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
-            raise
-        raise ModelError(
-            f"Not enough disk space in {get_cache_root()} to convert {name}. "
-            "Free several GB or set XDG_CACHE_HOME to another disk."
-        ) from None
 
 
 def resolve_component(name: str, *kinds: str) -> Path:

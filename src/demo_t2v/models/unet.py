@@ -276,11 +276,12 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         frames = rearrange(sample, "b c f h w -> (b f) c h w")
         if self.config.patch_size > 1:
             frames = F.pixel_unshuffle(frames, self.config.patch_size)
-        if frames.device.type == "cpu" and not torch.is_grad_enabled():
+        if frames.device.type == "cpu":
             # All layers preserve channels-last format, which turns their reshapes into views. It is
             # not used on GPU, where group norm would copy to contiguous format, or with gradients,
             # where it can crash the process if some weights are frozen (torch 2.13).
-            frames = frames.contiguous(memory_format=torch.channels_last)
+            layout = torch.contiguous_format if torch.is_grad_enabled() else torch.channels_last
+            frames = frames.contiguous(memory_format=layout)
         features = [self.conv_in(frames)]
         if self.config.temporal:
             features[0], _ = self.transformer_in(features[0], num_frames)

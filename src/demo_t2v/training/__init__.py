@@ -1,11 +1,12 @@
 """Training, from a config file to a saved model.
 
 - `config`: the schema of each task. `adapter` builds a LoRA config from a folder of clips.
-- `requirements`, `networks`: checks of installed packages and of config values.
+- `preflight`: validation before a run, using `requirements` (packages) and `networks` (values).
 - `tasks`: the model, batches, loss and export of each stage. `task` defines the interface.
 - `data`: the denoiser's data pipeline.
-- `trainer`: the training loop, which uses `checkpointing`, `shutdown`, `logging` and `run_lock`.
+- `trainer`: the training loop, which uses `checkpointing`, `provenance`, `metrics_file`,
+  `shutdown`, `logging` and `run_lock`.
 - `distributed`: single-process, DDP, FSDP2 and DeepSpeed engines.
-- `optimizers`, `muon`: optimizers, learning rate schedules and EMA.
+- `optimizers`, `muon`, `lion`: optimizers, learning rate schedules and EMA.
 - `motion_words`: learning a motion token from clips.
 """

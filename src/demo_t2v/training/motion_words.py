@@ -208,7 +208,9 @@ def _compute_run_name(
     config: MotionWordTrainConfig, model: ModelInfo, clips: Sequence[NDArray[np.uint8]]
 ) -> str:
     """Name a run by hashing the settings, the model and the clips."""
-    settings = config.model_dump_json(exclude={"log_dir"})
+    # Omit an empty `optimizer_args`, so that runs from before that key existed keep their names.
+    unused = set() if config.optimizer_args else {"optimizer_args"}
+    settings = config.model_dump_json(exclude={"log_dir", *unused})
     combined = hashlib.sha256(f"{model.fingerprint} {settings}".encode())
     for clip in clips:
         combined.update(clip.tobytes())

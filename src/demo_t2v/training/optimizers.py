@@ -4,14 +4,32 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Any
+from inspect import signature
+from typing import Any, Final
 
 import torch
 from diffusers.training_utils import EMAModel
 from torch import Tensor, nn
 
+from demo_t2v.config import ConfigError
+from demo_t2v.core.messages import suggest
 from demo_t2v.training.config import TrainConfig
+from demo_t2v.training.lion import Lion
 from demo_t2v.training.muon import Muon
+
+ELEMENTWISE_OPTIMIZERS: Final[Mapping[str, type[torch.optim.Optimizer]]] = {
+    "adam": torch.optim.Adam,
+    "adamax": torch.optim.Adamax,
+    "adamw": torch.optim.AdamW,
+    "lion": Lion,
+    "nadam": torch.optim.NAdam,
+    "radam": torch.optim.RAdam,
+    "rmsprop": torch.optim.RMSprop,
+    "sgd": torch.optim.SGD,
+}
+"""Optimizers that update each weight independently and therefore work on sharded weights."""
+SHARED_ARGUMENTS: Final = ("lr", "betas", "eps", "weight_decay")
+"""Optimizer arguments that have their own config keys."""
 
 
 def compute_lr_multiplier(config: TrainConfig, step: int) -> float:
@@ -44,26 +62,53 @@ def _interpolate_cosine(start: float, end: float, fraction: float) -> float:
     return end + (start - end) / 2 * (1 + math.cos(math.pi * fraction))
 
 
+def get_optimizer_defaults(name: str) -> dict[str, Any]:
+    """Return the constructor arguments of one of `ELEMENTWISE_OPTIMIZERS` and their defaults."""
+    _, *arguments = signature(ELEMENTWISE_OPTIMIZERS[name]).parameters.values()
+    return {argument.name: argument.default for argument in arguments}
+
+
+def check_optimizer(config: TrainConfig) -> None:
+    """Raise ConfigError if the optimizer rejects `optimizer_args`."""
+    if not config.optimizer_args:
+        return
+    if config.optimizer not in ELEMENTWISE_OPTIMIZERS:
+        raise ConfigError(
+            f"optimizer: {config.optimizer} does not support optimizer_args. Remove the key."
+        )
+    known = [key for key in get_optimizer_defaults(config.optimizer) if key not in SHARED_ARGUMENTS]
+    for key in config.optimizer_args:
+        if key not in known:
+            hint = suggest(key, known) if known else "remove it"
+            if key in SHARED_ARGUMENTS:
+                hint = "set it as a top-level key instead"
+            raise ConfigError(f"optimizer_args: {key} is not valid for {config.optimizer}; {hint}")
+    try:
+        make_optimizer(nn.Module(), [{"params": [torch.zeros(1)]}], config)
+    except (RuntimeError, TypeError, ValueError) as error:
+        raise ConfigError(
+            f"Invalid arguments for optimizer {config.optimizer} ({config.optimizer_args}): {error}"
+        ) from None
+
+
 def make_optimizer(
     model: nn.Module, groups: list[dict[str, Any]], config: TrainConfig
 ) -> torch.optim.Optimizer:
-    """Create AdamW, 8-bit AdamW (arXiv 2110.02861) or Muon, as configured.
+    """Create the configured optimizer.
 
     Muon falls back to AdamW for embeddings, norms and biases. In bf16 training, Muon also
-    orthogonalizes in bf16.
+    orthogonalizes in bf16. 8-bit AdamW is described in arXiv 2110.02861.
     """
     if config.optimizer != "muon":
-        optimizer_class: Any = torch.optim.AdamW
+        optimizer_class: Any = ELEMENTWISE_OPTIMIZERS.get(config.optimizer)
         if config.optimizer == "adamw8bit":
             import bitsandbytes
 
             optimizer_class = bitsandbytes.optim.AdamW8bit
+        accepted = signature(optimizer_class).parameters
+        shared = {key: getattr(config, key) for key in SHARED_ARGUMENTS if key in accepted}
         optimizer: torch.optim.Optimizer = optimizer_class(
-            groups,
-            lr=config.lr,
-            weight_decay=config.weight_decay,
-            betas=config.betas,
-            eps=config.eps,
+            groups, **shared, **config.optimizer_args
         )
         return optimizer
     embeddings = [m.weight for m in model.modules() if isinstance(m, nn.Embedding)]

@@ -5,8 +5,9 @@ from __future__ import annotations
 from importlib.util import find_spec
 from typing import Final
 
-from demo_t2v.config import ConfigError, read_json
+from demo_t2v.config import ConfigError
 from demo_t2v.core.build_tools import check_extension_compiler, extensions_folder
+from demo_t2v.core.errors import UserError
 from demo_t2v.core.extras import install_command
 from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
 
@@ -42,16 +43,19 @@ def check_requirements(config: TrainConfig) -> None:
         if find_spec(package) is None:
             raise ConfigError(_PACKAGES[package])
     if compiles_adam(config):
-        check_extension_compiler("deepspeed_config: offload_optimizer")
+        try:
+            check_extension_compiler("deepspeed_config: offload_optimizer")
+        except UserError as error:
+            raise UserError(
+                f'{error} To train without compiling, add "torch_adam": true to optimizer.params '
+                f"in {config.deepspeed_config}."
+            ) from None
 
 
 def compiles_adam(config: TrainConfig) -> bool:
     """Return True if DeepSpeed will compile its CPU Adam, which happens once per machine."""
     if config.deepspeed_config is None:
         return False
-    settings = read_json(config.deepspeed_config)
-    zero = settings.get("zero_optimization") if isinstance(settings, dict) else None
-    offload = zero.get("offload_optimizer") if isinstance(zero, dict) else None
-    if not isinstance(offload, dict) or offload.get("device", "cpu") != "cpu":
-        return False
-    return not any(extensions_folder().glob("**/cpu_adam.so"))
+    from demo_t2v.training.distributed.deepspeed_config import uses_cpu_adam  # imports torch
+
+    return uses_cpu_adam(config) and not any(extensions_folder().glob("**/cpu_adam.so"))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import signal
 import threading
 from collections.abc import Iterator, Mapping
@@ -14,6 +13,7 @@ from typing import Any, Self
 from demo_t2v.core.launch import SHUTDOWN_SIGNALS
 from demo_t2v.training.checkpointing import Checkpoints, Resume, TrainState
 from demo_t2v.training.distributed.base import Engine
+from demo_t2v.training.metrics_file import read_records
 
 
 class ShutdownHandler:
@@ -139,6 +139,11 @@ def explain_stop(
         losses = _compare_losses(config.log_dir / "metrics.jsonl", checkpoints.find("auto"))
         return f"{problem}. Set lr below {config.lr:g} and {format_resume_hint()}{losses}.", 1
     if state.bad and not trained:
+        if config.mixed_precision == "fp16":
+            return (
+                f"{problem}. The values may exceed the range of fp16, so try bf16 or dynamic loss "
+                "scaling. Otherwise, the clips or the initial weights are corrupt."
+            ), 1
         return f"{problem}. Either the clips or the initial weights are corrupt.", 1
     if state.step < config.num_steps:
         return (
@@ -156,10 +161,9 @@ def explain_stop(
 
 def _compare_losses(metrics: Path, checkpoint: Path | None) -> str:
     """Format the checkpoint's loss next to the initial loss, to reveal earlier divergence."""
-    if checkpoint is None or not metrics.exists():
+    if checkpoint is None:
         return ""
-    lines = map(json.loads, metrics.read_text(encoding="utf-8").splitlines())
-    until = int(checkpoint.name)
+    lines, until = read_records(metrics), int(checkpoint.name)
     losses = [line["loss"] for line in lines if "loss" in line and line["step"] <= until]
     if not losses:
         return ""

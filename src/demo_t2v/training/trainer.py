@@ -9,11 +9,12 @@ After divergence, the previous checkpoint remains the latest and nothing is expo
 
 from __future__ import annotations
 
-import json
 import logging
+import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -21,8 +22,6 @@ import torch
 
 from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import (
-    append_line,
-    atomic_write,
     make_folder,
     rename,
     sync_all,
@@ -36,6 +35,8 @@ from demo_t2v.training.checkpointing import (
     ProbeBatch,
     Resume,
     TrainState,
+    check_resumable,
+    read_state,
     read_weights,
     restore,
 )
@@ -44,6 +45,8 @@ from demo_t2v.training.data.prefetch import Prefetcher
 from demo_t2v.training.distributed.base import Engine, TrainingStopped
 from demo_t2v.training.distributed.engines import make_engine
 from demo_t2v.training.distributed.model_weights import load_weights
+from demo_t2v.training.metrics_file import append_record, truncate_records
+from demo_t2v.training.provenance import describe_sources
 from demo_t2v.training.run_lock import lock_run
 from demo_t2v.training.shutdown import ShutdownHandler, explain_stop
 from demo_t2v.training.task import Task
@@ -59,6 +62,7 @@ def train(
     resume: Resume = "auto",
     on_start: Callable[[int], None] | None = None,
     pauses: Callable[[], float] | None = None,
+    requested: TrainConfig | None = None,
 ) -> Iterator[dict[str, float]]:
     """Train a task, writing `checkpoints/`, `metrics.jsonl` and `final/` to `config.log_dir`.
 
@@ -73,6 +77,8 @@ def train(
         on_start: Called on rank 0 before the first step, with the number of completed steps.
         pauses: Returns the time in seconds that the caller still expects to spend between steps,
             for example on previews. This is added to `seconds_left`.
+        requested: The config before its model names were resolved. Checkpoints record these names,
+            so that the models can be found again on another machine.
 
     Yields:
         On rank 0, a log record every `log_interval` steps and after the last step. Metrics are
@@ -81,10 +87,11 @@ def train(
     Raises:
         TrainingStopped: On SIGTERM or SIGINT, or if too many steps have a non-finite loss or
             gradient.
-        ConfigError: If another run is using the same folder.
+        ConfigError: If another run is using the same folder, or the checkpoint was trained from
+            other models.
     """
     with lock_run(config.log_dir):
-        yield from _train(task, config, resume, on_start, pauses)
+        yield from _train(task, config, resume, on_start, pauses, requested)
 
 
 def _train(
@@ -93,9 +100,11 @@ def _train(
     resume: Resume,
     on_start: Callable[[int], None] | None,
     pauses: Callable[[], float] | None,
+    requested: TrainConfig | None,
 ) -> Iterator[dict[str, float]]:
     checkpoints = Checkpoints(config)
     source = checkpoints.find(resume)
+    checkpoints.provenance = _describe_run(task, config, requested, source)
     engine = make_engine(task, config)
     if source is not None:
         load_weights(task.model, read_weights(source, task.model))
@@ -110,7 +119,7 @@ def _train(
         if source is not None and state.step >= config.num_steps:
             _log.warning(_format_finished_warning(source, state.step, config.num_steps))
         checkpoints.begin(state.step)
-        _truncate_metrics(metrics_file, state.step)
+        truncate_records(metrics_file, state.step)
         if on_start:
             on_start(state.step)
     checkpoints.last = state.step
@@ -121,6 +130,7 @@ def _train(
         meter = _ThroughputMeter(engine, batches, state.step)
         data: Mapping[str, Any] | None = batches.data_state
         probe: ProbeBatch | None = None
+        trained = False
         try:
             while (
                 state.step < config.num_steps
@@ -138,15 +148,20 @@ def _train(
                 if norm is not None:
                     engine.update_ema()
                     metrics |= {"grad_norm": norm} | rates
-                    probe = probe or ProbeBatch(batch, engine.check(batch))
-                _count_step(state, None if norm is None else metrics, config.batch_size)
+                    probe, trained = probe or ProbeBatch(batch, engine.check(batch)), True
+                elif engine.is_rescaling and probe is None:  # save the scaler's progress too
+                    loss = engine.check(batch)
+                    probe = ProbeBatch(batch, loss) if math.isfinite(loss) else None
+                _count_step(state, None if norm is None else metrics, engine)
                 data = batches.data_state
                 line, is_last = None, state.step == config.num_steps
                 if is_last or state.step % config.log_interval == 0:
                     line = _pop_means(state) | validation_loss(engine) | meter.measure(state.step)
+                    if config.mixed_precision == "fp16":
+                        line["loss_scale"] = engine.loss_scale
                     line["seconds_left"] += round(pauses()) if pauses else 0
                     if engine.main:
-                        _append_record(metrics_file, line)
+                        append_record(metrics_file, line)
                 stopping = is_last or shutdown.agreed
                 if stopping or state.step % config.save_ckp_interval == 0:
                     checkpoints.save(engine, state, data, probe, goes_on=not stopping)
@@ -168,11 +183,32 @@ def _train(
         raise shutdown.error
     if shutdown.is_closed:
         return
-    if reason := explain_stop(shutdown, state, checkpoints, resume, probe is not None):
+    if reason := explain_stop(shutdown, state, checkpoints, resume, trained):
         raise engine.stopped(*reason)
+    if engine.main and engine.is_rescaling and not trained:
+        _log.warning(
+            "No step updated the weights, because the fp16 loss scale was still being lowered "
+            "(now %g). This is normal in very short runs. Increase num_steps to train.",
+            engine.loss_scale,
+        )
     engine.finish()
     if engine.main:
         _export(task, config.log_dir / "final")
+
+
+def _describe_run(
+    task: Task, config: TrainConfig, requested: TrainConfig | None, checkpoint: Path | None
+) -> dict[str, Any]:
+    """Describe the run's sources and model, and check them against the checkpoint, if any."""
+    sources = describe_sources(config, requested)
+    recorded = {}
+    if checkpoint is not None:
+        check_resumable(checkpoint, config, sources)
+        recorded = read_state(checkpoint).get("sources", {})
+    provenance = {"sources": recorded | {key: asdict(source) for key, source in sources.items()}}
+    if describe_model := getattr(task, "describe_model", None):
+        provenance["model"] = describe_model()
+    return provenance
 
 
 @contextmanager
@@ -215,14 +251,6 @@ def _compute_gradients(
     return batch, means
 
 
-def _append_record(file: Path, line: dict[str, float]) -> None:
-    """Append a record to the metrics file. A full disk only causes a warning."""
-    try:
-        append_line(file, json.dumps(line).encode())
-    except OSError as error:
-        _log.warning("Could not append a record to %s: %s", file, error.strerror)
-
-
 def _check_batch_size(task: Task, config: TrainConfig, state: TrainState) -> None:
     """Raise ConfigError if a resumed run changes a batch size that its sampling depends on.
 
@@ -256,13 +284,14 @@ def _export(task: Task, final: Path) -> None:
         rename(partial, final)
 
 
-def _count_step(state: TrainState, metrics: dict[str, float] | None, samples: int) -> None:
+def _count_step(state: TrainState, metrics: dict[str, float] | None, engine: Engine) -> None:
     """Update the progress counters after a step. `metrics` is None if the step was skipped."""
     state.step += 1
-    state.position += samples
+    state.position += engine.config.batch_size
     if metrics is None:
-        state.bad, state.skipped = state.bad + 1, state.skipped + 1
-        state.all_skipped += 1
+        state.skipped += 1
+        if not engine.is_rescaling:  # overflows are expected while the loss scale is too high
+            state.bad, state.all_skipped = state.bad + 1, state.all_skipped + 1
         return
     state.bad, state.taken = 0, state.taken + 1
     for name, value in metrics.items():
@@ -311,14 +340,3 @@ class _ThroughputMeter:
             "data_wait": round((self._batches.waited - self._waited) / seconds, 4),
             "memory": round(peak_memory(self._engine.device) / 2**30, 3),
         }
-
-
-def _truncate_metrics(file: Path, step: int) -> None:
-    """Remove records after `step` and any partially written record."""
-    if file.exists():
-        lines = file.read_text(encoding="utf-8").splitlines(keepends=True)
-        complete = [line for line in lines if line.endswith("\n")]
-        valid = [line for line in complete if json.loads(line)["step"] <= step]
-        if valid != lines:
-            with atomic_write(file) as partial:
-                partial.write_text("".join(valid), encoding="utf-8")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,8 @@ from demo_t2v.model_zoo.convert.importer import check_noise_schedule
 from demo_t2v.model_zoo.convert.key_maps import denoiser_to_original, infer_denoiser
 from demo_t2v.model_zoo.convert.openclip import HEAD, text_tower, to_openclip
 from demo_t2v.model_zoo.readers import read_tensors
+from demo_t2v.model_zoo.resolve import resolve_training_output
+from demo_t2v.model_zoo.training_runs import Checkpoint, find_latest_weights, is_checkpoint
 from demo_t2v.models.state_dicts import (
     StateDictError,
     check_state_dict,
@@ -41,18 +44,20 @@ def export(source: Path, out: Path, clip: Path | None = None, base: Path | None 
 
     Args:
         source: A model folder, a training run's `log_dir`, or a checkpoint such as
-            `checkpoints/00000400`. A checkpoint's EMA weights are preferred. Checkpoints do not
-            record their noise schedule, so exporting one logs a warning.
+            `checkpoints/00000400`. A checkpoint's EMA weights are preferred. For an unfinished
+            run, the latest checkpoint is used.
         out: The folder to create.
         clip: The path of `open_clip_pytorch_model.bin`. It supplies OpenCLIP's text head, which
             `motion_encoder.pth` includes but pipelines do not.
         base: The model folder that training started from. It supplies the frozen weights that a
-            checkpoint omits.
+            checkpoint omits, and is needed only if that model has moved or the checkpoint is from
+            before version 0.6.
 
     Raises:
         ModelError: If the model's architecture or noise schedule differs from the official one.
             Nothing is written in that case.
     """
+    source = _find_weights(source, base)
     trained, encoder = _read_source_weights(source, base)
     try:
         with torch.device("meta"):
@@ -80,18 +85,15 @@ def export(source: Path, out: Path, clip: Path | None = None, base: Path | None 
 
 def _read_source_weights(source: Path, base: Path | None) -> tuple[_Weights, _Weights]:
     """Return the UNet and motion encoder weights. A base model has no motion encoder weights."""
-    folder = source / "final" if (source / "final").is_dir() else source
-    if (folder / "unet").is_dir():
-        check_noise_schedule(folder / "scheduler" / "scheduler_config.json")
-        return read_weights(folder / "unet"), read_weights(folder / "motion_encoder")
-    files = [folder / "weights.safetensors", folder / "average.safetensors"]
+    if (source / "unet").is_dir():
+        check_noise_schedule(source / "scheduler" / "scheduler_config.json")
+        return read_weights(source / "unet"), read_weights(source / "motion_encoder")
+    files = [source / "weights.safetensors", source / "average.safetensors"]
     files = [file for file in files if file.is_file()]
     if not files:
-        raise ModelError(
-            f"{source} is not a model folder, a finished training run or a checkpoint."
-        )
+        raise ModelError(f"{source} is not a model folder, a training run or a checkpoint.")
     _log.warning(
-        "%s: Checkpoints do not record their noise schedule. The official code assumes "
+        "%s: This checkpoint does not record its noise schedule. The official code assumes "
         "prediction_type epsilon and beta_end 0.012.",
         source,
     )
@@ -112,6 +114,16 @@ def _read_source_weights(source: Path, base: Path | None) -> tuple[_Weights, _We
     return _fill_frozen_weights(denoiser, read_weights(base / "unet")), _fill_frozen_weights(
         encoder, base_encoder
     )
+
+
+def _find_weights(source: Path, base: Path | None) -> Path:
+    """Return a complete model folder for `source`, or a checkpoint that does not describe one."""
+    found: Checkpoint | Path = source / "final" if (source / "final").is_dir() else source
+    with suppress(ModelError):  # with `base`, a checkpoint's weight files are enough
+        found = find_latest_weights(source)
+    if not isinstance(found, Checkpoint):
+        return found
+    return resolve_training_output(found.files[-1], base=base) if found.is_model else found.folder
 
 
 def _fill_frozen_weights(trained: _Weights, base: _Weights) -> _Weights:
@@ -138,8 +150,8 @@ def _build_motion_encoder_state(source: Path, trained: _Weights, clip: Path) -> 
 
 
 def _make_export_error(source: Path, error: StateDictError) -> ModelError:
-    is_checkpoint = (source / "state.json").is_file()
-    hint = " Checkpoints hold only the trained weights, so pass --base." if is_checkpoint else ""
+    is_partial = is_checkpoint(source)
+    hint = " This checkpoint holds only the trained weights, so pass --base." if is_partial else ""
     return ModelError(
         f"{source} does not match the official architecture ({str(error).rstrip('.')}).{hint}"
     )

@@ -33,8 +33,13 @@ class TrainConfig(StrictConfig):
     used."""
     fsdp: bool = False
     """Shard the weights across processes with FSDP2 instead of replicating them with DDP."""
-    optimizer: Literal["adamw", "adamw8bit", "muon"] = "adamw"
-    """Optimizer. `adamw8bit` (bitsandbytes) stores 2 bytes of state per weight instead of 8."""
+    optimizer: Literal[
+        "adamw", "adamw8bit", "muon", "lion", "sgd", "adam", "adamax", "nadam", "radam", "rmsprop"
+    ] = "adamw"
+    """Optimizer. `adamw8bit` (bitsandbytes) stores 2 bytes of state per weight instead of 8.
+    `adamw8bit` and `muon` cannot be combined with FSDP or ZeRO."""
+    optimizer_args: UntypedMapping = Field(default_factory=dict)
+    """Additional arguments for the optimizer's constructor, such as `momentum` for `sgd`."""
     lr: Annotated[float, Field(gt=0)]
     """Peak learning rate."""
     lr_schedule: Literal["cosine", "one_cycle", "constant"] = "cosine"
@@ -70,7 +75,8 @@ class TrainConfig(StrictConfig):
     keep_every: Annotated[int, Field(ge=1)] | None = None
     """Also keep checkpoints whose step is a multiple of this value."""
     max_bad_steps: Annotated[int, Field(ge=1)] = 10
-    """Stop after this many consecutive steps with a non-finite loss or gradient."""
+    """Stop after this many consecutive steps with a non-finite loss or gradient. Gradient overflows
+    in fp16 do not count while the loss scale can still be lowered."""
     tensorboard: OptionalPath = Path("tensorboard_log")
     """TensorBoard log folder. The run is named after `log_dir`. Set to `off` to disable."""
     wandb: Annotated[str | None, BeforeValidator(none_if_off)] = None

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -43,6 +44,18 @@ COLLECTIVE_TIMEOUT: Final = timedelta(days=1)
 """Timeout for collective operations. NCCL's default of ten minutes is too short if rank 0 generates
 long previews or writes a checkpoint to a slow disk."""
 
+Schedule = Callable[[int], tuple[float, tuple[float, float]]]
+"""Maps a zero-based step to a learning rate multiplier and the optimizer's betas."""
+
+
+@dataclass(frozen=True)
+class LossScaling:
+    """Settings of the fp16 loss scaler. The defaults are the same as in PyTorch."""
+
+    initial: float = 2.0**16
+    minimum: float = 1.0
+    growth_interval: int = 2000
+
 
 class TrainingStopped(Stopped):
     """Raised when a run stops early. The message is empty on all ranks except rank 0."""
@@ -76,8 +89,18 @@ class Engine:
     kind = "torch"
     """Format of the optimizer state in checkpoints."""
 
-    def __init__(self, task: Task, config: TrainConfig, accelerator: Accelerator) -> None:
+    def __init__(
+        self,
+        task: Task,
+        config: TrainConfig,
+        accelerator: Accelerator,
+        schedule: Schedule | None = None,
+        scaling: LossScaling | None = None,
+    ) -> None:
         self.task, self.config, self.accelerator = task, config, accelerator
+        self.schedule, self.scaling = schedule, scaling or LossScaling()
+        self.is_rescaling = False
+        """True if the last step was skipped only because the fp16 loss scale was too high."""
         self.rank: int = accelerator.process_index
         self.world: int = accelerator.num_processes
         self.main: bool = accelerator.is_main_process
@@ -87,7 +110,10 @@ class Engine:
             checkpoint_activations(task.model)
         self.loss_module = LossModule(task, self.device, PRECISIONS[config.mixed_precision])
         self.scaler = torch.amp.GradScaler(
-            self.device.type, enabled=config.mixed_precision == "fp16"
+            self.device.type,
+            init_scale=self.scaling.initial,
+            growth_interval=self.scaling.growth_interval,
+            enabled=config.mixed_precision == "fp16",
         )
 
     def wrap(self) -> None:
@@ -107,14 +133,23 @@ class Engine:
 
     def set_learning_rates(self, step: int) -> dict[str, float]:
         """Set the learning rates for `step` and return them by name."""
-        factor = compute_lr_multiplier(self.config, step)
+        factor, betas = compute_lr_multiplier(self.config, step), None
+        if self.schedule is not None:  # a DeepSpeed scheduler overrides the YAML schedule
+            factor, betas = self.schedule(step)
         for group, rate in zip(self.optimizer.param_groups, self.base_rates, strict=True):
             group["lr"] = rate * factor
+            if betas is not None and "betas" in group:
+                group["betas"] = betas
         return self.learning_rates()
 
     def learning_rates(self) -> dict[str, float]:
         """Return the current learning rates by name."""
         return {g.get("rate", "lr"): float(g["lr"]) for g in self.optimizer.param_groups}
+
+    @property
+    def loss_scale(self) -> float:
+        """The current loss scale, which is 1 unless training uses fp16."""
+        return self.scaler.get_scale()
 
     def micro_batches(self, position: int) -> Iterator[tuple[range, bool]]:
         """Yield `(sample_indices, is_last)` for each of this rank's micro-batches in one step.
@@ -148,14 +183,18 @@ class Engine:
         Returns the gradient norm. If the norm or `loss` (the mean over all ranks) is not finite,
         the weights are left unchanged and None is returned.
         """
-        norm = math.nan
+        norm, self.is_rescaling = math.nan, False
         if math.isfinite(loss):
             self.scaler.unscale_(self.optimizer)
             weights = list(self.parameters.values())
             norm = float(full_tensor(nn.utils.clip_grad_norm_(weights, self.config.grad_clip)))
             if self.scaler.is_enabled():
+                can_lower = self.loss_scale > self.scaling.minimum
+                self.is_rescaling = can_lower and not math.isfinite(norm)
                 self.scaler.step(self.optimizer)  # skips the step on overflow
                 self.scaler.update()
+                if self.loss_scale < self.scaling.minimum:  # GradScaler has no lower bound
+                    self.scaler.update(self.scaling.minimum)
             elif math.isfinite(norm):
                 self.optimizer.step()
         self.zero_grad()

@@ -14,13 +14,12 @@ import torch
 from torch import Tensor
 from torch.distributed import get_default_backend_for_device
 
-from demo_t2v.config import ConfigError
 from demo_t2v.core.build_tools import warn_about_build_locks
 from demo_t2v.core.devices import process_device
 from demo_t2v.core.launch import local_rank, set_default_environment, world_size
 from demo_t2v.training.config import TrainConfig
-from demo_t2v.training.distributed.base import COLLECTIVE_TIMEOUT, Engine
-from demo_t2v.training.distributed.deepspeed_config import Schedule, complete_settings
+from demo_t2v.training.distributed.base import COLLECTIVE_TIMEOUT, Engine, Schedule
+from demo_t2v.training.distributed.deepspeed_config import complete_settings
 from demo_t2v.training.distributed.model_weights import (
     materialize,
     named_weights,
@@ -36,25 +35,13 @@ TAG: Final = "deepspeed"
 
 
 def make_deepspeed_engine(task: Task, config: TrainConfig) -> Engine:
-    """Validate the options, join the process group and create a DeepSpeed engine."""
+    """Join the process group and create a DeepSpeed engine for ZeRO stage 1, 2 or 3."""
     from accelerate import Accelerator, DeepSpeedPlugin
     from accelerate.utils import InitProcessGroupKwargs
     from deepspeed.profiling.flops_profiler import profiler
 
-    if config.fsdp:
-        raise ConfigError(
-            "fsdp and deepspeed_config both shard the model and cannot be combined. Remove one of "
-            "them."
-        )
-    if config.optimizer != "adamw":
-        raise ConfigError(
-            f"optimizer: {config.optimizer} needs full weight matrices, but DeepSpeed shards them. "
-            "Set optimizer: adamw."
-        )
     settings, schedule = complete_settings(config, world_size())
     stage = settings["zero_optimization"]["stage"]
-    if stage == 3 and config.ema_decay is not None:
-        raise ConfigError("ema_decay is not supported with ZeRO stage 3. Set ema_decay: null.")
     set_default_environment()
     if local_rank() == 0:
         warn_about_build_locks()
@@ -92,10 +79,9 @@ class DeepSpeedEngine(Engine):
         stage: int,
         schedule: Schedule | None,
     ) -> None:
-        super().__init__(task, config, accelerator)
+        super().__init__(task, config, accelerator, schedule)
         self.kind = f"ZeRO stage {stage}"
         self.stage = stage
-        self.schedule = schedule
         self.is_finite = True
         """True while all losses in the current step have been finite."""
 
@@ -126,14 +112,9 @@ class DeepSpeedEngine(Engine):
         # Otherwise transformers would also shard the feature extractors that are loaded later.
         unset_hf_deepspeed_config()  # type: ignore[no-untyped-call]
 
-    def set_learning_rates(self, step: int) -> dict[str, float]:
-        rates = super().set_learning_rates(step)
-        if self.schedule is None:
-            return rates
-        factor, betas = self.schedule(step)  # the JSON scheduler overrides the YAML schedule
-        for group, rate in zip(self.optimizer.param_groups, self.base_rates, strict=True):
-            group["lr"], group["betas"] = rate * factor, betas
-        return self.learning_rates()
+    @property
+    def loss_scale(self) -> float:
+        return float(self.module.optimizer.loss_scaler.cur_scale)
 
     @contextmanager
     def micro_batch(self, last: bool) -> Iterator[None]:
@@ -147,13 +128,20 @@ class DeepSpeedEngine(Engine):
             self.module.backward(loss)  # divides by the number of micro-batches
 
     def step(self, loss: float) -> float | None:  # noqa: ARG002
+        self.is_rescaling = False
         if not self.is_finite:
             self.is_finite = True
             self.zero_grad()
             return None
+        scaler = self.module.optimizer.loss_scaler
+        scaler.raise_error_at_min_scale = False  # `max_bad_steps` decides when to stop
+        can_lower = scaler.dynamic and scaler.cur_scale > scaler.min_scale
         self.module.step()
+        if not self.module.was_step_applied():
+            self.is_rescaling = can_lower
+            return None
         norm = float(self.module.get_global_grad_norm())
-        return norm if self.module.was_step_applied() and math.isfinite(norm) else None
+        return norm if math.isfinite(norm) else None
 
     def update_ema(self) -> None:
         if self.average is not None:
@@ -199,7 +187,15 @@ class DeepSpeedEngine(Engine):
         )
 
     def load_extra_state(self, folder: Path) -> None:
+        optimizer = self.module.optimizer
+        options = [
+            {key: value for key, value in group.items() if key not in ("params", "step")}
+            for group in optimizer.param_groups
+        ]
         self.module.load_checkpoint(str(folder), tag=TAG, load_module_strict=False)
+        # DeepSpeed also restores options such as the weight decay, which the user may have changed.
+        for group, configured in zip(optimizer.param_groups, options, strict=True):
+            group.update(configured)
 
     def _unwrap(self) -> None:
         self.module.destroy()

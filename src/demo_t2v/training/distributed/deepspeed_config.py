@@ -6,7 +6,6 @@ Values in the JSON override the YAML, and missing or "auto" values are filled in
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -16,12 +15,17 @@ from pydantic import ValidationError
 from demo_t2v.config import ConfigError, read_json
 from demo_t2v.core.devices import trains_on_cpu
 from demo_t2v.core.launch import rank
+from demo_t2v.core.messages import log_once, suggest
 from demo_t2v.training.config import TrainConfig
-from demo_t2v.training.distributed.base import micro_batch_size
+from demo_t2v.training.distributed.base import LossScaling, micro_batch_size
+from demo_t2v.training.distributed.base import Schedule as Schedule
+from demo_t2v.training.optimizers import (
+    ELEMENTWISE_OPTIMIZERS,
+    SHARED_ARGUMENTS,
+    get_optimizer_defaults,
+)
 
 C = TypeVar("C", bound=TrainConfig)
-Schedule = Callable[[int], tuple[float, tuple[float, float]]]
-"""Maps a zero-based step to a learning rate multiplier and the AdamW betas."""
 
 _ADAM_DEFAULTS: Final = {"lr": 1e-3, "betas": [0.9, 0.999], "eps": 1e-8, "weight_decay": 0.0}
 """Defaults of DeepSpeed's Adam."""
@@ -34,7 +38,7 @@ _PERFORMANCE_OPTIONS: Final = (
     "fp32_optimizer_states",
     "set_grad_none",
 )
-"""DeepSpeed Adam options that affect speed but not the result."""
+"""Optimizer options that affect speed but not the result."""
 _SCHEDULE_KEYS: Final = ("lr_schedule", "warmup_steps", "lr_floor")
 """YAML keys that are overridden by a scheduler in the JSON."""
 _BATCH_KEYS: Final = (
@@ -53,15 +57,10 @@ def apply_deepspeed_config(config: C, world: int) -> C:
     """
     if config.deepspeed_config is None:
         return config
-    file, explicit = config.deepspeed_config, config.model_dump(by_alias=True, exclude_unset=True)
+    file = config.deepspeed_config
     settings = _read_settings(file)
     overrides = _collect_overrides(file, settings, config, world)
-    try:
-        merged = type(config).model_validate(explicit | overrides)
-    except ValidationError as error:
-        problem = error.errors()[0]
-        key, message = ".".join(map(str, problem["loc"])), problem["msg"]
-        raise ConfigError(f"{file}: {key}: {message[0].lower()}{message[1:]}") from None
+    merged = _merge(file, config, overrides)
     changes = [
         f"{key} {getattr(merged, key)} instead of {getattr(config, key)}"
         for key in overrides
@@ -77,6 +76,9 @@ def apply_deepspeed_config(config: C, world: int) -> C:
         ]
     if rank() == 0 and changes:
         _log.warning("%s overrides the YAML: %s", file, ", ".join(changes))
+    zero = settings["zero_optimization"]
+    if zero["stage"] == 0 and _get_offload_device(settings) != "none":
+        log_once(f"{file}: offload_optimizer has no effect with ZeRO stage 0.")
     if rank() == 0 and _wants_fp16(settings) and trains_on_cpu():
         _log.warning("%s enables fp16, which requires a GPU. Training in float32 instead.", file)
     return merged
@@ -100,6 +102,8 @@ def complete_settings(config: TrainConfig, world: int) -> tuple[dict[str, Any], 
     schedule = None
     if "scheduler" in settings:
         schedule = _build_schedule(file, settings.pop("scheduler"), config)
+    if not uses_cpu_adam(config):  # otherwise accelerate would replace any optimizer with CPU Adam
+        settings["zero_force_ds_cpu_optimizer"] = False
     settings.pop("optimizer", None)
     settings = _drop_auto_values(settings)
     settings |= {
@@ -112,6 +116,95 @@ def complete_settings(config: TrainConfig, world: int) -> tuple[dict[str, Any], 
         used = config.mixed_precision == kind  # a disabled section must not cast inputs either
         settings[kind] = (settings.get(kind, {}) if used else {}) | {"enabled": used}
     return settings, schedule
+
+
+def get_zero_stage(config: TrainConfig) -> int:
+    """Return the ZeRO stage, which is 0 without a DeepSpeed config."""
+    if config.deepspeed_config is None:
+        return 0
+    return int(_read_settings(config.deepspeed_config)["zero_optimization"]["stage"])
+
+
+def uses_cpu_adam(config: TrainConfig) -> bool:
+    """Return True if the run uses DeepSpeed's CPU Adam, which must be compiled.
+
+    This is the case when Adam is offloaded, unless the JSON asks for PyTorch's implementation.
+    """
+    if config.deepspeed_config is None:
+        return False
+    settings = _read_settings(config.deepspeed_config)
+    section = settings.get("optimizer", {})
+    return bool(
+        settings["zero_optimization"]["stage"]
+        and _get_offload_device(settings) != "none"
+        and str(section.get("type", config.optimizer)).lower() in ("adam", "adamw")
+        and not section.get("params", {}).get("torch_adam")
+        and settings.get("zero_force_ds_cpu_optimizer", True)
+    )
+
+
+def get_loss_scaling(settings: dict[str, Any]) -> LossScaling:
+    """Translate the `fp16` section of completed settings, using DeepSpeed's defaults."""
+    fp16 = settings["fp16"]
+    if static := float(fp16.get("loss_scale", 0)):
+        return LossScaling(static, static, growth_interval=torch.iinfo(torch.int32).max)
+    return LossScaling(
+        initial=2.0 ** fp16.get("initial_scale_power", 16),
+        minimum=float(fp16.get("min_loss_scale", 1)),
+        growth_interval=int(fp16.get("loss_scale_window", 1000)),
+    )
+
+
+def check_deepspeed_config(config: C) -> C:
+    """Raise ConfigError for mistakes in the JSON that do not depend on the number of processes.
+
+    Returns the config with the JSON's settings applied, except for `train_batch_size`.
+    """
+    if (file := config.deepspeed_config) is None:
+        return config
+    settings = _read_settings(file)
+    settings.pop("train_batch_size", None)
+    merged = _merge(file, config, _collect_overrides(file, settings, config, world=1))
+    if "scheduler" in settings:
+        _build_schedule(file, settings["scheduler"], merged)
+    _check_sections(file, _drop_auto_values(settings))
+    return merged
+
+
+def _check_sections(file: Path, settings: dict[str, Any]) -> None:
+    """Validate the ZeRO and precision sections against DeepSpeed's own schemas."""
+    from deepspeed.runtime.precision_config import DeepSpeedBF16Config, DeepSpeedFP16Config
+    from deepspeed.runtime.zero.config import DeepSpeedZeroConfig
+
+    schemas = {
+        "zero_optimization": DeepSpeedZeroConfig,
+        "fp16": DeepSpeedFP16Config,
+        "bf16": DeepSpeedBF16Config,
+    }
+    for name, schema in schemas.items():
+        try:
+            schema(**settings.get(name, {}))
+        except ValidationError as error:
+            raise ConfigError(f"{file}: {name}.{_describe_error(error)}") from None
+
+
+def _merge(file: Path, config: C, overrides: dict[str, Any]) -> C:
+    explicit = config.model_dump(by_alias=True, exclude_unset=True)
+    try:
+        return type(config).model_validate(explicit | overrides)
+    except ValidationError as error:
+        raise ConfigError(f"{file}: {_describe_error(error)}") from None
+
+
+def _describe_error(error: ValidationError) -> str:
+    problem = error.errors()[0]
+    key, message = ".".join(map(str, problem["loc"])), problem["msg"]
+    return f"{key}: {message[0].lower()}{message[1:]}"
+
+
+def _get_offload_device(settings: dict[str, Any]) -> str:
+    offload = settings["zero_optimization"].get("offload_optimizer")
+    return _drop_auto_values(offload).get("device", "none") if isinstance(offload, dict) else "none"
 
 
 def _drop_auto_values(settings: dict[str, Any]) -> dict[str, Any]:
@@ -129,15 +222,16 @@ def _drop_auto_values(settings: dict[str, Any]) -> dict[str, Any]:
 
 def _read_settings(file: Path) -> dict[str, Any]:
     settings = read_json(file)
-    zero = settings.get("zero_optimization") if isinstance(settings, dict) else None
-    if not isinstance(zero, dict) or zero.get("stage") not in (1, 2, 3):
-        raise ConfigError(f"{file}: zero_optimization.stage must be 1, 2 or 3.")
+    if not isinstance(settings, dict):
+        raise ConfigError(f"{file} must contain a JSON object.")
+    zero = settings.setdefault("zero_optimization", {})
+    if not isinstance(zero, dict) or zero.setdefault("stage", 0) not in (0, 1, 2, 3):
+        raise ConfigError(f"{file}: zero_optimization.stage must be 0, 1, 2 or 3.")
     for key in ("optimizer", "scheduler", "fp16", "bf16"):
         section = settings.get(key, {})
         if not isinstance(section, dict) or not isinstance(section.get("params", {}), dict):
             raise ConfigError(f"{file}: {key} and its params must be JSON objects.")
-    sections: dict[str, Any] = settings
-    return sections
+    return settings
 
 
 def _collect_overrides(
@@ -185,23 +279,38 @@ def _wants_fp16(settings: dict[str, Any]) -> bool:
 
 
 def _parse_optimizer(file: Path, section: dict[str, Any]) -> dict[str, Any]:
-    """Read the AdamW settings, raising ConfigError for other optimizers and unknown options."""
-    kind, params = section.get("type"), section.get("params", {})
-    if str(kind).lower() not in ("adam", "adamw"):
-        raise ConfigError(f"{file}: optimizer.type must be Adam or AdamW, not {kind!r}.")
-    required = _FIXED_OPTIONS | ({"adam_w_mode": True} if params.get("weight_decay") else {})
-    for key, value in params.items():
-        if key not in (*_ADAM_DEFAULTS, *_FIXED_OPTIONS, *_PERFORMANCE_OPTIONS, "adam_w_mode"):
+    """Translate the `optimizer` section, raising ConfigError for unsupported types and options."""
+    kind, name = section.get("type"), str(section.get("type")).lower()
+    if name not in ELEMENTWISE_OPTIMIZERS:
+        names = ", ".join(optimizer.__name__ for optimizer in ELEMENTWISE_OPTIMIZERS.values())
+        raise ConfigError(f"{file}: optimizer.type must be one of {names}, not {kind!r}.")
+    params = {
+        key: value
+        for key, value in section.get("params", {}).items()
+        if key not in _PERFORMANCE_OPTIONS
+    }
+    defaults = get_optimizer_defaults(name)
+    if name in ("adam", "adamw"):
+        # In DeepSpeed, Adam has decoupled weight decay unless `adam_w_mode` is false.
+        coupled = not params.pop("adam_w_mode", True) and params.get("weight_decay")
+        name, defaults = "adam" if name == "adam" and coupled else "adamw", _ADAM_DEFAULTS
+        for key, required in _FIXED_OPTIONS.items():
+            if params.pop(key, required) not in ("auto", required):
+                raise ConfigError(
+                    f"{file}: optimizer.params.{key} must be {str(required).lower()}."
+                )
+    for key in params:
+        if key not in defaults:
+            known = [option for option in defaults if option not in _PERFORMANCE_OPTIONS]
             raise ConfigError(
-                f"{file}: optimizer.params.{key} is not supported. Supported options: "
-                f"{', '.join(_ADAM_DEFAULTS)}."
+                f"{file}: optimizer.params.{key} is not supported by {kind}; {suggest(key, known)}"
             )
-        if value not in ("auto", required.get(key, value)):
-            expected = str(required[key]).lower()
-            raise ConfigError(f"{file}: optimizer.params.{key} must be {expected}.")
-    known = _ADAM_DEFAULTS | {key: value for key, value in params.items() if key in _ADAM_DEFAULTS}
-    explicit = {key: value for key, value in known.items() if value != "auto"}
-    return explicit | {"optimizer": "adamw"}
+    values = {key: defaults[key] for key in SHARED_ARGUMENTS if key in defaults} | params
+    values = {key: value for key, value in values.items() if value != "auto"}
+    shared = {key: values.pop(key) for key in SHARED_ARGUMENTS if key in values}
+    if isinstance(shared.get("betas"), tuple):
+        shared["betas"] = list(shared["betas"])
+    return shared | {"optimizer": name, "optimizer_args": values}
 
 
 def _build_schedule(file: Path, section: dict[str, Any], config: TrainConfig) -> Schedule:

@@ -8,19 +8,51 @@ import torch
 
 from demo_t2v.config import ConfigError
 from demo_t2v.core.devices import trains_on_cpu
+from demo_t2v.core.launch import world_size
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.distributed.base import COLLECTIVE_TIMEOUT, Engine, ShardedEngine
 from demo_t2v.training.distributed.deepspeed import make_deepspeed_engine
+from demo_t2v.training.distributed.deepspeed_config import (
+    complete_settings,
+    get_loss_scaling,
+    get_zero_stage,
+)
+from demo_t2v.training.optimizers import ELEMENTWISE_OPTIMIZERS, check_optimizer
 from demo_t2v.training.requirements import check_requirements
 from demo_t2v.training.task import Task
+
+
+def check_engine_options(config: TrainConfig) -> None:
+    """Raise ConfigError if the optimizer, precision and sharding options are incompatible."""
+    check_optimizer(config)
+    if config.mixed_precision == "fp16" and trains_on_cpu():
+        raise ConfigError("mixed_precision: fp16 requires a GPU. Set it to bf16 or no.")
+    if config.fsdp and config.deepspeed_config is not None:
+        raise ConfigError(
+            "fsdp and deepspeed_config cannot be combined. Set fsdp: false or deepspeed_config: "
+            "null."
+        )
+    stage, uses_fsdp = get_zero_stage(config), config.fsdp and world_size() > 1
+    if (stage or uses_fsdp) and config.optimizer not in ELEMENTWISE_OPTIMIZERS:
+        raise ConfigError(
+            f"optimizer: {config.optimizer} needs full weight matrices, but "
+            f"{'FSDP' if uses_fsdp else 'DeepSpeed'} shards them. Set optimizer: adamw."
+        )
+    if stage == 3 and config.ema_decay is not None:
+        raise ConfigError("ema_decay is not supported with ZeRO stage 3. Set ema_decay: null.")
+    if uses_fsdp and config.mixed_precision == "fp16":
+        raise ConfigError("mixed_precision: fp16 is not supported with FSDP. Set it to bf16 or no.")
 
 
 def make_engine(task: Task, config: TrainConfig) -> Engine:
     """Create the engine, joining the process group if a launcher started several processes.
 
+    ZeRO stage 0 shards nothing, so it runs on DDP with the settings from the DeepSpeed JSON.
+
     Raises ConfigError if a package is missing or the options are incompatible.
     """
     check_requirements(config)
+    check_engine_options(config)
     from accelerate import Accelerator
     from accelerate.utils import InitProcessGroupKwargs
 
@@ -28,26 +60,20 @@ def make_engine(task: Task, config: TrainConfig) -> Engine:
         os.environ.pop(name, None)  # the config selects the engine, not the launcher
     if config.threads:
         torch.set_num_threads(config.threads)
-    if config.mixed_precision == "fp16" and trains_on_cpu():
-        raise ConfigError("mixed_precision: fp16 requires a GPU. Set it to bf16 or no.")
-    if config.deepspeed_config is not None:
+    if get_zero_stage(config):
         return make_deepspeed_engine(task, config)
     accelerator = Accelerator(
         cpu=trains_on_cpu(),
         mixed_precision="no",
         kwargs_handlers=[InitProcessGroupKwargs(timeout=COLLECTIVE_TIMEOUT)],
     )
+    if config.deepspeed_config is not None:
+        settings, schedule = complete_settings(config, world_size())
+        return Engine(task, config, accelerator, schedule, get_loss_scaling(settings))
     if not config.fsdp or accelerator.num_processes == 1:
         return Engine(task, config, accelerator)
-    if config.optimizer != "adamw":
-        raise ConfigError(
-            f"optimizer: {config.optimizer} needs full weight matrices, but FSDP shards them. Set "
-            "optimizer: adamw."
-        )
     if any(weight.ndim == 0 for weight in task.model.parameters()):
         raise ConfigError(
             "FSDP cannot shard scalar parameters such as CLIP's logit scale. Set fsdp: false."
         )
-    if config.mixed_precision == "fp16":
-        raise ConfigError("mixed_precision: fp16 is not supported with FSDP. Set it to bf16 or no.")
     return ShardedEngine(task, config, accelerator)

@@ -10,12 +10,14 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
+from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import ConfigError
 from demo_t2v.diffusion.noise import offset_noise, shifted_timesteps
 from demo_t2v.loaders.base_model import set_base_model
 from demo_t2v.loaders.model_folder import component_folder
 from demo_t2v.losses.objective import DenoiserBatch, DenoiserOutput, Objective
 from demo_t2v.losses.optical_flow import lucas_kanade
+from demo_t2v.model_zoo.checkpoint_pipeline import describe_pipeline
 from demo_t2v.models.autoencoder import encode_clips
 from demo_t2v.models.text import TextConditioner, TextStates, encode_penultimate_hidden_states
 from demo_t2v.pipeline import DemoPipeline
@@ -32,6 +34,7 @@ from demo_t2v.training.distributed.base import PRECISIONS
 from demo_t2v.training.distributed.model_weights import cast_frozen_weights
 from demo_t2v.training.networks import check_unet_compatibility
 from demo_t2v.training.pretrained_adapter import add_adapter
+from demo_t2v.training.provenance import find_motion_encoder
 from demo_t2v.training.tasks.pretrained import (
     build_vocabulary,
     get_unconditional_prompt,
@@ -318,8 +321,33 @@ class DenoiserTask:
             content_encoder=self.condition.content_encoder.to(self.unet.device),
             motion_encoder=self.condition.motion_encoder,
             tokenizer=self.condition.tokenizer,
-            negative_prompt=self.negative_prompt,
-            **sampling_defaults(self.config, self.noise_scheduler),
+            **self._get_pipeline_settings(),
+        )
+
+    def _get_pipeline_settings(self) -> dict[str, Any]:
+        """Return the trained pipeline's scheduler and default call arguments."""
+        defaults = sampling_defaults(self.config, self.noise_scheduler)
+        return defaults | {"negative_prompt": self.negative_prompt}
+
+    def describe_model(self) -> dict[str, Any]:
+        """Describe the pipeline apart from its trained weights, so that checkpoints can be used as
+        models.
+        """
+        config = self.config
+        components = {name: ("clip", name) for name in ("tokenizer", "content_encoder")}
+        components["vae"] = ("autoencoder", "vae")
+        if config.base is not None:
+            components["unet"] = ("base", "unet")
+        if self.condition.motion_encoder is not None:
+            components["motion_encoder"] = find_motion_encoder(config)
+        lora_base = config.base if config.lora else None
+        return describe_pipeline(
+            self.unet,
+            self.condition.tokenizer,
+            components,
+            self._get_pipeline_settings(),
+            Vocabulary.read(lora_base) if lora_base else build_vocabulary(config),
+            keeps_speed=lora_base is not None,
         )
 
     def export(self, folder: Path) -> None:

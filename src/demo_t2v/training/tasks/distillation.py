@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -18,13 +19,14 @@ from demo_t2v.diffusion.distillation import (
 from demo_t2v.diffusion.guidance import Denoiser, make_guidance
 from demo_t2v.diffusion.noise import NoiseProcess
 from demo_t2v.diffusion.schedulers import make_scheduler
-from demo_t2v.loaders.lora import add_lora
 from demo_t2v.losses.motion import video_motion
 from demo_t2v.losses.objective import DenoiserBatch
 from demo_t2v.model_zoo.adapted import save_adapted
+from demo_t2v.model_zoo.checkpoint_pipeline import describe_pipeline
 from demo_t2v.models.text import TextStates
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig, Distillation
+from demo_t2v.training.pretrained_adapter import add_adapter
 from demo_t2v.training.tasks.denoiser import DenoiserTask
 
 
@@ -73,9 +75,8 @@ class DistillationTask(DenoiserTask):
 
     def _freeze(self) -> None:
         """Freeze the motion encoder and add a LoRA to the UNet if one is configured."""
-        lora = self.config.lora
-        if lora is not None:
-            add_lora(self.unet, None, lora.target, lora.rank, lora.alpha)
+        if self.config.lora is not None:
+            add_adapter(self.unet, None, self.config.lora)
         if self.condition.motion_encoder is not None:
             self.condition.motion_encoder.requires_grad_(False)
 
@@ -165,14 +166,30 @@ class DistillationTask(DenoiserTask):
         """
         device = self.unet.device
         components = {**self.teacher.to(device).components, "unet": self.unet}
-        pipeline = DemoPipeline(
-            **components | {"scheduler": self.scheduler},
-            num_inference_steps=self.steps,
-            guidance_scale=1.0,
-            negative_prompt=self.negative_prompt,
-        )
+        pipeline = DemoPipeline(**components | self._get_pipeline_settings())
         pipeline.speed_calibration = self.teacher.speed_calibration
+        pipeline.vocabulary = self.teacher.vocabulary
         return pipeline
+
+    def describe_model(self) -> dict[str, Any]:
+        """Describe the distilled model, whose other components all come from the teacher."""
+        names = [name for name, component in self.teacher.components.items() if component]
+        return describe_pipeline(
+            self.unet,
+            self.teacher.tokenizer,
+            {name: ("base", name) for name in names if name != "scheduler"},
+            self._get_pipeline_settings(),
+            self.teacher.vocabulary,
+            keeps_speed=True,
+        )
+
+    def _get_pipeline_settings(self) -> dict[str, Any]:
+        return {
+            "scheduler": self.scheduler,
+            "num_inference_steps": self.steps,
+            "guidance_scale": 1.0,
+            "negative_prompt": self.negative_prompt,
+        }
 
     def export(self, folder: Path) -> None:
         """Save the full pipeline or, for a LoRA, only the parts that differ from the teacher."""

@@ -1,0 +1,110 @@
+"""Convert training checkpoints to complete model folders in the cache."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.errors import UserError
+from demo_t2v.loaders.model_folder import ModelError
+from demo_t2v.model_zoo.fingerprint import (
+    FINGERPRINT,
+    fingerprint_weights,
+    get_cache_root,
+    get_cached_folder,
+    short_hash,
+)
+from demo_t2v.model_zoo.training_runs import Checkpoint, Source, list_checkpoints, read_sources
+
+_VERSION: Final = 1  # increment when the conversion output changes
+_PREFIX: Final = "checkpoint-"
+_MAX_UNUSED_SECONDS: Final = 24 * 3600
+"""Copies made for inference are deleted after this long without use, because each is as large as
+the model. Copies that a training run starts from are kept."""
+
+
+def get_cached_checkpoint(
+    checkpoint: Checkpoint, resolve: Callable[[str], Path], to_train: bool, base: Path | None
+) -> Path:
+    """Return the cached model folder for a checkpoint, creating it if necessary.
+
+    Args:
+        checkpoint: A checkpoint that describes a pipeline.
+        resolve: Returns the folder for the name of a source that is not in its recorded location.
+        to_train: Include CLIP's image tower, if the run had one.
+        base: Another place to look for the sources.
+
+    Raises:
+        ModelError: If a source is missing or has changed.
+    """
+    sources = read_sources(checkpoint.state)
+    hashes = [fingerprint_weights(file, ()) for file in checkpoint.files]
+    hashes += [source.fingerprint for source in sources.values()]
+    fingerprint = short_hash(json.dumps([_VERSION, hashes, checkpoint.state["model"]]))
+
+    @cache
+    def locate(key: str) -> Path:
+        return _locate_source(checkpoint, key, sources[key], resolve, base)
+
+    def write(folder: Path) -> None:
+        for key, _ in checkpoint.state["model"]["components"].values():
+            locate(key)  # report a missing source before the slow import
+        from demo_t2v.model_zoo.checkpoint_pipeline import copy_image_encoder, load_checkpoint
+
+        _delete_unused_copies()
+        pipeline = load_checkpoint(checkpoint, locate)
+        with atomic_write(folder) as partial:
+            pipeline.save_pretrained(partial)
+            if to_train:
+                copy_image_encoder(locate("clip"), partial)
+            (partial / FINGERPRINT).write_text(fingerprint, encoding="utf-8")
+
+    folder = get_cached_folder(fingerprint if to_train else _PREFIX + fingerprint, write)
+    with suppress(OSError):  # the cache may be read-only
+        os.utime(folder)
+    return folder
+
+
+def _locate_source(
+    checkpoint: Checkpoint,
+    key: str,
+    source: Source,
+    resolve: Callable[[str], Path],
+    base: Path | None,
+) -> Path:
+    """Return a folder with exactly the weights that the run started from, or raise ModelError."""
+
+    def list_candidates() -> Iterator[Path]:
+        yield Path(source.folder)
+        for name in (str(base), source.name) if base else (source.name,):
+            related = (Path(name), *list_checkpoints(Path(name)))
+            if checkpoint.folder.resolve() not in map(Path.resolve, related):  # avoid a cycle
+                with suppress(UserError):
+                    yield resolve(name)
+
+    problem = "was not found"
+    for folder in filter(Path.is_dir, list_candidates()):
+        if source.matches(folder):
+            return folder
+        problem = "has different weights now"
+    raise ModelError(
+        f"{checkpoint.folder} stores only the trained weights, and its {key} model {source.name} "
+        f"{problem}. Restore that model, or pass its location to `demo-t2v convert "
+        f"{checkpoint.folder} OUT --base FOLDER`."
+    )
+
+
+def _delete_unused_copies() -> None:
+    for folder in get_cache_root().glob(f"{_PREFIX}*/"):
+        with suppress(OSError):  # another process may be cleaning up too
+            if time.time() - folder.stat().st_mtime > _MAX_UNUSED_SECONDS:
+                # Rename first, so that a partly deleted folder is never loaded.
+                shutil.rmtree(folder.rename(folder.with_suffix(".deleted")))

@@ -1,0 +1,153 @@
+"""Describe a pipeline for a training checkpoint, and rebuild the pipeline from that checkpoint."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Callable, Mapping
+from dataclasses import asdict
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import torch
+from diffusers import AutoencoderKL
+from torch import Tensor
+from transformers import CLIPTextModel
+
+from demo_t2v.conditioning.speed import SpeedCalibration
+from demo_t2v.conditioning.vocabulary import Vocabulary
+from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.messages import silence_library_logs
+from demo_t2v.loaders.model_folder import (
+    CUSTOM_CLASSES,
+    ModelError,
+    component_folder,
+    init_arguments,
+    load_network,
+)
+from demo_t2v.model_zoo.readers import read_tensors
+from demo_t2v.model_zoo.training_runs import Checkpoint
+from demo_t2v.models.state_dicts import (
+    StateDictError,
+    check_state_dict,
+    get_shapes,
+    select_component,
+)
+from demo_t2v.models.unet import DemoUNet
+from demo_t2v.pipeline import DemoPipeline
+
+
+def describe_pipeline(
+    unet: DemoUNet,
+    tokenizer: Any,
+    components: Mapping[str, tuple[str, str]],
+    settings: Mapping[str, Any],
+    vocabulary: Vocabulary | None,
+    keeps_speed: bool,
+) -> dict[str, Any]:
+    """Return the JSON description that `load_checkpoint` needs in addition to the trained weights.
+
+    Args:
+        unet: The UNet that is being trained, with its LoRA if there is one.
+        tokenizer: The tokenizer.
+        components: Maps each pretrained component to the config key of its source and to its
+            subfolder in that source.
+        settings: The pipeline's `scheduler` and its default call arguments.
+        vocabulary: The vocabulary of the trained model.
+        keeps_speed: Whether the speed calibration of `base` also applies to the trained model.
+    """
+    scheduler, lora = settings["scheduler"], getattr(unet, "peft_config", {}).get("default")
+    return {
+        "unet": init_arguments(unet),
+        "tokenizer": type(tokenizer).__name__,
+        "scheduler": json.loads(scheduler.to_json_string()),
+        "components": dict(components),
+        "defaults": {key: value for key, value in settings.items() if key != "scheduler"},
+        "lora_scale": lora and lora.lora_alpha / lora.r,
+        "vocabulary": vocabulary and asdict(vocabulary),
+        "keeps_speed": keeps_speed,
+    }
+
+
+def load_checkpoint(checkpoint: Checkpoint, locate: Callable[[str], Path]) -> DemoPipeline:
+    """Build a float32 pipeline from a checkpoint. A LoRA is merged into the weights.
+
+    `locate` returns the folder of the source with a given config key. Raises ModelError if a source
+    is unavailable or the weights are incomplete.
+    """
+    silence_library_logs()
+    model = checkpoint.state["model"]
+    trained = {key: value for file in checkpoint.files for key, value in read_tensors(file).items()}
+    folders = {
+        name: component_folder(locate(key), subfolder)
+        for name, (key, subfolder) in model["components"].items()
+    }
+    classes = {"unet": DemoUNet, "vae": AutoencoderKL}
+    networks = {
+        name: load_network(classes.get(name, CLIPTextModel), folder, dtype=torch.float32)
+        for name, folder in folders.items()
+        if name != "tokenizer"
+    }
+    frozen = {name: network.state_dict() for name, network in networks.items()}
+    with torch.device("meta"):  # the architecture may differ from that of the base model
+        networks["unet"] = DemoUNet(**model["unet"]).eval()
+    for name in networks.keys() & {"unet", "motion_encoder"}:
+        shapes = get_shapes(networks[name].state_dict())
+        weights = {key: value for key, value in frozen.get(name, {}).items() if key in shapes}
+        try:
+            _apply_trained_weights(weights, select_component(name, trained), model["lora_scale"])
+            check_state_dict(weights, shapes)
+        except (StateDictError, KeyError) as error:
+            raise ModelError(
+                f"{checkpoint.folder} and its base model do not form a complete {name} "
+                f"({str(error).rstrip('.')}). Finish the run and use its final/ folder."
+            ) from None
+        networks[name].load_state_dict(weights, assign=True)
+    scheduler_class = _find_class(model["scheduler"]["_class_name"], "diffusers")
+    pipeline = DemoPipeline(
+        **networks,
+        tokenizer=_find_class(model["tokenizer"], "transformers").from_pretrained(
+            folders["tokenizer"]
+        ),
+        scheduler=scheduler_class.from_config(model["scheduler"]),
+        **model["defaults"],
+    )
+    pipeline.vocabulary = model["vocabulary"] and Vocabulary(**model["vocabulary"])
+    if model["keeps_speed"]:
+        pipeline.speed_calibration = SpeedCalibration.read(locate("base"))
+    return pipeline
+
+
+def save_copy(folder: Path, out: Path, dtype: str) -> None:
+    """Save the model in `folder` to the new folder `out`, in the given dtype."""
+    silence_library_logs()
+    pipeline = DemoPipeline.from_pretrained(folder, dtype=getattr(torch, dtype))
+    with atomic_write(out, new_folder=True) as partial:
+        pipeline.save_pretrained(partial)
+
+
+def copy_image_encoder(source: Path, folder: Path) -> None:
+    """Copy the CLIP model in `source`, which the regularization loss needs, if there is one."""
+    clip = component_folder(source, "clip")
+    if (clip / "config.json").is_file():
+        shutil.copytree(clip, folder / "clip")
+
+
+def _apply_trained_weights(
+    weights: dict[str, Tensor], trained: Mapping[str, Tensor], lora_scale: float | None
+) -> None:
+    """Update `weights` in place. A LoRA adds scale * B A (arXiv 2106.09685, eq. 3)."""
+    for key, tensor in trained.items():
+        layer, _, adapter = key.partition(".lora_A.")
+        if adapter and lora_scale:
+            up, weight = trained[f"{layer}.lora_B.{adapter}"], weights[f"{layer}.weight"]
+            update = (up.flatten(1) @ tensor.flatten(1)).view(weight.shape)
+            weights[f"{layer}.weight"] = weight + lora_scale * update
+        elif ".lora_B." not in key:
+            weights[key] = tensor
+
+
+def _find_class(name: str, library: str) -> Any:
+    """Return a component class from this package or from `library`."""
+    return getattr(import_module(CUSTOM_CLASSES.get(name, library)), name)

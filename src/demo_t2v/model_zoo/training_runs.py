@@ -1,0 +1,163 @@
+"""Find the checkpoints of a training run and the models they depend on, without importing torch.
+
+A checkpoint stores only the trained weights. Its `state.json` also records `sources`, the models
+that the run started from, and `model`, the description from which `checkpoint_pipeline` rebuilds a
+complete pipeline. Checkpoints from before version 0.6 have neither.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from safetensors import SafetensorError, safe_open
+
+from demo_t2v.core.messages import log_once
+from demo_t2v.loaders.model_folder import WEIGHT_NAME, ModelError
+from demo_t2v.model_zoo.fingerprint import fingerprint_weights
+
+CHECKPOINT_NAME_PATTERN: Final = re.compile(r"\d{8,}")
+STATE_FILE: Final = "state.json"
+RAW_WEIGHTS: Final = "weights.safetensors"
+EMA_WEIGHTS: Final = "average.safetensors"
+
+
+@dataclass(frozen=True)
+class Source:
+    """A pretrained model that a training run depends on. The fields are stored in `state.json`."""
+
+    name: str
+    """The value in the training config, such as a built-in name or an official `.pth` file."""
+    folder: str
+    """The absolute path that the name was resolved to."""
+    components: Sequence[str]
+    """The components whose weights the run uses."""
+    fingerprint: str
+
+    def matches(self, folder: Path) -> bool:
+        """Return True if `folder` contains the same weights as this source."""
+        return fingerprint_weights(folder, self.components) == self.fingerprint
+
+
+@dataclass(frozen=True)
+class Checkpoint:
+    """A training checkpoint that is used as a model."""
+
+    folder: Path
+    files: Sequence[Path]
+    """The weight files. Tensors in later files replace those in earlier files."""
+    state: Mapping[str, Any]
+    """The contents of `state.json`."""
+
+    @classmethod
+    def read(cls, path: Path) -> Checkpoint:
+        """Read a checkpoint, preferring its EMA weights unless `path` names the raw weight file.
+
+        Raises ModelError if a file is missing or corrupt. The optimizer state is not needed.
+        """
+        folder = path if path.is_dir() else path.parent
+        file = folder / STATE_FILE
+        try:
+            state = json.loads(file.read_text(encoding="utf-8"))
+            read_sources(state)
+            has_ema = EMA_WEIGHTS in state.get("files", ()) or (folder / EMA_WEIGHTS).exists()
+            uses_ema = path.name != RAW_WEIGHTS and has_ema
+            files = [folder / name for name in (RAW_WEIGHTS, EMA_WEIGHTS)[: 1 + uses_ema]]
+            for file in files:
+                with safe_open(file, framework="numpy"):
+                    pass
+        except (SafetensorError, OSError, ValueError, TypeError, AttributeError):
+            problem = "corrupt" if file.exists() else "missing"
+            raise ModelError(f"{file} is {problem}. Use another checkpoint.") from None
+        return cls(folder, files, state)
+
+    @property
+    def is_model(self) -> bool:
+        """True if the checkpoint describes a complete pipeline."""
+        return "model" in self.state
+
+    def check_is_model(self) -> None:
+        """Raise ModelError if the checkpoint does not describe a complete pipeline."""
+        if self.is_model:
+            return
+        if (self.folder / WEIGHT_NAME).is_file():
+            raise ModelError(
+                f"{self.folder} is a LoRA, not a model. Pass it with `--lora` instead."
+            )
+        reason = (
+            "was saved by a task that trains only one component, such as a VAE"
+            if "sources" in self.state
+            else "was saved by an earlier version and does not record its base model"
+        )
+        step = self.state.get("progress", {}).get("step", 1)
+        raise ModelError(
+            f"{self.folder} {reason}. To export the run's latest weights to final/, repeat its "
+            f"training command with num_steps={step}."
+        )
+
+
+def read_sources(state: Mapping[str, Any]) -> dict[str, Source]:
+    """Return the sources in the contents of `state.json`, by config key."""
+    return {key: Source(**fields) for key, fields in state.get("sources", {}).items()}
+
+
+def is_checkpoint(path: Path) -> bool:
+    """Return True if `path` is a checkpoint folder or one of its weight files."""
+    if path.name in (RAW_WEIGHTS, EMA_WEIGHTS):
+        return (path.parent / STATE_FILE).is_file()
+    return (path / STATE_FILE).is_file() or (path / RAW_WEIGHTS).is_file()
+
+
+def list_checkpoints(path: Path) -> list[Path]:
+    """List the checkpoints in a run folder or in its `checkpoints` folder, latest first."""
+    folder = path if path.name == "checkpoints" else path / "checkpoints"
+    found = [each for each in folder.glob("*") if CHECKPOINT_NAME_PATTERN.fullmatch(each.name)]
+    return sorted(filter(is_checkpoint, found), key=lambda each: int(each.name), reverse=True)
+
+
+def is_training_output(path: Path) -> bool:
+    """Return True if `path` is a checkpoint, or a run folder with a checkpoint or a final model."""
+    if (path / "model_index.json").is_file():
+        return False
+    is_finished = (path / "final" / "model_index.json").is_file()
+    return is_finished or is_checkpoint(path) or bool(list_checkpoints(path))
+
+
+def find_latest_weights(path: Path, prefer_checkpoint: bool = False) -> Checkpoint | Path:
+    """Return the checkpoint at `path`, or the latest weights of the run at `path`.
+
+    For a run, the result is the `final` model folder unless the run was continued after that folder
+    was written. With `prefer_checkpoint`, an equivalent checkpoint is returned instead. Corrupt
+    checkpoints are skipped with a warning.
+
+    Raises:
+        ModelError: If there is no readable checkpoint and no final model.
+    """
+    if is_checkpoint(path):
+        return Checkpoint.read(path)
+    latest, errors = None, []
+    for folder in list_checkpoints(path):
+        try:
+            latest = Checkpoint.read(folder)
+            break
+        except ModelError as error:
+            errors.append(error)
+    final = path / "final"
+    if (final / "model_index.json").is_file():
+        if latest is None or not latest.is_model:
+            return final
+        is_current = (final / "model_index.json").stat().st_mtime >= (
+            latest.folder / STATE_FILE
+        ).stat().st_mtime
+        if latest.state.get("finished") and is_current and not prefer_checkpoint:
+            return final
+    if latest is None:
+        raise errors[0] if errors else ModelError(f"{path} contains no checkpoints.")
+    for error_ in errors:
+        log_once(str(error_).replace("Use another checkpoint.", "Skipping this checkpoint."))
+    log_once(f"Using the latest checkpoint, {latest.folder}.")
+    return latest

@@ -1,0 +1,77 @@
+"""Validate a training config before anything slow happens, such as a download or a compilation."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from demo_t2v.config import ConfigError
+from demo_t2v.core.launch import world_size
+from demo_t2v.model_zoo.training_runs import is_training_output
+from demo_t2v.training.checkpointing import Checkpoints, Resume, check_resumable
+from demo_t2v.training.config import (
+    AnyTrainConfig,
+    CustomDataset,
+    TrainConfig,
+    adapt_config_to_device,
+    find_models,
+)
+from demo_t2v.training.data.sources import import_dataset_class
+from demo_t2v.training.distributed.base import micro_batch_size
+from demo_t2v.training.distributed.deepspeed_config import (
+    apply_deepspeed_config,
+    check_deepspeed_config,
+)
+from demo_t2v.training.distributed.engines import check_engine_options
+from demo_t2v.training.networks import check_config
+from demo_t2v.training.provenance import describe_sources
+from demo_t2v.training.requirements import check_requirements
+
+
+def prepare_config(
+    requested: AnyTrainConfig, resume: Resume = "auto", before_launch: bool = False
+) -> AnyTrainConfig:
+    """Check that a run can start, and return its config with the models resolved to folders.
+
+    The result also includes the settings from the DeepSpeed JSON. Checks that need no model come
+    first, because resolving a model may download or convert it.
+
+    Args:
+        requested: The config as the user wrote it.
+        resume: A checkpoint folder, "auto" or "none", as in `train`.
+        before_launch: If True, the number of processes is not known yet, so the batch size is not
+            checked.
+
+    Raises:
+        UserError: If the config is invalid, a dependency or model is missing, or the run cannot
+            resume from its checkpoint.
+    """
+    check_requirements(requested)
+    config = check_deepspeed_config(requested)
+    if not before_launch:
+        config = apply_deepspeed_config(requested, world_size())
+        micro_batch_size(config, world_size())
+    config = adapt_config_to_device(config)
+    check_engine_options(config)
+    for dataset in getattr(config, "datasets", ()):
+        if isinstance(dataset, CustomDataset):
+            import_dataset_class(dataset)
+    _check_base_is_another_run(config)
+    checkpoint = Checkpoints(config).find(resume)
+    config = find_models(config)
+    check_config(config)
+    if checkpoint is not None:
+        check_resumable(checkpoint, config, describe_sources(config, requested))
+    return config
+
+
+def _check_base_is_another_run(config: TrainConfig) -> None:
+    """Raise ConfigError if the run would replace the checkpoint that it starts from."""
+    base: Path | None = getattr(config, "base", None)
+    if base is None or not is_training_output(base):
+        return
+    log_dir, path = config.log_dir.resolve(), base.resolve()
+    if path == log_dir or path.is_relative_to(log_dir / "checkpoints"):
+        raise ConfigError(
+            f"base (pretrained): {base} belongs to this run's own log_dir. Set a new log_dir to "
+            "start a new run from these weights, or restore the original base to resume."
+        )

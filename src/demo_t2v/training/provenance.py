@@ -1,0 +1,89 @@
+"""Record which pretrained models a run starts from, and check them when the run resumes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from demo_t2v.config import ConfigError
+from demo_t2v.loaders.base_model import CUSTOM, identify_folder
+from demo_t2v.loaders.lora_files import find_lora_file
+from demo_t2v.model_zoo.fingerprint import fingerprint_weights
+from demo_t2v.model_zoo.training_runs import Source
+from demo_t2v.models.unet import DemoUNet
+from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
+
+_COMPONENTS: Final[Mapping[str, tuple[str, ...]]] = {
+    "base": ("unet", "motion_encoder", "content_encoder", "vae"),
+    "autoencoder": ("vae",),
+    "clip": ("content_encoder",),
+    "pretrained_motion_encoder": ("motion_encoder",),
+    "teacher": ("vae",),
+    "text": ("content_encoder",),
+}
+"""The config keys that name pretrained models, and the components that each one provides."""
+_INITIAL_LORA: Final = "lora.pretrained"
+
+
+def find_motion_encoder(config: DenoiserTrainConfig) -> tuple[str, str]:
+    """Return the config key and the component that initialize the motion encoder.
+
+    The first available source is used: `pretrained_motion_encoder`, the base model's motion
+    encoder, or the content encoder.
+    """
+    if config.pretrained_motion_encoder is not None:
+        return "pretrained_motion_encoder", "motion_encoder"
+    if config.base is None or not DemoUNet.load_config(config.base / "unet").get("motion", True):
+        return "clip", "content_encoder"
+    return "base", "motion_encoder"
+
+
+def describe_sources(
+    config: TrainConfig, requested: TrainConfig | None = None
+) -> dict[str, Source]:
+    """Fingerprint the pretrained models in `config`, by config key.
+
+    `requested` is the config before `find_models` replaced its model names with folders.
+    """
+    sources, components = {}, dict(_COMPONENTS)
+    if isinstance(config, DenoiserTrainConfig) and config.distillation is None:
+        components["base"] = ("unet", "motion_encoder")  # the others have their own keys
+    for key, parts in components.items():
+        if (folder := getattr(config, key, None)) is not None:
+            built_in = identify_folder(folder)
+            name = str(getattr(requested or config, key)) if built_in == CUSTOM else built_in
+            fingerprint = fingerprint_weights(folder, parts)
+            sources[key] = Source(name, str(folder.resolve()), parts, fingerprint)
+    if isinstance(config, DenoiserTrainConfig) and config.lora and config.lora.pretrained:
+        file = find_lora_file(config.lora.pretrained)
+        name, fingerprint = str(config.lora.pretrained), fingerprint_weights(file, ())
+        sources[_INITIAL_LORA] = Source(name, str(file.resolve()), (), fingerprint)
+    return sources
+
+
+def check_sources(
+    checkpoint: Path, recorded: Mapping[str, Source], current: Mapping[str, Source]
+) -> None:
+    """Raise ConfigError if a checkpoint was trained from other weights than the current ones.
+
+    Moving or renaming a model is allowed. So is removing `lora.pretrained`, because the checkpoint
+    replaces all of its weights.
+    """
+    for key in {**recorded, **current}:
+        old, new = recorded.get(key), current.get(key)
+        if (old and old.fingerprint) == (new and new.fingerprint):
+            continue
+        if key == _INITIAL_LORA and new is None:
+            continue
+        label = "base (pretrained)" if key == "base" else key
+        problem = f"{label} is now {new.name}" if new else f"{label} is no longer set"
+        if old and new:
+            problem += ", which has different weights"
+            if old.name == new.name:
+                problem = f"the weights of {label} have changed since then"
+        origin = f"from {old.name}" if old else f"without {key}"
+        raise ConfigError(
+            f"{checkpoint} was trained {origin}, but {problem}. Pass --resume none to start from "
+            "scratch, or set a new log_dir."
+        )
