@@ -376,7 +376,7 @@ def test_invalid_convert_arguments_are_rejected(
         (("old", "new"), "old/final is already a model folder. Use --published"),
         (("none", "new"), "none does not exist"),
         ((tmp_path, "old"), "old already exists. Choose a new folder name."),
-        ((tmp_path, "new", "--published"), "not a model folder, a finished training run or"),
+        ((tmp_path, "new", "--published"), "not a model folder, a training run or"),
         ((*published, "--dtype", "float16"), "--dtype cannot be combined with --published"),
         ((*published, "--start-motion"), "--start-motion cannot be combined with --published"),
         ((*published, "--clip", tmp_path / "none"), "none does not exist"),

@@ -15,6 +15,7 @@ from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.loaders.model_folder import WEIGHT_NAME, ModelError
 from demo_t2v.model_zoo.fingerprint import get_cache_root
 from demo_t2v.model_zoo.resolve import load_pipeline, resolve
+from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
 from helpers.pipelines import differ, latents_of
 from helpers.program import assert_one_line
@@ -156,6 +157,17 @@ def test_run_folder_stands_for_its_latest_weights(caplog: pytest.LogCaptureFixtu
         resolve(str(LAST))
     with pytest.raises(ModelError, match=r"not found\. The latest checkpoint of this run is run/"):
         resolve("run/checkpoints/00000000")
+
+
+def test_new_run_can_start_from_a_checkpoint() -> None:
+    train_ok(f"base={LAST}", "log_dir=next", "num_steps=1", "lr=1e-12", "freeze_unet=true")
+    shutil.rmtree("cache")  # the new checkpoint finds its base again by name
+    continued = weights(resolve("next/checkpoints/00000001").folder)
+    torch.testing.assert_close(continued, weights(Path("run/final")))
+    done = train("base=run/checkpoints/00000000", "log_dir=next")
+    assert_one_line(done, 2, f"The latest checkpoint of this run is {LAST}")
+    with pytest.raises(ModelError, match=r"training run or checkpoint.*load_pipeline"):
+        DemoPipeline.from_pretrained(LAST)
 
 
 def test_unused_copies_are_deleted_from_the_cache() -> None:

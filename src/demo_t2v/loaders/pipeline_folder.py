@@ -152,6 +152,12 @@ class FolderMixin(DownloadMixin):
             if path_exists(folder):
                 raise ModelError(f"{name} is not a model folder.")
             folder = Path(diffusers_class.download(name, **options))
+        is_from_training = (folder / "state.json").is_file() or (folder / "checkpoints").is_dir()
+        if is_from_training and not (folder / "model_index.json").exists():
+            raise ModelError(
+                f"{name} is a training run or checkpoint, not a model folder. Load it with "
+                "demo_t2v.model_zoo.resolve.load_pipeline."
+            )
         index = diffusers_class.load_config(folder)
         if (base := base_folder(folder, index)) is not None:
             adapted = cls.from_pretrained(base, **options)

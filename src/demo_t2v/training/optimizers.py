@@ -12,7 +12,7 @@ from diffusers.training_utils import EMAModel
 from torch import Tensor, nn
 
 from demo_t2v.config import ConfigError
-from demo_t2v.core.messages import suggest
+from demo_t2v.core.messages import suggest_name
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.lion import Lion
 from demo_t2v.training.muon import Muon
@@ -79,7 +79,7 @@ def check_optimizer(config: TrainConfig) -> None:
     known = [key for key in get_optimizer_defaults(config.optimizer) if key not in SHARED_ARGUMENTS]
     for key in config.optimizer_args:
         if key not in known:
-            hint = suggest(key, known) if known else "remove it"
+            hint = suggest_name(key, known) if known else "remove it"
             if key in SHARED_ARGUMENTS:
                 hint = "set it as a top-level key instead"
             raise ConfigError(f"optimizer_args: {key} is not valid for {config.optimizer}; {hint}")

@@ -18,6 +18,7 @@ from demo_t2v.core.devices import trains_on_cpu
 from demo_t2v.core.launch import is_launched, rank
 from demo_t2v.loaders.model_folder import AUTOENCODER, BUILT_IN, TEXT_ENCODER, check_component
 from demo_t2v.model_zoo.readers import HUB_ID, is_official
+from demo_t2v.model_zoo.training_runs import is_training_output
 from demo_t2v.training.config.base import TrainConfig
 from demo_t2v.training.config.datasets import (
     AnyDataset,
@@ -125,7 +126,9 @@ def _resolve_folder(name: str, kinds: Sequence[str]) -> Path:
     """Resolve a name to a model folder, or to a component folder whose type is in `kinds`."""
     path = Path(name)
     # As in `from_pretrained`, a local model folder takes precedence over a built-in model.
-    if is_official(name) or (name in BUILT_IN and not any(path.rglob("config.json"))):
+    is_built_in = name in BUILT_IN and not any(path.rglob("config.json"))
+    is_deleted_checkpoint = path.parent.name == "checkpoints" and not path.exists()
+    if is_built_in or is_official(name) or is_training_output(path) or is_deleted_checkpoint:
         from demo_t2v.model_zoo.resolve import resolve
 
         return resolve(name, to_train=True).folder

@@ -15,7 +15,7 @@ from pydantic import ValidationError
 from demo_t2v.config import ConfigError, read_json
 from demo_t2v.core.devices import trains_on_cpu
 from demo_t2v.core.launch import rank
-from demo_t2v.core.messages import log_once, suggest
+from demo_t2v.core.messages import log_once, suggest_name
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.distributed.base import LossScaling, micro_batch_size
 from demo_t2v.training.distributed.base import Schedule as Schedule
@@ -302,9 +302,8 @@ def _parse_optimizer(file: Path, section: dict[str, Any]) -> dict[str, Any]:
     for key in params:
         if key not in defaults:
             known = [option for option in defaults if option not in _PERFORMANCE_OPTIONS]
-            raise ConfigError(
-                f"{file}: optimizer.params.{key} is not supported by {kind}; {suggest(key, known)}"
-            )
+            hint = suggest_name(key, known)
+            raise ConfigError(f"{file}: optimizer.params.{key} is not supported by {kind}; {hint}")
     values = {key: defaults[key] for key in SHARED_ARGUMENTS if key in defaults} | params
     values = {key: value for key, value in values.items() if value != "auto"}
     shared = {key: values.pop(key) for key in SHARED_ARGUMENTS if key in values}

@@ -31,6 +31,7 @@ from demo_t2v.training.config import (
     WebvidDataset,
 )
 from demo_t2v.training.networks import build
+from demo_t2v.training.provenance import find_motion_encoder
 
 _DEFAULT_NOISE: Final = {
     "num_train_timesteps": 1000,
@@ -59,28 +60,22 @@ def load_autoencoder(config: DenoiserTrainConfig) -> AutoencoderKL:
 
 
 def load_motion_encoder(config: DenoiserTrainConfig) -> CLIPTextModel:
-    """Load the initial motion encoder, raising ConfigError if its folder is missing.
-
-    The first available source is used: `pretrained_motion_encoder`, the base model's motion
-    encoder, or a copy of the content encoder.
-    """
-    if config.pretrained_motion_encoder is not None:
-        folder = config.pretrained_motion_encoder / "motion_encoder"
-        if not folder.is_dir():
-            raise ConfigError(
-                f"pretrained_motion_encoder: {folder} does not exist. Set this key to a folder "
-                "that contains a trained motion_encoder."
-            )
+    """Load the initial motion encoder, raising ConfigError if its folder is missing."""
+    key, component = find_motion_encoder(config)
+    if key == "clip":
+        return load_encoder(component_folder(config.clip, component))
+    folder = getattr(config, key) / component
+    if folder.is_dir():
         return load_encoder(folder)
-    if config.base is None or not DemoUNet.load_config(config.base / "unet").get("motion", True):
-        return load_encoder(component_folder(config.clip, "content_encoder"))
-    folder = config.base / "motion_encoder"
-    if not folder.is_dir():
+    if key == "base":
         raise ConfigError(
             f"{folder} is missing, although the base model has motion transformers. Download or "
             "copy the base model again."
         )
-    return load_encoder(folder)
+    raise ConfigError(
+        f"{key}: {folder} does not exist. Set this key to a folder that contains a trained "
+        "motion_encoder."
+    )
 
 
 def make_denoiser(config: DenoiserTrainConfig, latents: Sequence[int]) -> DemoUNet:
