@@ -24,6 +24,7 @@ from demo_t2v.evaluation.protocol import FeatureExtractorConfig
 from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL, built_in_folder
 from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.model_zoo.training_runs import is_training_output
 from demo_t2v.synthetic import DatasetName
 
 if TYPE_CHECKING:
@@ -147,7 +148,9 @@ def _infer_dataset(model: str, fallback: DatasetName | None, needs_weights: bool
     """Return the model's dataset. The model is downloaded only if `needs_weights` is set."""
     from demo_t2v.synthetic.dataset import find_model_dataset  # imports numpy
 
-    folder = resolve(model).folder if needs_weights else built_in_folder(model) or Path(model)
+    folder = built_in_folder(model) or Path(model)
+    if needs_weights or is_training_output(folder):
+        folder = resolve(model).folder
     if dataset := find_model_dataset(folder):
         return dataset.name
     if fallback is None:
