@@ -26,7 +26,7 @@ from timing import publish, synchronize
 from transformers import CLIPTextConfig, CLIPTextModel
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.core.devices import peak_memory
+from demo_t2v.core.devices import get_peak_memory
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.model_zoo.convert.importer import modelscope_scheduler
@@ -106,7 +106,7 @@ def measure(model: str, args: argparse.Namespace) -> dict[str, Any]:
     videos = runner.decode(done.latents)
     seconds = since(started)
     steps = [b - a for a, b in pairwise([0.0, *times])]
-    peak = peak_memory(torch.device("cuda" if cuda else "cpu"))
+    peak = get_peak_memory(torch.device("cuda" if cuda else "cpu"))
     if cuda:  # include driver and allocator overhead
         free, total = torch.cuda.mem_get_info()
         results["reserved_gib"] = round(torch.cuda.max_memory_reserved() / 2**30, 2)

@@ -22,7 +22,7 @@ import torch
 from rich.console import Console
 from torch.utils.flop_counter import FlopCounterMode, sdpa_flop_count
 
-from demo_t2v.core.devices import peak_memory
+from demo_t2v.core.devices import get_peak_memory
 from demo_t2v.models.attention import Linear
 
 Variant = Callable[[], object]
@@ -75,7 +75,7 @@ def in_turn(
             run()
             synchronize()
             elapsed = time.perf_counter() - started
-            peaks[name] = max(peaks[name], peak_memory(torch.device(device)) - before)
+            peaks[name] = max(peaks[name], get_peak_memory(torch.device(device)) - before)
             if number >= warm_up:
                 seconds[name].append(elapsed)
     return {name: Measurement(tuple(seconds[name]), peaks[name]) for name in variants}
@@ -170,4 +170,4 @@ def _reset_peak(device: str) -> int:
         torch.cuda.reset_peak_memory_stats(device)
     else:  # on Linux, this resets the peak RSS to the current RSS
         Path("/proc/self/clear_refs").write_text("5")
-    return peak_memory(torch.device(device))
+    return get_peak_memory(torch.device(device))

@@ -42,7 +42,7 @@ def measure(config: TrainConfig, steps: int, unsaved: bool = False) -> dict[str,
     """
     num_steps = steps + unsaved
     update = {"num_steps": num_steps, "log_interval": 1, "save_ckp_interval": num_steps}
-    short = config.over(steps).model_copy(update=update)
+    short = config.scale_to_steps(steps).model_copy(update=update)
     gc.collect()
     if torch.cuda.is_available():
         torch.cuda.reset_peak_memory_stats()

@@ -15,7 +15,7 @@ from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
 from demo_t2v.conditioning.blend import Blend, parse_blend
-from demo_t2v.conditioning.motion_words import MotionWordError
+from demo_t2v.conditioning.motion_words import MotionTokenError
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.data.clips.whole_clips import read_whole_clip
 from demo_t2v.data.video import VideoError, write_video
@@ -28,7 +28,7 @@ from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import MotionWordTrainConfig
-from demo_t2v.training.motion_words import MotionWordTask, learn_motion_word
+from demo_t2v.training.motion_words import MotionTokenTask, learn_motion_word
 from helpers import in_process, program
 from helpers.numbered_videos import numbers, picture, write_numbered
 from helpers.pipelines import with_effective_motion
@@ -143,7 +143,7 @@ def test_invalid_token_usage_is_rejected(
     file: Path, pipeline: DemoPipeline, content: str, motion: Any, line: str
 ) -> None:
     pipeline.load_motion_word(file)
-    with pytest.raises(MotionWordError, match=line):
+    with pytest.raises(MotionTokenError, match=line):
         pipeline.encode_prompt(content, motion, num_frames=4)
 
 
@@ -179,7 +179,7 @@ def test_invalid_token_files_are_rejected(
         if value is None:
             del part[key]
     save_file(tensors, file, metadata)
-    with pytest.raises(MotionWordError, match=rf"^{file}:? .*{line}.*\Z"):
+    with pytest.raises(MotionTokenError, match=rf"^{file}:? .*{line}.*\Z"):
         pipeline.load_motion_word(file)
     assert not pipeline.motion_words
 
@@ -196,18 +196,18 @@ def test_invalid_token_sources_are_rejected(file: Path, pipeline: DemoPipeline) 
         (file, None, "<hop> is already loaded. Use a different name"),
         (file, "<b>", "Invalid motion token name"),
     ):
-        with pytest.raises(MotionWordError, match=message):
+        with pytest.raises(MotionTokenError, match=message):
             pipeline.load_motion_word(source, name)
 
 
 def test_base_model_rejects_motion_tokens(file: Path, pipeline: DemoPipeline) -> None:
     unet = DemoUNet.from_config({**pipeline.unet.config, "motion": False})
     base = DemoPipeline(**pipeline.components | {"motion_encoder": None, "unet": unet})
-    with pytest.raises(MotionWordError, match="because this model has no motion branch"):
+    with pytest.raises(MotionTokenError, match="because this model has no motion branch"):
         base.load_motion_word(file)
     config = MotionWordTrainConfig(log_dir=Path("runs"), name="hop")
-    with pytest.raises(MotionWordError, match="has no motion branch, so it cannot learn"):
-        MotionWordTask(config, base, torch.zeros(1, 4, 4, 4, 4))
+    with pytest.raises(MotionTokenError, match="has no motion branch, so it cannot learn"):
+        MotionTokenTask(config, base, torch.zeros(1, 4, 4, 4, 4))
 
 
 def test_generate_command_loads_motion_tokens(
@@ -267,7 +267,7 @@ def test_training_lowers_the_loss_and_updates_only_the_token(
 ) -> None:
     config = MotionWordTrainConfig(log_dir=tmp_path, name="hop", content="a car", lr=0.1)
     rng = torch.Generator().manual_seed(0)
-    task = MotionWordTask(config, pipeline, torch.randn(2, 4, 4, 4, 4, generator=rng))
+    task = MotionTokenTask(config, pipeline, torch.randn(2, 4, 4, 4, 4, generator=rng))
     before = {name: weight.clone() for name, weight in pipeline.unet.state_dict().items()}
     optimizer = torch.optim.AdamW(task.parameter_groups(), config.lr, weight_decay=0)
     losses = []
@@ -287,7 +287,7 @@ def test_training_lowers_the_loss_and_updates_only_the_token(
 
 def test_samples_depend_only_on_their_indices(pipeline: DemoPipeline, tmp_path: Path) -> None:
     config = MotionWordTrainConfig(log_dir=tmp_path, name="hop", batch_size=4)
-    task = MotionWordTask(config, pipeline, torch.randn(4, 4, 4, 4, 4))
+    task = MotionTokenTask(config, pipeline, torch.randn(4, 4, 4, 4, 4))
     whole, half = task.batch(range(4, 8)), task.batch(range(6, 8))
     assert torch.equal(whole.noise[2:], half.noise)
     assert torch.equal(whole.timesteps[2:], half.timesteps)

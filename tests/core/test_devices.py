@@ -97,7 +97,7 @@ def test_local_rank_selects_the_accelerator(
         names = [resolve_device(name, "auto")[0] for name in ("auto", "cuda")]
         assert [*names, devices.process_device()] == [f"cuda:{number}"] * 3
         assert resolve_device("cuda:1", "auto")[0] == "cuda:1"
-        devices.use_process_device()
+        devices.set_process_device()
     assert taken == [2, 1]
     with pytest.raises(UserError, match=r"devices: cpu, cuda:0, cuda:1, cuda:2\.$"):
         resolve_device("cuda:3", "auto")

@@ -20,7 +20,7 @@ from demo_t2v.data.video import (
     Format,
     Sampling,
     VideoError,
-    gif_bytes,
+    encode_gif,
     read_video,
     sample_clip,
     sample_video,
@@ -166,10 +166,10 @@ def test_identical_frames_are_not_dropped(
 
 def test_gif_bytes_match_the_written_file(tmp_path: Path, frames: NDArray[np.uint8]) -> None:
     write_video(frames, tmp_path / "a.gif", fps=8, format="gif")
-    assert gif_bytes(frames, 8) == (tmp_path / "a.gif").read_bytes()
-    with av.open(BytesIO(gif_bytes(frames, 7.5))) as container:
+    assert encode_gif(frames, 8) == (tmp_path / "a.gif").read_bytes()
+    with av.open(BytesIO(encode_gif(frames, 7.5))) as container:
         assert abs(float(container.streams.video[0].average_rate) - 7.5) < 0.2
-    assert gif_bytes(frames[:1], 90).startswith(b"GIF89a")
+    assert encode_gif(frames[:1], 90).startswith(b"GIF89a")
 
 
 def test_gif_plays_at_the_right_speed(tmp_path: Path, frames: NDArray[np.uint8]) -> None:

@@ -14,7 +14,7 @@ import torch
 from diffusers import DiffusionPipeline
 from numpy.typing import NDArray
 
-from demo_t2v.loaders.model_folder import ModelError, unused_weights
+from demo_t2v.loaders.model_folder import ModelError, list_unused_weights
 from demo_t2v.model_zoo.model import read_defaults
 from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.pipeline import DemoPipeline
@@ -359,7 +359,7 @@ def test_weights_of_other_variants_and_formats_are_unused(
     unet: tuple[str, ...], vae: tuple[str, ...], unused: set[str]
 ) -> None:
     names = ["README.md", *(f"unet/{name}" for name in unet), *(f"vae/{name}" for name in vae)]
-    assert set(unused_weights(names)) == unused
+    assert set(list_unused_weights(names)) == unused
 
 
 def test_half_precision_on_cpu_logs_no_warning(

@@ -10,8 +10,8 @@ import torch
 from demo_t2v.model_zoo.convert.files import read_weights
 from demo_t2v.model_zoo.convert.key_maps import (
     build_modelscope_vae,
+    convert_unet_to_official,
     convert_vae_from_official,
-    denoiser_to_original,
 )
 from demo_t2v.model_zoo.convert.openclip import to_openclip
 from helpers.published_layout import BASE, DEMO, denoiser, write_published
@@ -37,7 +37,7 @@ def test_full_size_conversion_is_complete_and_uses_little_memory(tmp_path: Path)
     print(f"peak {peak / 2**30:.2f} GiB, written {written / 2**30:.2f} GiB: {peak / written:.2f}")
     assert peak < 1.3 * written
 
-    state = denoiser_to_original(read_weights(out / "unet"), denoiser(motion=True, full=True))
+    state = convert_unet_to_official(read_weights(out / "unet"), denoiser(motion=True, full=True))
     assert len(state) == 1896
     with torch.device("meta"):
         vae = build_modelscope_vae()

@@ -12,7 +12,7 @@ from peft import PeftModel
 from safetensors.torch import load_file, save_file
 
 from demo_t2v.loaders.lora import add_lora, list_adaptable_layers
-from demo_t2v.model_zoo.convert.lora_export import export_adapter
+from demo_t2v.model_zoo.convert.lora_export import export_lora
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
@@ -41,7 +41,7 @@ def test_diffusers_pipeline_loads_the_shared_layers(
     tiny_pipeline: DemoPipeline, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     adapted = adapter(tiny_pipeline, "network", tmp_path / "own")
-    export_adapter(tmp_path / "own", tmp_path / "out", unet=tiny_unet(**UNET_CONFIG, motion=False))
+    export_lora(tmp_path / "own", tmp_path / "out", unet=tiny_unet(**UNET_CONFIG, motion=False))
     write_text_to_video_folder(tmp_path / "base")
     network = UNet3DConditionModel.from_pretrained(tmp_path / "base/unet")
     pipe = TextToVideoSDPipeline(

@@ -83,7 +83,7 @@ def test_maximum_length_prompt_with_a_motion_token_is_not_truncated(
     encoders = condition.content_encoder, condition.motion_encoder
     words = {"hop": torch.zeros(2, 24)}
     with_words = TextConditioner(condition.tokenizer, *encoders, motion_words=words)
-    ids = with_words.motion_tokens(["moves slowly a " * 4 + "<hop>"])
+    ids = with_words.tokenize_motion(["moves slowly a " * 4 + "<hop>"])
     vocabulary = condition.content_encoder.config.vocab_size
     assert ids[0, -3:].tolist() == [vocabulary, vocabulary + 1, condition.tokenizer.eos_token_id]
     assert not caplog.records

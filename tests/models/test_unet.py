@@ -10,7 +10,7 @@ from einops import rearrange
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from demo_t2v.model_zoo.convert.key_maps import convert_unet_from_official, denoiser_to_original
+from demo_t2v.model_zoo.convert.key_maps import convert_unet_from_official, convert_unet_to_official
 from demo_t2v.models.attention import TransformerBlock
 from demo_t2v.models.unet import DemoUNet
 from helpers.golden import make_input, manifest, recorded, relative_error, weight
@@ -30,7 +30,7 @@ def unet() -> DemoUNet:
 
 def official_state(unet: DemoUNet) -> dict[str, Tensor]:
     """Generate deterministic weights for `unet` with the official key names and shapes."""
-    official = denoiser_to_original(unet.state_dict(), unet)
+    official = convert_unet_to_official(unet.state_dict(), unet)
     return {key: weight(key, tensor.shape) for key, tensor in official.items()}
 
 
@@ -82,7 +82,7 @@ def test_all_official_keys_and_shapes_convert_both_ways(keys_json: str, motion: 
     assert {k: v.shape for k, v in converted.items()} == {
         k: v.shape for k, v in unet.state_dict().items()
     }
-    back = denoiser_to_original(converted, unet)
+    back = convert_unet_to_official(converted, unet)
     assert {k: v.shape for k, v in back.items()} == {k: v.shape for k, v in official.items()}
     # Only convolutional layers use dropout: once per ResNet block and three times per temporal
     # convolution.

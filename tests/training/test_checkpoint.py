@@ -173,8 +173,8 @@ def test_failed_checkpoint_is_fatal_only_at_the_last_step(
 ) -> None:
     """Simulates another rank failing to write the second and third checkpoints."""
     run_config = config(tmp_path, keep_last=1, log_interval=9)
-    original_any, calls = Engine.any, count(1)
-    # Each checkpoint calls `Engine.any` twice.
+    original_any, calls = Engine.any_rank, count(1)
+    # Each checkpoint calls `Engine.any_rank` twice.
     monkeypatch.setattr(
         Engine, "any", lambda self, flag: original_any(self, flag) or next(calls) > 3
     )

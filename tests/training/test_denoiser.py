@@ -43,7 +43,7 @@ def test_content_embeddings_match_the_prompt_or_the_unconditional_prompt(
     assert dropped.any()
     assert not dropped.all()
     assert (batch.content is not None) is cached
-    expected = task.condition.states(batch.content_ids).content
+    expected = task.condition.encode_ids(batch.content_ids).content
     tolerance = 2e-3 if cached else 1e-6  # cached states are in half precision
     assert torch.allclose(task.content_states(batch), expected, atol=tolerance)
 

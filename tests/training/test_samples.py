@@ -65,7 +65,7 @@ def assert_same(ours: Any, theirs: Any) -> None:
 def test_sample_features_match_the_model_outputs(world: Path, tmp_path: Path) -> None:
     extractor = FeatureExtractor(required_features(configure(world, tmp_path)))
     clip = SpriteClips(CLIPS, resolution=32, frames=4).clip(4, 0)
-    sample = Sample.of(clip.caption, extractor(clip, PARTS))
+    sample = Sample.from_features(clip.caption, extractor(clip, PARTS))
     pixels = torch.from_numpy(clip.frames).permute(0, 3, 1, 2).float() / 127.5 - 1  # (F, 3, H, W)
     vae = AutoencoderKL.from_pretrained(world / "vae")
     content = CLIPTextModel.from_pretrained(world / "content_encoder")

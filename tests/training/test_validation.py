@@ -8,7 +8,7 @@ import pytest
 from demo_t2v.config import ConfigError
 from demo_t2v.data.clips.buckets import Shape
 from demo_t2v.training.data.order import ClipOrder
-from demo_t2v.training.data.samples import hold_out
+from demo_t2v.training.data.samples import split_validation_clips
 from demo_t2v.training.tasks import make_task
 from demo_t2v.training.trainer import train
 from helpers.tiny_adapter import adapter_training
@@ -18,14 +18,14 @@ def test_held_out_clips_are_never_trained_on() -> None:
     """Clips 1, 3 and 5 of the seven usable ones are held out, evenly spaced across datasets."""
     square = Shape(4, 32, 32)
     shapes = [[square, None, square, square], [square] * 4]
-    rest, held_out = hold_out(shapes, 3)
+    rest, held_out = split_validation_clips(shapes, 3)
     assert held_out == [(0, 2), (1, 0), (1, 2)]
     order = ClipOrder(0, 2, rest, (1, 1))
     trained = {(place.dataset, place.clip) for place in map(order, range(60))}
     assert trained == {(0, 0), (0, 3), (1, 1), (1, 3)}
-    assert hold_out(shapes, 0) == (shapes, [])
+    assert split_validation_clips(shapes, 0) == (shapes, [])
     with pytest.raises(ConfigError, match="validation_clips: Holding out 7 of 7 clips leaves none"):
-        hold_out(shapes, 7)
+        split_validation_clips(shapes, 7)
 
 
 def test_validation_loss_depends_only_on_the_weights(tiny_folder: Path, tmp_path: Path) -> None:

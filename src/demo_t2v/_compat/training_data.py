@@ -13,7 +13,7 @@ from demo_t2v.training.data.chunks import Chunks, compute_cache_keys
 from demo_t2v.training.data.feature_cache import FeatureCache
 from demo_t2v.training.data.features import FeatureExtractor
 from demo_t2v.training.data.order import ClipOrder
-from demo_t2v.training.data.samples import ClipSamples, OrderedSamples, Sample, compute_samples
+from demo_t2v.training.data.samples import ClipSamples, OrderedSamples, Sample, make_sample_loader
 
 
 def describe_clips(config: DenoiserTrainConfig, chunks: Chunks) -> str:
@@ -44,7 +44,7 @@ class CachedSamples(OrderedSamples):
     """Samples from the feature cache."""
 
     def __init__(self, cache: FeatureCache, seed: int) -> None:
-        samples = ClipSamples([], lambda _, clip: Sample.of(*cache[clip]))
+        samples = ClipSamples([], lambda _, clip: Sample.from_features(*cache[clip]))
         super().__init__([samples], ClipOrder(seed, 1, [["any shape"] * len(cache)]))
 
 
@@ -54,5 +54,5 @@ class ComputedSamples(OrderedSamples):
     def __init__(
         self, source: ClipSource, extractor: FeatureExtractor, seed: int, data_seed: int
     ) -> None:
-        samples = ClipSamples([], compute_samples(source, extractor, data_seed))
+        samples = ClipSamples([], make_sample_loader(source, extractor, data_seed))
         super().__init__([samples], ClipOrder(seed, 1, [["any shape"] * len(source)]))

@@ -66,7 +66,7 @@ def convert(
     --for-servers, it is any model that `demo-t2v generate` accepts. If SOURCE is a LoRA, it is
     exported for diffusers and ComfyUI.
     """
-    is_trained = is_training_output(source) and not is_adapter(source)
+    is_trained = is_training_output(source) and not is_lora(source)
     options: dict[str, object] = {"--clip": clip, "--base": None if is_trained else base}
     if published or for_servers:
         options = {"--dtype": dtype, "--start-motion": start_motion}
@@ -87,12 +87,12 @@ def convert(
         from demo_t2v.model_zoo.convert.exporter import export
 
         export(source, out, clip, base)
-    elif is_adapter(source):
-        from demo_t2v.model_zoo.convert.lora_export import export_adapter
+    elif is_lora(source):
+        from demo_t2v.model_zoo.convert.lora_export import export_lora
 
         if start_motion:
             raise UserError(f"--start-motion requires a base model, but {source} is a LoRA.")
-        export_adapter(source, out, dtype.value if dtype else None)
+        export_lora(source, out, dtype.value if dtype else None)
     elif is_trained and isinstance(checkpoint := find_latest_weights(source), Checkpoint):
         if start_motion:
             raise UserError(f"--start-motion is not supported for the checkpoint {source}.")
@@ -112,7 +112,7 @@ def convert(
     typer.echo(out)
 
 
-def is_adapter(source: Path) -> bool:
+def is_lora(source: Path) -> bool:
     """Return True if `source` is a LoRA file or folder rather than a model."""
     is_model = (source / "model_index.json").is_file()
     is_lora_file = source.suffix == ".safetensors" and not is_training_output(source)

@@ -11,7 +11,7 @@ import typer
 from demo_t2v.core.errors import UserError
 
 
-class PublishedModel(StrEnum):
+class OfficialModel(StrEnum):
     """The pretrained models that the official code uses."""
 
     base = "base"
@@ -21,7 +21,7 @@ class PublishedModel(StrEnum):
 
 def download(
     models: Annotated[
-        list[PublishedModel] | None,
+        list[OfficialModel] | None,
         typer.Argument(
             help="Models to download: base, demo or raft (default: demo). base includes raft, the "
             "optical flow model used for training.",
@@ -47,10 +47,10 @@ def download(
     from demo_t2v.model_zoo.convert.download import download as download_files
     from demo_t2v.model_zoo.convert.folder_download import download_to
 
-    requested = models or [PublishedModel.demo]
+    requested = models or [OfficialModel.demo]
     files: dict[str, tuple[str, ...]] = {}
     for model in requested:
-        if model is not PublishedModel.raft:
+        if model is not OfficialModel.raft:
             for repository, names in HUB_FILES[model.value].items():
                 files[repository] = tuple(dict.fromkeys((*files.get(repository, ()), *names)))
     for line in describe_licenses(files):
@@ -61,9 +61,9 @@ def download(
             typer.echo(file)
     except DownloadError as error:  # RAFT's weights come from another host
         failure = error
-    if PublishedModel.raft in requested and failure is None:
+    if OfficialModel.raft in requested and failure is None:
         typer.echo(download_default_weights())
-    elif {PublishedModel.base, PublishedModel.raft} & {*requested}:
+    elif {OfficialModel.base, OfficialModel.raft} & {*requested}:
         try:
             typer.echo(f"RAFT's weights are in {download_default_weights()}.", err=True)
         except UserError as error:

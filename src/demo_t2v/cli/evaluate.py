@@ -11,7 +11,7 @@ import typer
 
 from demo_t2v.cli.disentanglement import disentanglement
 from demo_t2v.cli.options import add_config_options, collect_explicit_options
-from demo_t2v.cli.protocol import ProtocolGroup, protocol
+from demo_t2v.cli.protocol import BenchmarkGroup, protocol
 from demo_t2v.cli.report import report
 from demo_t2v.cli.sensitivity import sensitivity
 from demo_t2v.cli.terminal import print_tables, progress
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 _NETWORKS: Final = schema_options(FeatureExtractorConfig)
 evaluate = typer.Typer(
-    cls=ProtocolGroup,
+    cls=BenchmarkGroup,
     no_args_is_help=True,
     help="Evaluate models and videos. Pass a command, or the name or file of a benchmark config.",
 )
@@ -226,7 +226,7 @@ def videos(
     from demo_t2v.data.video import Sampling
     from demo_t2v.evaluation.all_metrics import make_metrics
     from demo_t2v.evaluation.measurement import check_videos, measure
-    from demo_t2v.evaluation.results import folder_display_name, results_table, save_results
+    from demo_t2v.evaluation.results import build_results_table, folder_display_name, save_results
     from demo_t2v.evaluation.videos import find_common_model, list_videos
 
     if out is not None:
@@ -265,4 +265,4 @@ def videos(
         )
     if out is not None:
         save_results(results, out)
-    print_tables(results_table(results))
+    print_tables(build_results_table(results))

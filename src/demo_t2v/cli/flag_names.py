@@ -8,7 +8,7 @@ from typing import Final
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import flag, inference_options
-from demo_t2v.config.schema import key_names
+from demo_t2v.config.schema import build_key_map
 
 _THIRD_PARTY_FLAGS: Final = {
     "cfg-scale": "guidance",
@@ -34,7 +34,7 @@ def _build_flag_aliases() -> Mapping[str, str]:
     options = inference_options()
     flags = {
         name.rpartition(".")[2].replace("_", "-"): flag(keys[0]).removeprefix("--")
-        for name, keys in key_names(InferenceConfig).items()
+        for name, keys in build_key_map(InferenceConfig).items()
         if len(keys) == 1 and keys[0] in options
     }
     return flags | _THIRD_PARTY_FLAGS

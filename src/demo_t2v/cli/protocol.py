@@ -12,7 +12,7 @@ from demo_t2v.cli.options import Overwrite, add_config_options, collect_explicit
 from demo_t2v.cli.reporting import run_workload
 from demo_t2v.cli.terminal import print_tables, progress
 from demo_t2v.config.inference import inference_options, schema_options
-from demo_t2v.core.errors import Stopped
+from demo_t2v.core.errors import CommandStopped
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.protocol import (
     FIXED,
@@ -27,7 +27,7 @@ _COMMAND: Final = "protocol"
 _OPTIONS: Final = schema_options(BenchmarkConfig)
 
 
-class ProtocolGroup(TyperGroup):
+class BenchmarkGroup(TyperGroup):
     """A command group that treats unknown command names as benchmark configs."""
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
@@ -86,7 +86,7 @@ def protocol(
         file, benchmark_overrides, {k: v for k, v in flags.items() if k in keys}
     )
     from demo_t2v.evaluation.protocol_run import BenchmarkRun
-    from demo_t2v.evaluation.results import results_table
+    from demo_t2v.evaluation.results import build_results_table
 
     run = BenchmarkRun.prepare(
         settings,
@@ -104,9 +104,9 @@ def protocol(
     if not is_main:
         return
     if problem := run.work.summary().problem:
-        raise Stopped(f"{problem.rstrip('.')}. No metrics were computed.")
+        raise CommandStopped(f"{problem.rstrip('.')}. No metrics were computed.")
     with progress("videos", len(run.work.jobs) + len(run.real)) as bar:
         results = run.measure(bar.advance)
     file_written = run.save(results)
-    print_tables(results_table(results))
+    print_tables(build_results_table(results))
     typer.echo(file_written)

@@ -16,8 +16,8 @@ import typer
 
 from demo_t2v.cli.terminal import ProgressBar, progress
 from demo_t2v.config import InferenceConfig
-from demo_t2v.core.devices import peak_memory, resolve_device
-from demo_t2v.core.errors import Stopped
+from demo_t2v.core.devices import get_peak_memory, resolve_device
+from demo_t2v.core.errors import CommandStopped
 from demo_t2v.inference.backends.processes import Counts
 from demo_t2v.inference.jobs import (
     describe,
@@ -60,7 +60,7 @@ def report_progress(
                 seconds = None if quiet else time.monotonic() - began
                 _print_report(work.config, summary, files, as_json, seconds)
     if work.coordinator.is_main and summary.problem:
-        raise Stopped(summary.problem)
+        raise CommandStopped(summary.problem)
 
 
 def run_workload(work: Workload) -> None:
@@ -156,5 +156,5 @@ def _format_peak_memory(config: InferenceConfig) -> str:
         return ""
     import torch  # already imported by the run
 
-    peak = peak_memory(torch.device(resolve_device(config.device, config.dtype)[0]))
+    peak = get_peak_memory(torch.device(resolve_device(config.device, config.dtype)[0]))
     return f", peak memory {format_size(peak)}" if peak else ""

@@ -21,7 +21,7 @@ from rich.segment import Segment
 
 from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.devices import as_device_error
-from demo_t2v.core.errors import Stopped, UserError
+from demo_t2v.core.errors import CommandStopped, UserError
 from demo_t2v.core.launch import rank
 from demo_t2v.core.messages import escape_control_characters
 
@@ -214,7 +214,7 @@ def one_line_errors() -> Iterator[None]:
         line, code = "stopped", 130
     except _UsageError as error:
         line, code = _describe_usage_error(error), 2
-    except Stopped as end:
+    except CommandStopped as end:
         line, code = str(end), end.code
     except Exception as error:
         if sys.flags.dev_mode:

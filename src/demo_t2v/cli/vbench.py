@@ -67,7 +67,7 @@ def import_(
     ] = None,
 ) -> None:
     """Convert VBench results to the `demo-t2v evaluate` format."""
-    from demo_t2v.evaluation.results import results_table, save_results
+    from demo_t2v.evaluation.results import build_results_table, save_results
     from demo_t2v.evaluation.vbench import read_export
     from demo_t2v.evaluation.vbench_results import import_scores
 
@@ -76,4 +76,4 @@ def import_(
     results = import_scores(files, read_export(export) if export else None, vbench_version)
     if out is not None:
         save_results(results, out)
-    print_tables(results_table(results))
+    print_tables(build_results_table(results))

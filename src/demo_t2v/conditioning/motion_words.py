@@ -26,14 +26,14 @@ _NAME: Final = re.compile(r"[A-Za-z0-9_-]+", re.ASCII)
 _MOTION_TOKEN: Final = re.compile(rf"<({_NAME.pattern})>", re.ASCII)
 
 
-class MotionWordError(UserError):
+class MotionTokenError(UserError):
     """Raised when a motion token cannot be learned, loaded or used."""
 
 
 def check_name(name: str) -> None:
-    """Raise MotionWordError unless `name` is a valid motion token name."""
+    """Raise MotionTokenError unless `name` is a valid motion token name."""
     if not _NAME.fullmatch(name) or len(name) > MAX_NAME_LENGTH:
-        raise MotionWordError(
+        raise MotionTokenError(
             f"Invalid motion token name {quoted(name[:MAX_NAME_LENGTH])}. "
             f"Use 1 to {MAX_NAME_LENGTH} ASCII "
             "letters, digits, hyphens or underscores."
@@ -41,24 +41,24 @@ def check_name(name: str) -> None:
 
 
 def check_content_prompt(text: str, names: Collection[str]) -> None:
-    """Raise MotionWordError if a content prompt contains one of the motion tokens in `names`."""
+    """Raise MotionTokenError if a content prompt contains one of the motion tokens in `names`."""
     for name in _find_token_names(text):
         if name in names:
-            raise MotionWordError(
+            raise MotionTokenError(
                 f"The motion token <{name}> cannot be used in the content prompt "
                 f"{quoted(text[:60])}. Move it to the motion prompt."
             )
 
 
 def check_motion_prompt(text: str, names: Collection[str]) -> None:
-    """Raise MotionWordError if a motion prompt contains a `<name>` that is not in `names`.
+    """Raise MotionTokenError if a motion prompt contains a `<name>` that is not in `names`.
 
     If no motion tokens are loaded, angle brackets are treated as ordinary text.
     """
     for name in _find_token_names(text) if names else ():
         if name not in names:
             loaded = ", ".join(f"<{token}>" for token in names)
-            raise MotionWordError(
+            raise MotionTokenError(
                 f"Unknown motion token <{name}> in motion prompt {quoted(text[:60])}. The loaded "
                 f"tokens are: {loaded}."
             )

@@ -173,8 +173,8 @@ def encode_timelines(
             "Timelines and blends are unavailable because the model has no motion encoder. Use a "
             "plain prompt."
         )
-    ids = encode.motion_tokens(texts)
-    encoded, text_ends = encode.motion_states(ids), encode.eot_index(ids)
+    ids = encode.tokenize_motion(texts)
+    encoded, text_ends = encode.encode_motion_ids(ids), encode.eot_index(ids)
     motions, ends = [], []
     for item_texts, weights in weighted:
         rows = torch.tensor([texts.index(text) for text in item_texts])

@@ -99,7 +99,7 @@ class StrictConfig(BaseModel):
             value, annotation = str(tree[key]), cls.model_fields[key].annotation
             if value.lower() in get_literal_choices(annotation):  # choices are case-insensitive
                 tree[key] = value.lower()
-            elif _SCIENTIFIC.fullmatch(value) and not is_text(annotation):
+            elif _SCIENTIFIC.fullmatch(value) and not accepts_raw_string(annotation):
                 tree[key] = float(value)  # pydantic cannot parse "1e5" as an int
         return tree
 
@@ -122,7 +122,7 @@ def canonical_keys(
     Raises:
         ConfigError: If a field is set under two names, or a pair is not a two-element list.
     """
-    names = key_names(kind)
+    names = build_key_map(kind)
     canonical: dict[str, Any] = {}
     written_as: dict[str, str] = {}
     where = f"{source}: " if source else ""
@@ -145,7 +145,7 @@ def canonical_keys(
     return canonical, written_as
 
 
-def key_names(kind: Any) -> dict[str, tuple[str, ...]]:
+def build_key_map(kind: Any) -> dict[str, tuple[str, ...]]:
     """Map every accepted key name, with dashes replaced by underscores, to the fields it sets."""
     names: dict[str, tuple[str, ...]] = {}
     for model in get_models(kind):
@@ -158,13 +158,13 @@ def key_names(kind: Any) -> dict[str, tuple[str, ...]]:
 
 
 def normalize_key(name: object) -> str:
-    """Normalize a key to the lowercase, underscored form that `key_names` uses."""
+    """Normalize a key to the lowercase, underscored form that `build_key_map` uses."""
     return str(name).lower().replace("-", "_")
 
 
 def resembles_key(name: str, kind: Any) -> bool:
     """Return whether `name` equals or closely resembles a key of `kind`."""
-    return bool(get_close_matches(name, key_names(kind), n=1))
+    return bool(get_close_matches(name, build_key_map(kind), n=1))
 
 
 def expand_dotted_keys(tree: dict[str, Any], source: str = "") -> dict[str, Any]:
@@ -197,14 +197,14 @@ def get_literal_choices(annotation: Any) -> list[Any]:
     return [value for member in get_args(annotation) for value in get_literal_choices(member)]
 
 
-def is_text(annotation: Any) -> bool:
+def accepts_raw_string(annotation: Any) -> bool:
     """Return whether a field with this annotation accepts a string verbatim."""
     if annotation in (str, Path):
         return True
     if get_origin(annotation) is Literal:
         return isinstance(get_args(annotation)[0], str)
     is_collection = get_origin(annotation) in (tuple, dict)
-    return not is_collection and any(map(is_text, get_args(annotation)))
+    return not is_collection and any(map(accepts_raw_string, get_args(annotation)))
 
 
 def assign(tree: dict[str, Any], dotted: str, value: Any) -> None:

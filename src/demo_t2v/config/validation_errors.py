@@ -7,7 +7,7 @@ from typing import Any, get_args
 from pydantic_core import ErrorDetails
 
 from demo_t2v.config.field_types import UnquotedScalar
-from demo_t2v.config.schema import get_models, iter_fields, key_names
+from demo_t2v.config.schema import build_key_map, get_models, iter_fields
 from demo_t2v.core.messages import quoted, suggest_name
 
 
@@ -58,5 +58,5 @@ def _suggest_key(key: str, tag: str | int, kind: Any) -> str:
     fields = dict(pair for model in tagged or models for pair in iter_fields(model))
     keys = [name for name, field in fields.items() if not get_models(field.annotation)]
     return suggest_name(
-        key, keys, [name for model in tagged or models for name in key_names(model)]
+        key, keys, [name for model in tagged or models for name in build_key_map(model)]
     )

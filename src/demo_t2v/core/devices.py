@@ -69,7 +69,7 @@ def process_device() -> str:
     return resolve_device("auto", "auto")[0]
 
 
-def use_process_device() -> None:
+def set_process_device() -> None:
     """Set torch's current device to this process's accelerator."""
     import torch
 
@@ -121,7 +121,7 @@ def _get_system_memory() -> int:
     return int(psutil.virtual_memory().total)
 
 
-def peak_memory(device: torch.device) -> int:
+def get_peak_memory(device: torch.device) -> int:
     """Return this process's peak memory usage in bytes.
 
     This is the accelerator's peak allocation, or the peak RSS if the device has no such statistic.

@@ -18,7 +18,7 @@ class EvaluationError(UserError):
     """Raised when a model, video, report or model card cannot be scored, read or written."""
 
 
-class Stopped(Exception):  # noqa: N818 - not always an error
+class CommandStopped(Exception):  # noqa: N818 - not always an error
     """Raised to end a command early with exit code `code`. An empty message is not printed."""
 
     def __init__(self, message: str, code: int = 1) -> None:

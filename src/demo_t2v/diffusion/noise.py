@@ -29,14 +29,14 @@ class NoiseProcess:
         noisy: Tensor = self.scheduler.add_noise(clean, noise, timesteps)
         return noisy
 
-    def target(self, clean: Tensor, noise: Tensor, timesteps: Tensor) -> Tensor:
+    def get_target(self, clean: Tensor, noise: Tensor, timesteps: Tensor) -> Tensor:
         """Return the training target, which is either the noise or the velocity."""
         if self.scheduler.config.prediction_type == "epsilon":
             return noise
         velocity: Tensor = self.scheduler.get_velocity(clean, noise, timesteps)
         return velocity
 
-    def clean_and_noise(
+    def recover_latents_and_noise(
         self, prediction: Tensor, noisy: Tensor, timesteps: Tensor
     ) -> tuple[Tensor, Tensor]:
         """Recover the clean latents and the noise from a model prediction."""

@@ -162,7 +162,7 @@ def group_notes_by_text(texts: Iterable[tuple[str, str]]) -> list[str]:
     return [f"{', '.join(metrics)}: {text}" for text, metrics in found.items()]
 
 
-def results_table(results: Results) -> Group:
+def build_results_table(results: Results) -> Group:
     """Build a console table with each metric's value, 95% interval, video count and notes.
 
     Metrics that were not computed are listed below the table, grouped by reason.

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from demo_t2v.conditioning.blend import Blend, MotionPromptError
 from demo_t2v.conditioning.motion_text import read_motion
-from demo_t2v.conditioning.motion_words import MotionWordError, check_motion_tokens
+from demo_t2v.conditioning.motion_words import MotionTokenError, check_motion_tokens
 from demo_t2v.conditioning.speed import FILE, SpeedCalibration, SpeedError
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
 from demo_t2v.config.inference import ResolvedConfig
@@ -90,7 +90,7 @@ def check_motion(
             check_motion_tokens([job.prompt], [] if motion is None else [motion], words)
             if isinstance(motion, Timeline):
                 motion.latent_weights(latents, frames_per_latent, config.motion_crossfade)
-        except (MotionPromptError, MotionWordError) as error:
+        except (MotionPromptError, MotionTokenError) as error:
             if job.motion == motion_text(config.motion, config.motion_prompt):
                 raise
             raise type(error)(f"id {quoted(job.id)}: {error}") from None

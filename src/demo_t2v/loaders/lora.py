@@ -116,7 +116,7 @@ def merge_lora(network: nn.Module, source: str | Path, component: str) -> None:
             weight.copy_(weight + update.to(weight.device))
 
 
-def write_adapter(
+def write_lora(
     folder: Path,
     networks: Mapping[str, Any],
     weights: Mapping[str, Tensor] | None = None,

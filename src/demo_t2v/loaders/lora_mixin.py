@@ -87,7 +87,7 @@ class LoraMixin(LoraBaseMixin):
         Raises:
             UserError: If no such LoRA is loaded.
         """
-        from demo_t2v.loaders.lora import require_peft, write_adapter
+        from demo_t2v.loaders.lora import require_peft, write_lora
 
         require_peft()
         loaded = self.get_list_adapters()
@@ -97,7 +97,7 @@ class LoraMixin(LoraBaseMixin):
             hint = f"Choose one of: {', '.join(names)}." if names else "No LoRA is loaded."
             raise UserError(f"Cannot save adapter_name={name!r}. {hint}")
         networks = {key: getattr(self, key) for key, adapters in loaded.items() if name in adapters}
-        write_adapter(Path(save_directory), networks, None, name, weight_name)
+        write_lora(Path(save_directory), networks, None, name, weight_name)
 
     def fuse_lora(self, components: list[str] | None = None, **options: Any) -> None:
         """Merge the active LoRAs into the base weights.

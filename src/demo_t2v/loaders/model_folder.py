@@ -210,7 +210,7 @@ def load_network(kind: Any, folder: Path, **options: Any) -> Any:
     return network
 
 
-def init_arguments(network: Any) -> dict[str, Any]:
+def get_init_arguments(network: Any) -> dict[str, Any]:
     """Return the constructor arguments of a diffusers model, for building a modified copy.
 
     Private entries are dropped, because `_use_default_values` would reset the modified arguments.
@@ -275,8 +275,8 @@ def _select_files(weights: _Weights, variant: str | None) -> list[Path]:
 def files_to_load(
     names: Collection[str], patterns: Iterable[str], variant: str | None = None
 ) -> list[str]:
-    """Return the repository files that match `patterns`, excluding `unused_weights`."""
-    unused = set(unused_weights(names, variant))
+    """Return the repository files that match `patterns`, excluding `list_unused_weights`."""
+    unused = set(list_unused_weights(names, variant))
     return [
         name
         for name in names
@@ -296,7 +296,7 @@ def drop_unlisted_folders(
     return [name for name in names if "/" not in name or name.partition("/")[0] in folders]
 
 
-def unused_weights(names: Iterable[str], variant: str | None = None) -> list[str]:
+def list_unused_weights(names: Iterable[str], variant: str | None = None) -> list[str]:
     """Return the repository's weight files that are not loaded: other variants and formats.
 
     If `variant` is None, it is inferred as in `infer_variant`.

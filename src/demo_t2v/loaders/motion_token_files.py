@@ -14,7 +14,7 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
-from demo_t2v.conditioning.motion_words import WEIGHT_NAME, MotionWordError, check_name
+from demo_t2v.conditioning.motion_words import WEIGHT_NAME, MotionTokenError, check_name
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.weight_files import find_weight_file, save_tensors
 from demo_t2v.loaders.base_model import (
@@ -39,7 +39,7 @@ _VERSION: Final = "1"
 class MotionToken:
     """A learned motion token.
 
-    Raises MotionWordError if the name is invalid or a tensor is not finite or has the wrong shape.
+    Raises MotionTokenError if the name is invalid or a tensor is not finite or has the wrong shape.
     """
 
     name: str
@@ -53,18 +53,18 @@ class MotionToken:
     def __post_init__(self) -> None:
         check_name(self.name)
         if self.vectors.ndim != 2 or not self.vectors.numel():
-            raise MotionWordError(
+            raise MotionTokenError(
                 f"Motion token {self.name} must have vectors of shape (K, D), but got "
                 f"{tuple(self.vectors.shape)}."
             )
         width = self.vectors.shape[1]
         if self.null_state.shape != (width,):
-            raise MotionWordError(
+            raise MotionTokenError(
                 f"The `vectors` and `null_state` of motion token {self.name} have different "
                 "embedding dimensions."
             )
         if not (self.vectors.isfinite().all() and self.null_state.isfinite().all()):
-            raise MotionWordError(f"Motion token {self.name} contains NaN or infinite values.")
+            raise MotionTokenError(f"Motion token {self.name} contains NaN or infinite values.")
 
     def save(self, file: Path) -> None:
         """Write the token to `file` atomically."""
@@ -82,16 +82,16 @@ class MotionToken:
         """Read a token from a file, or from `weight_name` in a folder or Hub repository.
 
         Raises:
-            MotionWordError: If the file is not a motion token in safetensors format, or is larger
+            MotionTokenError: If the file is not a motion token in safetensors format, or is larger
                 than 200 kB.
             ConnectionError: If the Hub is unreachable.
         """
         file = find_motion_token_file(source, weight_name)
-        invalid = MotionWordError(
+        invalid = MotionTokenError(
             f"{file} is not a valid motion token file. Create one with `demo-t2v learn-motion`."
         )
         if file.stat().st_size > MAX_BYTES:
-            raise MotionWordError(
+            raise MotionTokenError(
                 f"{file} is larger than {MAX_BYTES // 1000} kB, so it is not a motion token."
             )
         try:
@@ -103,32 +103,32 @@ class MotionToken:
         if tensors.keys() != {"vectors", "null_state"} or _VERSION_KEY not in metadata:
             raise invalid
         if (version := metadata[_VERSION_KEY]) != _VERSION:
-            raise MotionWordError(
+            raise MotionTokenError(
                 f"{file} uses format version {version}, but only version {_VERSION} is supported. "
                 "Update demo-t2v."
             )
         try:
             name, base_model = metadata.get("name", ""), metadata.get(METADATA_KEY)
             return cls(name, tensors["vectors"], tensors["null_state"], base_model)
-        except MotionWordError as error:
-            raise MotionWordError(f"{file}: {error}") from None
+        except MotionTokenError as error:
+            raise MotionTokenError(f"{file}: {error}") from None
 
 
 def find_motion_token_file(source: str | Path, weight_name: str = WEIGHT_NAME) -> Path:
     """Return the local path of the motion token in a file, folder or Hub repository.
 
     Raises:
-        MotionWordError: If there is no such token.
+        MotionTokenError: If there is no such token.
         ConnectionError: If the Hub is unreachable.
     """
-    return find_weight_file(source, weight_name, "motion token", MotionWordError)
+    return find_weight_file(source, weight_name, "motion token", MotionTokenError)
 
 
 def null_state(encode: TextConditioner) -> Tensor:
     """Return the motion encoder's [eot] hidden state (D,) for the empty prompt."""
     ids = encode.tokens([""])
     with torch.no_grad():
-        states = encode.motion_states(ids)
+        states = encode.encode_motion_ids(ids)
     return states[0, encode.eot_index(ids)[0]].float().cpu()
 
 
@@ -139,7 +139,7 @@ def check_model(
     base: BaseModelRecord | None = None,
     model: str | None = None,
 ) -> None:
-    """Raise MotionWordError if a motion token was learned with a different motion encoder.
+    """Raise MotionTokenError if a motion token was learned with a different motion encoder.
 
     `base` is the token's base model and `model` is the name of the loaded model. If the two are
     different built-in models with identical shapes, a warning is logged instead.
@@ -151,17 +151,17 @@ def check_model(
     if base is not None and model is not None and is_base_mismatch(base, model):
         fits = fits or (same_width and have_same_shapes(base.name, model))
     if not fits and base is not None and base.name != (model or CUSTOM):
-        raise MotionWordError(f"{source}: {describe_mismatch('motion token', base, model)}")
+        raise MotionTokenError(f"{source}: {describe_mismatch('motion token', base, model)}")
     fix = "Pass its base model with `--model`, or learn the token again with this model."
     if not same_width:
-        raise MotionWordError(
+        raise MotionTokenError(
             f"{source}: This motion token has embedding dimension {len(word.null_state)}, but the "
             f"motion encoder expects {len(expected)}. {fix}"
         )
     if not fits:
-        raise MotionWordError(f"{source}: This motion token was learned with another model. {fix}")
+        raise MotionTokenError(f"{source}: This motion token was learned with another model. {fix}")
     if len(word.vectors) > encode.max_tokens:
-        raise MotionWordError(
+        raise MotionTokenError(
             f"{source}: This motion token has {len(word.vectors)} vectors, but a prompt is limited "
             f"to {encode.max_tokens} tokens. Learn it again with fewer `--vectors`."
         )

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from demo_t2v.conditioning.motion_words import WEIGHT_NAME, MotionWordError, check_name
+from demo_t2v.conditioning.motion_words import WEIGHT_NAME, MotionTokenError, check_name
 from demo_t2v.loaders.base_model import get_base_model, read_base
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ class MotionTokenMixin:
             weight_name: The file name in the folder or repository.
 
         Raises:
-            MotionWordError: If the model has no motion branch, the file is not a motion token, the
+            MotionTokenError: If the model has no motion branch, the file is not a motion token, the
                 token does not fit the model, or the name is already in use. The pipeline is left
                 unchanged.
             ConnectionError: If the Hub is unreachable.
@@ -48,7 +48,7 @@ class MotionTokenMixin:
 
         encode = self.text_conditioner()
         if encode.motion_encoder is None:
-            raise MotionWordError(
+            raise MotionTokenError(
                 f"Cannot load the motion token {source} because this model has no motion branch."
             )
         file = find_motion_token_file(source, weight_name)
@@ -56,7 +56,7 @@ class MotionTokenMixin:
         name = word.name if name is None else name
         check_name(name)
         if name in self.motion_words:
-            raise MotionWordError(f"{source}: <{name}> is already loaded. Use a different name.")
+            raise MotionTokenError(f"{source}: <{name}> is already loaded. Use a different name.")
         model = get_base_model(getattr(self, "unet", None))
         check_model(word, encode, source, read_base(file), model)
         self.motion_words[name] = word.vectors

@@ -120,7 +120,7 @@ class Objective:
 
     def _diffusion_loss(self, batch: DenoiserBatch, prediction: Tensor) -> Tensor:
         """Compute the diffusion loss (eq. 1 and 2) for the scheduler's prediction type."""
-        target = self._noise.target(batch.latents, batch.noise, batch.timesteps)
+        target = self._noise.get_target(batch.latents, batch.noise, batch.timesteps)
         weights = None
         if self._min_snr_gamma is not None:
             weights = self._noise.min_snr_weights(batch.timesteps, self._min_snr_gamma)
@@ -128,7 +128,7 @@ class Objective:
 
     def _video_motion_loss(self, batch: DenoiserBatch, noisy: Tensor, prediction: Tensor) -> Tensor:
         """Compute the video-motion loss (eq. 7 to 9) on either the clean latents or the noise."""
-        clean, noise = self._noise.clean_and_noise(prediction, noisy, batch.timesteps)
+        clean, noise = self._noise.recover_latents_and_noise(prediction, noisy, batch.timesteps)
         if self._video_motion_space == "eps":
             return video_motion(noise, batch.noise, "eps")
         return video_motion(clean, batch.latents, "x0")

@@ -17,7 +17,7 @@ from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.pipeline import DemoPipeline
 
 
-def save_adapted(pipeline: DemoPipeline, folder: Path, base: Path) -> None:
+def save_adapted_model(pipeline: DemoPipeline, folder: Path, base: Path) -> None:
     """Save a pipeline's UNet LoRA, scheduler and default settings as an adapted model.
 
     `base` is the folder of the model that the LoRA was trained on.

@@ -23,7 +23,7 @@ from demo_t2v.loaders.model_folder import (
     CUSTOM_CLASSES,
     ModelError,
     component_folder,
-    init_arguments,
+    get_init_arguments,
     load_network,
 )
 from demo_t2v.model_zoo.readers import read_tensors
@@ -59,7 +59,7 @@ def describe_pipeline(
     """
     scheduler, lora = settings["scheduler"], getattr(unet, "peft_config", {}).get("default")
     return {
-        "unet": init_arguments(unet),
+        "unet": get_init_arguments(unet),
         "tokenizer": type(tokenizer).__name__,
         "scheduler": json.loads(scheduler.to_json_string()),
         "components": dict(components),

@@ -31,7 +31,9 @@ class LayerSizes:
     temporal: bool
     motion: bool
 
-    def transformer(self, kind: TransformerKind, channels: int, heads: int = 0) -> Transformer:
+    def build_transformer(
+        self, kind: TransformerKind, channels: int, heads: int = 0
+    ) -> Transformer:
         """Build a transformer. If `heads` is 0, it defaults to `channels // head_dim`."""
         heads = heads or channels // self.head_dim
         return Transformer(
@@ -97,14 +99,16 @@ class Block(nn.Module):
             self.temp_convs = nn.ModuleList(
                 TemporalConv(c, sizes.groups, sizes.dropout) for c in outs
             )
-        self.attentions = nn.ModuleList(sizes.transformer("content", c) for c in outs[:attention])
+        self.attentions = nn.ModuleList(
+            sizes.build_transformer("content", c) for c in outs[:attention]
+        )
         if sizes.motion:
             self.motion_attentions = nn.ModuleList(
-                sizes.transformer("motion", c) for c in outs[:attention]
+                sizes.build_transformer("motion", c) for c in outs[:attention]
             )
         if sizes.temporal:
             self.temp_attentions = nn.ModuleList(
-                sizes.transformer("temporal", c) for c in outs[:attention]
+                sizes.build_transformer("temporal", c) for c in outs[:attention]
             )
 
     def run_layer(self, index: int, x: Tensor, run: ForwardPass) -> Tensor:

@@ -161,7 +161,7 @@ class TextConditioner:
                 warn_truncated(length, prompt, str(self.tokenizer.decode(dropped)))
         return tokenize_prompts(self.tokenizer, prompts, self.content_encoder.config)
 
-    def motion_tokens(self, prompts: Sequence[str]) -> Tensor:
+    def tokenize_motion(self, prompts: Sequence[str]) -> Tensor:
         """Tokenize motion prompts into IDs (B, L), expanding learned motion tokens.
 
         The n-th learned embedding is assigned the ID V + n, where V is the vocabulary size.
@@ -196,8 +196,8 @@ class TextConditioner:
         row[1 + len(body)] = self.tokenizer.eos_token_id
         return row
 
-    def motion_states(self, ids: Tensor) -> Tensor:
-        """Encode IDs (B, L) from `motion_tokens` into motion embeddings (B, L, D)."""
+    def encode_motion_ids(self, ids: Tensor) -> Tensor:
+        """Encode IDs (B, L) from `tokenize_motion` into motion embeddings (B, L, D)."""
         assert self.motion_encoder is not None
         ids = ids.to(self.device or self.motion_encoder.device)
         size = self.motion_encoder.config.vocab_size
@@ -230,17 +230,19 @@ class TextConditioner:
         """Encode content and motion prompts. `motion` defaults to the content prompts."""
         content_ids = self.tokens(content)
         if motion is None and not self.motion_words:
-            return self.states(content_ids)
-        return self.states(content_ids, self.motion_tokens(content if motion is None else motion))
+            return self.encode_ids(content_ids)
+        return self.encode_ids(
+            content_ids, self.tokenize_motion(content if motion is None else motion)
+        )
 
-    def states(self, content_ids: Tensor, motion_ids: Tensor | None = None) -> TextStates:
+    def encode_ids(self, content_ids: Tensor, motion_ids: Tensor | None = None) -> TextStates:
         """Encode token IDs (B, L). `motion_ids` defaults to `content_ids`."""
         device = self.device or self.content_encoder.device
         content_ids = content_ids.to(device)
         motion_ids = content_ids if motion_ids is None else motion_ids.to(device)
         content, motion = encode_penultimate_hidden_states(self.content_encoder, content_ids), None
         if self.motion_encoder is not None:
-            motion = self.motion_states(motion_ids)
+            motion = self.encode_motion_ids(motion_ids)
         return TextStates(
             content=content,
             motion=motion,

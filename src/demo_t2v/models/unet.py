@@ -64,7 +64,7 @@ class DemoUNetOutput(BaseOutput):
         return torch.stack(resized).mean(dim=0)
 
 
-def latent_multiple(config: Mapping[str, Any]) -> int:
+def get_downsampling_factor(config: Mapping[str, Any]) -> int:
     """Return the UNet's total downsampling factor, which must divide the latent size."""
     return int(config.get("patch_size", 1) * 2 ** (len(config["block_out_channels"]) - 1))
 
@@ -142,7 +142,7 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
             nn.init.zeros_(self.place_embedding.linear_2.weight)
             nn.init.zeros_(self.place_embedding.linear_2.bias)
         if temporal:
-            self.transformer_in = sizes.transformer("temporal", first, num_input_heads)
+            self.transformer_in = sizes.build_transformer("temporal", first, num_input_heads)
         self.down_blocks: list[DownBlock] = nn.ModuleList()  # type: ignore[assignment]
         skips, width = [first], first
         for level, out in enumerate(widths):
@@ -177,9 +177,9 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         # defaults.
         sizes = {key: value for key, value in base.config.items() if not key.startswith("_")}
         unet: Self = cls(**sizes | changes).to(base.device)
-        return unet.start_from(base)
+        return unet.init_from_base(base)
 
-    def start_from(self, base: DemoUNet) -> Self:
+    def init_from_base(self, base: DemoUNet) -> Self:
         """Load the weights of `base` into this model.
 
         Motion transformers that `base` lacks are initialized from the content transformers.
@@ -219,7 +219,7 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
 
     def check_size(self, height: int, width: int) -> None:
         """Raise ValueError if the latent size is not divisible by the total downsampling factor."""
-        step = latent_multiple(self.config)
+        step = get_downsampling_factor(self.config)
         if height % step or width % step or min(height, width) < step:
             raise ValueError(
                 f"The latent height and width must be multiples of {step}, but are {height} and "

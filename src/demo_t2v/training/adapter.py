@@ -18,7 +18,7 @@ from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, built_in_folder
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.training.config import AnyTrainConfig, Lora, find_models
-from demo_t2v.training.data.feature_cache import cached_videos
+from demo_t2v.training.data.feature_cache import get_cached_video_sizes
 from demo_t2v.training.data.videos import split_videos
 from demo_t2v.training.networks import check_config
 
@@ -122,7 +122,7 @@ def _matches_clips(config: AnyTrainConfig, clips: Path) -> bool:
         return False
     if folder.is_dir() and folder.samefile(clips):
         return True
-    cached = cached_videos(config.latents) if config.latents else {}
+    cached = get_cached_video_sizes(config.latents) if config.latents else {}
     files = {find_video(clips, path): size for path, size in cached.items()}
     return any(file.is_file() and file.stat().st_size == size for file, size in files.items())
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Protocol, Self
 from demo_t2v.config import ConfigError, read_json
 from demo_t2v.core.errors import summarize_error
 from demo_t2v.core.extras import install_command
-from demo_t2v.data.video.writing import gif_bytes
+from demo_t2v.data.video.writing import encode_gif
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.sample_videos import PREVIEW_FPS, Preview, PreviewGenerator
 from demo_t2v.training.task import Task
@@ -161,7 +161,7 @@ class WeightsAndBiases:
         self._run.log(figures, step=self._step)
 
     def show(self, step: int, video: Preview) -> None:
-        gif = self._module.Video(io.BytesIO(gif_bytes(video.frames, PREVIEW_FPS)), format="gif")
+        gif = self._module.Video(io.BytesIO(encode_gif(video.frames, PREVIEW_FPS)), format="gif")
         name = video.name
         figures = {f"flow/{name}": video.flow, f"flicker/{name}": video.flicker}
         self.add(step, {f"video/{name}": gif, **figures})
@@ -199,7 +199,7 @@ def log_previews(writer: SummaryWriter, previews: Sequence[Preview], step: int, 
             height=height,
             width=width,
             colorspace=3,
-            encoded_image_string=gif_bytes(preview.frames, fps),
+            encoded_image_string=encode_gif(preview.frames, fps),
         )
         video = Summary(value=[Summary.Value(tag=f"video/{preview.name}", image=image)])
         writer._get_file_writer().add_summary(video, step)  # type: ignore[no-untyped-call]

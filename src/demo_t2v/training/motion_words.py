@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from demo_t2v.conditioning.motion_words import (
     WEIGHT_NAME,
-    MotionWordError,
+    MotionTokenError,
     check_content_prompt,
     check_name,
 )
@@ -50,12 +50,12 @@ class MotionTokenEmbeddings(nn.Module):
         self.vectors = nn.Parameter(initial)
 
 
-class MotionWordTask(SimpleTask):
+class MotionTokenTask(SimpleTask):
     """Learns a motion token from the latents (N, C, F, h, w) of N clips.
 
     The loss is DEMO's diffusion loss (arXiv 2410.24219, eq. 2). The content prompt describes the
-    appearance, so the token only has to capture the motion. Raises MotionWordError if the model has
-    no motion branch.
+    appearance, so the token only has to capture the motion. Raises MotionTokenError if the model
+    has no motion branch.
     """
 
     def __init__(
@@ -63,7 +63,7 @@ class MotionWordTask(SimpleTask):
     ) -> None:
         encoder = pipeline.motion_encoder
         if encoder is None or not pipeline.unet.config.motion:
-            raise MotionWordError(
+            raise MotionTokenError(
                 "This model has no motion branch, so it cannot learn a motion token. Use a DEMO "
                 "model."
             )
@@ -81,7 +81,7 @@ class MotionWordTask(SimpleTask):
             motion_words={config.name: self.model.vectors},
         )
         self.null_state = null_state(self.encode)
-        self.motion_ids = self.encode.motion_tokens([f"<{config.name}>"])  # (1, L)
+        self.motion_ids = self.encode.tokenize_motion([f"<{config.name}>"])  # (1, L)
         self.noise_scheduler = make_scheduler("ddpm", pipeline.scheduler.config)
         self.objective = Objective(self.noise_scheduler)
 
@@ -110,7 +110,7 @@ class MotionWordTask(SimpleTask):
         """Compute the diffusion loss (eq. 2)."""
         noisy = self.noise_scheduler.add_noise(batch.latents, batch.noise, batch.timesteps)
         content = self.content.expand(len(noisy), -1, -1)
-        motion = self.encode.motion_states(self.motion_ids).expand(len(noisy), -1, -1)
+        motion = self.encode.encode_motion_ids(self.motion_ids).expand(len(noisy), -1, -1)
         prediction = self.unet(noisy, batch.timesteps, content, motion).sample
         return self.objective(batch, noisy, DenoiserOutput(prediction))
 
@@ -160,7 +160,7 @@ def learn_motion_word(
         Training log records.
 
     Raises:
-        MotionWordError: If the number of clips, the name, the content prompt or the model is
+        MotionTokenError: If the number of clips, the name, the content prompt or the model is
             invalid.
         UserError: If `out` exists and `overwrite` is False.
         VideoError: If a clip cannot be decoded or has fewer frames than the model generates.
@@ -176,7 +176,7 @@ def learn_motion_word(
     check_name(config.name)
     check_content_prompt(config.content or "", [config.name])
     if not 1 <= len(sources) <= MAX_CLIPS:
-        raise MotionWordError(f"Expected 1 to {MAX_CLIPS} clips, but got {len(sources)}.")
+        raise MotionTokenError(f"Expected 1 to {MAX_CLIPS} clips, but got {len(sources)}.")
     if out.is_dir() or not out.parent.is_dir():
         raise UserError(f"Cannot write to {out}. Pass a file name in an existing folder.")
     if path_exists(out) and not overwrite:
@@ -188,7 +188,7 @@ def learn_motion_word(
         pipeline.unet.enable_gradient_checkpointing()
     run = config.log_dir / _compute_run_name(config, model, clips)
     config = config.model_copy(update={"log_dir": run})
-    yield from train(MotionWordTask(config, pipeline, _encode_clips(pipeline, clips)), config)
+    yield from train(MotionTokenTask(config, pipeline, _encode_clips(pipeline, clips)), config)
     MotionToken.read(run / "final" / WEIGHT_NAME).save(out)
     shutil.rmtree(run)
 

@@ -20,7 +20,7 @@ from demo_t2v.loaders.model_folder import (
     check_component,
     component_folder,
 )
-from demo_t2v.models.unet import DemoUNet, latent_multiple
+from demo_t2v.models.unet import DemoUNet, get_downsampling_factor
 from demo_t2v.synthetic import DATASET_NAMES
 from demo_t2v.training.config import (
     AnyTrainConfig,
@@ -219,7 +219,7 @@ def has_motion_branch(config: DenoiserTrainConfig) -> bool:
 def get_latent_size_multiple(config: DenoiserTrainConfig) -> int:
     """Return the number that the latent height and width must be divisible by for the UNet."""
     levels = signature(DemoUNet).parameters["block_out_channels"].default
-    return latent_multiple({"block_out_channels": levels, **_get_unet_config(config)})
+    return get_downsampling_factor({"block_out_channels": levels, **_get_unet_config(config)})
 
 
 def _get_unet_config(config: DenoiserTrainConfig) -> Mapping[str, Any]:
@@ -246,7 +246,7 @@ def check_unet_compatibility(
     `channels` and `side` are the channel count and spatial size of the latents at
     `config.resolution`.
     """
-    multiple = latent_multiple(unet.config)
+    multiple = get_downsampling_factor(unet.config)
     if side < multiple or side % multiple or config.resolution % side:
         raise ConfigError(
             f"resolution: {config.resolution} pixels give a latent size of {side}. The latent size "

@@ -27,7 +27,7 @@ from demo_t2v.core.atomic_io import (
     sync_all,
     temporary_path,
 )
-from demo_t2v.core.devices import peak_memory
+from demo_t2v.core.devices import get_peak_memory
 from demo_t2v.core.weight_files import has_same_weights
 from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.training.checkpointing import (
@@ -118,7 +118,7 @@ def _train(
         make_folder(config.log_dir)
         if source is not None and state.step >= config.num_steps:
             _log.warning(_format_finished_warning(source, state.step, config.num_steps))
-        checkpoints.begin(state.step)
+        checkpoints.discard_stale_checkpoints(state.step)
         truncate_records(metrics_file, state.step)
         if on_start:
             on_start(state.step)
@@ -167,14 +167,14 @@ def _train(
                     checkpoints.save(engine, state, data, probe, goes_on=not stopping)
                 if line is not None:
                     if engine.main:
-                        with averaged_weights(engine):
+                        with use_ema_weights(engine):
                             yield line  # only after the checkpoint is saved
-                    shutdown.is_closed = engine.any(False)
+                    shutdown.is_closed = engine.any_rank(False)
                     if shutdown.is_closed:
                         break
                     meter = _ThroughputMeter(engine, batches, state.step)
         except GeneratorExit:  # the caller stopped iterating, possibly due to an error
-            shutdown.is_closed = engine.any(True)  # the other ranks are waiting for this flag
+            shutdown.is_closed = engine.any_rank(True)  # the other ranks are waiting for this flag
         except Exception as error:
             shutdown.fail(error)
         if data is not None:
@@ -184,7 +184,7 @@ def _train(
     if shutdown.is_closed:
         return
     if reason := explain_stop(shutdown, state, checkpoints, resume, trained):
-        raise engine.stopped(*reason)
+        raise engine.make_stop_error(*reason)
     if engine.main and engine.is_rescaling and not trained:
         _log.warning(
             "No step updated the weights, because the fp16 loss scale was still being lowered "
@@ -212,7 +212,7 @@ def _describe_run(
 
 
 @contextmanager
-def averaged_weights(engine: Engine) -> Iterator[None]:
+def use_ema_weights(engine: Engine) -> Iterator[None]:
     """Temporarily swap in the EMA weights, so that the model matches the export in `final/`.
 
     No tensors are copied. With FSDP or DeepSpeed, the model is left unchanged.
@@ -338,5 +338,5 @@ class _ThroughputMeter:
             "clips_per_second": round(clips / seconds, 3),
             "seconds_left": round(seconds / steps * (self._engine.config.num_steps - step)),
             "data_wait": round((self._batches.waited - self._waited) / seconds, 4),
-            "memory": round(peak_memory(self._engine.device) / 2**30, 3),
+            "memory": round(get_peak_memory(self._engine.device) / 2**30, 3),
         }

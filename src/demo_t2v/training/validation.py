@@ -46,5 +46,5 @@ def validation_loss(engine: Engine) -> dict[str, float]:
     for module in engine.module.modules():
         if isinstance(module, FSDPModule):
             module.reshard()  # normally done by the backward pass
-    mean = engine.mean(total)[0] * engine.world / task.held_out
+    mean = engine.mean_across_ranks(total)[0] * engine.world / task.held_out
     return {"validation_loss": mean} if isfinite(mean) else {}  # JSON cannot store NaN or inf

@@ -147,7 +147,7 @@ def explain_video(runner: Runner, frames: Frames, job: Job, against: str | None)
             alpha_bar = alphas.to(latents)[timestep]
             noisy = alpha_bar.sqrt() * latents + (1 - alpha_bar).sqrt() * noise
             first, second = (
-                process.clean_and_noise(denoise(noisy, timestep), noisy, timestep)[0]
+                process.recover_latents_and_noise(denoise(noisy, timestep), noisy, timestep)[0]
                 for denoise in (first_denoiser, second_denoiser)
             )
             differences.append((first - second).abs().mean(dim=(0, 1)).cpu())

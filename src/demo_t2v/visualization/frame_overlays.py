@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from PIL import Image, ImageDraw, ImageFont
 
 from demo_t2v.data.clips.whole_clips import Frames, evenly_spaced_indices
-from demo_t2v.data.video import gif_bytes
+from demo_t2v.data.video import encode_gif
 from demo_t2v.losses.optical_flow import lucas_kanade, video_flow
 from demo_t2v.visualization.grids import COLUMNS, GAP, image_grid
 
@@ -47,7 +47,7 @@ def gif_data_uri(frames: Frames, fps: float) -> str:
     scale = min(1.0, _PREVIEW_SIZE / max(height, width))
     size = (max(1, round(width * scale)), max(1, round(height * scale)))
     small = np.stack([np.asarray(Image.fromarray(frame).resize(size)) for frame in frames])
-    return f"data:image/gif;base64,{base64.b64encode(gif_bytes(small, fps)).decode()}"
+    return f"data:image/gif;base64,{base64.b64encode(encode_gif(small, fps)).decode()}"
 
 
 def draw_flow(videos: Sequence[Frames], labels: Sequence[str] = ()) -> Image.Image:

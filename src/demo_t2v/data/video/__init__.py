@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from demo_t2v.data.video.writing import Format as Format
     from demo_t2v.data.video.writing import FrameSequence as FrameSequence
     from demo_t2v.data.video.writing import check_format as check_format
-    from demo_t2v.data.video.writing import gif_bytes as gif_bytes
+    from demo_t2v.data.video.writing import encode_gif as encode_gif
     from demo_t2v.data.video.writing import write_video as write_video
 
 __getattr__ = lazy_exports(
@@ -40,7 +40,7 @@ __getattr__ = lazy_exports(
             "Format",
             "FrameSequence",
             "check_format",
-            "gif_bytes",
+            "encode_gif",
             "write_video",
         ),
     },

@@ -89,7 +89,7 @@ def write_video(
         raise OSError(errno.EIO, message, str(file))
 
 
-def gif_bytes(frames: NDArray[np.uint8], fps: float) -> bytes:
+def encode_gif(frames: NDArray[np.uint8], fps: float) -> bytes:
     """Encode uint8 RGB frames (F, H, W, 3) as a looping GIF, capped at 50 fps."""
     stream = io.BytesIO()
     rate = Fraction(min(fps, _MAX_GIF_FPS)).limit_denominator(1000)

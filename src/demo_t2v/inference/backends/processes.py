@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from demo_t2v.core.atomic_io import temporary_path
-from demo_t2v.core.devices import use_process_device
+from demo_t2v.core.devices import set_process_device
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import world_size
 from demo_t2v.inference.jobs import Job, Outcome
@@ -89,7 +89,7 @@ class Coordinator:
             return cls()
         from torch.distributed import PrefixStore, rendezvous  # type: ignore[attr-defined]
 
-        use_process_device()
+        set_process_device()
         store, rank, world = next(rendezvous("env://"))
         # The store survives restarts by the launcher, so use fresh keys for each attempt.
         attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")

@@ -21,8 +21,8 @@ from demo_t2v.model_zoo.convert.files import (
     read_weights,
 )
 from demo_t2v.model_zoo.convert.importer import check_noise_schedule
-from demo_t2v.model_zoo.convert.key_maps import denoiser_to_original, infer_denoiser
-from demo_t2v.model_zoo.convert.openclip import HEAD, text_tower, to_openclip
+from demo_t2v.model_zoo.convert.key_maps import convert_unet_to_official, infer_denoiser
+from demo_t2v.model_zoo.convert.openclip import HEAD, extract_text_tower, to_openclip
 from demo_t2v.model_zoo.readers import read_tensors
 from demo_t2v.model_zoo.resolve import resolve_training_output
 from demo_t2v.model_zoo.training_runs import Checkpoint, find_latest_weights, is_checkpoint
@@ -62,7 +62,7 @@ def export(source: Path, out: Path, clip: Path | None = None, base: Path | None 
     try:
         with torch.device("meta"):
             unet = infer_denoiser(trained)
-        denoiser = denoiser_to_original(trained, unet)
+        denoiser = convert_unet_to_official(trained, unet)
     except StateDictError as error:
         raise _make_export_error(source, error) from None
     files: dict[str, Any]
@@ -143,7 +143,7 @@ def _build_motion_encoder_state(source: Path, trained: _Weights, clip: Path) -> 
         raise ModelError(f"{clip} is not an OpenCLIP checkpoint: it has no {', '.join(missing)}.")
     encoder = to_openclip(trained)
     try:
-        check_state_dict(encoder, get_shapes(text_tower(original)))
+        check_state_dict(encoder, get_shapes(extract_text_tower(original)))
     except StateDictError as error:
         raise _make_export_error(source, error) from None
     return encoder | {name: original[name] for name in HEAD}

@@ -28,7 +28,7 @@ from demo_t2v.loaders.model_folder import (
     ModelError,
     class_name,
     first_line,
-    init_arguments,
+    get_init_arguments,
     load_network,
     network_files,
 )
@@ -278,7 +278,7 @@ def _add_motion_branch(sources: SourceNetworks) -> SourceNetworks:
     """Add a motion branch initialized from the content transformers and content encoder."""
     base = sources["unet"]
     with torch.device("meta"):
-        unet = DemoUNet(**{**init_arguments(base.network), "motion": True})
+        unet = DemoUNet(**{**get_init_arguments(base.network), "motion": True})
 
     def read() -> Mapping[str, Tensor]:
         state = base.read()

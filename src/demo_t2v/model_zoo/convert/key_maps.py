@@ -112,7 +112,7 @@ def infer_denoiser(state: Mapping[str, Tensor]) -> DemoUNet:
     """Build an untrained UNet with the official architecture that matches a DemoUNet state dict.
 
     The official architecture has four levels. A DemoUNet with a different number of levels does not
-    fit the result, and `denoiser_to_original` rejects it.
+    fit the result, and `convert_unet_to_official` rejects it.
     """
     names = (
         "conv_in.weight",
@@ -155,7 +155,7 @@ def convert_unet_from_official(state: Mapping[str, Tensor], unet: DemoUNet) -> d
     return {name: state[names[name]].reshape(shape) for name, shape in ours.items()}
 
 
-def denoiser_to_original(state: Mapping[str, Tensor], unet: DemoUNet) -> dict[str, Tensor]:
+def convert_unet_to_official(state: Mapping[str, Tensor], unet: DemoUNet) -> dict[str, Tensor]:
     """Convert a state dict of `unet` to the official keys and shapes."""
     ours, names = get_shapes(unet.state_dict()), map_official_names(unet)
     check_state_dict(state, ours)

@@ -39,7 +39,7 @@ _SETTINGS: Final = ("r", "lora_alpha", "rank_pattern", "alpha_pattern", "use_rsl
 _log = logging.getLogger(__name__)
 
 
-def export_adapter(
+def export_lora(
     source: Path, out: Path, dtype: str | None = None, unet: DemoUNet | None = None
 ) -> None:
     """Export a LoRA for other tools to a new folder.

@@ -128,10 +128,10 @@ def convert_text_from_openclip(
     """
     # diffusers' convert_open_clip_checkpoint is not used because it has no inverse, ignores the
     # image tower and skips unknown keys.
-    return _from_openclip(text_tower(state), encoder.state_dict())
+    return _from_openclip(extract_text_tower(state), encoder.state_dict())
 
 
-def text_tower(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def extract_text_tower(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return the text tower's weights from an OpenCLIP state dict, excluding `HEAD`."""
     return {
         name: tensor

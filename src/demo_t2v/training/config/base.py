@@ -93,7 +93,7 @@ class TrainConfig(StrictConfig):
     model: UntypedMapping = Field(default_factory=dict)
     """Architecture options, passed to the model's constructor."""
 
-    def over(self, num_steps: int) -> Self:
+    def scale_to_steps(self, num_steps: int) -> Self:
         """Return a copy with `num_steps` steps and proportionally scaled warmup, decay and crop
         phases.
         """

@@ -52,7 +52,8 @@ class FeatureCache:
     def __init__(self, folder: Path, names: list[str], chunks: int, total: int | None) -> None:
         self._folder, self._names = folder, names
         shapes = [
-            _read_latent_shapes(feature_file(folder, number, "latents")) for number in range(chunks)
+            _read_latent_shapes(get_feature_path(folder, number, "latents"))
+            for number in range(chunks)
         ]
         self._ends = list(accumulate(map(len, shapes)))
         self.shapes = [*chain(*shapes)][:total]
@@ -76,7 +77,7 @@ class FeatureCache:
         only one clip per video.
         """
         chunk, row = self._locate(index)
-        metadata = _read_metadata(feature_file(self._folder, chunk, "tokens"))
+        metadata = _read_metadata(get_feature_path(self._folder, chunk, "tokens"))
         names = json.loads(metadata.get("videos_of_clips", "[]"))
         if not names:
             return [index]
@@ -94,7 +95,7 @@ class FeatureCache:
         if (chunk, name) not in self._slices:
             if len(self._slices) == _OPEN_FILES:
                 del self._slices[next(iter(self._slices))]  # evict the oldest entry
-            with safe_open(feature_file(self._folder, chunk, name), framework="pt") as stored:
+            with safe_open(get_feature_path(self._folder, chunk, name), framework="pt") as stored:
                 names = _list_tensor_names(stored, name)
                 slices = [stored.get_slice(item) for item in names]
                 self._slices[chunk, name] = slices[0] if names == [name] else slices
@@ -138,7 +139,7 @@ class _CacheWriter:
         versions = {} if self._any_videos else self.chunks.versions(number)
         missing = []
         for name in self.made_by:
-            file = feature_file(self.folder, number, name)
+            file = get_feature_path(self.folder, number, name)
             changed = self._list_changes(file, name, versions) if file.exists() else []
             if changed or not file.exists():
                 missing.append(name)
@@ -187,7 +188,7 @@ class _CacheWriter:
             if on_clip:
                 on_clip(clip)
         if "tokens" not in names:
-            self._check_captions(feature_file(self.folder, number, "tokens"), captions)
+            self._check_captions(get_feature_path(self.folder, number, "tokens"), captions)
         for name in sorted(names, key="tokens".__ne__):  # captions first, for `_check_captions`
             metadata = {"made_by": self.made_by[name][version], **source_metadata}
             if name == "tokens":
@@ -198,7 +199,7 @@ class _CacheWriter:
                 named = {f"{name}.{row}": tensor for row, tensor in enumerate(tensors)}
             else:
                 named = {name: torch.stack(tensors) if tensors else torch.empty(0)}
-            file = feature_file(self.folder, number, name)
+            file = get_feature_path(self.folder, number, name)
             with atomic_write(file) as partial:
                 save_file(named, partial, metadata=metadata)
 
@@ -209,7 +210,7 @@ class _CacheWriter:
         clip per video, so features added to such a cache must use the same clips.
         """
         for name in self.made_by.keys() - {*names}:
-            made_by = _read_metadata(feature_file(self.folder, number, name))["made_by"]
+            made_by = _read_metadata(get_feature_path(self.folder, number, name))["made_by"]
             return self.made_by[name].index(made_by)
         return 0
 
@@ -270,19 +271,19 @@ def open_cache(config: DenoiserTrainConfig) -> FeatureCache:
     """Open the cache of the config's single dataset, raising ConfigError if it is incomplete."""
     cache = _CacheWriter(config, any_videos=True)
     for number in cache.incomplete:
-        file = feature_file(cache.folder, number, cache.missing(number)[0])
+        file = get_feature_path(cache.folder, number, cache.missing(number)[0])
         raise ConfigError(f"{file} is missing. Encode the clips with `demo-t2v data encode`.")
     return cache.open()
 
 
-def cached_videos(folder: Path) -> dict[str, int]:
+def get_cached_video_sizes(folder: Path) -> dict[str, int]:
     """Return the size in bytes of each video in the first cached chunk, or {} without a cache."""
-    files = sorted(folder.glob(feature_file(Path(), 0, "*").name))
+    files = sorted(folder.glob(get_feature_path(Path(), 0, "*").name))
     videos = json.loads(_read_metadata(files[0]).get("videos", "{}")) if files else {}
     return {video: stats[0] for video, stats in videos.items() if video not in (CAPTIONS, PATHS)}
 
 
-def feature_file(folder: Path, number: int, name: str) -> Path:
+def get_feature_path(folder: Path, number: int, name: str) -> Path:
     """Return the path of the cache file for feature `name` of chunk `number`."""
     return folder / f"{number:05d}.{name}.safetensors"
 

@@ -74,7 +74,7 @@ class Sample:
     """Noise (C, F, h, w) with which the training step samples the latents of `frames`."""
 
     @classmethod
-    def of(cls, caption: str, features: Mapping[str, Tensor]) -> Sample:
+    def from_features(cls, caption: str, features: Mapping[str, Tensor]) -> Sample:
         """Build a sample from the output of a `FeatureExtractor`."""
         names = ("latents", "latents_std", "content", "image", "distractor")
         floats = {name: features[name].float() if name in features else None for name in names}
@@ -125,9 +125,9 @@ class SampleSource(Protocol):
         ...
 
 
-def extract(extractor: FeatureExtractor, clip: CaptionedClip) -> Sample:
+def extract_sample(extractor: FeatureExtractor, clip: CaptionedClip) -> Sample:
     """Compute all features of a clip and return them as a sample."""
-    return Sample.of(clip.caption, extractor(clip, list(extractor.features)))
+    return Sample.from_features(clip.caption, extractor(clip, list(extractor.features)))
 
 
 class ClipSamples(NamedTuple):
@@ -191,7 +191,7 @@ class StreamedSamples:
             self.load_state_dict(self._initial_state)
         while self._num_consumed < index:
             next(self._clips)
-        return extract(self._extractor, next(self._clips))
+        return extract_sample(self._extractor, next(self._clips))
 
     def state_dict(self) -> dict[str, Any]:
         """Return the stream position after the most recent sample."""
@@ -248,7 +248,7 @@ def open_samples(config: DenoiserTrainConfig) -> SampleSource:
             _open_uncached(dataset_config, extractor)
             for dataset_config in config.for_each_dataset()
         ]
-    shapes, held_out = hold_out(
+    shapes, held_out = split_validation_clips(
         [dataset.shapes for dataset in datasets],
         config.validation_clips,
         [dataset.of_same_video for dataset in datasets],
@@ -262,7 +262,7 @@ def open_samples(config: DenoiserTrainConfig) -> SampleSource:
     return OrderedSamples(datasets, order, held_out)
 
 
-def hold_out(
+def split_validation_clips(
     shapes: Sequence[Sequence[Shape | None]],
     count: int,
     of_same_video: Sequence[Callable[[int], Iterable[int]]] = (),
@@ -317,7 +317,7 @@ def _open_cached(config: DenoiserTrainConfig) -> ClipSamples:
     }
     return ClipSamples(
         [shapes[latents] for latents in cache.shapes],
-        lambda _, clip: Sample.of(*cache[clip]),
+        lambda _, clip: Sample.from_features(*cache[clip]),
         cache.of_same_video,
     )
 
@@ -331,22 +331,24 @@ def _open_uncached(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> 
         log_bad_videos(videos.bad)
         log_video_summary(videos, config.base, config.num_steps * config.batch_size)
         clips = split_videos(videos)
-        sample = compute_samples(clips, extractor, dataset.data_seed)
+        sample = make_sample_loader(clips, extractor, dataset.data_seed)
         return ClipSamples(clips.shapes(), sample, clips.of_same_video)
     source = open_source(config, dataset)
     shape = Shape(config.num_frames, config.resolution, config.resolution)
-    sample = compute_samples(source, extractor, dataset.data_seed)
+    sample = make_sample_loader(source, extractor, dataset.data_seed)
     return ClipSamples([shape] * len(source), sample)
 
 
-def compute_samples(
+def make_sample_loader(
     source: ClipSource, extractor: FeatureExtractor, data_seed: int
 ) -> Callable[[int, int], Sample]:
     """Return a function that computes the sample for an epoch and a clip index.
 
     Each epoch samples different clips from the videos. The first epoch matches the feature cache.
     """
-    return lambda epoch, clip: extract(extractor, source.clip(clip, epoch_seed(data_seed, epoch)))
+    return lambda epoch, clip: extract_sample(
+        extractor, source.clip(clip, epoch_seed(data_seed, epoch))
+    )
 
 
 def _check_uncached_options(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> None:

@@ -20,10 +20,10 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FSDPModule, fully_shard
 
 from demo_t2v.config import ConfigError
-from demo_t2v.core.errors import Stopped
+from demo_t2v.core.errors import CommandStopped
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.distributed.model_weights import (
-    checkpoint_activations,
+    enable_gradient_checkpointing,
     full_tensor,
     load_weights,
     match_layout,
@@ -57,7 +57,7 @@ class LossScaling:
     growth_interval: int = 2000
 
 
-class TrainingStopped(Stopped):
+class TrainingStopped(CommandStopped):
     """Raised when a run stops early. The message is empty on all ranks except rank 0."""
 
 
@@ -107,7 +107,7 @@ class Engine:
         self.device: torch.device = accelerator.device
         self.micro_batch_size = micro_batch_size(config, self.world)
         if config.gradient_checkpointing:
-            checkpoint_activations(task.model)
+            enable_gradient_checkpointing(task.model)
         self.loss_module = LossModule(task, self.device, PRECISIONS[config.mixed_precision])
         self.scaler = torch.amp.GradScaler(
             self.device.type,
@@ -216,10 +216,10 @@ class Engine:
             loss.backward()  # type: ignore[no-untyped-call]
         norm = full_tensor(nn.utils.clip_grad_norm_(list(self.parameters.values()), math.inf))
         self.zero_grad()
-        mean, norms = self.mean(loss.detach(), norm)
+        mean, norms = self.mean_across_ranks(loss.detach(), norm)
         return mean if math.isfinite(norms) else math.nan
 
-    def mean(self, *values: Tensor | float) -> list[float]:
+    def mean_across_ranks(self, *values: Tensor | float) -> list[float]:
         """Average each value across ranks (collective)."""
         numbers = [float(value) for value in values]
         if self.world == 1:
@@ -228,11 +228,11 @@ class Engine:
         means: list[float] = self.accelerator.reduce(stacked, "mean").tolist()
         return means
 
-    def any(self, flag: bool) -> bool:
+    def any_rank(self, flag: bool) -> bool:
         """Return True if `flag` is set on any rank (collective)."""
-        return self.mean(float(flag))[0] > 0
+        return self.mean_across_ranks(float(flag))[0] > 0
 
-    def stopped(self, message: str, code: int) -> TrainingStopped:
+    def make_stop_error(self, message: str, code: int) -> TrainingStopped:
         """Create the exception that each rank raises to stop the run."""
         return TrainingStopped(message if self.main else "", code)
 

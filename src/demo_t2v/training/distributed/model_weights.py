@@ -105,7 +105,7 @@ def to_device(batch: Any, device: torch.device) -> Any:
     return batch
 
 
-def checkpoint_activations(model: nn.Module) -> None:
+def enable_gradient_checkpointing(model: nn.Module) -> None:
     """Enable gradient checkpointing on every submodule that supports it.
 
     Raises ConfigError if no submodule does.

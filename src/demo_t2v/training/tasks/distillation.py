@@ -21,7 +21,7 @@ from demo_t2v.diffusion.noise import NoiseProcess
 from demo_t2v.diffusion.schedulers import make_scheduler
 from demo_t2v.losses.motion import video_motion
 from demo_t2v.losses.objective import DenoiserBatch
-from demo_t2v.model_zoo.adapted import save_adapted
+from demo_t2v.model_zoo.adapted import save_adapted_model
 from demo_t2v.model_zoo.checkpoint_pipeline import describe_pipeline
 from demo_t2v.models.text import TextStates
 from demo_t2v.pipeline import DemoPipeline
@@ -100,7 +100,9 @@ class DistillationTask(DenoiserTask):
             noised = self.noise_scheduler.add_noise(batch.latents, batch.noise, timesteps)
             latents = torch.where(real[:, None, None, None, None], noised, latents)
             prediction = student_fn(latents, timestep).float()
-            clean, _ = NoiseProcess(self.scheduler).clean_and_noise(prediction, latents, timesteps)
+            clean, _ = NoiseProcess(self.scheduler).recover_latents_and_noise(
+                prediction, latents, timesteps
+            )
             alpha_bar = self.scheduler.alphas_cumprod[timestep]
             with torch.no_grad():
                 count = self.options.solver_steps
@@ -157,7 +159,7 @@ class DistillationTask(DenoiserTask):
         self.teacher.to(device)  # the engine only moves trainable models
         ids = self.null_ids.to(device)
         with torch.no_grad():
-            negative = self.teacher.text_conditioner().states(ids).repeat(len(states.content))
+            negative = self.teacher.text_conditioner().encode_ids(ids).repeat(len(states.content))
         return self.teacher.prepare_denoiser(states, negative, self.guider, strength)
 
     def pipeline(self) -> DemoPipeline:
@@ -197,4 +199,4 @@ class DistillationTask(DenoiserTask):
             self.pipeline().save_pretrained(folder)
         else:
             assert self.config.base is not None
-            save_adapted(self.pipeline(), folder, self.config.base.resolve())
+            save_adapted_model(self.pipeline(), folder, self.config.base.resolve())

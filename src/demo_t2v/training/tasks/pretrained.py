@@ -16,7 +16,7 @@ from demo_t2v.config.inference import ALL_NOISE_LEVELS
 from demo_t2v.data.clips.captions import read_captions
 from demo_t2v.loaders.model_folder import (
     component_folder,
-    init_arguments,
+    get_init_arguments,
     load_network,
 )
 from demo_t2v.model_zoo.model import read_negative_prompt
@@ -89,10 +89,10 @@ def make_denoiser(config: DenoiserTrainConfig, latents: Sequence[int]) -> DemoUN
         new: DemoUNet = build(DemoUNet, {**fixed, **config.model})
         return new
     base = load_network(DemoUNet, config.base / "unet", dtype=torch.float32)
-    sizes = init_arguments(base) | {"sample_size": side, "sample_frames": frames}
+    sizes = get_init_arguments(base) | {"sample_size": side, "sample_frames": frames}
     unet: DemoUNet = build(DemoUNet, {**sizes, **config.model})
     try:
-        return unet.start_from(base)
+        return unet.init_from_base(base)
     except RuntimeError as error:  # the message has a header, then one line per mismatched tensor
         first = str(error).strip().splitlines()[1].strip()
         raise ConfigError(
