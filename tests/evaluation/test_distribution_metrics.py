@@ -24,15 +24,15 @@ from demo_t2v.evaluation.distances import (
     kernel_distance,
 )
 from demo_t2v.evaluation.errors import EvaluationError, TooFewVideosError
+from demo_t2v.evaluation.extractors.base import VideoFeatureExtractor
+from demo_t2v.evaluation.extractors.i3d import I3D
+from demo_t2v.evaluation.extractors.inception import InceptionV3
+from demo_t2v.evaluation.extractors.videomae import VideoMAE
 from demo_t2v.evaluation.measured_video import MeasuredVideo, MetricOutput
 from demo_t2v.evaluation.measurement import measure
 from demo_t2v.evaluation.metrics import fid as fid_file
 from demo_t2v.evaluation.metrics import fvd as fvd_file
 from demo_t2v.evaluation.metrics import kid as kid_file
-from demo_t2v.evaluation.networks.i3d import I3D
-from demo_t2v.evaluation.networks.inception import InceptionV3
-from demo_t2v.evaluation.networks.network import VideoFeatureExtractor
-from demo_t2v.evaluation.networks.videomae import VideoMAE
 from demo_t2v.evaluation.results import read_results
 from demo_t2v.evaluation.stored_features import FeatureFile
 from demo_t2v.evaluation.videos import VideoClip, VideoSource

@@ -13,20 +13,20 @@ import pytest
 from demo_t2v.config import ConfigError
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.all_metrics import FeatureExtractorConfig, make_metrics
-from demo_t2v.evaluation.errors import EvaluationError
-from demo_t2v.evaluation.measurement import measure
-from demo_t2v.evaluation.protocol import (
+from demo_t2v.evaluation.benchmark_config import (
     find_benchmark_config,
     list_builtin_benchmarks,
     load_benchmark_config,
     split_overrides,
 )
-from demo_t2v.evaluation.protocol_run import (
+from demo_t2v.evaluation.benchmark_run import (
     RESIZING,
     BenchmarkRun,
     hash_prompts,
     read_benchmark_prompts,
 )
+from demo_t2v.evaluation.errors import EvaluationError
+from demo_t2v.evaluation.measurement import measure
 from demo_t2v.evaluation.results import read_results
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
 from demo_t2v.evaluation.synthetic.scoring import sprite_score

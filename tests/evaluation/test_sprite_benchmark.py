@@ -17,7 +17,7 @@ import pytest
 from PIL import Image
 
 from demo_t2v.data.video import write_video
-from demo_t2v.evaluation import processes
+from demo_t2v.evaluation import parallel
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.model_card import CardInfo, build_front_matter
 from demo_t2v.evaluation.synthetic import prompts, scoring
@@ -210,8 +210,8 @@ def test_generated_videos_are_matched_by_the_manifest(tmp_path):
 def test_videos_are_scored_in_several_processes(tmp_path, monkeypatch):
     """Forks to skip the imports. The next test spawns real worker processes."""
     fork = multiprocessing.get_context("fork")
-    monkeypatch.setattr(processes, "get_context", lambda _: fork)
-    monkeypatch.setattr(processes, "MIN_ITEMS_PER_PROCESS", 1)
+    monkeypatch.setattr(parallel, "get_context", lambda _: fork)
+    monkeypatch.setattr(parallel, "MIN_ITEMS_PER_PROCESS", 1)
     for prompt in PROMPTS[:2]:
         save(tmp_path, prompt.id, clip(prompt))
     done: list[None] = []

@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import NoReturn
 
 IMPORTS = ("demo_t2v.cli", "demo_t2v.pipeline", "demo_t2v.inference.runner")
-IMPORTS += ("demo_t2v.training.trainer", "demo_t2v.evaluation.protocol_run", "gradio")
+IMPORTS += ("demo_t2v.training.trainer", "demo_t2v.evaluation.benchmark_run", "gradio")
 PROGRAMS = {
     "demo-t2v": "demo_t2v",
     "torchrun": "torch.distributed.run",

@@ -12,9 +12,9 @@ from unittest.mock import patch
 import numpy as np
 import torch
 
+from demo_t2v.evaluation.extractors.inception import InceptionV3
 from demo_t2v.evaluation.measurement import measure
 from demo_t2v.evaluation.metrics.fid import METRIC
-from demo_t2v.evaluation.networks.inception import InceptionV3
 from demo_t2v.evaluation.videos import VideoSource
 from helpers.reference_packages import import_references
 

@@ -23,7 +23,7 @@ from torch.utils.cpp_extension import get_default_build_root
 
 from demo_t2v.cli import app
 from demo_t2v.config import ConfigError, InferenceConfig, load
-from demo_t2v.evaluation.protocol import list_builtin_benchmarks
+from demo_t2v.evaluation.benchmark_config import list_builtin_benchmarks
 from demo_t2v.evaluation.synthetic.score import read_report
 from demo_t2v.training.config import (
     AnyTrainConfig,

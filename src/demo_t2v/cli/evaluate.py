@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from demo_t2v.cli.benchmark import BenchmarkGroup, protocol
 from demo_t2v.cli.disentanglement import disentanglement
 from demo_t2v.cli.options import add_config_options, collect_explicit_options
-from demo_t2v.cli.protocol import BenchmarkGroup, protocol
 from demo_t2v.cli.report import report
 from demo_t2v.cli.sensitivity import sensitivity
 from demo_t2v.cli.terminal import print_tables, progress
@@ -19,8 +19,8 @@ from demo_t2v.cli.vbench import vbench
 from demo_t2v.config import load
 from demo_t2v.config.inference import schema_options
 from demo_t2v.core.atomic_io import check_writable
+from demo_t2v.evaluation.benchmark_config import FeatureExtractorConfig
 from demo_t2v.evaluation.errors import EvaluationError
-from demo_t2v.evaluation.protocol import FeatureExtractorConfig
 from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL, built_in_folder
 from demo_t2v.model_zoo.resolve import resolve

@@ -4,7 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
+from demo_t2v.evaluation.benchmark_config import FeatureExtractorConfig
 from demo_t2v.evaluation.errors import MissingWeightsError
+from demo_t2v.evaluation.extractors.base import VideoFeatureExtractor
+from demo_t2v.evaluation.extractors.clip import ClipEmbedder
+from demo_t2v.evaluation.extractors.dino import Dino
+from demo_t2v.evaluation.extractors.flow import VideoFlow
+from demo_t2v.evaluation.extractors.i3d import I3D
+from demo_t2v.evaluation.extractors.inception import InceptionV3
+from demo_t2v.evaluation.extractors.videomae import VideoMAE
 from demo_t2v.evaluation.metrics import (
     clip_consistency,
     clipsim,
@@ -19,14 +27,6 @@ from demo_t2v.evaluation.metrics import (
     warp_error,
 )
 from demo_t2v.evaluation.metrics.metric import Metric, format_variant_name
-from demo_t2v.evaluation.networks.clip import ClipEmbedder
-from demo_t2v.evaluation.networks.dino import Dino
-from demo_t2v.evaluation.networks.flow import VideoFlow
-from demo_t2v.evaluation.networks.i3d import I3D
-from demo_t2v.evaluation.networks.inception import InceptionV3
-from demo_t2v.evaluation.networks.network import VideoFeatureExtractor
-from demo_t2v.evaluation.networks.videomae import VideoMAE
-from demo_t2v.evaluation.protocol import FeatureExtractorConfig
 from demo_t2v.evaluation.results import MetricResult
 
 _FLOW_METRICS = (flow_score.METRIC, dynamic_degree.METRIC, warp_error.METRIC)

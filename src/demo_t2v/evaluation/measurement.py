@@ -16,7 +16,7 @@ from demo_t2v.data.video import Sampling
 from demo_t2v.evaluation.errors import EvaluationError, TooFewVideosError
 from demo_t2v.evaluation.measured_video import MeasuredVideo, MetricOutput
 from demo_t2v.evaluation.metrics.metric import Metric
-from demo_t2v.evaluation.processes import map_in_processes
+from demo_t2v.evaluation.parallel import map_in_processes
 from demo_t2v.evaluation.results import MetricResult, Results, package_versions
 from demo_t2v.evaluation.stored_features import FeatureFile
 from demo_t2v.evaluation.videos import VideoClip, VideoSource, check_frames

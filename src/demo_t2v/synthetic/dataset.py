@@ -203,25 +203,6 @@ def extract_motion_phrase(caption: str) -> str | None:
     return next((phrase for phrase in phrases if phrase is not None), None)
 
 
-def draw_clip(
-    world: DatasetName,
-    rng: np.random.Generator,
-    resolution: int,
-    frames: int = 16,
-    still: bool = False,
-    alone: bool = False,
-) -> SyntheticClip:
-    """Call `SyntheticDataset.sample_clip` on the dataset named `world`."""
-    return get_dataset(world).sample_clip(rng, resolution, frames, still=still, alone=alone)
-
-
-def draw_pair(
-    world: DatasetName, rng: np.random.Generator, resolution: int, taught_side: int
-) -> FramePair:
-    """Call `SyntheticDataset.sample_frame_pair` on the dataset named `world`."""
-    return get_dataset(world).sample_frame_pair(rng, resolution, taught_side)
-
-
 def _find_dataset_by_words(words: Sequence[str]) -> SyntheticDataset | None:
     """Return the dataset whose words are best covered by `words`, if the coverage is sufficient."""
     if not words:

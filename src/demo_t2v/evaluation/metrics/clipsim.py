@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from demo_t2v.evaluation.extractors.clip import ClipEmbedder
 from demo_t2v.evaluation.metrics.metric import Metric
-from demo_t2v.evaluation.networks.clip import ClipEmbedder
 from demo_t2v.evaluation.videos import VideoClip
 
 

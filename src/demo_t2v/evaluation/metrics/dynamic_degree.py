@@ -8,8 +8,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
+from demo_t2v.evaluation.extractors.flow import TOP_FLOW_FRACTION, VideoFlow
 from demo_t2v.evaluation.metrics.metric import Metric
-from demo_t2v.evaluation.networks.flow import TOP_FLOW_FRACTION, VideoFlow
 from demo_t2v.evaluation.statistics import summarize_percentage
 from demo_t2v.evaluation.videos import VideoClip
 

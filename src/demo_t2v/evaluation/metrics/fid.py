@@ -6,7 +6,7 @@ Each frame is one sample, represented by the 2,048 features of InceptionV3's fin
 from __future__ import annotations
 
 from demo_t2v.evaluation.distances import FRECHET, frechet_from_videos
+from demo_t2v.evaluation.extractors.base import features
 from demo_t2v.evaluation.metrics.metric import Metric
-from demo_t2v.evaluation.networks.network import features
 
 METRIC = Metric("FID", features, "lower", frechet_from_videos, FRECHET, needs_real=True)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from demo_t2v.evaluation.extractors.flow import VideoFlow
 from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.evaluation.metrics.metric import Metric
-from demo_t2v.evaluation.networks.flow import VideoFlow
 from demo_t2v.evaluation.statistics import Estimate, summarize_mean
 from demo_t2v.evaluation.videos import VideoClip
 

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from demo_t2v.evaluation.distances import FRECHET, frechet_from_videos
+from demo_t2v.evaluation.extractors.base import features
 from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.evaluation.metrics.metric import Metric
-from demo_t2v.evaluation.networks.network import features
 from demo_t2v.evaluation.statistics import Estimate
 
 

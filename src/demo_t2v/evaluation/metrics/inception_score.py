@@ -9,8 +9,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.evaluation.distances import SPLITS, inception_score
+from demo_t2v.evaluation.extractors.inception import InceptionV3
 from demo_t2v.evaluation.metrics.metric import Metric
-from demo_t2v.evaluation.networks.inception import InceptionV3
 from demo_t2v.evaluation.videos import VideoClip
 
 

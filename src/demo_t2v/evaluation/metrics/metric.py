@@ -11,7 +11,7 @@ from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.evaluation.statistics import Estimate, summarize_mean
 
 if TYPE_CHECKING:
-    from demo_t2v.evaluation.networks.network import VideoFeatureExtractor
+    from demo_t2v.evaluation.extractors.base import VideoFeatureExtractor
 
 Better = Literal["higher", "lower", ""]
 """The direction in which a metric improves, or "" if neither direction is better."""

@@ -5,8 +5,8 @@ VBench uses DINO ViT-B/16 features. We use DINOv2, so the values are not directl
 
 from __future__ import annotations
 
+from demo_t2v.evaluation.extractors.dino import Dino
 from demo_t2v.evaluation.metrics.metric import Metric
-from demo_t2v.evaluation.networks.dino import Dino
 from demo_t2v.evaluation.videos import VideoClip
 
 

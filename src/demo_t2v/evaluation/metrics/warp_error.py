@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from demo_t2v.evaluation.extractors.flow import VideoFlow
 from demo_t2v.evaluation.metrics.metric import Metric
-from demo_t2v.evaluation.networks.flow import VideoFlow
 from demo_t2v.evaluation.videos import VideoClip
 
 

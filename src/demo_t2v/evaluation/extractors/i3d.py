@@ -13,7 +13,7 @@ from demo_t2v.core.devices import process_device
 from demo_t2v.core.weight_files import find_weight_file
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, reading
-from demo_t2v.evaluation.networks.network import Features, VideoFeatureExtractor
+from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
 
 FILE: Final = "i3d_torchscript.pt"
 WEIGHTS: Final = (

@@ -13,8 +13,7 @@ from demo_t2v.cli.reporting import run_workload
 from demo_t2v.cli.terminal import print_tables, progress
 from demo_t2v.config.inference import inference_options, schema_options
 from demo_t2v.core.errors import CommandStopped
-from demo_t2v.evaluation.errors import EvaluationError
-from demo_t2v.evaluation.protocol import (
+from demo_t2v.evaluation.benchmark_config import (
     FIXED,
     BenchmarkConfig,
     find_benchmark_config,
@@ -22,6 +21,7 @@ from demo_t2v.evaluation.protocol import (
     load_benchmark_config,
     split_overrides,
 )
+from demo_t2v.evaluation.errors import EvaluationError
 
 _COMMAND: Final = "protocol"
 _OPTIONS: Final = schema_options(BenchmarkConfig)
@@ -85,7 +85,7 @@ def protocol(
     settings = load_benchmark_config(
         file, benchmark_overrides, {k: v for k, v in flags.items() if k in keys}
     )
-    from demo_t2v.evaluation.protocol_run import BenchmarkRun
+    from demo_t2v.evaluation.benchmark_run import BenchmarkRun
     from demo_t2v.evaluation.results import build_results_table
 
     run = BenchmarkRun.prepare(

@@ -16,7 +16,7 @@ from demo_t2v.core.devices import process_device
 from demo_t2v.core.extras import install_command
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, reading
-from demo_t2v.evaluation.networks.network import Features, VideoFeatureExtractor
+from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
 
 WEIGHTS: Final = (
     "torch-fidelity's weights-inception-2015-12-05-6726825d.pth "

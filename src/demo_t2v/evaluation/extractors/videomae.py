@@ -14,7 +14,7 @@ from demo_t2v.core.devices import process_device
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError
-from demo_t2v.evaluation.networks.network import Features, VideoFeatureExtractor
+from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
 from demo_t2v.loaders.model_folder import ModelError, load_network, network_files
 from demo_t2v.model_zoo.readers import read_json_object
 from demo_t2v.model_zoo.resolve import resolve_component

@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor
 from transformers import Dinov2Model
 
-from demo_t2v.evaluation.networks.network import ImageFeatureExtractor
+from demo_t2v.evaluation.extractors.base import ImageFeatureExtractor
 
 
 class Dino(ImageFeatureExtractor):

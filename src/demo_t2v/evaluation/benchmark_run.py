@@ -17,10 +17,10 @@ from demo_t2v.config.inference import video_settings
 from demo_t2v.core.devices import free_memory
 from demo_t2v.data.video import Sampling
 from demo_t2v.evaluation.all_metrics import make_metrics
+from demo_t2v.evaluation.benchmark_config import BenchmarkConfig
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.measurement import check_videos, measure
 from demo_t2v.evaluation.metrics.metric import Metric
-from demo_t2v.evaluation.protocol import BenchmarkConfig
 from demo_t2v.evaluation.results import MetricResult, Results, read_results, save_results
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
 from demo_t2v.evaluation.synthetic.scoring import sprite_score

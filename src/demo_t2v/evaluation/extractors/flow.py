@@ -18,7 +18,7 @@ from demo_t2v.core.atomic_io import digest
 from demo_t2v.core.devices import process_device
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError
-from demo_t2v.evaluation.networks.network import Features, VideoFeatureExtractor
+from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
 from demo_t2v.evaluation.videos import VideoClip
 from demo_t2v.losses.optical_flow import FlowEstimator, Raft, lucas_kanade, warp
 

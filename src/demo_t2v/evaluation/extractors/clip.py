@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.nn import functional as F
 from transformers import CLIPModel, SiglipModel, SiglipTokenizer
 
-from demo_t2v.evaluation.networks.network import ImageFeatureExtractor
+from demo_t2v.evaluation.extractors.base import ImageFeatureExtractor
 from demo_t2v.training.data.features import load_tokenizer
 
 
