@@ -226,7 +226,7 @@ def test_videos_are_scored_in_several_processes(tmp_path, monkeypatch):
 @needs_proc
 def test_ctrl_c_prints_one_line_while_workers_start(tmp_path):
     """Signals the whole process group, as a terminal does, while the workers are importing."""
-    for prompt in list_prompts()[: 2 * processes.MIN_ITEMS_PER_PROCESS]:
+    for prompt in list_prompts()[: 2 * parallel.MIN_ITEMS_PER_PROCESS]:
         save(tmp_path / "videos", f"{prompt.id}.gif", np.zeros((8, 32, 32, 3), np.uint8), 8, "gif")
     program = "import os, runpy; os.setsid(); print(os.getpid(), flush=True); "
     program += "runpy.run_module('demo_t2v', run_name='__main__', alter_sys=True)"

@@ -315,7 +315,10 @@ def test_inference_uses_the_configured_dtype(tmp_path: Path) -> None:
         ([], "must contain a JSON object"),
         ({"zero_optimization": {"stage": 2}}, "stage must be 0 or 3"),
         ({"optimizer": {"type": "Adam"}}, "only applies to training"),
-        ({"fp16": {"enabled": True}}, "fp16 cannot be enabled here. Set `dtype`"),
+        (
+            {"fp16": {"enabled": True}},
+            "fp16 cannot be enabled in the DeepSpeed config. Set `dtype`",
+        ),
         ({"bf16": True}, "bf16 must be a JSON object"),
     ],
 )
@@ -331,7 +334,9 @@ def test_inference_options_incompatible_with_deepspeed_are_rejected(
     change: dict[str, object],
 ) -> None:
     file = ROOT / "configs" / "deepspeed" / "inference.json"
-    with pytest.raises(ConfigError, match="cannot be combined with lora, offload or max_memory"):
+    with pytest.raises(
+        ConfigError, match="cannot be combined with `lora`, `offload` or `max_memory`"
+    ):
         read_settings(file, INFERENCE.model_copy(update=change))
 
 

@@ -145,7 +145,7 @@ score_sprites = evaluate.command(
 
 
 def _infer_dataset(model: str, fallback: DatasetName | None, needs_weights: bool) -> DatasetName:
-    """Return the model's dataset. The model is downloaded only if `needs_weights` is set."""
+    """Infer the model's training dataset, downloading the model only if `needs_weights` is set."""
     from demo_t2v.synthetic.dataset import find_model_dataset  # imports numpy
 
     folder = built_in_folder(model) or Path(model)

@@ -160,7 +160,7 @@ def explain_stop(
 
 
 def _compare_losses(metrics: Path, checkpoint: Path | None) -> str:
-    """Format the checkpoint's loss next to the initial loss, to reveal earlier divergence."""
+    """Format the checkpoint's loss and the initial loss, so that users can spot divergence."""
     if checkpoint is None:
         return ""
     lines, until = read_records(metrics), int(checkpoint.name)

@@ -49,7 +49,9 @@ def read_settings(file: Path, config: InferenceConfig) -> dict[str, Any]:
     if not isinstance(settings, dict):
         raise ConfigError(f"{file} must contain a JSON object.")
     if config.lora or config.offload != "none" or config.max_memory is not None:
-        raise ConfigError("deepspeed_config cannot be combined with lora, offload or max_memory.")
+        raise ConfigError(
+            "`deepspeed_config` cannot be combined with `lora`, `offload` or `max_memory`."
+        )
     zero = settings.setdefault("zero_optimization", {"stage": 0})
     if not isinstance(zero, dict) or zero.get("stage", 0) not in (0, 3):
         raise ConfigError(f"{file}: zero_optimization.stage must be 0 or 3 for inference.")
@@ -63,8 +65,8 @@ def read_settings(file: Path, config: InferenceConfig) -> dict[str, Any]:
             raise ConfigError(f"{file}: {key} must be a JSON object.")
         if precision.get("enabled") not in (None, "auto", False):
             raise ConfigError(
-                f"{file}: {key} cannot be enabled here. Set `dtype` in the YAML config or pass "
-                "--dtype."
+                f"{file}: {key} cannot be enabled in the DeepSpeed config. Set `dtype` in the YAML "
+                "config or pass --dtype."
             )
     enabled = {"bfloat16": "bf16", "float16": "fp16"}.get(
         resolve_device(config.device, config.dtype)[1]

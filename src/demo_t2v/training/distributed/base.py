@@ -123,7 +123,7 @@ class Engine:
         self._make_optimizer()
 
     def _make_optimizer(self) -> None:
-        """Create the optimizer and EMA. Call this after wrapping, which may replace parameters."""
+        """Create the optimizer and EMA. Wrap the model first, as that may replace parameters."""
         self.optimizer: Any = make_optimizer(
             self.task.model, self.task.parameter_groups(), self.config
         )

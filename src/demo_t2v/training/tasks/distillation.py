@@ -123,7 +123,7 @@ class DistillationTask(DenoiserTask):
         return loss + weight * motion_loss, metrics | {"video_motion": motion_loss.item()}
 
     def _sample_conditions(self, count: int, device: torch.device) -> tuple[Tensor, Tensor, float]:
-        """Sample masks (B,) for swapped motion prompts and real latents, and a motion strength."""
+        """Sample the prompt-swap mask (B,), the real-latent mask (B,) and a motion strength."""
         options = self.options
         uniform = torch.rand(count + 1, 2)
         other = uniform[:count, 0] < options.p_other_motion
@@ -135,7 +135,7 @@ class DistillationTask(DenoiserTask):
 
     @torch.no_grad()
     def _encode_prompts(self, batch: DenoiserBatch, other: Tensor) -> TextStates:
-        """Encode the prompts, using another clip's motion prompt where `other` is True."""
+        """Encode the prompts. Samples selected by `other` use another clip's motion prompt."""
         ids = batch.motion_ids
         swapped = other.view(-1, *[1] * (ids.ndim - 1))
         ids = torch.where(swapped, ids.roll(1, dims=0), ids)
