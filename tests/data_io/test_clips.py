@@ -237,8 +237,8 @@ def test_folders_without_videos_or_captions(clips: Path, tmp_path: Path) -> None
     assert message(clips).startswith("1 of 2 clips have no caption (day/a.mov). Add")
     (clips / "b.txt").unlink()
     for name in ("a.csv", "b.csv"):
-        (clips / name).touch()
-    assert message(clips) == "contains several tables (a.csv, b.csv). Keep only the caption table."
+        (clips / name).write_text("video,caption\nb.MP4,a dog\n")
+    assert message(clips).startswith("contains several caption tables (a.csv, b.csv). Choose one")
     (tmp_path / "empty").mkdir()
     assert message(tmp_path / "empty").startswith("contains no videos (avi, gif, ")
 
@@ -275,7 +275,10 @@ def test_missing_videos_are_counted_and_skipped(
     captions = write_csv(tmp_path / "a.csv", [("videoid", "name"), *rows])
     clips = VideoClips(captions, videos, max_bad_share=0, **SMALL)
     line = f"{captions}: 399 of 400 videos are missing in {videos}: gone0, gone1, gone2, ..."
-    assert clips.missing() == line
+    assert clips.describe_missing() == (
+        f"{line} (tried {videos}/gone0.mp4). Check the video folder and the path column "
+        "(--path-column)."
+    )
     assert {clips.clip(row, 0).key for row in range(0, 400, 40)} == {"1"}
     assert clips.bad.reasons == {}
     monkeypatch.setattr("demo_t2v.data.clips.video_clips._MAX_CHECKED_ROWS", 100)
@@ -316,7 +319,7 @@ def test_a_bad_video_counts_once(tmp_path: Path, videos: Path, bad: int, ends: b
     [
         ("", "is empty. It must have a `videoid` column."),
         ("videoid,name\n", "has a header but lists no videos"),
-        ("videoid,size\n1,a\n", "has no `name` column. Found these columns: videoid, size"),
+        ("videoid,size\n1,a\n", "has no caption column. Found these columns: videoid, size"),
         (
             "videoid,name\n1,a dog, running\n",
             "row 1 (line 2): Expected 2 columns, but found 3. Quote",

@@ -30,7 +30,7 @@ MODULES: Final[Mapping[str, str | tuple[str, ...]]] = {
     "core.moved_names": "_compat.aliases",
     "data.bad_videos": "data.clips.bad_videos",
     "data.buckets": "data.clips.buckets",
-    "data.caption_files": "data.clips.caption_files",
+    "data.caption_files": "_compat.caption_files",
     "data.captions": "data.clips.captions",
     "data.clip_source": "data.clips.source",
     "data.csv_rows": "_compat.csv_rows",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -45,14 +45,18 @@ def sprites(
 
 @data.command()
 def shards(
-    csv: Annotated[Path, typer.Option(metavar="FILE", help="Caption table.")],
+    *,
+    csv: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Caption table. Default: the captions in --videos."),
+    ] = None,
     videos: Annotated[Path, typer.Option(metavar="DIR", help="Folder that contains the videos.")],
     out: Annotated[Path, typer.Option(metavar="DIR", help="Output folder. Must not exist yet.")],
     path_column: Annotated[
-        str | None, typer.Option(help="Video path column. Default: videoid.")
+        str | None, typer.Option(help="Video path column. Default: detected.")
     ] = None,
     caption_column: Annotated[
-        str | None, typer.Option(help="Caption column. Default: name.")
+        str | None, typer.Option(help="Caption column. Default: detected.")
     ] = None,
     max_bad_share: Annotated[
         float | None, typer.Option(help="Maximum fraction of unusable videos. Default: 0.1.")
@@ -64,8 +68,11 @@ def shards(
     from demo_t2v.data.clips import VideoClips
     from demo_t2v.data.clips.shards import write_shards
 
-    columns = drop_none(path_column=path_column, caption_column=caption_column)
-    source = VideoClips(csv, videos, **columns, **drop_none(max_bad_share=max_bad_share))
+    columns: dict[str, Any] = drop_none(path_column=path_column, caption_column=caption_column)
+    if caption_column:
+        columns.setdefault("path_column", None)  # so that `name` is not taken for WebVid's default
+    source = VideoClips(csv or videos, videos, **columns, **drop_none(max_bad_share=max_bad_share))
+    typer.echo(source.pairing, err=True)
     written = write_shards(source, out, **drop_none(megabytes=megabytes, seed=seed))
     _print_skipped([f"{key}: {reason}" for key, reason in source.bad.reasons.items()])
     typer.echo(f"{written} videos", err=True)

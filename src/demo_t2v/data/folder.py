@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import struct
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Final
@@ -119,6 +120,30 @@ def find_clips(files: Sequence[Path]) -> list[Path]:
         return get_media_type(file) == "video"
 
     return sorted(filter(is_clip, files), key=lambda file: not has_common_extension(file))
+
+
+def find_frame_folders(folder: Path, files: Iterable[Path], videos: Collection[Path]) -> set[Path]:
+    """Find the subfolders of `folder` that hold the frames of one uncaptioned video each.
+
+    Images next to videos or named after videos are previews, and a single image is not a video.
+    Formats other than PNG count only if they are numbered and there are no video files.
+    """
+    with_videos, video_names = {video.parent for video in videos}, {video.stem for video in videos}
+    images: dict[Path, list[Path]] = {}
+    for file in files:
+        if file.suffix.lower() in IMAGE_EXTENSIONS and file.parent not in with_videos:
+            images.setdefault(file.parent, []).append(file)
+    images.pop(folder, None)
+
+    def holds_frames(found: Sequence[Path]) -> bool:
+        names = {file.stem for file in found if file.suffix.lower() == ".png"}
+        if not names and not videos and len({re.sub(r"\d+", "0", f.name) for f in found}) == 1:
+            names = {file.stem for file in found}
+        is_numbered = all(map(str.isdecimal, names))
+        are_previews = names == video_names if is_numbered else names <= video_names
+        return len(names) > 1 and not are_previews
+
+    return {parent for parent, found in images.items() if holds_frames(found)}
 
 
 def _read_start(file: Path) -> bytes:

@@ -40,6 +40,10 @@ _MEDIA_FILE_NAME: Final = re.compile(
     r"\.(avi|gif|jpe?g|m4v|mkv|mov|mp4|png|webm|webp)\s*$", re.IGNORECASE
 )
 """Matches a video or image file name, which indicates a data row rather than a header."""
+_UNQUOTED_PAIR: Final = re.compile(r'.*\|\|\||[^,;"]+\.\w{3,4},[^"]*, ')
+"""Matches `file|||text`, or a file name followed by a sentence with unquoted commas."""
+_DECLARED_DELIMITER: Final = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
+"""Matches the line with which Excel declares the delimiter."""
 _IN_QUOTES: Final = re.compile(
     r"""(?:"((?:[^"]|"")+)"|'([^']+)'|[\u201c\u201e\xab]([^\u201c-\u201e\xab\xbb]+)[\u201c\u201d\xbb]),?"""
 )
@@ -64,6 +68,18 @@ class Row(NamedTuple):
     """One value per requested column, or None if the cell is missing."""
     number: int
     """1-based row number. Comment rows are counted too."""
+
+
+class Record(NamedTuple):
+    """A non-blank table row with all of its columns."""
+
+    where: str
+    values: Sequence[Any]
+    number: int
+    header: tuple[str, ...]
+    """Column names as written in the file. Empty if the table has no header."""
+    indices: Sequence[int | None] = ()
+    """Index in `values` of each requested column."""
 
 
 class TableColumn(NamedTuple):
@@ -99,42 +115,37 @@ class Table:
     """Warn about columns that are not used."""
     others: Sequence[TableColumn] = ()
     """Alternative names for `columns`, tried if a required column is not found."""
+    any_header: bool = False
+    """Accept a header without the required columns, for callers that inspect all `records`."""
 
     def rows(self, stream: BinaryIO) -> Iterator[Row]:
-        """Yield the rows of a seekable stream.
+        """Yield the requested columns of each row of a seekable stream.
 
         Rows with a spreadsheet error in a required cell are skipped with a warning. Raises
         UserError if the table is unreadable, lacks a required column, or has a row with too many
         cells.
         """
-        for row in self._parse_rows(stream):
-            if not any(map(_SHEET_ERROR.fullmatch, map(str, row.cells))):
-                yield row
-                continue
-            errors = {
-                index: found[1]
-                for index, cell in enumerate(row.cells)
-                if isinstance(cell, str) and (found := _SHEET_ERROR.fullmatch(cell))
-            }
-            required = [text for index, text in errors.items() if self.columns[index].required]
-            if required:
-                if rank() == 0:
-                    _log.warning(
-                        "%s: Skipping this row because a cell contains the error %s.",
-                        row.where,
-                        required[0],
-                    )
-            elif others := [index for index, text in errors.items() if text != "#N/A"]:
-                name, value = self.columns[others[0]].names[0], errors[others[0]]
-                raise UserError(
-                    f"{row.where}: Column `{name}` contains the error {value}. Fix or clear the "
-                    "cell."
-                )
-            else:
-                cells = [None if index in errors else cell for index, cell in enumerate(row.cells)]
-                yield row._replace(cells=cells)
+        yield from filter(None, map(self.select, self.records(stream)))
 
-    def _parse_rows(self, stream: BinaryIO) -> Iterator[Row]:
+    def select(self, record: Record) -> Row | None:
+        """Select the requested columns, or return None if a required cell contains an error."""
+        cells = _select_cells(record.values, record.indices)
+        errors = {index: error for index, cell in enumerate(cells) if (error := sheet_error(cell))}
+        for index, error in errors.items():
+            if self.columns[index].required:
+                warn_about_sheet_error(record.where, error)
+                return None
+        for index, error in errors.items():
+            if error != "#N/A":
+                raise UserError(
+                    f"{record.where}: Column `{self.columns[index].names[0]}` contains the error "
+                    f"{error}. Fix or clear the cell."
+                )
+            cells[index] = None
+        return Row(record.where, cells, record.number)
+
+    def records(self, stream: BinaryIO) -> Iterator[Record]:
+        """Iterate over the rows of a seekable stream with all columns. See `rows` for errors."""
         start = stream.read(4)
         stream.seek(0)
         if start in _WORKBOOK_SIGNATURES:
@@ -186,15 +197,16 @@ class Table:
                 )
                 if not names:
                     raise UserError(f"{self.name} is empty. It must have a {needed} column.")
-                raise UserError(
-                    f"{self.name} has no {needed} column. Found these columns: {names:.100}"
-                )
+                if not self.any_header:
+                    raise UserError(
+                        f"{self.name} has no {needed} column. Found these columns: {names:.100}"
+                    )
         unused = [_format_cell(cell) for index, cell in enumerate(header) if index not in found]
         if self.name_unused and any(unused) and rank() == 0:
             names = ", ".join(f"`{cell}`" for cell in unused if cell)
             _log.warning("%s: Ignoring unused columns: %s", self.name, names)
 
-    def _parse_mappings(self, rows: Iterable[Mapping[str, Any]]) -> Iterator[Row]:
+    def _parse_mappings(self, rows: Iterable[Mapping[str, Any]]) -> Iterator[Record]:
         """Yield rows from mappings of column names to values."""
         indices: dict[tuple[str, ...], list[int | None]] = {}
         for number, row in enumerate(rows, start=1):
@@ -205,8 +217,7 @@ class Table:
                     self._check_header(header, indices[header])
             # pandas writes NaN for empty cells
             values = [None if cell != cell else cell for cell in row.values()]
-            cells = _select_cells(values, indices[header])
-            yield Row(f"{self.name}, row {number}", cells, number)
+            yield Record(f"{self.name}, row {number}", values, number, header, indices[header])
 
     def _unwrap_records(self, rows: Iterator[dict[str, Any]]) -> Iterator[dict[str, Any]]:
         """Yield records, unwrapping an outer object that holds a list, columns or rows by ID."""
@@ -216,9 +227,16 @@ class Table:
         is_row = all(isinstance(cell, str) for column, cell in pairs if column.required)
         if first and not any(found) and all(_is_named_row(*item) for item in first.items()):
             for named in chain([first], rows):
-                values = as_rows(named.values(), self.name)
+                cells = [{"prompt": v} if _is_text_list(v) else v for v in named.values()]
+                values = as_rows(cells, self.name)
                 yield from ({"id": key} | row for key, row in zip(named, values, strict=True))
             return
+        # A list of captions is a cell, unless the other cells are lists too.
+        is_row |= (
+            self.any_header
+            and any(isinstance(cell, str) for cell in first.values())
+            and (not any(_is_record_list(cell) for cell in first.values()))
+        )
         columns = [[*c.values()] if isinstance(c, dict) else c for c in first.values()]
         lists = [cells for cells in columns if isinstance(cells, list)]
         if is_row or not lists:
@@ -227,18 +245,26 @@ class Table:
             yield from as_rows(lists[0], self.name)
         elif len(lists) == len(first) and len(set(map(len, lists))) == 1:
             yield from (dict(zip(first, cells, strict=True)) for cells in zip(*lists, strict=True))
-        else:
-            yield first
+        else:  # COCO-style annotations have several lists, only one of which has the texts
+            nested = [
+                cells
+                for cells in filter(_is_record_list, lists)
+                if self._has_required_columns(self._find_columns(cells[0]))
+            ]
+            yield from as_rows(nested[0], self.name) if len(nested) == 1 else [first]
         yield from rows
 
-    def _parse_sheet(self, rows: Sequence[Sequence[Any]]) -> Iterator[Row]:
+    def _parse_sheet(self, rows: Sequence[Sequence[Any]]) -> Iterator[Record]:
         """Yield the rows of a worksheet."""
         filled = [
             (line, row) for line, row in enumerate(rows, start=1) if any(map(_format_cell, row))
         ]
         headers = [self._find_columns(row) for _, row in filled[:_MAX_HEADER_ROWS]]
-        first = next((n for n, found in enumerate(headers) if self._has_required_columns(found)), 0)
-        header = filled[first][1] if filled else ()
+        starts = [n for n, found in enumerate(headers) if self._has_required_columns(found)]
+        if self.any_header:
+            starts += [n for n in range(len(headers)) if _count_filled(filled[n][1]) > 1]
+        first = starts[0] if starts else 0
+        header = tuple(map(_format_cell, filled[first][1])) if filled else ()
         found = self._find_columns(header)
         self._check_header(header, found)
         comments: list[int] = []
@@ -246,13 +272,18 @@ class Table:
             if _NON_DATA.match(" ".join(filter(None, map(_format_cell, row)))):
                 comments.append(line)
                 continue
-            yield Row(f"{self.name}, row {number} (line {line})", _select_cells(row, found), number)
+            yield Record(f"{self.name}, row {number} (line {line})", row, number, header, found)
         self._warn_about_comments(comments)
 
-    def _parse_delimited(self, text: TextIO) -> Iterator[Row]:
+    def _parse_delimited(self, text: TextIO) -> Iterator[Record]:
         """Yield the rows of comma-, semicolon-, tab- or pipe-delimited text."""
         head = [*islice(text, _MAX_HEADER_ROWS)]
         index, delimiter, header = self._find_header(head)
+        if index is None and self.any_header and _count_filled(header):
+            if not (guess := self._guess_header(head)):
+                yield from self._parse_list([*head, *text])
+                return
+            index, delimiter, header = guess
         # a sentence, not a column name
         is_text = _count_filled(header) == 1 and " " in "".join(header).strip()
         if index is None and (self.listed or (self.free and is_text)):
@@ -265,6 +296,7 @@ class Table:
         offset = 0 if index is None else index + 1
         merge_extra = self.free and found[0] == len(header) - 1
         names = [*map(normalize_column_name, header)]
+        written = () if index == -1 else tuple(header)
         number = 0
         comments: list[int] = []
         for line, cells, record in _read_csv_records(
@@ -307,7 +339,7 @@ class Table:
                     quoted(cells[-1]),
                     header[len(cells) - 1].strip(),
                 )
-            yield Row(where, _select_cells(cells, found), number)
+            yield Record(where, cells, number, written, found)
         self._warn_about_comments(comments)
 
     def _warn_about_comments(self, lines: Sequence[int]) -> None:
@@ -330,7 +362,7 @@ class Table:
             is_title = line.rstrip().endswith(":") or _NON_DATA.match(line)
             if self.listed and (is_title or (_count_filled(names) and line.lstrip()[:1] != "|")):
                 continue  # once a list has started, only a Markdown table can have a header
-            if declared := re.fullmatch(r'"?sep=(.)"?\s*', line, re.IGNORECASE):
+            if declared := _DECLARED_DELIMITER.fullmatch(line):
                 delimiters = [declared[1]]
                 continue
             candidates = [_split_record([line], delimiter) for delimiter in delimiters]
@@ -349,7 +381,33 @@ class Table:
                 break
         return None, ",", names
 
-    def _parse_list(self, lines: Iterable[str]) -> Iterator[Row]:
+    def _guess_header(self, lines: Sequence[str]) -> tuple[int, str, list[str]] | None:
+        """Find a header that lacks required names, or return None if the text is a plain list.
+
+        The header is the first line with a known column name or, failing that, the first line with
+        as many cells as the next line. In a `.txt` file, only tabs can delimit unknown names.
+        """
+        filled = [(n, line) for n, line in enumerate(lines) if not _NON_DATA.match(line)]
+        filled = [(n, line) for n, line in filled if line.strip(' \t\r\n,;"')]
+        filled = [(n, line) for n, line in filled if not _DECLARED_DELIMITER.fullmatch(line)]
+        if not filled or _UNQUOTED_PAIR.match(filled[0][1]):
+            return None
+        delimiters = "\t" if self.name.lower().endswith(".txt") else _SEPARATORS
+        splits = [
+            (n, *max(((d, _split_record([line], d)) for d in delimiters), key=lambda s: len(s[1])))
+            for n, line in filled
+        ]
+        for (index, delimiter, cells), (_, line) in zip(splits, filled[1:], strict=False):
+            is_as_wide = len(_split_record([line], delimiter)) >= len(cells)
+            is_known = any(found is not None for found in self._find_columns(cells))
+            if is_as_wide and is_known and not any(map(_MEDIA_FILE_NAME.search, cells)):
+                return index, delimiter, cells
+        for (index, delimiter, cells), (_, line) in zip(splits, filled[1:], strict=False):
+            if _count_filled(cells) > 1 and len(_split_record([line], delimiter)) >= len(cells):
+                return index, delimiter, cells
+        return None
+
+    def _parse_list(self, lines: Iterable[str]) -> Iterator[Record]:
         """Yield one row per line of a plain list, stripping bullets, numbers and quotes.
 
         Comments, headings and code fences are skipped, as are lines that end in a colon and
@@ -362,7 +420,7 @@ class Table:
         numbers = [int(start[1]) for start in starts if start and start[1]]
         if any(current not in (1, before + 1) for before, current in pairwise([0, *numbers])):
             starts = [start if start and not start[1] else None for start in starts]
-        others = [None] * (len(self.columns) - 1)
+        indices = [0, *[None] * (len(self.columns) - 1)]
         comments = {index for index, text in enumerate(texts) if _NON_DATA.match(text)}
         comments |= {
             index
@@ -387,14 +445,34 @@ class Table:
                 text = text[start.end() :]
             if inner := _IN_QUOTES.fullmatch(text):
                 text = "".join(filter(None, inner.groups())).replace('""', '"')
-            yield Row(f"{self.name}, line {filled[index][0]}", [text, *others], index + 1)
+            yield Record(f"{self.name}, line {filled[index][0]}", [text], index + 1, (), indices)
         self._warn_about_comments([filled[index][0] for index in sorted(comments)])
 
 
+def sheet_error(cell: Any) -> str | None:
+    """Return the spreadsheet error in a cell, such as `#REF!`, or None if there is no error."""
+    found = _SHEET_ERROR.fullmatch(cell) if isinstance(cell, str) else None
+    return found[1] if found else None
+
+
+def warn_about_sheet_error(where: str, error: str) -> None:
+    """Warn that a row is skipped because of a spreadsheet error."""
+    if rank() == 0:
+        _log.warning("%s: Skipping this row because a cell contains the error %s.", where, error)
+
+
 def _is_named_row(key: Any, value: Any) -> bool:
-    """Return True if a JSON entry is a row: an object, or a string keyed by number or file name."""
-    is_id = re.fullmatch(r"\d+|.+\.\w{2,4}", str(key))
-    return isinstance(value, dict) or (isinstance(value, str) and is_id is not None)
+    """Return True if a JSON entry is a row: an object, or text keyed by number or file name."""
+    is_id = re.fullmatch(r"\d+|.+\.\w{2,4}", str(key)) is not None
+    return isinstance(value, dict) or (is_id and (isinstance(value, str) or _is_text_list(value)))
+
+
+def _is_text_list(value: Any) -> bool:
+    return isinstance(value, list) and all(isinstance(item, str) for item in value)
+
+
+def _is_record_list(value: Any) -> bool:
+    return isinstance(value, list) and bool(value) and isinstance(value[0], dict)
 
 
 def _match_columns(names: Sequence[str], columns: Iterable[TableColumn]) -> list[int | None]:

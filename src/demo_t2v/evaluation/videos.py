@@ -12,10 +12,10 @@ from typing import Any, Final
 
 import numpy as np
 
-from demo_t2v.core.atomic_io import digest
-from demo_t2v.data.clips.whole_clips import Frames, read_clip
+from demo_t2v.data.clips.whole_clips import Frames, digest_clip, read_clip
 from demo_t2v.data.folder import (
     VIDEO_EXTENSIONS,
+    find_frame_folders,
     get_media_type,
     list_files,
     warn_about_unused_files,
@@ -45,7 +45,7 @@ class VideoClip:
 
 @dataclass(frozen=True, eq=False)
 class VideoSource:
-    """A video to evaluate: a file, a folder of PNG frames, or an array of frames."""
+    """A video to evaluate: a file, a folder of frames, or an array of frames."""
 
     name: str
     source: Path | Frames
@@ -74,7 +74,7 @@ class VideoSource:
     def sha256(self) -> str:
         """The SHA-256 of the video's content. Raises OSError if the file is unreadable."""
         if isinstance(self.source, Path):
-            return digest(self.source, "*.[pP][nN][gG]")
+            return digest_clip(self.source)
         return hashlib.sha256(np.ascontiguousarray(self.source).data).hexdigest()
 
     def read(self, sampling: Sampling | None = None) -> VideoClip:
@@ -113,7 +113,7 @@ def check_frames(clip: VideoClip, least: int) -> None:
 def list_videos(folder: Path, prompts: Mapping[str, str] | None = None) -> list[VideoSource]:
     """List the videos in a folder recursively, sorted by name.
 
-    A subfolder of PNG files counts as one video. Grid contact sheets are skipped.
+    A subfolder of frames counts as one video. Preview images and grid contact sheets are skipped.
 
     Args:
         folder: The folder to search, or a single video file.
@@ -135,15 +135,12 @@ def _scan_folder(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
     else:
         raise EvaluationError(f"{folder} is not a folder of videos.")
     video_files = {file for file in files if get_media_type(file) == "video" and file.is_file()}
-    frame_files = {
-        file for file in files if file.suffix.lower() == ".png" and file.parent != folder
-    }
-    frame_files -= video_files  # an animated PNG is a separate video
-    others = {*files} - video_files - frame_files
+    frame_folders = find_frame_folders(folder, files, video_files)
+    others = {file for file in files if file.parent not in frame_folders} - video_files
     warn_about_unused_files(folder, sorted(file for file in others if not is_sheet(file.name)))
     manifests: dict[Path, dict[str, dict[str, Any]]] = {}
     videos = []
-    for path in sorted(video_files | {file.parent for file in frame_files}):
+    for path in sorted(video_files | frame_folders):
         if path.parent not in manifests:
             manifests[path.parent] = read_manifest(path.parent)
         manifest = manifests[path.parent]
@@ -159,7 +156,5 @@ def _scan_folder(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
         videos.append(VideoSource(name, path, prompt, key, seed, model, fps))
     if not videos:
         extensions = ", ".join(sorted(extension[1:] for extension in VIDEO_EXTENSIONS))
-        raise EvaluationError(
-            f"{folder} contains no videos ({extensions}, or folders of PNG frames)."
-        )
+        raise EvaluationError(f"{folder} contains no videos ({extensions}, or folders of frames).")
     return videos

@@ -18,7 +18,7 @@ from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import rank, world_size
 from demo_t2v.core.messages import quoted
-from demo_t2v.data.table import Row, Table, TableColumn
+from demo_t2v.data.table import Record, Row, Table, TableColumn
 from demo_t2v.data.video.paths import find_video
 from demo_t2v.inference.jobs import STDIN_PATH, PromptRow, check_prompt, check_text
 
@@ -38,6 +38,10 @@ _EMPTY_VALUES: Final = ("", "-", "\u2013", "\u2014", "n/a", "na", "nan", "none",
 
 _INVISIBLE: Final = re.compile("[\0\x1a\xad\u200b\u2060\ufeff]")
 """Invisible characters to strip: soft hyphens, zero-width spaces, BOMs and end-of-file marks."""
+_FOREIGN_OPTIONS: Final = re.compile(
+    r"(?<=\s)--[a-z][a-z_-]*(?=[ =]\S|$)|\|\s*(seed\W*)?-?\d+\s*(?=\||$)"
+)
+"""Matches per-line options of other tools, such as `--d 42` or a seed after `|`."""
 _log = logging.getLogger(__name__)
 
 
@@ -62,16 +66,21 @@ def read_prompts(file: Path) -> list[PromptRow]:
     Raises:
         UserError: If the file is unreadable, empty or contains an invalid value.
     """
+    return [prompt for prompt, _ in read_prompt_records(file)]
+
+
+def read_prompt_records(file: Path, warn_unused: bool = True) -> list[tuple[PromptRow, Record]]:
+    """Read a prompt file like `read_prompts`, and return each prompt with its complete row."""
     table = Table(
         _display_name(file),
         COLUMNS,
         free=True,
         listed=file.suffix.lower() in (".txt", ".md"),
-        name_unused=True,
+        name_unused=warn_unused,
     )
-    rows = [
-        (row, _convert_cells(row.cells, row.where)) for row in table.rows(_read_into_buffer(file))
-    ]
+    selected = ((table.select(record), record) for record in table.records(_read_into_buffer(file)))
+    records = [(row, record) for row, record in selected if row]
+    rows = [(row, _convert_cells(row.cells, row.where)) for row, _ in records]
     if not rows:
         raise UserError(f"{_display_name(file)} contains no prompts.")
     ids = _assign_unique_ids([(row, texts[1]) for row, texts in rows], _display_name(file))
@@ -86,7 +95,21 @@ def read_prompts(file: Path) -> list[PromptRow]:
             None if image.casefold() in _EMPTY_VALUES else _resolve_image(file.parent, image)
         )
         prompts.append(PromptRow(texts, _parse_seed(seed, where), negative_prompt, image_path))
-    return prompts
+    _warn_about_foreign_options([(row.where, texts[0]) for row, texts in rows])
+    return [(prompt, record) for prompt, (_, record) in zip(prompts, records, strict=True)]
+
+
+def _warn_about_foreign_options(prompts: Sequence[tuple[str, str]]) -> None:
+    """Warn if any of the (location, prompt) pairs contains options meant for another tool."""
+    found = [(where, match) for where, text in prompts if (match := _FOREIGN_OPTIONS.search(text))]
+    if found and rank() == 0:
+        where, match = found[0]
+        _log.warning(
+            "%s: %s looks like an option of another tool, but is read as part of the prompt (%d of "
+            "%d prompts). Remove it, or use a CSV file with the columns `prompt`, `seed` and "
+            "`negative_prompt`.",
+            *(where, quoted(match.string[match.start() :][:40]), len(found), len(prompts)),
+        )
 
 
 def _resolve_image(folder: Path, name: str) -> str:

@@ -14,6 +14,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
+from demo_t2v.data.clips.whole_clips import measure_frame_folder
 from demo_t2v.data.folder import get_media_type
 from demo_t2v.data.video.images import read_image_aspect
 from demo_t2v.data.video.reading import measure_length, probe_video
@@ -56,11 +57,13 @@ class Buckets:
         return self.select_shape(self.read_metadata(file))
 
     def read_metadata(self, file: Path, *, with_aspect: bool = False) -> VideoMetadata:
-        """Read the metadata of a video or image. Raises VideoError or OSError on failure.
+        """Read the metadata of a video, image or frame folder. Raises VideoError or OSError.
 
         If all clips have the same shape, the aspect ratio is reported as 1 unless `with_aspect` is
         set.
         """
+        if file.is_dir():
+            return VideoMetadata(*measure_frame_folder(file), Fraction(self.sampling.fps))
         if get_media_type(file) == "picture":
             return VideoMetadata(read_image_aspect(file) if self.multiple else 1.0, 1, Fraction(0))
         if self.has_variable_shape or with_aspect:

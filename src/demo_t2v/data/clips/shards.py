@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
@@ -32,11 +32,15 @@ from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.errors import ClipError, VideoError
 from demo_t2v.data.folder import is_system_file
+from demo_t2v.data.pairing.pairs import choose_caption, parse_captions
 from demo_t2v.data.video.reading import sample_video
 from demo_t2v.data.video.sampling import Sampling
 
 if TYPE_CHECKING:
     from datasets import IterableDataset
+
+_PROMPT_FIELDS: Final = ("content_caption", "motion_caption")
+"""JSON fields for the `content` and `motion` columns. Other tools use `motion` for a score."""
 
 
 def write_shards(clips: VideoClips, folder: Path, *, megabytes: float = 64, seed: int = 0) -> int:
@@ -86,11 +90,18 @@ def _group_samples(clips: VideoClips, seed: int, limit: int) -> Iterator[list[tu
         clips.bad.record_attempt(clips.get_display_name(row))
         try:
             key, file, caption = clips.get_video(row)
+            if file.is_dir():
+                raise ClipError("Shards cannot hold folders of frames. Encode them as videos.")
             video = file.read_bytes()
         except (ClipError, OSError) as error:
             clips.bad.add(clips.get_display_name(row), error)
             continue
-        text = json.dumps({"key": key, "caption": caption}, ensure_ascii=False)
+        if len(captions := clips.get_captions(row)) > 1:
+            caption = json.dumps(captions, ensure_ascii=False)  # the field must have one type
+        fields = {"key": key, "caption": caption}
+        if any(clips.prompts(row)):
+            fields |= zip(_PROMPT_FIELDS, clips.prompts(row), strict=True)
+        text = json.dumps(fields, ensure_ascii=False)
         samples.append((video, text.encode("utf-8")))
         size += len(video)
         if size >= limit:
@@ -180,7 +191,17 @@ class ShardedClips:
             except (ClipError, VideoError, OSError) as error:
                 skipped.append(self.bad.add(sample["__key__"], error))
                 continue
-            yield CaptionedClip(frames, _get_caption(sample), _get_key(sample), tuple(skipped))
+            key, captions = _get_key(sample), _get_captions(sample)
+            content, motion = ((sample["json"] or {}).get(name) or "" for name in _PROMPT_FIELDS)
+            yield CaptionedClip(
+                frames,
+                captions[choose_caption(len(captions), key, self._seed + self.epoch)],
+                key,
+                tuple(skipped),
+                content=content,
+                motion=motion,
+                alternatives=captions if len(captions) > 1 else (),
+            )
             skipped.clear()
         self.epoch, self._position = self.epoch + 1, None
 
@@ -210,7 +231,7 @@ class ShardedClips:
             raise ClipError(f"{self.bad.where}: A shard is corrupt ({error}).") from None
 
     def _decode(self, sample: Mapping[str, Any], epoch: int) -> np.ndarray[Any, np.dtype[np.uint8]]:
-        if not _get_caption(sample):
+        if not _get_captions(sample):
             expected = "`caption` in its JSON" if sample["json"] else ".txt caption file"
             raise ClipError(f"The sample has no {expected}.")
         if not sample["mp4"]:
@@ -221,9 +242,9 @@ class ShardedClips:
         return sample_video(io.BytesIO(sample["mp4"]), self.sampling, rng)
 
 
-def _get_caption(sample: Mapping[str, Any]) -> str:
-    """Return the sample's caption from its JSON or text file, or "" if there is none."""
-    return str((sample["json"] or {}).get("caption") or (sample["txt"] or "").strip())
+def _get_captions(sample: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the sample's captions from its JSON or text file."""
+    return parse_captions((sample["json"] or {}).get("caption") or sample["txt"])
 
 
 def _get_key(sample: Mapping[str, Any]) -> str:
@@ -241,14 +262,13 @@ def _open_stream(files: list[str], seed: int, rank: int, world_size: int) -> Ite
             f"Reading shards requires `{error.name}`. Install it with: {install_command('train')}"
         ) from None
     text, video = Value("string"), Value("binary")
+    fields = dict.fromkeys(("key", "caption", *_PROMPT_FIELDS), text)
     stream = load_dataset(
         "webdataset",
         data_files={"train": [glob.escape(file) for file in files]},
         split="train",
         streaming=True,
-        features=Features(
-            {"__key__": text, "json": {"key": text, "caption": text}, "txt": text, "mp4": video}
-        ),
+        features=Features({"__key__": text, "json": fields, "txt": text, "mp4": video}),
     )
     # A shuffle buffer would be lost on resume, and `write_shards` already shuffles the samples.
     return split_dataset_by_node(stream.shuffle(seed, buffer_size=1), rank, world_size)

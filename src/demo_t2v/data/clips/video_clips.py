@@ -15,13 +15,15 @@ from numpy.typing import NDArray
 
 from demo_t2v.data.clips.bad_videos import MIN_TRIED, BadVideoTracker, describe_failure
 from demo_t2v.data.clips.buckets import Buckets, Shape, VideoMetadata
-from demo_t2v.data.clips.caption_files import read_folder, read_table
-from demo_t2v.data.clips.captions import find_video
 from demo_t2v.data.clips.source import CaptionedClip
+from demo_t2v.data.clips.whole_clips import sample_frame_folder
 from demo_t2v.data.errors import ClipError, VideoError
 from demo_t2v.data.folder import format_examples, get_media_type, media_type_from_extension
+from demo_t2v.data.pairing import PairingOptions, pair_videos
+from demo_t2v.data.pairing.pairs import choose_caption
 from demo_t2v.data.video.decoding import is_video_file
 from demo_t2v.data.video.images import read_image_as_clip
+from demo_t2v.data.video.paths import find_video
 from demo_t2v.data.video.reading import sample_video
 from demo_t2v.data.video.sampling import Sampling
 
@@ -33,14 +35,15 @@ _MAX_CHECKED_ROWS: Final = 10_000
 """Maximum number of files checked before training. Checking millions of files on a network drive
 takes an hour.
 """
+_CAPTION_SEPARATOR: Final = "\x1f"
+"""Joins the alternative captions of a row in memory."""
 
 
 class VideoClips:
     """A dataset that samples clips from captioned video files and images.
 
-    The defaults match the WebVid layout, where each file is `<videos>/<videoid>.mp4` and its
-    caption is in the `name` column. An image is treated as a one-frame clip. No files are kept
-    open.
+    `pair_videos` detects the layout, and the `pairing` attribute describes its decision. An image
+    is a one-frame clip, and a folder of frames is a video at `fps`. No files are kept open.
 
     Missing, corrupt and too-short videos are deterministically replaced with other videos. `bad`
     tracks corrupt and too-short videos per process, and `missing()` reports missing videos.
@@ -51,8 +54,10 @@ class VideoClips:
         frames: Number of frames per clip.
         fps: Frame rate at which clips are sampled.
         resolution: Height and width of square clips in pixels.
-        path_column: Column with the video paths. `page_dir/videoid` joins two columns.
-        caption_column: Column with the captions.
+        path_column: Column with the video paths. `page_dir/videoid` joins two columns. The
+            column is detected if the value is None, or if the default names no files.
+        caption_column: Column with the captions. The column is detected if the value is None, or
+            if the default is absent.
         max_bad_share: Maximum allowed fraction of bad videos.
         repeat_frames: Pad short videos by repeating frames instead of skipping them.
         multiple: If positive, enables aspect ratio buckets whose height and width are multiples of
@@ -73,8 +78,8 @@ class VideoClips:
         frames: int = Sampling.frames,
         fps: float = Sampling.fps,
         resolution: int = Sampling.resolution,
-        path_column: str = "videoid",
-        caption_column: str = "name",
+        path_column: str | None = "videoid",
+        caption_column: str | None = "name",
         max_bad_share: float = 0.1,
         repeat_frames: bool = False,
         multiple: int = 0,
@@ -97,12 +102,14 @@ class VideoClips:
             raise ClipError(f"{videos} is not a folder of videos.")
         self._keys, self._captions = TextList(), TextList()
         self._prompts: dict[int, tuple[str, str]] = {}
-        read = read_folder if captions.is_dir() else read_table
-        for key, caption, content, motion in read(captions, path_column, caption_column):
+        folder, table = (captions, None) if captions.is_dir() else (videos, captions)
+        pairing = pair_videos(folder, table, PairingOptions(path_column, caption_column))
+        self.pairing = pairing.describe()
+        for key, texts, content, motion in pairing.pairs:
             if content or motion:
                 self._prompts[len(self)] = content, motion
             self._keys.append(key)
-            self._captions.append(caption)
+            self._captions.append(_CAPTION_SEPARATOR.join(texts))
         if not len(self):
             raise ClipError(f"{captions} has a header but lists no videos.")
         if len(self) <= _MAX_CHECKED_ROWS:
@@ -112,11 +119,15 @@ class VideoClips:
         return len(self._keys)
 
     def get_video(self, index: int) -> tuple[str, Path, str]:
-        """Return the key, file and caption of a row. Raises ClipError if a field is empty."""
-        key, caption = self._keys[index], self._captions[index]
+        """Return a row's key, file and first caption. Raises ClipError if a field is empty."""
+        key, caption = self._keys[index], self.get_captions(index)[0]
         if not key or not caption:
             raise ClipError("The caption is empty." if key else "The path is empty.")
         return key, find_video(self.folder, key), caption
+
+    def get_captions(self, index: int) -> list[str]:
+        """Return the alternative captions of a row, or one empty string if it has no caption."""
+        return self._captions[index].split(_CAPTION_SEPARATOR)
 
     def prompts(self, index: int) -> tuple[str, str]:
         """Return the `content` and `motion` captions of a row. A missing caption is empty."""
@@ -133,14 +144,19 @@ class VideoClips:
         """
         rows = self._select_rows_to_check(range(len(self)))
         keys = [self._keys[row] for row in rows]
-        missing_keys = [key for key in keys if key and not find_video(self.folder, key).is_file()]
+        missing_keys = [key for key in keys if key and not find_video(self.folder, key).exists()]
         if not missing_keys:
             return None
         videos = "videos" if len(rows) == len(self) else "sampled videos"
         count = f"{len(missing_keys):,} of {len(rows):,} {videos} are missing"
         line = f"{self.bad.where}: {count} in {self.folder}: {format_examples(missing_keys)}"
-        if len(missing_keys) == len(rows):
-            raise ClipError(f"{line}. Check the video folder and the path column.")
+        if 2 * len(missing_keys) <= len(rows):
+            return line
+        tried = self.folder / missing_keys[0]
+        tried = tried if media_type_from_extension(tried.name) else f"{tried}.mp4"
+        line += f" (tried {tried}). Check the video folder and the path column (--path-column)."
+        if len(missing_keys) == sum(map(bool, keys)):
+            raise ClipError(line)
         return line
 
     def versions(self, rows: range) -> dict[str, list[int]]:
@@ -151,8 +167,7 @@ class VideoClips:
         found = {}
         for row in self._select_rows_to_check(rows):
             with suppress(OSError):
-                stat = find_video(self.folder, self._keys[row]).stat()
-                found[self._keys[row]] = [stat.st_size, int(stat.st_mtime)]
+                found[self._keys[row]] = read_version(find_video(self.folder, self._keys[row]))
         return found
 
     def checksum(self, rows: range, captions: bool = True) -> int:
@@ -196,6 +211,8 @@ class VideoClips:
                 self._metadata[row] = metadata
                 usable.append((caption, metadata))
         bad.check_limit()
+        if not usable:
+            self.describe_missing()  # raises if no row names an existing file
         return usable
 
     def of_same_video(self, index: int) -> range:
@@ -280,7 +297,7 @@ class VideoClips:
         shape: Shape | None = None
         for row in self._iter_candidate_rows(index, seed):
             try:
-                key, file, caption = self.get_video(row)
+                key, file, _ = self.get_video(row)
                 row_shape = self._shapes.get(row) or (
                     self.buckets.read_shape(file)
                     if self.buckets.has_variable_shape
@@ -294,6 +311,8 @@ class VideoClips:
                 frames = self._read_clip(file, shape, segment, rng)
             except FileNotFoundError as error:
                 skipped.append(f"{key}: {describe_failure(error)}")
+                if len(skipped) == MIN_TRIED >= len(self):
+                    self.describe_missing()  # raises if no row names an existing file
             except (ClipError, VideoError, OSError) as error:
                 self.bad.record_attempt(self.get_display_name(row))
                 skipped.append(self.bad.add(self.get_display_name(row), error))
@@ -302,23 +321,42 @@ class VideoClips:
                     break
             else:
                 self.bad.record_attempt(key)
-                content, motion = self.prompts(row)
-                return CaptionedClip(
-                    frames, caption, key, tuple(skipped), content=content, motion=motion
-                )
+                return self._add_captions(frames, row, seed, skipped)
+        reasons = list(dict.fromkeys(skipped))
         raise ClipError(
-            f"{self.bad.where}: {len(skipped):,} videos in a row could not be used: "
-            f"{format_examples(list(dict.fromkeys(skipped)))}"
+            f"{self.bad.where}: Tried {len(reasons):,} video{'s' * (len(reasons) > 1)}, but none "
+            f"could be used: {format_examples(reasons)}"
+        )
+
+    def _add_captions(
+        self, frames: NDArray[np.uint8], row: int, seed: int, skipped: Sequence[str]
+    ) -> CaptionedClip:
+        """Build a clip with the row's caption for the epoch with this seed."""
+        key, captions, (content, motion) = (
+            self._keys[row],
+            self.get_captions(row),
+            self.prompts(row),
+        )
+        return CaptionedClip(
+            frames,
+            captions[choose_caption(len(captions), key, seed)],
+            key,
+            tuple(skipped),
+            content=content,
+            motion=motion,
+            alternatives=tuple(captions) if len(captions) > 1 else (),
         )
 
     def _read_clip(
         self, file: Path, shape: Shape, piece: int | None, rng: np.random.Generator
     ) -> NDArray[np.uint8]:
-        """Read a clip of the given shape from a video or image."""
+        """Read a clip of the given shape from a video, an image or a folder of frames."""
         size = (shape.height, shape.width)
+        sampling = replace(self.sampling, frames=shape.frames, size=size, piece=piece)
+        if file.is_dir():
+            return sample_frame_folder(file, sampling, rng)
         if shape.frames == 1 and not is_video_file(file):  # decided by content, not by extension
             return read_image_as_clip(file, size)
-        sampling = replace(self.sampling, frames=shape.frames, size=size, piece=piece)
         return sample_video(file, sampling, rng)
 
     def _iter_candidate_rows(self, index: int, seed: int) -> Iterator[int]:
@@ -329,6 +367,12 @@ class VideoClips:
         rng = np.random.default_rng([seed, index, len(self)])
         for _ in range(_MAX_ATTEMPTS // MIN_TRIED):
             yield from rng.integers(len(self), size=MIN_TRIED - 1).tolist()
+
+
+def read_version(clip: Path) -> list[int]:
+    """Return the size and modification time in seconds of a file or of a folder's files."""
+    stats = [file.stat() for file in (clip.iterdir() if clip.is_dir() else [clip])]
+    return [sum(stat.st_size for stat in stats), int(max(stat.st_mtime for stat in stats))]
 
 
 class TextList:

@@ -15,15 +15,18 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image, ImageOps
 
-from demo_t2v.core.atomic_io import describe_os_error
+from demo_t2v.core.atomic_io import describe_os_error, digest
 from demo_t2v.data.errors import VideoError, prefix_errors
 from demo_t2v.data.folder import get_media_type, is_system_file
-from demo_t2v.data.video.images import read_rgb_image
+from demo_t2v.data.video.images import read_image_aspect, read_rgb_image
 from demo_t2v.data.video.reading import decode_frames, read_video, sample_clip
 from demo_t2v.data.video.sampling import Sampling
 
 Frames = NDArray[np.uint8]
 """RGB video frames of shape (F, H, W, 3)."""
+_PNG_FILES: Final = "*.[pP][nN][gG]"
+_OTHER_IMAGE_FILES: Final = "[!.]*.[jJwWbB]*[gGpP]"
+"""Matches `.jpg`, `.jpeg`, `.webp` and `.bmp` files in either case."""
 _SPREAD_FPS: Final = 1e-3
 """A frame rate so low that the sampled frames are spread over the whole video."""
 
@@ -94,16 +97,33 @@ def _sample_images(
             raise VideoError("The frames have different sizes.")
         return np.stack(frames), float(rate)
     indices = sampling.sample_indices(len(images), rate, rng)
-    size = sampling.resolution, sampling.resolution
+    height, width = sampling.size or (sampling.resolution, sampling.resolution)
     # keep only one full-size image in memory
     opened = (_load_image(images[index]) for index in indices)
-    squares = [ImageOps.fit(image, size, Image.Resampling.BOX) for image in opened]
-    clip = np.stack([np.asarray(square) for square in squares])
+    cropped = [ImageOps.fit(image, (width, height), Image.Resampling.BOX) for image in opened]
+    clip = np.stack([np.asarray(image) for image in cropped])
     return clip, sampling.clip_rate(len(images), rate)
 
 
 def _load_image(image: Path | Frames) -> Image.Image:
     return read_rgb_image(image) if isinstance(image, Path) else Image.fromarray(image)
+
+
+def measure_frame_folder(folder: Path) -> tuple[float, int]:
+    """Return the aspect ratio and frame count of a folder of frames. Raises VideoError."""
+    frames = list_frames(folder)
+    return read_image_aspect(frames[0]), len(frames)
+
+
+def sample_frame_folder(folder: Path, sampling: Sampling, rng: np.random.Generator) -> Frames:
+    """Sample consecutive frames from a folder, which has no frame rate. Raises VideoError."""
+    return _sample_images(list_frames(folder), sampling, Fraction(sampling.fps), rng)[0]
+
+
+def digest_clip(source: Path) -> str:
+    """Return the SHA-256 of a video file, or of the images that `list_frames` finds in a folder."""
+    has_png = source.is_dir() and any(source.glob(_PNG_FILES))
+    return digest(source, _PNG_FILES if has_png else _OTHER_IMAGE_FILES)
 
 
 def list_frames(folder: Path) -> list[Path]:

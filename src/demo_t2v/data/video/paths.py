@@ -5,13 +5,15 @@ from __future__ import annotations
 from pathlib import Path
 from unicodedata import normalize
 
+from demo_t2v.data.file_types import IMAGE_EXTENSIONS
+
 
 def find_video(folder: Path, key: str) -> Path:
-    """Resolve a caption table path, with or without `.mp4`, to a file under `folder`.
+    """Resolve a caption table path, with or without `.mp4`, to a clip under `folder`.
 
     Backslashes are treated as Windows separators unless a file has that literal name. Extensions
-    may be uppercase, and names may be in NFC or NFD form (as on macOS). If no file matches, the
-    most likely path is returned.
+    may be uppercase, and names may be in NFC or NFD form (as on macOS). A clip may also be a folder
+    of frames. If nothing matches, the most likely path is returned.
     """
     if "\\" in key and not (folder / key).exists():
         key = key.replace("\\", "/")
@@ -26,6 +28,9 @@ def find_video(folder: Path, key: str) -> Path:
         for file in (folder / f"{stem}{other}" for other in suffixes):
             if file.is_file():
                 return file
+    files = (folder / name).iterdir() if name and (folder / name).is_dir() else ()
+    if any(file.suffix.lower() in IMAGE_EXTENSIONS for file in files):
+        return folder / name
     return folder / f"{name}.mp4"
 
 

@@ -4,29 +4,39 @@ from __future__ import annotations
 
 import logging
 import re
+import textwrap
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
+from transformers import CLIPTextConfig
+
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.launch import rank
+from demo_t2v.core.messages import quoted
 from demo_t2v.data.clips.buckets import VideoMetadata
 from demo_t2v.data.clips.source import ClipSource
 from demo_t2v.data.clips.video_clips import MAX_INSPECTED_VIDEOS, VideoClips
 from demo_t2v.data.file_types import media_type_from_extension
 from demo_t2v.data.folder import format_examples
+from demo_t2v.loaders.model_folder import component_folder
 from demo_t2v.training.data.chunks import Chunks, SourceChunks
+from demo_t2v.training.data.features import load_tokenizer
 
 _log = logging.getLogger(__name__)
 _MAX_SQUARE_ASPECT: Final = 1.1
 """Maximum aspect ratio at which a video still counts as square."""
+_MAX_TOKENIZED_ROWS: Final = 10_000
 _FILE_NAME_PATTERN: Final = re.compile(r"[\w()-]*[\d_][\w()-]*")
 """Matches a single word that contains a digit or an underscore, such as `IMG_0042`."""
 
 
 def log_video_summary(
-    source: ClipSource | Chunks, base: Path | None, samples: int | None = None
+    source: ClipSource | Chunks,
+    base: Path | None,
+    samples: int | None = None,
+    clip: Path | None = None,
 ) -> None:
     """Log a summary of the videos on disk and warn about suspicious videos and captions.
 
@@ -34,6 +44,7 @@ def log_video_summary(
         source: The dataset. Nothing is logged unless it reads video files.
         base: Folder of the base model. Captions are checked against its vocabulary, if any.
         samples: Number of clips that the run will sample. Defaults to one per video.
+        clip: Folder with the tokenizer and text encoder, to count the captions that are truncated.
 
     Raises:
         ClipError: If all videos are missing, or so many are unusable that the run would fail.
@@ -44,6 +55,7 @@ def log_video_summary(
     missing = source.describe_missing()
     if rank() != 0:
         return
+    _log.warning("%s", source.pairing)
     if missing:
         _log.warning("%s", missing)
     if usable := source.inspect_videos(len(source) if samples is None else samples):
@@ -53,6 +65,7 @@ def log_video_summary(
         for line in (
             _summarize_files(files, clips, len(source)),
             *_check_captions(captions, vocabulary),
+            *(_check_caption_lengths(source, clip) if clip else ()),
         ):
             _log.warning("%s: %s", source.bad.where, line)
 
@@ -100,3 +113,26 @@ def _check_captions(captions: Sequence[str], vocabulary: Vocabulary | None) -> I
         count = f"{len(unknown):,} word{'s' * (len(unknown) > 1)}"
         words = format_examples([word for word, _ in unknown.most_common()])
         yield f"The captions contain {count} that the model was not trained on: {words}"
+
+
+def _check_caption_lengths(source: VideoClips, clip: Path) -> Iterator[str]:
+    """Yield a warning if captions exceed the context length. Long tables are sampled evenly."""
+    rows = range(0, len(source), -(-len(source) // _MAX_TOKENIZED_ROWS))
+    captions = [(row, text) for row in rows for text in source.get_captions(row)]
+    encoder = CLIPTextConfig.from_pretrained(component_folder(clip, "content_encoder"))
+    limit = encoder.max_position_embeddings
+    tokenizer = load_tokenizer(component_folder(clip, "tokenizer"))
+    tokens = tokenizer([text for _, text in captions], verbose=False).input_ids
+    if long := [
+        (row, ids) for (row, _), ids in zip(captions, tokens, strict=True) if len(ids) > limit
+    ]:
+        row, ids = long[0]
+        dropped = textwrap.shorten(
+            str(tokenizer.decode(ids[limit - 1 : -1])), 60, placeholder=" ..."
+        )
+        yield (
+            f"{len(long):,} of {len(captions):,} {'sampled ' * (rows.step > 1)}captions exceed the "
+            f"text encoder's {limit} tokens and will be truncated. For example, "
+            f"{source.get_display_name(row)} loses {quoted(dropped)}. Shorten the captions, or "
+            "describe the motion first."
+        )

@@ -1,0 +1,242 @@
+"""Choose the path and caption columns of a table from a sample of its values."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from demo_t2v.data.errors import ClipError
+from demo_t2v.data.file_types import strip_media_extension
+from demo_t2v.data.pairing.finder import Match, VideoFinder, is_image
+from demo_t2v.data.pairing.pairs import AmbiguityError, PairingOptions, parse_captions
+from demo_t2v.data.table import normalize_column_name
+
+PATH_COLUMNS: Final = (
+    *("videoid", "video_id", "video", "video_path", "path"),
+    *("file_name", "filename", "file", "id", "image_path"),
+)
+CAPTION_COLUMNS: Final = (
+    *("caption", "text", "sentence", "prompt", "description", "name"),
+    "short_caption",  # the only caption of MiraData that fits in CLIP's 77 tokens
+)
+"""Conventional column names in order of preference. Other names are recognized by their values."""
+WEBVID_PATH: Final = "videoid"
+WEBVID_CAPTION: Final = "name"
+"""The default columns of `webvid` datasets. Unlike other requested columns, they may be absent."""
+CAPTION_WORD: Final = re.compile(r"caption|prompt|descri|sentence|(?<![a-z])(cap|text|label)s?\b")
+"""Matches the name of a column or file that probably holds captions."""
+_NOT_CAPTIONS: Final = re.compile(r"negative|^(content|motion)$|(^|_)(id|url|path|file)$")
+
+Columns = Mapping[str, Sequence[Any]]
+"""The sampled cells of each column, by normalized name."""
+
+
+class PathColumn(NamedTuple):
+    """A candidate for the path column. Several `names` are joined with slashes."""
+
+    names: tuple[str, ...]
+    match: Match
+    rivals: tuple[str, ...] = ()
+    """Other columns that name existing videos, but not the same ones."""
+
+
+def format_path(cell: Any) -> str:
+    """Convert a cell to a path. Spreadsheets store integer IDs as floats."""
+    if isinstance(cell, float) and cell.is_integer():
+        return str(int(cell))
+    return "" if cell is None else str(cell).strip()
+
+
+def format_names(names: Iterable[str]) -> str:
+    """Join column names for a message."""
+    return ", ".join(f"`{name}`" for name in names)
+
+
+def choose_path_column(
+    table: str, columns: Columns, finder: VideoFinder | None, requested: str | None, probe: bool
+) -> PathColumn | None:
+    """Choose the column whose values name existing files.
+
+    If no sampled value names a file, the column is chosen by its name or file extensions, since a
+    partial download may start later in the table. Returns None if no column looks like paths.
+
+    With `probe`, the folder is listed only if no column holds valid paths, because listing
+    millions of files is slow.
+    """
+    paths = {name: [*map(format_path, cells)] for name, cells in columns.items()}
+    with_extension = [name for name, values in paths.items() if _has_extensions(values)]
+    conventional = [name for name in PATH_COLUMNS if name in columns]
+    likely = [(name,) for name in dict.fromkeys([*conventional, *with_extension])]
+    other = [(name,) for name in paths if (name,) not in likely and _is_id(name, paths[name])]
+    if requested and requested != WEBVID_PATH:
+        names = tuple(_find_column(table, columns, name) for name in requested.split("/"))
+        likely, other = [names], []
+
+    def evaluate(names: tuple[str, ...], find: Callable[[Sequence[str]], Match]) -> PathColumn:
+        cells = zip(*(paths[name] for name in names), strict=True)
+        return PathColumn(names, find(["/".join(filter(None, parts)) for parts in cells]))
+
+    if finder is not None:
+        folders = [name for name, values in paths.items() if _names_folders(values, finder)]
+        nested = [(folder, *likely[0]) for folder in folders] if likely else []
+        attempts = [(likely, finder.probe), (nested, finder.probe)] if probe else []
+        for group, find in (*attempts, (likely, finder.search), (other, finder.search)):
+            found = [column for names in group if (column := evaluate(names, find)).match.files]
+            if not found:
+                continue
+            preferred = conventional[0] if conventional else None
+            best = _choose_best(table, found, with_extension, preferred, requested)
+            if _has_duplicates(best, paths):  # another column may name the subfolder
+                joined = (
+                    evaluate((name, *best.names), find)
+                    for name in paths
+                    if name not in CAPTION_COLUMNS
+                )
+                fitting = [c for c in joined if len(c.match.files) == len(best.match.files)]
+                best = next((c for c in fitting if not _has_duplicates(c, paths)), best)
+            return best
+    local = [names for names in likely if "://" not in paths[names[-1]][0]]
+    if finder is not None and requested not in columns:
+        local.sort(
+            key=lambda names: names[-1] not in with_extension or is_image(paths[names[-1]][0])
+        )
+    if not local:
+        return None
+    return evaluate(local[0], finder.search) if finder else PathColumn(local[0], Match({}))
+
+
+def _choose_best(
+    table: str,
+    found: Sequence[PathColumn],
+    with_extension: Sequence[str],
+    preferred: str | None,
+    requested: str | None,
+) -> PathColumn:
+    """Choose among columns that all name existing files, or raise AmbiguityError."""
+    videos = [c for c in found if not all(map(is_image, c.match.files.values()))]
+    contenders = videos or [*found]
+    if found[0].names == (preferred,):
+        # Only full file names outweigh a conventional column, and only if it holds bare IDs.
+        contenders = [found[0], *(c for c in videos if c.names[-1] in with_extension)]
+        if preferred in with_extension or preferred == requested:
+            rivals = [c.names[-1] for c in contenders if _disagree(c, found[0])]
+            return found[0]._replace(rivals=tuple(rivals))
+    best = max(contenders, key=_count_files)
+    rivals = [column.names[-1] for column in contenders if _disagree(column, best)]
+    for column in contenders:
+        # A few missing files do not decide between two columns of full file names.
+        margin = 2 if {column.names[-1], best.names[-1]} <= {*with_extension} else 1
+        if _disagree(column, best) and _count_files(column) * margin >= _count_files(best):
+            names = format_names("/".join(c.names) for c in (best, column))
+            raise AmbiguityError(
+                f"{table}: Two columns name different existing files ({names}). Choose one with "
+                "--path-column, or with `path_column` in a config."
+            )
+    return best._replace(rivals=tuple(rivals))
+
+
+def _count_files(column: PathColumn) -> int:
+    return len({*column.match.files.values()})
+
+
+def _disagree(one: PathColumn, other: PathColumn) -> bool:
+    return any(other.match.files.get(row, file) != file for row, file in one.match.files.items())
+
+
+def _has_duplicates(column: PathColumn, paths: Mapping[str, Sequence[str]]) -> bool:
+    """Return True if a value names files in several subfolders."""
+    files, lookup = column.match
+    values = ("/".join(paths[name][row] for name in column.names) for row in files)
+    return lookup is not None and any(len(lookup(value)) > 1 for value in values)
+
+
+def _has_extensions(values: Sequence[str]) -> bool:
+    return 2 * sum(strip_media_extension(value) != value for value in values) > sum(
+        map(bool, values)
+    )
+
+
+def _is_id(name: str, values: Sequence[str]) -> bool:
+    """Return True if a column could identify videos, unlike a frame rate or a seed."""
+    is_distinct = len({*values}) > 1 or len(values) == 1
+    if all(value.replace(".", "").isdecimal() for value in values):
+        is_distinct = len({*values}) == len(values) or (is_distinct and name.endswith("id"))
+    return is_distinct and name != "seed" and name not in CAPTION_COLUMNS[:-2]
+
+
+def _names_folders(values: Sequence[str], finder: VideoFinder) -> bool:
+    sample = {*values[:: len(values) // 20 + 1]} - {""}
+    return any(finder.is_folder(value) for value in sample)
+
+
+def _find_column(table: str, columns: Columns, name: str) -> str:
+    if (normalized := normalize_column_name(name)) not in columns:
+        raise ClipError(
+            f"{table} has no `{name}` column. Found these columns: {', '.join(columns):.200}"
+        )
+    return normalized
+
+
+def choose_caption_column(
+    table: str, columns: Columns, path: Sequence[str], options: PairingOptions
+) -> tuple[str | None, list[str]]:
+    """Return the caption column and the other columns that also look like captions.
+
+    The column is None if the caption must be built from the `content` and `motion` columns. Raises
+    ClipError if no column holds text, and AmbiguityError if several fit equally well.
+    """
+    requested = options.caption_column
+    if requested and requested != WEBVID_CAPTION:
+        return _find_column(table, columns, requested), []
+    texts = [
+        name
+        for name, cells in columns.items()
+        if name not in path and not _NOT_CAPTIONS.search(name) and any(map(is_text, cells))
+    ]
+    named = [name for name in texts if CAPTION_WORD.search(name.replace("_", " "))]
+    conventional = [name for name in CAPTION_COLUMNS if name in columns and name not in path]
+    if WEBVID_CAPTION in conventional:
+        is_requested = requested and (options.path_column != WEBVID_PATH or WEBVID_PATH in path)
+        if is_requested or (WEBVID_PATH in path and requested is None):
+            conventional.insert(0, WEBVID_CAPTION)
+        elif named and _repeats_paths(columns[WEBVID_CAPTION], columns[path[-1]] if path else ()):
+            conventional.remove(WEBVID_CAPTION)
+    if conventional:
+        return conventional[0], [name for name in named if name != conventional[0]]
+    parts = [name for name in ("content", "motion") if any(map(is_text, columns.get(name, ())))]
+    if parts and not named:
+        return None, []
+    sentences = [name for name in texts if _holds_sentences(columns[name])]
+    candidates = [name for name in named if name in sentences] or sentences or named
+    option = "--caption-column, or with `caption_column` in a config"
+    if not candidates:
+        raise ClipError(
+            f"{table} has no caption column. Found these columns: {', '.join(columns):.200}. "
+            f"Choose one with {option}."
+        )
+    if len(candidates) > 1:
+        raise AmbiguityError(
+            f"{table}: Several columns could hold the captions ({format_names(candidates)}). "
+            f"Choose one with {option}."
+        )
+    return candidates[0], []
+
+
+def is_text(cell: Any) -> bool:
+    """Return True if a cell holds words rather than a score, a URL or a file name."""
+    return any(
+        re.search(r"[^\W\d_]{2}", text) and not re.fullmatch(r"\w+://\S+|\S+\.\w{3,4}|nan", text)
+        for text in parse_captions(cell)
+    )
+
+
+def _holds_sentences(cells: Sequence[Any]) -> bool:
+    texts = [text for cell in cells for text in parse_captions(cell)]
+    return 2 * sum(" " in text or not text.isascii() for text in texts) > len(texts)
+
+
+def _repeats_paths(cells: Sequence[Any], paths: Sequence[Any]) -> bool:
+    """Return True if the cells merely repeat the file names in `paths`."""
+    pairs = zip(map(format_path, cells), map(format_path, paths), strict=False)
+    return all(strip_media_extension(cell) in path for cell, path in pairs)

@@ -1,0 +1,358 @@
+"""Decide where the texts of a set of videos are and how they belong together."""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import chain, islice
+from pathlib import Path
+from typing import Final
+
+from demo_t2v.core.messages import log_once
+from demo_t2v.data.errors import ClipError
+from demo_t2v.data.file_types import (
+    IMAGE_EXTENSIONS,
+    TABLE_EXTENSIONS,
+    VIDEO_EXTENSIONS,
+    strip_media_extension,
+)
+from demo_t2v.data.folder import format_examples, warn_about_unused_files
+from demo_t2v.data.pairing.columns import CAPTION_WORD, WEBVID_CAPTION, WEBVID_PATH
+from demo_t2v.data.pairing.finder import VideoFinder, is_image, normalize_name
+from demo_t2v.data.pairing.lists import pair_by_file_name, pair_with_path_list, split_lines
+from demo_t2v.data.pairing.pairs import AmbiguityError, Pair, Pairing, PairingOptions
+from demo_t2v.data.pairing.sidecars import (
+    JSON_EXTENSIONS,
+    TEXT_EXTENSIONS,
+    SidecarFinder,
+    list_uncaptioned,
+    pair_sidecars,
+)
+from demo_t2v.data.pairing.tables import (
+    SAMPLE_ROWS,
+    RowReader,
+    collect_columns,
+    pair_table,
+    read_records,
+)
+from demo_t2v.data.table import Record
+
+_HF_METADATA_FILES: Final = ("dataset_dict", "dataset_info", "dataset_infos")
+"""Metadata files of Hugging Face datasets, which are never caption tables."""
+_MAX_TABLES: Final = 50
+"""Maximum number of files that are tried as the caption table."""
+_OTHER_TEXT: Final = 3
+"""The result of `_rank_table` for text files other than `captions.txt` and `metadata.txt`."""
+
+
+def pair_videos(
+    folder: Path | None,
+    texts: Path | None = None,
+    options: PairingOptions | None = None,
+    *,
+    clips: Sequence[str] | None = None,
+    records: Iterable[Record] | None = None,
+) -> Pairing:
+    """Pair the videos in a folder with their captions or prompts.
+
+    The layout is inferred from evidence. For example, the path column of a table is the column
+    whose values name existing files. docs/own_dataset.md lists the layouts.
+
+    Args:
+        folder: Folder that contains the videos. If None, `texts` is read by column names alone.
+        texts: A table or a list of texts. If None, the texts are searched for in `folder`.
+        options: Choices that override the evidence.
+        clips: Pair only these paths, relative to `folder`, and allow some to have no text.
+        records: The rows of `texts`, if the caller has already parsed the file.
+
+    Returns:
+        The pairs and a description of the decision. Rows whose video is missing are kept, unless
+        `clips` is given.
+
+    Raises:
+        AmbiguityError: If two readings fit equally well. The message names the fix.
+        ClipError: If the texts cannot be found or read.
+    """
+    options = options or PairingOptions()
+    finder = None if folder is None else VideoFinder(folder, clips)
+    if texts is not None:
+        return _pair_file(texts, finder, options, records, probe=clips is None)
+    if finder is None:
+        raise ValueError("Either `folder` or `texts` is required.")
+    return _pair_folder(finder, options)
+
+
+def _pair_file(
+    file: Path,
+    finder: VideoFinder | None,
+    options: PairingOptions,
+    records: Iterable[Record] | None = None,
+    probe: bool = False,
+) -> Pairing:
+    """Pair videos with a file of texts, by the paths in the file or else by the video names."""
+    rows = iter(read_records(file, options) if records is None else records)
+    sample = [*islice(rows, SAMPLE_ROWS)]
+    if not sample:
+        raise ClipError(f"{file} has a header but lists no videos.")
+    if _is_list(sample):
+        sample += rows
+        if not (split := split_lines(sample)):
+            return _pair_list(file, sample, finder, options)
+        sample = split
+    if finder and finder.is_restricted:
+        return _pair_by_path_or_name(file, [*sample, *rows], finder, options)
+    if pairing := pair_table(str(file), chain(sample, rows), finder, options, probe):
+        return pairing
+    return _pair_by_name(file, [*read_records(file, options)], finder, options)
+
+
+def _is_list(records: Sequence[Record]) -> bool:
+    return all(not record.header and len(record.values) == 1 for record in records)
+
+
+def _pair_list(
+    file: Path, lines: Sequence[Record], finder: VideoFinder | None, options: PairingOptions
+) -> Pairing:
+    """Pair videos with a plain list of texts."""
+    if all(strip_media_extension(line.values[0]) != line.values[0] for line in lines):
+        raise ClipError(f"{file} lists files but no captions. Pass the file with the captions.")
+    is_numbered = options.first_number is not None
+    if finder and not is_numbered and (pairing := pair_with_path_list(file, lines, finder)):
+        return pairing
+    records = [line._replace(header=("caption",)) for line in lines]
+    return _pair_by_name(file, records, finder, PairingOptions(first_number=options.first_number))
+
+
+def _pair_by_name(
+    file: Path, records: Sequence[Record], finder: VideoFinder | None, options: PairingOptions
+) -> Pairing:
+    """Pair videos with rows that name no files."""
+    columns = collect_columns(records[:SAMPLE_ROWS])
+    problem = f"{file} has no column of video paths"
+    if finder is not None:
+        reader = RowReader(str(file), columns, (), options)
+        texts = {record.number: pair for record in records for pair in reader.read([record])}
+        pairing = pair_by_file_name(str(file), texts, finder, options.first_number)
+        if pairing.example or finder.is_restricted:
+            return pairing
+        problem = f"{file} names none of the videos in {finder.folder}"
+    raise ClipError(
+        f"{problem}. Found these columns: {', '.join(columns):.200}. Add a column of paths, or "
+        "choose one with --path-column."
+    )
+
+
+def _pair_by_path_or_name(
+    file: Path, records: Sequence[Record], finder: VideoFinder, options: PairingOptions
+) -> Pairing:
+    """Pair generated videos by a column of the table or by their names, whichever covers more."""
+    table = (
+        None
+        if options.first_number is not None
+        else pair_table(str(file), records, finder, options)
+    )
+    by_path = {pair.key: pair for pair in table.pairs} if table else {}
+    if table is None or not (by_path or options.path_column):
+        return _pair_by_name(file, records, finder, options)
+    if len(by_path) < len(finder.clips) and not options.path_column:
+        with suppress(AmbiguityError):
+            pairing = _pair_by_name(file, records, finder, options)
+            by_name = {pair.key: pair for pair in pairing.pairs}
+            if len(by_name) > len(by_path):
+                for key in by_name.keys() & by_path.keys():
+                    if by_name[key].captions != by_path[key].captions:
+                        raise ClipError(
+                            f"{file}: The IDs and the row order assign different prompts to {key}. "
+                            "Pass --path-column to use the IDs or --first-number to use the order."
+                        )
+                return pairing
+    return Pairing.of(table.method, [*by_path.values()])
+
+
+def _pair_folder(finder: VideoFinder, options: PairingOptions) -> Pairing:
+    """Find the texts in a folder, trying the most specific layout first."""
+    if not finder.clips:
+        videos, images = (
+            ", ".join(sorted(extension[1:] for extension in extensions))
+            for extensions in (VIDEO_EXTENSIONS, IMAGE_EXTENSIONS)
+        )
+        raise ClipError(f"{finder.folder} contains no videos ({videos}) or images ({images}).")
+    sidecars = SidecarFinder(finder, TEXT_EXTENSIONS)
+    wants_table = {options.path_column, options.caption_column} - {
+        None,
+        WEBVID_PATH,
+        WEBVID_CAPTION,
+    }
+    adjacent = sidecars.find_adjacent()
+    errors: list[ClipError] = []
+    if adjacent and not wants_table and not list_uncaptioned(finder.clips, adjacent):
+        try:
+            return pair_sidecars(finder, {c: adjacent.get(c) for c in finder.clips}, options)
+        except ClipError as error:  # the files may be empty placeholders next to a table
+            errors.append(error)
+    tables = _list_tables(finder)
+    top_level = [table for table in tables if "/" not in table and _rank_table(table) < _OTHER_TEXT]
+    unmatched: list[Pairing] = []
+    if pairing := _choose_table(finder, top_level, options, errors, unmatched):
+        return pairing
+    if not adjacent and not unmatched and (parts := _find_parts(finder, tables)):
+        try:
+            return _pair_parts(finder, parts, options)
+        except AmbiguityError:
+            raise
+        except ClipError as error:
+            errors.append(error)
+    layouts = [] if wants_table else [sidecars.find_all()]
+    if not any(map(_is_complete, layouts)):
+        layouts.append(SidecarFinder(finder, JSON_EXTENSIONS).find_all())
+    files = max(layouts, key=lambda files: sum(map(bool, files.values())))
+    if _is_complete(files):
+        try:
+            return pair_sidecars(finder, files, options)
+        except ClipError as error:  # the JSON files may hold only metadata
+            errors.insert(0, error)
+    others = [table for table in tables if table not in top_level]
+    if pairing := _choose_table(finder, others, options, errors, unmatched):
+        return pairing
+    if _is_complete(files) or not any(files.values()):
+        if unmatched:
+            return unmatched[0]  # a partial download may begin after the sampled rows
+        if errors:
+            raise errors[0]
+    return pair_sidecars(finder, files, options)
+
+
+def _is_complete(files: Mapping[str, str | None]) -> bool:
+    captioned = {clip for clip, file in files.items() if file}
+    return bool(captioned) and not list_uncaptioned(files, captioned)
+
+
+def _list_tables(finder: VideoFinder) -> list[str]:
+    """List the files that could be caption tables."""
+    clips = (*finder.clips, *finder.frame_folders)
+    names = {normalize_name(posixpath.basename(clip)) for clip in clips}
+    names |= {strip_media_extension(name) for name in names}
+    tables, sidecars = [], []
+    for file in finder.files:
+        stem, extension = posixpath.splitext(normalize_name(posixpath.basename(file)))
+        if extension in (".txt", ".json") and stem in names:
+            sidecars.append(file)
+        elif (
+            extension in TABLE_EXTENSIONS or extension == ".txt"
+        ) and stem not in _HF_METADATA_FILES:
+            tables.append(file)
+    return tables + sidecars * (len(sidecars) == 1)  # `train.json` may be the table of `train/`
+
+
+def _rank_table(table: str) -> int:
+    """Rank `metadata.csv` and `captions.csv` first, then other tables, then text files."""
+    stem, extension = posixpath.splitext(posixpath.basename(table).lower())
+    return 2 * (extension == ".txt") + (stem not in ("metadata", "captions"))
+
+
+def _is_likely_table(table: str) -> bool:
+    """Return False for text files that are probably something else, such as `README.txt`."""
+    name = posixpath.basename(table).lower().replace("_", " ")
+    has_captions = CAPTION_WORD.search(name) is not None and "negative" not in name
+    return _rank_table(table) < _OTHER_TEXT or has_captions
+
+
+def _choose_table(
+    finder: VideoFinder,
+    tables: Sequence[str],
+    options: PairingOptions,
+    errors: list[ClipError],
+    unmatched: list[Pairing],
+) -> Pairing | None:
+    """Return the pairing of the only table that names existing files, if there is one.
+
+    The errors of likely tables are added to `errors`, and tables that name no existing file to
+    `unmatched`.
+    """
+    for rank in sorted({*map(_rank_table, tables)}):
+        found: dict[str, Pairing] = {}
+        for table in [table for table in tables if _rank_table(table) == rank][:_MAX_TABLES]:
+            file = finder.folder / table
+            is_likely = _is_likely_table(table)
+            try:
+                records = None
+                if not is_likely:  # such a text file must name the videos itself
+                    lines = [*read_records(file, options)]
+                    if not (records := split_lines(lines) if _is_list(lines) else lines):
+                        continue
+                pairing = _pair_file(file, finder, options, records)
+            except AmbiguityError:
+                raise
+            except ClipError as error:
+                if rank == 0 and "/" not in table:
+                    raise
+                errors.extend([error] if is_likely else [])
+                continue
+            if pairing.example is not None:
+                found[table] = pairing
+            elif is_likely:
+                unmatched.append(pairing)
+        with_videos = [t for t, p in found.items() if p.example and not is_image(p.example.key)]
+        if len(best := with_videos or [*found]) > 1:
+            raise AmbiguityError(
+                f"{finder.folder} contains several caption tables ({format_examples(best)}). "
+                "Choose one with --captions, or with `captions` in a config."
+            )
+        if best:
+            pairing = found[best[0]]
+            return replace(pairing, pairs=_report_unused(pairing.pairs, best[0], finder))
+        if rank == 0 and unmatched:
+            break
+    return None
+
+
+def _report_unused(pairs: Iterable[Pair], table: str, finder: VideoFinder) -> Iterator[Pair]:
+    """Yield the pairs, then warn about the clips that no pair names."""
+    if finder.is_restricted:
+        yield from pairs
+        return
+    unused = dict.fromkeys(finder.clips)
+    for pair in pairs:
+        for file in finder.find_used(pair.key):
+            unused.pop(file, None)
+        yield pair
+    warn_about_unused_files(finder.folder, [finder.folder / clip for clip in unused])
+    total, left = (sum(not is_image(clip) for clip in clips) for clips in (finder.clips, unused))
+    if 2 * left > total:
+        log_once(
+            f"{finder.folder / table} names only {total - left:,} of the {total:,} videos. Add "
+            "rows for the others, or choose another table or column with --captions or "
+            "--path-column."
+        )
+
+
+def _find_parts(finder: VideoFinder, tables: Sequence[str]) -> list[str]:
+    """Return the subfolders that have their own tables, provided that they contain all clips.
+
+    Hugging Face datasets store their splits this way.
+    """
+    homes, parts = {*map(posixpath.dirname, filter(_is_likely_table, tables))}, set()
+    for folder in {*map(posixpath.dirname, list_uncaptioned(finder.clips, ()))}:
+        while folder and folder not in homes:
+            folder = posixpath.dirname(folder)
+        parts.add(folder)
+    return [] if "" in parts else sorted(parts, key=lambda part: part.split("/"))
+
+
+def _pair_parts(finder: VideoFinder, parts: Sequence[str], options: PairingOptions) -> Pairing:
+    pairs: list[Pair] = []
+    pairings = []
+    for part in parts:
+        clips = None
+        if finder.is_restricted:
+            clips = [c.removeprefix(f"{part}/") for c in finder.clips if c.startswith(f"{part}/")]
+        pairings.append(_pair_folder(VideoFinder(finder.folder / part, clips), options))
+        pairs += [
+            pair._replace(key=(Path(part) / pair.key).as_posix()) for pair in pairings[-1].pairs
+        ]
+    example = pairings[0].example
+    example = example and example._replace(key=posixpath.join(parts[0], example.key))
+    others = f", and likewise in {len(parts) - 1:,} more subfolder{'s' * (len(parts) > 2)}"
+    return Pairing(pairings[0].method + others * (len(parts) > 1), pairs, example)

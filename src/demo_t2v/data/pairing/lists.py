@@ -1,0 +1,206 @@
+"""Pair videos with a list of texts that has no path column."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from demo_t2v.data.errors import ClipError
+from demo_t2v.data.file_types import IMAGE_EXTENSIONS, VIDEO_EXTENSIONS, strip_media_extension
+from demo_t2v.data.folder import is_system_file
+from demo_t2v.data.pairing.finder import VideoFinder, is_image, normalize_name
+from demo_t2v.data.pairing.pairs import AmbiguityError, Pair, Pairing, PairingOptions
+from demo_t2v.data.pairing.tables import pair_table, read_records
+from demo_t2v.data.table import Record
+
+_EXTENSIONS: Final = "|".join(map(re.escape, sorted({*VIDEO_EXTENSIONS, *IMAGE_EXTENSIONS})))
+_FILE_AND_TEXT: Final = re.compile(
+    rf"(.+?)\s*\|\|\|\s*(.*)|(.+?(?:{_EXTENSIONS}))(?:\s*[,;:|]\s*|\s+)(.*)", re.IGNORECASE
+)
+"""Matches VGen's `file|||text`, or a file name followed by any separator and a text."""
+_MAX_SIBLINGS: Final = 20
+"""Maximum number of text files that are searched for a list of paths."""
+_MIN_PREFIX: Final = 20
+"""Number of characters from which a file name counts as a truncated prompt."""
+
+
+def split_lines(lines: Sequence[Record]) -> list[Record] | None:
+    """Split lines into a file and a text, or return None if most lines are plain text."""
+    matches = [_FILE_AND_TEXT.fullmatch(line.values[0]) for line in lines]
+    if 2 * sum(map(bool, matches)) <= len(lines):
+        return None
+    records = []
+    for line, match in zip(lines, matches, strict=True):
+        file, text = (
+            (match[1] or match[3], match[2] or match[4] or "") if match else (line.values[0], "")
+        )
+        if len(text) > 1 and text[0] == text[-1] == '"' and '"' not in text[1:-1]:
+            text = text[1:-1]
+        records.append(line._replace(values=(file, text)))
+    return records
+
+
+def pair_with_path_list(file: Path, lines: Sequence[Record], finder: VideoFinder) -> Pairing | None:
+    """Pair the lines of `file` with a neighboring list of paths, as in CogVideoX and finetrainers.
+
+    Returns None if there is no such list. Raises ClipError if the lists differ in length.
+    """
+    stems = {strip_media_extension(posixpath.basename(clip)) for clip in finder.clips}
+    siblings = [
+        path
+        for path in sorted(file.parent.glob("*.txt"))
+        if path != file and path.stem not in stems and not is_system_file(path.name)
+    ]
+    lists = {}
+    for sibling in siblings[:_MAX_SIBLINGS]:
+        try:
+            paths = [
+                row.values[0]
+                for row in read_records(sibling, PairingOptions())
+                if len(row.values) == 1
+            ]
+        except ClipError:
+            continue  # an unrelated file
+        if paths and finder.search(paths).files:
+            lists[sibling] = paths
+    videos = [path for path in lists if not is_image(lists[path][0])] or [*lists]
+    if not videos:
+        return None
+    fitting = [path for path in videos if len(lists[path]) == len(lines)]
+    if len(fitting) > 1:  # such as train_videos.txt and val_videos.txt for train_prompts.txt
+        words = {*re.split(r"[\W_]+", file.stem)}
+        fitting = [p for p in fitting if words & {*re.split(r"[\W_]+", p.stem)}] or fitting
+    if len(fitting) > 1:
+        raise AmbiguityError(
+            f"Both {fitting[0]} and {fitting[1]} could list the videos for {file}. Move one of "
+            "them to another folder."
+        )
+    if not fitting:
+        raise ClipError(
+            f"{videos[0]} lists {len(lists[videos[0]]):,} videos, but {file} has {len(lines):,} "
+            "captions. Write one caption per line, in the same order."
+        )
+    rows = zip(lists[fitting[0]], lines, strict=True)
+    records = [line._replace(values=(path, line.values[0])) for path, line in rows]
+    pairing = pair_table(str(fitting[0]), records, finder, PairingOptions())
+    assert pairing is not None
+    return replace(pairing, method=f"{file}, line by line with {fitting[0].name}")
+
+
+def pair_by_file_name(
+    name: str, texts: Mapping[int, Pair], finder: VideoFinder, first_number: int | None
+) -> Pairing:
+    """Pair clips with the texts that their file names spell out or number.
+
+    Args:
+        name: Name of the list in messages.
+        texts: The texts in order, by row number. Their keys are ignored.
+        finder: The clips. Unless it is restricted, a numbering must cover every clip and text.
+        first_number: Number of the video that belongs to the first text, if known.
+
+    Raises:
+        AmbiguityError: If the numbers fit the list in several ways.
+    """
+    clips, pairs = finder.clips, [*texts.values()]
+    if not finder.is_restricted:
+        clips = [clip for clip in clips if not is_image(clip)] or [*finder.frame_folders]
+    stems = {clip: strip_media_extension(posixpath.basename(clip)) for clip in clips}
+    method, rows = "the prompt in each file name", _match_prompts(pairs, stems)
+    if len(rows) < len(clips) or first_number is not None:
+        readings = [
+            (start, found)
+            for start, found in _iter_numberings(stems, [*texts], first_number)
+            if finder.is_restricted or len(found) == len(clips) == len(texts)
+        ]
+        most = max((len(found) for _, found in readings), default=0)
+        if most > len(rows) or (most and first_number is not None):
+            best = [reading for reading in readings if len(reading[1]) == most]
+            _check_numberings_agree(name, best, len(texts))
+            method, rows = best[0]
+    return Pairing.of(f"{name} by {method}", [pairs[rows[c]]._replace(key=c) for c in rows])
+
+
+def _check_numberings_agree(
+    name: str, readings: Sequence[tuple[str, dict[str, int]]], count: int
+) -> None:
+    (method, rows), *others = readings
+    for other_method, other in others:
+        if other != rows:
+            clip = next(clip for clip in rows if rows[clip] != other.get(clip))
+            problem, fix = "several of their numbers fit the list", "Add a `file_name` column"
+            if method != other_method:
+                problem = "their numbering could start at 0 or at 1"
+                fix = "Pass --first-number 0 or --first-number 1"
+            raise AmbiguityError(
+                f"{name}: Cannot tell which of the {count:,} prompts belong to files such as "
+                f"{clip}, because {problem}. {fix}."
+            )
+
+
+def _match_prompts(texts: Sequence[Pair], stems: dict[str, str]) -> dict[str, int]:
+    """Match names such as VBench's `{prompt}-0`, ignoring punctuation and numbers at either end."""
+    prompts = {text.captions[0]: row for row, text in enumerate(texts) if text.captions}
+    by_slug: dict[str, list[int]] = {}
+    for prompt, row in prompts.items():
+        by_slug.setdefault(_slugify(prompt), []).append(row)
+    slugs = sorted(by_slug)
+
+    def find(stem: str) -> int | None:
+        for name in (stem.rpartition("-")[0], stem):
+            if name in prompts and re.fullmatch(r"(-\d+)?", stem[len(name) :]):
+                return prompts[name]
+        names = [_slugify(stem)]
+        while (shorter := re.sub(r" (seed ?)?\d+$", "", names[-1])) != names[-1]:
+            names.append(shorter)
+        names += [re.sub(r"^\d+ ", "", name) for name in names]
+        found = [by_slug[name] for name in names if name in by_slug and not name.isdecimal()]
+        for name in (name for name in names if len(name) >= _MIN_PREFIX):
+            start = bisect_left(slugs, name)
+            found.append(
+                [r for s in slugs[start : start + 2] if s.startswith(name) for r in by_slug[s]]
+            )
+        rows = next(filter(None, found), [])
+        return rows[0] if len(rows) == 1 else None
+
+    return {clip: row for clip, stem in stems.items() if (row := find(stem)) is not None}
+
+
+def _slugify(text: str) -> str:
+    return " ".join(re.findall(r"[^\W_]+", normalize_name(text)))
+
+
+def _iter_numberings(
+    stems: dict[str, str], numbers: Sequence[int], first: int | None
+) -> Iterator[tuple[str, dict[str, int]]]:
+    """Yield each way of reading the file names as positions in the list."""
+    count = len(numbers)
+    starts: dict[str, Iterable[int]] = {
+        f"file number, starting at {start}": range(start, start + count)
+        for start in ((0, 1) if first is None else (first,))
+    }
+    if first is None:
+        starts["row number"] = numbers  # differs if the list has comments
+    fields = _find_number_fields(stems)
+    for method, sequence in starts.items():
+        positions = {number: row for row, number in enumerate(sequence)}
+        for field in fields:
+            rows = {clip: positions[n] for clip, n in field.items() if n in positions}
+            # Of several varying numbers, only one that covers the whole list is not a sample index.
+            if len(fields) == 1 or len({*rows.values()}) == count:
+                yield method, rows
+
+
+def _find_number_fields(stems: dict[str, str]) -> list[dict[str, int]]:
+    """Extract each number that varies between names of the same form, such as `video_0007`."""
+    if plain := {clip: int(stem) for clip, stem in stems.items() if stem.isdecimal()}:
+        return [plain]
+    if len({re.sub(r"\d+", "0", stem) for stem in stems.values()}) != 1:
+        return []
+    columns = [*zip(*(map(int, re.findall(r"\d+", stem)) for stem in stems.values()), strict=True)]
+    varying = [column for column in columns if len({*column}) > 1 or len(columns) == 1]
+    return [dict(zip(stems, column, strict=True)) for column in varying]

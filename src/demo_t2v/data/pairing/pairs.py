@@ -1,0 +1,119 @@
+"""The options and results of pairing, and the parsing of caption cells."""
+
+from __future__ import annotations
+
+import ast
+import json
+import re
+import textwrap
+import zlib
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+
+from demo_t2v.core.messages import quoted
+from demo_t2v.data.errors import ClipError
+
+_STRING: Final = re.compile(r"""'(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+\"""", re.DOTALL)
+_STRING_LIST: Final = re.compile(rf"\[\s*+(?:(?:{_STRING.pattern})\s*+,?\s*+)*+\]", re.DOTALL)
+"""Matches a printed list of strings. NumPy prints lists without commas."""
+_NESTED_KEYS: Final = ("caption", "text", "sentence")
+"""Keys under which the objects in a caption list store their text."""
+
+
+class AmbiguityError(ClipError):
+    """Raised when two ways of pairing videos with texts fit equally well."""
+
+
+@dataclass(frozen=True)
+class PairingOptions:
+    """Choices that override the evidence.
+
+    Attributes:
+        path_column: Column with the video paths. `page_dir/videoid` joins two columns.
+        caption_column: Column with the captions.
+        first_number: Number of the video that belongs to the first prompt of a list.
+    """
+
+    path_column: str | None = None
+    caption_column: str | None = None
+    first_number: int | None = None
+
+
+class Pair(NamedTuple):
+    """A video and its texts."""
+
+    key: str
+    """Path relative to the video folder, possibly without `.mp4`. The file may be missing."""
+    captions: tuple[str, ...]
+    """Alternative captions. Empty if the row has none."""
+    content: str = ""
+    """Caption that describes only the appearance."""
+    motion: str = ""
+    """Caption that describes only the motion."""
+
+
+@dataclass(frozen=True)
+class Pairing:
+    """The result of `pair_videos`.
+
+    Attributes:
+        method: Where the texts came from and how they were matched to the videos.
+        pairs: The pairs in dataset order. Long tables are streamed, so iterate only once.
+        example: A pair whose video exists, or None if no such pair was found.
+    """
+
+    method: str
+    pairs: Iterable[Pair]
+    example: Pair | None
+
+    @classmethod
+    def of(cls, method: str, pairs: Sequence[Pair]) -> Pairing:
+        """Build a pairing from pairs whose videos all exist."""
+        return cls(method, pairs, pairs[0] if pairs else None)
+
+    def describe(self) -> str:
+        """Describe the decision in one line, with an example."""
+        line = f"Paired videos with {self.method}."
+        if self.example is None or not self.example.captions:
+            return line
+        key, (caption, *others), *_ = self.example
+        short = (
+            textwrap.shorten(caption, 80, placeholder=" ...") if " " in caption else caption[:80]
+        )
+        count = f" (1 of {len(others) + 1} captions)" if others else ""
+        return f"{line} Example: {key} -> {quoted(short)}{count}"
+
+
+def parse_captions(cell: Any) -> tuple[str, ...]:
+    """Return the non-empty captions in a cell, which may hold a list or a printed list."""
+    if isinstance(cell, str):
+        text = cell.strip()
+        if text[:1] == "[" and _STRING_LIST.fullmatch(text):
+            return parse_captions([*map(_parse_string, _STRING.findall(text))])
+        return (text,) if text else ()
+    if isinstance(cell, dict):
+        return parse_captions(next((cell[key] for key in _NESTED_KEYS if key in cell), None))
+    if isinstance(cell, list | tuple):
+        return tuple(caption for item in cell for caption in parse_captions(item))
+    return () if cell is None else (str(cell),)
+
+
+def _parse_string(literal: str) -> str:
+    """Decode a JSON or Python string literal."""
+    if "\\" in literal:
+        for parse in (json.loads, ast.literal_eval):
+            with suppress(ValueError, SyntaxError):
+                return str(parse(literal))
+    return literal[1:-1]
+
+
+def choose_caption(count: int, key: str, seed: int) -> int:
+    """Return the index of the caption that video `key` uses in the epoch with this seed."""
+    if count == 1:
+        return 0
+    checksum = zlib.crc32(key.encode("utf-8", "surrogatepass"))
+    return int(np.random.default_rng([seed, checksum, count]).integers(count))

@@ -1,0 +1,209 @@
+"""Pair each clip with a caption file of its own."""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from demo_t2v.core.errors import UserError
+from demo_t2v.core.text_files import read_json, read_text
+from demo_t2v.data.errors import ClipError
+from demo_t2v.data.file_types import has_common_extension
+from demo_t2v.data.folder import format_examples, warn_about_unused_files
+from demo_t2v.data.pairing.columns import CAPTION_WORD
+from demo_t2v.data.pairing.finder import VideoFinder, is_image, normalize_name
+from demo_t2v.data.pairing.pairs import (
+    AmbiguityError,
+    Pair,
+    Pairing,
+    PairingOptions,
+    parse_captions,
+)
+from demo_t2v.data.pairing.tables import SAMPLE_ROWS, RowReader, collect_columns
+from demo_t2v.data.table import Record
+
+TEXT_EXTENSIONS: Final = (".caption", ".txt")
+"""Extensions of caption files. If a clip has both, `.txt` takes precedence."""
+JSON_EXTENSIONS: Final = (".json",)
+
+
+class SidecarFinder:
+    """Finds the caption files with the given extensions that belong to the clips of a folder."""
+
+    def __init__(self, finder: VideoFinder, extensions: tuple[str, ...]) -> None:
+        self._finder = finder
+        self._files = [file for file in finder.files if file.lower().endswith(extensions)]
+        self._exact = {_strip_extension(file): file for file in self._files}
+        self._loose = {normalize_name(stem): file for stem, file in self._exact.items()}
+
+    def find_adjacent(self) -> dict[str, str]:
+        """Map clips to the files next to them: `dog.txt`, `dog.mp4.txt` or `dog.txt.txt`.
+
+        The last two names result from hidden file extensions.
+        """
+        found = {clip: self._find_next_to(clip) for clip in self._finder.clips}
+        return {clip: file for clip, file in found.items() if file}
+
+    def _find_next_to(self, clip: str) -> str | None:
+        stem = self._get_stem(clip)
+        if stem in self._exact:
+            return self._exact[stem]
+        names = map(normalize_name, (stem, clip, f"{stem}.txt"))
+        return next((self._loose[name] for name in names if name in self._loose), None)
+
+    def find_all(self) -> dict[str, str | None]:
+        """Map every clip to its caption file, which may also be in another folder, or to None.
+
+        A folder of images is one clip if it has a caption and its images have none. Uncaptioned
+        images that are named after a video are previews and are left out.
+        """
+        finder, adjacent = self._finder, self.find_adjacent()
+        clips = [*finder.clips, *finder.frame_folders]
+        videos = {self._get_name(clip) for clip in finder.clips if not is_image(clip)}
+        previews = {
+            clip
+            for clip in clips
+            if clip not in adjacent
+            and (is_image(clip) or clip in finder.frame_folders)
+            and self._get_name(clip) in videos
+        }
+        clips = [clip for clip in clips if clip not in previews]
+        found = {clip: file for clip in clips if (file := self._find_next_to(clip))}
+        found |= self._find_elsewhere([c for c in clips if c not in found], {*found.values()})
+        for folder in found.keys() & finder.frame_folders.keys():
+            if is_image(read_text(finder.folder / found[folder]).strip()):
+                del found[folder]  # `images.txt` lists the files in `images/`
+        whole = {
+            folder
+            for folder, images in finder.frame_folders.items()
+            if (folder in found or folder in previews) and not any(i in found for i in images)
+        }
+        files: dict[str, str | None] = {}
+        for clip in finder.clips:
+            clip = folder if (folder := posixpath.dirname(clip)) in whole else clip
+            if clip not in previews:
+                files[clip] = found.get(clip)
+        return files
+
+    def _find_elsewhere(self, clips: Sequence[str], taken: Collection[str]) -> dict[str, str]:
+        """Find files in a parallel folder such as `captions/`, or in a clip's own folder."""
+        free = [file for file in self._files if file not in taken]
+        by_suffix: dict[str, list[str]] = {}
+        for file in free:
+            for suffix in _list_suffixes(_strip_extension(file)):
+                by_suffix.setdefault(suffix, []).append(file)
+        by_folder, clips_by_folder = _group_by_folder(free), _group_by_folder(self._finder.clips)
+        found: dict[str, str] = {}
+        owners: dict[str, str] = {}
+        for clip in clips:
+            names = (*_list_suffixes(self._get_stem(clip)), *_list_suffixes(clip))
+            files = next((by_suffix[name] for name in names if name in by_suffix), [])
+            home = clip if clip in self._finder.frame_folders else posixpath.dirname(clip)
+            if not files and home and (home == clip or len(clips_by_folder[home]) == 1):
+                files = [file for file in by_folder.get(home, ()) if _is_caption_name(file)]
+            if len(files) > 1:
+                files = [file for file in files if CAPTION_WORD.search(file.lower())] or files
+            if len(files) > 1:
+                raise AmbiguityError(
+                    f"{self._finder.folder}: Several files could hold the caption of {clip} "
+                    f"({format_examples(files)}). Keep one, or put it next to the clip."
+                )
+            if files and owners.setdefault(files[0], clip) != clip:
+                raise AmbiguityError(
+                    f"{self._finder.folder}: {files[0]} could be the caption of {owners[files[0]]} "
+                    f"or of {clip}. Put a caption file next to each clip."
+                )
+            found |= dict.fromkeys([clip], files[0]) if files else {}
+        return found
+
+    def _get_stem(self, clip: str) -> str:
+        is_folder = clip in self._finder.frame_folders or (
+            self._finder.is_restricted and self._finder.is_folder(clip)
+        )
+        return clip if is_folder else _strip_extension(clip)
+
+    def _get_name(self, clip: str) -> str:
+        return posixpath.basename(self._get_stem(clip))
+
+
+def _strip_extension(path: str) -> str:
+    return posixpath.splitext(path)[0]
+
+
+def _is_caption_name(file: str) -> bool:
+    name = posixpath.basename(file).lower()
+    return name.endswith(JSON_EXTENSIONS) or CAPTION_WORD.search(name) is not None
+
+
+def _list_suffixes(path: str) -> list[str]:
+    """List the trailing parts of a normalized path, longest first."""
+    parts = normalize_name(path).split("/")
+    return ["/".join(parts[start:]) for start in range(len(parts))]
+
+
+def _group_by_folder(paths: Iterable[str]) -> dict[str, list[str]]:
+    groups: dict[str, list[str]] = {}
+    for path in paths:
+        groups.setdefault(posixpath.dirname(path), []).append(path)
+    return groups
+
+
+def list_uncaptioned(clips: Iterable[str], captioned: Collection[str]) -> list[str]:
+    """List the clips that need a caption. Files with uncommon extensions are optional."""
+    clips = [*clips]
+    missing = [clip for clip in clips if clip not in captioned]
+    if missing and any(has_common_extension(Path(clip)) for clip in clips):
+        return [clip for clip in missing if has_common_extension(Path(clip))]
+    return missing
+
+
+def pair_sidecars(
+    finder: VideoFinder, files: Mapping[str, str | None], options: PairingOptions
+) -> Pairing:
+    """Read the caption file of each clip. Raises ClipError if a clip has no caption."""
+    found = {clip: file for clip, file in files.items() if file}
+    first = next(iter(found.values()), "")
+    method = f"one caption file per clip, such as {finder.folder / first}"
+    try:
+        if first.lower().endswith(JSON_EXTENSIONS):
+            records = [_read_record(finder.folder / file) for file in found.values()]
+            reader = RowReader(
+                records[0].where, collect_columns(records[:SAMPLE_ROWS]), (), options
+            )
+            texts = [next(reader.read([record]), Pair("", ())) for record in records]
+            method += f" ({reader.describe()})"
+        else:
+            texts = [Pair("", parse_captions(read_text(finder.folder / f))) for f in found.values()]
+    except UserError as error:
+        raise error if isinstance(error, ClipError) else ClipError(str(error)) from None
+    pairs = {
+        clip: text._replace(key=clip)
+        for clip, text in zip(found, texts, strict=True)
+        if text.captions
+    }
+    if finder.is_restricted:
+        return Pairing.of(method, [*pairs.values()])
+    if uncaptioned := list_uncaptioned(files, pairs):
+        clip = Path(uncaptioned[0])
+        fix = f"Add a text file next to each clip, such as {clip.stem}.txt for {clip.name}."
+        if empty := found.get(uncaptioned[0]):
+            fix = f"Add a caption to {empty}, which has none."
+        elif (folder := clip.parent.as_posix()) in finder.frame_folders:
+            fix += f" If {folder} holds the frames of one clip, add {folder}.txt instead."
+        raise ClipError(
+            f"{finder.folder}: {len(uncaptioned):,} of {len(files):,} clips have no caption "
+            f"({format_examples(uncaptioned)}). {fix}"
+        )
+    used = {*pairs, *found.values()}
+    unused = [f for f in finder.files if f not in used and posixpath.dirname(f) not in used]
+    warn_about_unused_files(finder.folder, [finder.folder / file for file in unused])
+    return Pairing.of(method, [*pairs.values()])
+
+
+def _read_record(file: Path) -> Record:
+    """Read a JSON file that holds an object, a caption or a list of captions."""
+    content = read_json(file)
+    fields = content if isinstance(content, dict) else {"caption": content}
+    return Record(str(file), [*fields.values()], 1, tuple(fields) or ("caption",))

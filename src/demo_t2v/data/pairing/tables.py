@@ -1,0 +1,228 @@
+"""Pair videos with the rows of a table that has a path column."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, islice
+from pathlib import Path
+from typing import Any, Final
+
+from demo_t2v.core.atomic_io import describe_os_error
+from demo_t2v.core.errors import UserError
+from demo_t2v.core.messages import log_once
+from demo_t2v.data.errors import ClipError
+from demo_t2v.data.folder import format_examples
+from demo_t2v.data.pairing.columns import (
+    CAPTION_COLUMNS,
+    PATH_COLUMNS,
+    WEBVID_CAPTION,
+    WEBVID_PATH,
+    Columns,
+    PathColumn,
+    choose_caption_column,
+    choose_path_column,
+    format_names,
+    format_path,
+    is_text,
+)
+from demo_t2v.data.pairing.finder import VideoFinder
+from demo_t2v.data.pairing.pairs import (
+    AmbiguityError,
+    Pair,
+    Pairing,
+    PairingOptions,
+    parse_captions,
+)
+from demo_t2v.data.table import (
+    Record,
+    Table,
+    TableColumn,
+    normalize_column_name,
+    sheet_error,
+    warn_about_sheet_error,
+)
+
+SAMPLE_ROWS: Final = 1000
+"""Number of leading rows from which the columns are chosen."""
+
+
+def read_records(file: Path, options: PairingOptions) -> Iterator[Record]:
+    """Stream the rows of a table or the lines of a list. Raises ClipError if it is unreadable."""
+    path = (options.path_column or WEBVID_PATH).rpartition("/")[2]
+    requested = (path, options.caption_column or WEBVID_CAPTION)
+    columns = [TableColumn((normalize_column_name(name),), True) for name in requested]
+    others = [TableColumn(PATH_COLUMNS, True), TableColumn(CAPTION_COLUMNS, True)]
+    try:
+        with file.open("rb") as stream:
+            yield from Table(str(file), columns, others=others, any_header=True).records(stream)
+    except OSError as error:
+        raise ClipError(f"Cannot read {file}: {describe_os_error(error, file)}.") from None
+    except UserError as error:
+        raise ClipError(str(error)) from None
+
+
+def collect_columns(records: Sequence[Record]) -> Columns:
+    """Transpose records into columns. JSON records may differ in their keys."""
+    names = {header: _normalize_header(header) for header in {r.header for r in records}}
+    columns: dict[str, list[Any]] = {
+        name: [None] * len(records)
+        for header in dict.fromkeys(record.header for record in records)
+        for name in names[header]
+    }
+    for row, record in enumerate(records):
+        for name, cell in zip(names[record.header], record.values, strict=False):
+            columns[name][row] = cell
+    return columns
+
+
+def _normalize_header(header: Sequence[Any]) -> list[str]:
+    """Return unique column names. Blank and repeated names are replaced by the column number."""
+    names = [normalize_column_name(str(name)) for name in header] or ["file", "caption"]
+    return [
+        name if name and name not in names[:index] else str(index + 1)
+        for index, name in enumerate(names)
+    ]
+
+
+def pair_table(
+    table: str,
+    records: Iterable[Record],
+    finder: VideoFinder | None,
+    options: PairingOptions,
+    probe: bool = False,
+) -> Pairing | None:
+    """Pair each row with the file that it names, or return None if there is no path column."""
+    records = iter(records)
+    sample = [*islice(records, SAMPLE_ROWS)]
+    if not sample[0].header:
+        options = PairingOptions()
+    elif finder and _is_data(sample[0].header, finder):
+        numbers = tuple(str(index + 1) for index in range(len(sample[0].header)))
+        sample.insert(0, Record(f"{table}, first row", sample[0].header, 0, ()))
+        sample = [record._replace(header=numbers) for record in sample]
+        records = (record._replace(header=numbers) for record in records)
+    columns = collect_columns(sample)
+    path = choose_path_column(table, columns, finder, options.path_column, probe)
+    if path is None:
+        return None
+    reader = RowReader(table, columns, path.names, options)
+    method = table
+    if sample[0].header:
+        method += f" (paths in `{'/'.join(path.names)}`, {reader.describe()})"
+    if path.rivals:
+        log_once(
+            f"{table}: Using the videos in `{path.names[-1]}` rather than those in "
+            f"{format_names(path.rivals)}. Pass --path-column to choose another column."
+        )
+    matched = _resolve(table, reader.read(sample[row] for row in path.match.files), path, finder)
+    example = next((pair for pair in matched if pair.captions), None)
+    if example is None and path.match.files:
+        example = Pair(next(iter(path.match.files.values())), ())
+    pairs = _resolve(table, reader.read(chain(sample, records), warn=True), path, finder)
+    return Pairing(method, pairs, example)
+
+
+def _is_data(header: Sequence[str], finder: VideoFinder) -> bool:
+    """Return True if the supposed header is the first row of a table without a header."""
+    if {*_normalize_header(header)} & {*PATH_COLUMNS, *CAPTION_COLUMNS}:
+        return False
+    return any(finder.search([str(cell).strip()]).files for cell in header)
+
+
+class RowReader:
+    """Chooses the caption column and converts records to pairs."""
+
+    def __init__(
+        self, table: str, columns: Columns, path: Sequence[str], options: PairingOptions
+    ) -> None:
+        self._table, self._path = table, path
+        self._caption, self._alternatives = choose_caption_column(table, columns, path, options)
+        self._parts = [
+            name if any(map(is_text, columns.get(name, ()))) else None
+            for name in ("content", "motion")  # some datasets have a numeric motion score
+        ]
+        cells = columns.get(self._caption or "", ())
+        if "timestamp" in columns and any(len(parse_captions(cell)) > 1 for cell in cells):
+            log_once(
+                f"{table}: Each caption in a list seems to describe one `timestamp` range, but the "
+                "captions are sampled for the whole video. Cut the videos into captioned clips, as "
+                "video2dataset does for Panda-70M."
+            )
+
+    def describe(self) -> str:
+        """Name the caption column and its alternatives."""
+        names = [self._caption] if self._caption else [*filter(None, self._parts)]
+        others = format_names(self._alternatives)
+        hint = f"; --caption-column selects {others} instead" if others else ""
+        return f"captions in {format_names(names)}{hint}"
+
+    def read(self, records: Iterable[Record], warn: bool = False) -> Iterator[Pair]:
+        """Yield a pair for each record without a spreadsheet error."""
+        header, uncaptioned = None, []
+        for record in records:
+            if record.header != header:
+                header = record.header
+                *folders, path, caption, content, motion = self._find_indices(header)
+                has_parts = content >= 0 or motion >= 0
+            # The padding fills short rows, and index -1 selects it for absent columns.
+            cells = [*record.values, *[None] * (max(len(header) - len(record.values), 0) + 1)]
+            key, captions = format_path(cells[path]), parse_captions(cells[caption])
+            if error := sheet_error(key) or sheet_error(cells[caption]):
+                if warn:
+                    warn_about_sheet_error(record.where, error)
+                continue
+            if folders:
+                key = "/".join(filter(None, (*(format_path(cells[i]) for i in folders), key)))
+            parts: Sequence[str] = ()
+            if has_parts:
+                parts = [_format_part(cells[content]), _format_part(cells[motion])]
+                if self._caption is None:
+                    captions = parse_captions(" ".join(parts))
+            if not captions:
+                uncaptioned.append(key or record.where)
+            yield Pair(key, captions, *parts)
+        if warn and uncaptioned:
+            log_once(
+                f"{self._table}: The caption is empty for {format_examples(uncaptioned)} "
+                f"({len(uncaptioned):,} in total). Add captions or remove these rows."
+            )
+
+    def _find_indices(self, header: Sequence[str]) -> list[int]:
+        """Locate the columns in a header. JSON records may use different conventional names."""
+        names = _normalize_header(header)
+        *folders, path = self._path or [None]
+        choices = [
+            *([folder] for folder in folders),
+            [path, *PATH_COLUMNS] if path else [],
+            [self._caption, *CAPTION_COLUMNS[:-2]] if self._caption else [],
+            *([part] for part in self._parts),
+        ]
+        return [next((names.index(n) for n in choice if n in names), -1) for choice in choices]
+
+
+def _format_part(cell: Any) -> str:
+    return "" if sheet_error(cell) else next(iter(parse_captions(cell)), "")
+
+
+def _resolve(
+    table: str, pairs: Iterable[Pair], path: PathColumn, finder: VideoFinder | None
+) -> Iterator[Pair]:
+    """Replace keys that are not valid paths with the paths of the files that they name."""
+    lookup = path.match.lookup
+    if lookup is None or finder is None:
+        yield from pairs
+        return
+    for pair in pairs:
+        found = lookup(pair.key)
+        if finder.is_restricted:
+            exact = [clip for clip in found if clip == pair.key and "/" in clip]
+            yield from (pair._replace(key=clip) for clip in exact or found)
+        elif not found or finder.is_valid_path(pair.key, found):
+            yield pair  # unchanged, because feature caches identify videos by their keys
+        elif len(found) == 1:
+            yield pair._replace(key=found[0])
+        else:
+            raise AmbiguityError(
+                f"{table}: `{pair.key}` matches {len(found)} files in {finder.folder} "
+                f"({format_examples(found)}). Add the subfolder to the path, or rename the files."
+            )

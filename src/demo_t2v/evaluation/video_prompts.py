@@ -1,0 +1,131 @@
+"""Attach prompts from a prompt file, or from the video folder, to the videos to evaluate."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from demo_t2v.core.errors import UserError
+from demo_t2v.data.errors import ClipError
+from demo_t2v.data.file_types import strip_media_extension
+from demo_t2v.data.folder import format_examples
+from demo_t2v.data.pairing import AmbiguityError, Pair, Pairing, PairingOptions, pair_videos
+from demo_t2v.data.table import Record
+from demo_t2v.evaluation.videos import VideoSource
+from demo_t2v.inference.jobs import STDIN_PATH, PromptRow
+from demo_t2v.inference.manifest import MANIFEST
+from demo_t2v.inference.prompt_files import read_prompt_records
+
+_log = logging.getLogger(__name__)
+
+
+def attach_prompts(
+    videos: Sequence[VideoSource], file: Path | None, options: PairingOptions | None = None
+) -> list[VideoSource]:
+    """Return the videos with their prompts, and log how the prompts were assigned.
+
+    Videos from `generate` are matched by the ID in their manifest, and others by `pair_videos`.
+
+    Args:
+        videos: The result of `list_videos`.
+        file: A prompt file or caption table. If None, videos without a prompt use the captions in
+            their folder, if there are any.
+        options: Choices that override the evidence.
+
+    Raises:
+        UserError: If the file is unreadable or fits the videos in several ways.
+    """
+    options, folder = options or PairingOptions(), videos[0].folder
+    assert folder is not None
+    if file is None:
+        prompts = _find_captions(
+            folder, [video.name for video in videos if not video.prompt], options
+        )
+    else:
+        prompts = _read_prompts(folder, videos, file, options)
+    videos = [replace(video, prompt=prompts.get(video.name, video.prompt)) for video in videos]
+    if (file or prompts) and (missing := [video.name for video in videos if not video.prompt]):
+        _log.warning(
+            "%s has no prompt for %d of %d videos (%s). List them in a table with the columns "
+            "`file_name` and `prompt`.",
+            *(file or folder, len(missing), len(videos), format_examples(missing)),
+        )
+    return videos
+
+
+def _find_captions(folder: Path, names: Sequence[str], options: PairingOptions) -> dict[str, str]:
+    """Look for captions in the video folder. Most metrics need none, so a failure is no error."""
+    try:
+        return _collect(pair_videos(folder, None, options, clips=names)) if names else {}
+    except UserError as error:
+        if options != PairingOptions():
+            raise
+        if isinstance(error, AmbiguityError):
+            _log.warning("No prompts are used unless you pass --prompts. %s", error)
+        return {}
+
+
+def _read_prompts(
+    folder: Path, videos: Sequence[VideoSource], file: Path, options: PairingOptions
+) -> dict[str, str]:
+    """Map video names to the prompts in a file."""
+    try:
+        rows = [] if options.caption_column else read_prompt_records(file, warn_unused=False)
+    except UserError as error:  # the file may be a caption table that `generate` does not accept
+        if file == STDIN_PATH:
+            raise
+        try:
+            return _collect(pair_videos(folder, file, options, clips=[v.name for v in videos]))
+        except AmbiguityError:
+            raise
+        except ClipError:
+            raise error from None
+    prompts = {}
+    if options == PairingOptions():
+        by_id = {row[0]: row[1] for row, _ in rows}
+        generated = [video for video in videos if video.prompt or video.id != _get_stem(video.name)]
+        prompts = {video.name: by_id[video.id] for video in generated if video.id in by_id}
+        if prompts:
+            name, prompt = next(iter(prompts.items()))
+            pairing = Pairing.of(f"{file} by the IDs in {MANIFEST}", [Pair(name, (prompt,))])
+            _log.warning("%s", pairing.describe())
+    if not (names := [video.name for video in videos if video.name not in prompts]):
+        return prompts
+    records = [_insert_cleaned_cells(*row) for row in rows] or None
+    if records and records[0].header:
+        options = replace(options, caption_column=records[0].header[records[0].indices[0] or 0])
+    return prompts | _collect(pair_videos(folder, file, options, clips=names, records=records))
+
+
+def _get_stem(name: str) -> str:
+    return strip_media_extension(name.rpartition("/")[2])
+
+
+def _insert_cleaned_cells(row: PromptRow, record: Record) -> Record:
+    """Replace the prompt and ID of a record with the values that `generate` uses."""
+    values = [*record.values]
+    for index, text in zip(record.indices, (row[1], row[0]), strict=False):
+        if index is not None and index < len(values):
+            values[index] = text
+    return record._replace(values=values)
+
+
+def _collect(pairing: Pairing) -> dict[str, str]:
+    """Return the first prompt of each video, and log the decision."""
+    pairs = [pair for pair in pairing.pairs if pair.captions]
+    if pairs:
+        _log.warning("%s", pairing.describe())
+    prompts: dict[str, str] = {}
+    for pair in pairs:
+        prompts.setdefault(pair.key, pair.captions[0])
+    counts = Counter((_get_stem(name), prompt) for name, prompt in prompts.items())
+    if shared := [name for name in prompts if counts[_get_stem(name), prompts[name]] > 1]:
+        _log.warning(
+            "Videos with the same name share one prompt (%s). If their prompts differ, list their "
+            "relative paths in a `file_name` column.",
+            format_examples(sorted(shared, key=_get_stem)),
+        )
+    return prompts

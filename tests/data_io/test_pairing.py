@@ -1,0 +1,381 @@
+"""Tests for pairing videos with texts, on small copies of public dataset layouts.
+
+Pairing does not decode videos, so most of them are empty files.
+"""
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+
+import numpy as np
+import pyarrow
+import pytest
+from PIL import Image
+from pyarrow import parquet
+
+from demo_t2v.data.clips import ClipError, VideoClips
+from demo_t2v.data.clips.whole_clips import digest_clip
+from demo_t2v.data.pairing import AmbiguityError, PairingOptions, pair_videos
+from demo_t2v.data.pairing.pairs import parse_captions
+from demo_t2v.data.video import write_video
+from demo_t2v.data.video.paths import find_video
+from helpers.numbered_videos import write_numbered
+
+SMALL = {"frames": 4, "fps": 10.0, "resolution": 32}
+DOG, CAT = "a dog runs, slowly", "a cat jumps"
+
+
+def build(folder: Path, videos: str, files: Mapping[str, object]) -> Path:
+    """Create the space-separated `videos` as empty files, and write `files` as text or JSON."""
+    for name, content in {**dict.fromkeys(videos.split(), ""), **files}.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(content if isinstance(content, str) else json.dumps(content))
+    return folder
+
+
+def read(folder: Path, table: str | None = None, **options: str) -> list[tuple[str, ...]]:
+    pairing = pair_videos(folder, folder / table if table else None, PairingOptions(**options))
+    return [(pair.key, *pair.captions) for pair in pairing.pairs]
+
+
+def csv(header: str, dog: str, cat: str) -> str:
+    """Build a table from a header and two rows, in which `@` stands for the caption."""
+    return "\n".join((header, dog.replace("@", f'"{DOG}"'), cat.replace("@", CAT))).lstrip()
+
+
+LAYOUTS = {
+    "WebVid": (
+        "videos/001_050/11.mp4 videos/051_100/12.mp4",
+        {
+            "results.csv": csv(
+                "videoid,contentUrl,duration,page_dir,name",
+                "11,https://a.org/x.mp4,PT1S,001_050,@",
+                "12,https://a.org/y.mp4,PT1S,051_100,@",
+            )
+        },
+    ),
+    "Panda-70M": (
+        "00000/000_00000.mp4 00000/000_00001.mp4",
+        {
+            "00000/000_00000.txt": DOG,
+            "00000/000_00001.txt": CAT,
+            "00000/000_00000.json": {"caption": "x"},
+            "00000_stats.json": {"count": 2},
+        },
+    ),
+    "OpenVid": (
+        "video/part0/a.mp4 video/part1/b.mp4",
+        {
+            "data/train/OpenVid-1M.csv": csv(
+                "video,caption,aesthetic score,motion score,camera motion",
+                "a.mp4,@,5.1,3,static",
+                "b.mp4,@,4,2,pan_left",
+            )
+        },
+    ),
+    "MiraData": (
+        "clips/000/1.0.mp4 clips/000/1.1.mp4",
+        {
+            "miradata.csv": csv(
+                "clip_id,source,video_id,file_path,short_caption,dense_caption,style_caption",
+                "1.0,youtube,xY,000/1.0.mp4,@,a red dog,film grain",
+                "1.1,youtube,xY,000/1.1.mp4,@,a gray cat,cartoon",
+            )
+        },
+    ),
+    "finetrainers": (
+        "videos/b.mp4 videos/a.mp4",
+        {
+            "videos.txt": "videos/b.mp4\nvideos/a.mp4\n",
+            "prompt.txt": f"{DOG}\n{CAT}\n",
+            "README.txt": "my\nclips",
+        },
+    ),
+    "finetrainers with images": (
+        "videos/b.mp4 videos/a.mp4",
+        {
+            "videos.txt": "videos/b.mp4\nvideos/a.mp4",
+            "images.txt": "images/1.png\nimages/2.png",
+            "images/1.png": "",
+            "images/2.png": "",
+            "prompts.txt": f"{DOG}\n{CAT}",
+        },
+    ),
+    "diffusion-pipe": ("a.mp4 b.mp4", {"captions.json": {"a.mp4": [DOG], "b.mp4": [CAT]}}),
+    "musubi-tuner": (
+        "a.mp4 b.jpg",
+        {
+            "all.jsonl": f'{{"video_path": "/mnt/x/a.mp4", "caption": "{DOG}"}}\n'
+            f'{{"image_path": "/mnt/x/b.jpg", "caption": "{CAT}"}}'
+        },
+    ),
+    "VGen": (
+        "videos/a.mp4 videos/b.mp4",
+        {
+            "vid_list.txt": f"a.mp4|||{DOG}\nb.mp4|||{CAT}",
+            "img_list.txt": "c.jpg|||a fish",
+            "images/c.jpg": "",
+        },
+    ),
+    "VBench": (
+        "a_dog_runs_slowly-0.mp4 a_cat_jumps-0.mp4",
+        {
+            "VBench_full_info.json": [
+                {"prompt_en": text, "dimension": ["color"]} for text in (DOG, CAT)
+            ]
+        },
+    ),
+    "LTX-Video-Trainer": (
+        "scenes/0.mp4 scenes/1.mp4",
+        {
+            "dataset.json": [
+                {"caption": DOG, "media_path": "scenes/0.mp4"},
+                {"caption": CAT, "media_path": "scenes/1.mp4"},
+            ]
+        },
+    ),
+    "MSR-VTT": (
+        "all/video0.mp4 all/video1.mp4",
+        {
+            "info.json": {
+                "videos": [{"video_id": "video0"}],
+                "sentences": [
+                    {"caption": DOG, "video_id": "video0"},
+                    {"caption": CAT, "video_id": "video1"},
+                ],
+            }
+        },
+    ),
+    "caption folder": (
+        "videos/a.mp4 videos/b.mp4",
+        {"captions/a.txt": DOG, "captions/b.txt": CAT, "first/a.png": ""},
+    ),
+    "nested caption folder": (
+        "videos/x/a.mp4 videos/y/a.mp4",
+        {"texts/x/a.txt": DOG, "texts/y/a.txt": CAT},
+    ),
+    "JSON per clip": (
+        "a.mp4 b.mp4",
+        {"a.json": {"fps": 8, "prompt": DOG}, "b.json": {"prompt": CAT}},
+    ),
+    "folder per clip": ("x/video.mp4 y/video.mp4", {"x/caption.txt": DOG, "y/caption.txt": CAT}),
+    "table per archive": (
+        "one/videos/a.mp4 two/videos/a.mp4",
+        {"one/list.csv": f'clip,text\na,"{DOG}"', "two/list.csv": f"clip,text\na,{CAT}"},
+    ),
+    "ID next to path": (
+        "2.mp4 1.mp4",
+        {"a.csv": csv("id,file_path,caption", "0,2.mp4,@", "1,1.mp4,@")},
+    ),
+    "name next to caption": ("a.mp4 b.mp4", {"a.csv": csv("name,caption", "a,@", "b,@")}),
+    "subfolder column": ("x/1.mp4 y/1.mp4", {"a.csv": csv("split,id,text", "x,1,@", "y,1,@")}),
+    "IDs as floats": ("011.mp4 012.mp4", {"a.csv": csv("videoid,name", "11.0,@", "12.0,@")}),
+    "unknown column names": ("a.mp4 b.mp4", {"a.csv": f"Nr;Datei;Inhalt\n1;a;{DOG}\n2;b;{CAT}"}),
+    "no header": ("a.mp4 b.mp4", {"a.csv": csv("", "a,@,16", "b,@,32")}),
+    "unquoted commas": ("a.mp4 b.mp4", {"a.csv": f"a.mp4,{DOG}\nb.mp4,{CAT}"}),
+    "numbered list": ("0.mp4 1.mp4", {"prompts.txt": f"{DOG}\n{CAT}"}),
+    "one of two tables fits": (
+        "a.mp4 b.mp4",
+        {"val.csv": csv("file,text", "a.mp4,@", "b.mp4,@"), "train.csv": "file,text\nc.mp4,a fish"},
+    ),
+}
+
+
+@pytest.mark.parametrize(("videos", "files"), LAYOUTS.values(), ids=LAYOUTS)
+def test_layout_is_detected(tmp_path: Path, videos: str, files: Mapping[str, object]) -> None:
+    dog, cat = videos.split()
+    pairs = read(build(tmp_path, videos, files))
+    found = {(find_video(tmp_path, key), *captions) for key, *captions in pairs}
+    assert found == {(tmp_path / dog, DOG), (tmp_path / cat, CAT)}
+
+
+def test_decision_is_described_with_an_example(tmp_path: Path) -> None:
+    assert pair_videos(build(tmp_path, *LAYOUTS["MiraData"])).describe() == (
+        f"Paired videos with {tmp_path}/miradata.csv (paths in `file_path`, captions in "
+        "`short_caption`; --caption-column selects `dense_caption`, `style_caption` instead). "
+        f"Example: clips/000/1.0.mp4 -> '{DOG}'"
+    )
+    assert read(tmp_path, caption_column="Dense Caption")[0] == ("clips/000/1.0.mp4", "a red dog")
+    with pytest.raises(ClipError, match=r"has no `dense` column\. Found these columns: clip_id, "):
+        read(tmp_path, caption_column="dense")
+
+
+def test_valid_paths_need_no_folder_listing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """WebVid has 10 million files."""
+    build(tmp_path, *LAYOUTS["WebVid"])
+    monkeypatch.delattr("demo_t2v.data.pairing.finder.list_files")
+    pairs = pair_videos(tmp_path / "videos", tmp_path / "results.csv").pairs
+    assert [pair.key for pair in pairs] == ["001_050/11", "051_100/12"]
+
+
+def test_partial_download_may_start_late_in_the_table(tmp_path: Path) -> None:
+    rows = "".join(f"{n},v{n}.mp4,a dog\n" for n in range(1200))
+    build(tmp_path, "part9/v1100.mp4", {"a.csv": f"video_id,clip,caption\n{rows}"})
+    assert read(tmp_path)[1099:1101] == [("v1099.mp4", "a dog"), ("part9/v1100.mp4", "a dog")]
+
+
+@pytest.mark.parametrize(
+    ("videos", "files", "message", "options"),
+    [
+        (
+            "a.mp4 b.mp4",
+            {"a.csv": "source,target,text\na.mp4,b.mp4,x"},
+            r"\(`source`, `target`\).*--path-column",
+            {"path_column": "target"},
+        ),
+        (
+            "1.mp4 2.mp4",
+            {"a.csv": "id,clip,text\n1,2.mp4,x\n2,1.mp4,y"},
+            r"\(`id`, `clip`\).*--path-column",
+            {"path_column": "clip"},
+        ),
+        (
+            "a.mp4",
+            {"a.csv": "video,en,de\na.mp4,a dog,ein Hund"},
+            r"\(`en`, `de`\).*--caption-column",
+            {"caption_column": "de"},
+        ),
+        (
+            "a.mp4 b.mp4",
+            {"a.csv": "file,text\na,x", "b.csv": "file,text\nb,y"},
+            r"tables \(a.csv, b.csv\).*--captions",
+            {"table": "b.csv"},
+        ),
+        (
+            "x/a.mp4 y/a.mp4",
+            {"a.csv": "file,text\na.mp4,x"},
+            r"`a.mp4` matches 2 files .*\(x/a.mp4, y/a.mp4\). Add the subfolder",
+            None,
+        ),
+        (
+            "x/a.mp4 y/a.mp4",
+            {"captions/a.txt": "x"},
+            "captions/a.txt could be the caption of x/a.mp4 or of y/a.mp4",
+            None,
+        ),
+        (
+            "videos/a.mp4",
+            {"en/a.txt": "x", "de/a.txt": "y"},
+            r"caption of videos/a.mp4 \(de/a.txt, en/a.txt\)",
+            None,
+        ),
+    ],
+)
+def test_ambiguous_layout_names_the_fix(
+    tmp_path: Path, videos: str, files: Mapping[str, str], message: str, options: dict | None
+) -> None:
+    with pytest.raises(AmbiguityError, match=message):
+        read(build(tmp_path, videos, files))
+    assert options is None or read(tmp_path, **options)
+
+
+def test_conventional_columns_keep_their_precedence(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """These tables loaded in version 0.5, and must give the same clips."""
+    table = csv(",video,control,caption,motion", "0,a.mp4,c.mp4,@,0.5", "1,b.mp4,d.mp4,@,1.5")
+    build(tmp_path, "a.mp4 rejected/b.mp4 c.mp4 d.mp4 0.mp4 1.mp4", {"a.csv": table})
+    assert [*pair_videos(tmp_path).pairs] == [("a.mp4", (DOG,), "", ""), ("b.mp4", (CAT,), "", "")]
+    assert "Using the videos in `video` rather than those in `control`" in caplog.text
+
+
+def test_lists_of_different_lengths_are_rejected(tmp_path: Path) -> None:
+    build(tmp_path, "a.mp4 b.mp4", {"videos.txt": "a.mp4\nb.mp4", "prompt.txt": f"{DOG}\n\n"})
+    with pytest.raises(ClipError, match=r"videos.txt lists 2 videos, but .*prompt.txt has 1 "):
+        read(tmp_path)
+
+
+def test_table_that_names_few_files_is_reported(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    read(build(tmp_path, "a.mp4 b.mp4 c.mp4", {"a.csv": "file,text\na.mp4,a dog"}))
+    assert f"{tmp_path}/a.csv names only 1 of the 3 videos. Add rows" in caplog.text
+
+
+def test_table_that_names_no_file_fails_at_once(tmp_path: Path) -> None:
+    build(tmp_path, "other.mp4", {"metadata.csv": csv("file_name,text", "a.mp4,@", "b.mp4,@")})
+    clips = VideoClips(tmp_path, tmp_path)
+    for use in (lambda: clips.inspect_videos(0), lambda: clips.clip(0, 0)):
+        with pytest.raises(ClipError, match=rf"2 of 2 videos are missing .*tried {tmp_path}/a.mp4"):
+            use()
+
+
+@pytest.mark.parametrize(
+    ("cell", "captions"),
+    [
+        ("""['a dog', "it's red"]""", ("a dog", "it's red")),
+        ("['a dog'\n 'a cat']", ("a dog", "a cat")),  # printed by NumPy
+        (r'["\ud83d\udc36 \"runs\"", " "]', ('\U0001f436 "runs"',)),
+        ([{"caption": "a dog"}, None], ("a dog",)),
+        ("[]", ()),
+        ("[slow motion] a dog [4K]", ("[slow motion] a dog [4K]",)),
+    ],
+)
+def test_caption_lists_are_parsed(cell: object, captions: tuple[str, ...]) -> None:
+    assert parse_captions(cell) == captions
+
+
+def test_one_caption_is_sampled_per_epoch(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    for name in "ab":
+        write_numbered(tmp_path / f"{name}.mp4", 4, 10)
+    rows = {"video": ["a.mp4", "b.mp4"], "caption": [[DOG, CAT], []]}
+    parquet.write_table(pyarrow.table(rows), tmp_path / "metadata.parquet")
+    first, second = (VideoClips(tmp_path, tmp_path, **SMALL) for _ in range(2))
+    captions = [first.clip(0, seed).caption for seed in range(8)]
+    assert {*captions} == {DOG, CAT}
+    assert captions == [second.clip(0, seed).caption for seed in range(8)]
+    assert "The caption is empty for b.mp4 (1 in total). Add captions or remove" in caplog.text
+
+
+def test_captions_of_uncut_panda_videos_are_reported(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    table = """videoID,timestamp,caption\nx,"[['0:01', '0:02'], ['0:05', '0:09']]","['a', 'b']" """
+    assert read(build(tmp_path, "x.mp4", {"panda.csv": table.strip()})) == [("x", "a", "b")]
+    assert "seems to describe one `timestamp` range" in caplog.text
+
+
+def test_content_and_motion_make_up_a_missing_caption(tmp_path: Path) -> None:
+    build(tmp_path, "a.mp4", {"a.csv": "file,content,motion\na.mp4,a dog,runs"})
+    assert [*pair_videos(tmp_path).pairs] == [("a.mp4", ("a dog runs",), "a dog", "runs")]
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"shot.1.txt": DOG},
+        {"shot.1/caption.txt": DOG},
+        {"captions/shot.1.txt": DOG},
+        {"manifest.jsonl": {"id": "1", "prompt": DOG, "motion": "runs", "file": "shot.1"}},
+    ],
+)
+def test_captioned_folder_of_frames_is_one_clip(tmp_path: Path, files: Mapping[str, str]) -> None:
+    frames = np.arange(0, 240, 20, dtype=np.uint8)[:, None, None, None] + np.zeros(
+        (32, 64, 3), "u1"
+    )
+    write_video(frames, tmp_path / "shot.1", 8, "png")
+    clips = VideoClips(build(tmp_path, "", files), tmp_path, **SMALL, multiple=8, split=True)
+    assert (len(clips), clips.describe_missing(), clips.count_segments(0)) == (1, None, 4)
+    clip = clips.clip(0, 0, 1)
+    assert (clip.key, clip.caption, clip.frames.shape) == ("shot.1", DOG, (4, 24, 40, 3))
+    assert np.diff(clip.frames[:, 0, 0, 0]).tolist() == [20] * 3
+
+
+def test_images_with_their_own_captions_stay_images(tmp_path: Path) -> None:
+    build(tmp_path, "x/1.jpg x/2.jpg", {})
+    with pytest.raises(ClipError, match=r"If x holds the frames of one clip, add x\.txt instead"):
+        read(tmp_path)
+    assert read(build(tmp_path, "", {"x.txt": "a film"})) == [("x", "a film")]
+    with pytest.raises(ClipError, match=r"1 of 2 clips have no caption \(x/2.jpg\)"):
+        read(build(tmp_path, "", {"x/1.txt": DOG}))
+    assert read(build(tmp_path, "", {"x/2.txt": CAT})) == [("x/1.jpg", DOG), ("x/2.jpg", CAT)]
+
+
+def test_replaced_jpeg_frame_changes_the_clip_version(tmp_path: Path) -> None:
+    build(tmp_path, "x/1.jpg x/2.jpg", {"x.txt": DOG})
+    before = VideoClips(tmp_path, tmp_path).versions(range(1)), digest_clip(tmp_path / "x")
+    Image.new("RGB", (8, 8)).save(tmp_path / "x/2.jpg")
+    assert VideoClips(tmp_path, tmp_path).versions(range(1)) != before[0]
+    assert digest_clip(tmp_path / "x") != before[1]

@@ -1,0 +1,135 @@
+"""Tests for assigning prompts to the videos of other tools. The videos are empty files."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from demo_t2v.core.errors import UserError
+from demo_t2v.data.pairing import PairingOptions
+from demo_t2v.evaluation.video_prompts import attach_prompts
+from demo_t2v.evaluation.videos import list_videos
+
+PROMPTS = DOG, CAT, FISH = "a dog runs, slowly", "a cat jumps", "a fish swims in a very large bowl"
+LIST = "\n".join(PROMPTS)
+
+
+def touch(folder: Path, names: str) -> Path:
+    for name in names.split("|"):
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).touch()
+    return folder
+
+
+def attach(
+    folder: Path, names: str, text: str, file: str = "a.txt", **options: object
+) -> list[str]:
+    """Return the prompts of the `|`-separated videos, in that order."""
+    (folder / file).write_text(text)
+    videos = list_videos(touch(folder / "videos", names))
+    prompts = {
+        video.name: video.prompt
+        for video in attach_prompts(videos, folder / file, PairingOptions(**options))
+    }
+    return [prompts[name] for name in names.split("|")]
+
+
+@pytest.mark.parametrize(
+    ("names", "text", "file"),
+    [
+        ("0.mp4|1.mp4|2.mp4", LIST, "a.txt"),
+        ("1.mp4|2.mp4|3.mp4", LIST, "a.txt"),
+        ("0001.mp4|0002.mp4|0003.mp4", LIST, "a.txt"),
+        ("wan2_000.mp4|wan2_001.mp4|wan2_002.mp4", LIST, "a.txt"),
+        ("0_42.mp4|1_7.mp4|2_9.mp4", LIST, "a.txt"),
+        ("1.mp4|3.mp4|4.mp4", f"{DOG}\n# pets\n{CAT}\n{FISH}", "a.txt"),
+        (f"color/{DOG}-0.mp4|{CAT}-4.mp4|{FISH}.mp4", LIST, "a.txt"),
+        (
+            "a_dog_runs_slowly_seed3.mp4|7-a-cat-jumps-0.mp4|a fish swims in a very la.mp4",
+            LIST,
+            "a.txt",
+        ),
+        (
+            f"{DOG}-0.mp4|{CAT}-0.mp4|{FISH}-0.mp4",
+            json.dumps([{"prompt_en": p} for p in PROMPTS]),
+            "a.json",
+        ),
+        ("0.mp4|1.mp4|2.mp4", f"seed,prompt\n2,{DOG}\n0,{CAT}\n1,{FISH}", "a.csv"),
+        (
+            "c.mp4|x/a.mp4|y/a.mp4",
+            f"file_name,prompt\nc.mp4,{DOG}\nx/a.mp4,{CAT}\ny/a.mp4,{FISH}",
+            "a.csv",
+        ),
+        (
+            "c.mp4|b.mp4|a.mp4",
+            f"id,output,prompt\n1,c.mp4,{DOG}\n2,b.mp4,{CAT}\n3,a.mp4,{FISH}",
+            "a.csv",
+        ),
+        ("2.mp4|1.mp4|0.mp4", f"2.mp4|||{DOG}\n1.mp4|||{CAT}\n0.mp4|||{FISH}", "a.txt"),
+        ("9.mp4|8.mp4|7.mp4", f'videoid,name\n9,"{DOG}"\n8,{CAT}\n7,{FISH}', "a.csv"),
+        (
+            "c.mp4|b.mp4|a.mp4",
+            json.dumps({"c.mp4": [DOG, "x"], "b.mp4": [CAT], "a.mp4": [FISH]}),
+            "a.json",
+        ),
+    ],
+)
+def test_each_video_gets_its_own_prompt(
+    tmp_path: Path, names: str, text: str, file: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert attach(tmp_path, names, text, file) == [*PROMPTS]
+    assert f"Paired videos with {tmp_path / file}" in caplog.text
+
+
+def test_numbering_that_could_start_at_0_or_1_is_rejected(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match=r"a\.txt: .* such as 1\.mp4, .* Pass --first-number 0 or"):
+        attach(tmp_path, "1.mp4|2.mp4", LIST)
+    assert attach(tmp_path, "1.mp4|2.mp4", LIST, first_number=0) == [CAT, FISH]
+    assert attach(tmp_path, "1.mp4|2.mp4", LIST, first_number=1) == [DOG, CAT]
+
+
+def test_ids_that_contradict_the_numbering_are_rejected(tmp_path: Path) -> None:
+    arguments = tmp_path, "0.mp4|1.mp4", f"id,prompt\n1,{DOG}\n2,{CAT}", "a.csv"
+    with pytest.raises(UserError, match=r"different prompts to 1\.mp4\. Pass --path-column"):
+        attach(*arguments)
+    assert attach(*arguments, path_column="id") == ["", DOG]
+    assert attach(*arguments, first_number=0) == [DOG, CAT]
+
+
+def test_shared_and_missing_prompts_are_reported(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    names = "x/cat.mp4|y/cat.mp4|dog.mp4"
+    assert attach(tmp_path, names, f"id,prompt\ncat,{CAT}", "a.csv") == [CAT, CAT, ""]
+    assert "share one prompt (x/cat.mp4, y/cat.mp4)" in caplog.text
+    assert "a.csv has no prompt for 1 of 3 videos (dog.mp4). List them" in caplog.text
+
+
+def test_generated_videos_are_matched_by_manifest_id(tmp_path: Path) -> None:
+    record = {"file": "2-a-bell-0.mp4", "id": "2", "prompt": "a bell"}
+    (touch(tmp_path / "videos", record["file"]) / "manifest.jsonl").write_text(json.dumps(record))
+    assert attach(tmp_path, record["file"], LIST) == [CAT]
+
+
+def test_captions_in_the_folder_are_used_without_a_prompt_file(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    videos = list_videos(touch(tmp_path, "a.mp4|b.mp4"))
+    assert [video.prompt for video in attach_prompts(videos, None)] == ["", ""]
+    assert not caplog.messages
+    (tmp_path / "b.txt").write_text(CAT)
+    assert [video.prompt for video in attach_prompts(videos, None)] == ["", CAT]
+
+
+@pytest.mark.parametrize(
+    ("files", "videos"),
+    [
+        ("day/a.mp4|day/a.png|day/b.mp4|day/b_preview.png", ["day/a.mp4", "day/b.mp4"]),
+        ("a.mp4|b.mp4|thumbnails/a.png|thumbnails/b.png", ["a.mp4", "b.mp4"]),
+        ("a.mp4|plots/loss.png", ["a.mp4"]),
+        ("0.mp4|1.mp4|2.mp4|x/0.png|x/1.png", ["0.mp4", "1.mp4", "2.mp4", "x"]),
+        ("x/f1.jpg|x/f2.jpg|photos/me.jpg|photos/you.jpg", ["x"]),
+    ],
+)
+def test_previews_are_not_videos(tmp_path: Path, files: str, videos: list[str]) -> None:
+    assert [video.name for video in list_videos(touch(tmp_path, files))] == videos
