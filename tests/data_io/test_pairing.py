@@ -14,11 +14,13 @@ from PIL import Image
 from pyarrow import parquet
 
 from demo_t2v.data.clips import ClipError, VideoClips
+from demo_t2v.data.clips.shards import ShardedClips, write_shards
 from demo_t2v.data.clips.whole_clips import digest_clip
 from demo_t2v.data.pairing import AmbiguityError, PairingOptions, pair_videos
 from demo_t2v.data.pairing.pairs import parse_captions
 from demo_t2v.data.video import write_video
 from demo_t2v.data.video.paths import find_video
+from demo_t2v.training.motion_clips import resolve_motion_clips
 from helpers.numbered_videos import write_numbered
 
 SMALL = {"frames": 4, "fps": 10.0, "resolution": 32}
@@ -102,6 +104,7 @@ LAYOUTS = {
         },
     ),
     "diffusion-pipe": ("a.mp4 b.mp4", {"captions.json": {"a.mp4": [DOG], "b.mp4": [CAT]}}),
+    "JSON by name": ("a.mp4 b.mp4", {"captions.json": {"a": DOG, "b": [CAT]}}),
     "musubi-tuner": (
         "a.mp4 b.jpg",
         {
@@ -379,3 +382,21 @@ def test_replaced_jpeg_frame_changes_the_clip_version(tmp_path: Path) -> None:
     Image.new("RGB", (8, 8)).save(tmp_path / "x/2.jpg")
     assert VideoClips(tmp_path, tmp_path).versions(range(1)) != before[0]
     assert digest_clip(tmp_path / "x") != before[1]
+
+
+def test_learn_motion_accepts_a_dataset_folder(tmp_path: Path) -> None:
+    table = "file,content,motion\na.mp4,a dog,runs\nb,a dog,runs fast"
+    build(tmp_path, "a.mp4 a.png b/0.png b/1.png", {"a.csv": table})
+    clips = [tmp_path / "a.mp4", tmp_path / "b"]
+    assert resolve_motion_clips([tmp_path], None) == (clips, "a dog")
+    assert resolve_motion_clips([tmp_path], "a cat") == (clips, "a cat")
+    assert resolve_motion_clips(clips, None) == (clips, None)
+
+
+def test_shards_keep_caption_lists_and_motion_captions(tmp_path: Path) -> None:
+    write_numbered(tmp_path / "a.mp4", 4, 10)
+    build(tmp_path, "", {"a.json": {"caption": [DOG, CAT], "content": "a pet", "motion": "moves"}})
+    write_shards(VideoClips(tmp_path, tmp_path), tmp_path / "shards")
+    stream = ShardedClips(tmp_path / "shards", **SMALL)
+    found = {(clip.caption, clip.content, clip.motion) for _ in range(6) for clip in stream}
+    assert found == {(DOG, "a pet", "moves"), (CAT, "a pet", "moves")}

@@ -463,3 +463,25 @@ def test_row_values_override_the_config() -> None:
     assert read_motion(first.motion) == read_motion(motion)
     assert (first.negative_prompt, first.speed) == ("blur", "2px")
     assert second.texts == ("a car", "grows", "snow", "2px")
+
+
+@pytest.mark.parametrize(
+    ("line", "option"),
+    [
+        ("a frog falls --d 42 --n blurry", "--d 42 --n blurry"),
+        ("a frog falls|42", "|42"),
+        ("a frog falls | seed: 42 | blurry", "| seed: 42 | blurry"),
+        ("a frog falls -- slowly, a well--known scene", ""),
+        ("a frog | 2 bells", ""),
+    ],
+)
+def test_options_of_other_tools_are_reported(
+    line: str, option: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert read("a.txt", f"a bell\n{line}") == [("1", "a bell"), ("2", line)]
+    expected = (
+        f"a.txt, line 2: '{option}' looks like an option of another tool, but is read as part of "
+        "the prompt (1 of 2 prompts). Remove it, or use a CSV file with the columns `prompt`, "
+        "`seed` and `negative_prompt`."
+    )
+    assert caplog.messages == ([expected] if option else [])

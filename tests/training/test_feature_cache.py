@@ -246,7 +246,9 @@ def test_data_commands_end_to_end(
     named = ("--csv", "made/captions.csv", "--videos", "made/videos", "--out", "tars")
     done = run(tmp_path, "data", "shards", *named, "--megabytes", 1)
     assert (done.returncode, done.stdout) == (0, "tars\n")
-    assert done.stderr.splitlines() == ["Skipped gone: No such file or directory", "3 videos"]
+    pairing, *others = done.stderr.splitlines()
+    assert pairing.startswith("Paired videos with made/captions.csv (paths in `videoid`, captions")
+    assert others == ["Skipped gone: No such file or directory", "3 videos"]
     assert [file.name for file in (tmp_path / "tars").iterdir()] == ["00000.tar"]
     assert_one_line(run(tmp_path, "data", "shards", *named), 2, "tars already exists")
     source = {"type": "webvid", "csv_path": "made/captions.csv", "video_dir": "made/videos"}

@@ -40,7 +40,7 @@ def webvid(folder: Path, *rows: str, **more: Any) -> dict[str, Any]:
 def test_dataset_without_usable_videos_fails_with_one_line(world: Path, tmp_path: Path) -> None:
     config = configure(world, tmp_path, webvid(tmp_path, "short", max_bad_share=1), *LATENTS)
     with pytest.raises(
-        ClipError, match=r"^.*100 videos in a row .*has 3 frames, but a clip needs 4\.?\Z"
+        ClipError, match=r"^.*Tried 1 video, but none .*has 3 frames, but a clip needs 4\.?\Z"
     ):
         encode_clips(config)
 

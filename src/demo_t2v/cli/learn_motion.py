@@ -34,7 +34,9 @@ def learn_motion(
     clips: Annotated[
         list[Path],
         typer.Argument(
-            metavar="CLIPS...", help="1 to 8 videos or folders of frames.", show_default=False
+            metavar="CLIPS...",
+            help="1 to 8 videos or folders of frames, or a folder that contains them.",
+            show_default=False,
         ),
     ],
     name: Annotated[
@@ -66,8 +68,10 @@ def learn_motion(
     """
     with reserve_stdout() as report:
         from demo_t2v.training.config import MotionWordTrainConfig
+        from demo_t2v.training.motion_clips import resolve_motion_clips
 
         check_name(name)
+        clips, content = resolve_motion_clips(clips, content)
         base: InferenceConfig = load(InferenceConfig, None, (), collect_explicit_options(options))
         settings = drop_none(num_steps=steps, num_vectors=vectors, lr=lr)
         settings |= {"name": name, "content": content, "seed": base.seed}

@@ -225,7 +225,11 @@ class Table:
         found = _select_cells([*first.values()], self._find_columns(first))
         pairs = zip(self.columns, found, strict=True)
         is_row = all(isinstance(cell, str) for column, cell in pairs if column.required)
-        if first and not any(found) and all(_is_named_row(*item) for item in first.items()):
+        following = [*islice(rows, 1)]
+        rows = chain(following, rows)
+        # In a caption table, the keys of a lone object may be file names without extensions.
+        any_key = self.any_header and not following and self._find_columns(first).count(None) > 1
+        if first and not any(found) and all(_is_named_row(*i, any_key) for i in first.items()):
             for named in chain([first], rows):
                 cells = [{"prompt": v} if _is_text_list(v) else v for v in named.values()]
                 values = as_rows(cells, self.name)
@@ -461,10 +465,15 @@ def warn_about_sheet_error(where: str, error: str) -> None:
         _log.warning("%s: Skipping this row because a cell contains the error %s.", where, error)
 
 
-def _is_named_row(key: Any, value: Any) -> bool:
+def _is_named_row(key: Any, value: Any, any_key: bool) -> bool:
     """Return True if a JSON entry is a row: an object, or text keyed by number or file name."""
+    if isinstance(value, dict):
+        return True
+    texts = [value] if isinstance(value, str) else value
+    if not _is_text_list(texts):
+        return False
     is_id = re.fullmatch(r"\d+|.+\.\w{2,4}", str(key)) is not None
-    return isinstance(value, dict) or (is_id and (isinstance(value, str) or _is_text_list(value)))
+    return is_id or (any_key and not any(map(_MEDIA_FILE_NAME.search, texts)))
 
 
 def _is_text_list(value: Any) -> bool:

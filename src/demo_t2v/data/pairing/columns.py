@@ -65,6 +65,8 @@ def choose_path_column(
     millions of files is slow.
     """
     paths = {name: [*map(format_path, cells)] for name, cells in columns.items()}
+    if not requested or requested == WEBVID_PATH:
+        paths = {name: values for name, values in paths.items() if not _is_url(name, values)}
     with_extension = [name for name, values in paths.items() if _has_extensions(values)]
     conventional = [name for name in PATH_COLUMNS if name in columns]
     likely = [(name,) for name in dict.fromkeys([*conventional, *with_extension])]
@@ -96,14 +98,12 @@ def choose_path_column(
                 fitting = [c for c in joined if len(c.match.files) == len(best.match.files)]
                 best = next((c for c in fitting if not _has_duplicates(c, paths)), best)
             return best
-    local = [names for names in likely if "://" not in paths[names[-1]][0]]
     if finder is not None and requested not in columns:
-        local.sort(
-            key=lambda names: names[-1] not in with_extension or is_image(paths[names[-1]][0])
-        )
-    if not local:
+        videos = [name for name in with_extension if not any(map(is_image, paths[name]))]
+        likely.sort(key=lambda names: names[-1] not in videos)
+    if not likely:
         return None
-    return evaluate(local[0], finder.search) if finder else PathColumn(local[0], Match({}))
+    return evaluate(likely[0], finder.search) if finder else PathColumn(likely[0], Match({}))
 
 
 def _choose_best(
@@ -149,6 +149,11 @@ def _has_duplicates(column: PathColumn, paths: Mapping[str, Sequence[str]]) -> b
     files, lookup = column.match
     values = ("/".join(paths[name][row] for name in column.names) for row in files)
     return lookup is not None and any(len(lookup(value)) > 1 for value in values)
+
+
+def _is_url(name: str, values: Sequence[str]) -> bool:
+    """Return True for a column of download links, which end in `.mp4` but are not paths."""
+    return name not in PATH_COLUMNS and any("://" in value for value in values)
 
 
 def _has_extensions(values: Sequence[str]) -> bool:
@@ -209,6 +214,7 @@ def choose_caption_column(
         return None, []
     sentences = [name for name in texts if _holds_sentences(columns[name])]
     candidates = [name for name in named if name in sentences] or sentences or named
+    candidates = candidates or [name for name in texts if name.isdecimal()]  # no header
     option = "--caption-column, or with `caption_column` in a config"
     if not candidates:
         raise ClipError(

@@ -159,7 +159,7 @@ class VideoFinder:
     def _by_path(self) -> dict[str, Sequence[str]]:
         """The clips by their path relative to the folder or to their deepest common subfolder."""
         clips = [*self.clips, *self.frame_folders]
-        common = posixpath.commonpath({posixpath.dirname(clip) for clip in clips} or {""})
+        common = posixpath.commonpath({*map(posixpath.dirname, self.clips)} or {""})
         index: dict[str, Sequence[str]] = {}
         for start in dict.fromkeys((0, len(common) + 1 if common else 0)):
             for clip in clips:

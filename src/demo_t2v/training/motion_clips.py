@@ -1,0 +1,67 @@
+"""Resolve the clips that a motion token is learned from."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from demo_t2v.core.messages import log_once, quoted
+from demo_t2v.data.errors import ClipError
+from demo_t2v.data.folder import (
+    find_clips,
+    find_frame_folders,
+    format_examples,
+    get_media_type,
+    list_files,
+)
+from demo_t2v.data.pairing import AmbiguityError, pair_videos
+
+
+def resolve_motion_clips(
+    paths: Sequence[Path], content: str | None
+) -> tuple[list[Path], str | None]:
+    """Replace each dataset folder with its clips, and return the clips with the content prompt.
+
+    If `content` is None and the `content` column has the same value for all clips, that value is
+    used.
+    """
+    clips: list[Path] = []
+    contents: set[str] = set()
+    for path in paths:
+        found = _list_dataset_clips(path) if path.is_dir() else []
+        clips += found or [path]
+        names = [clip.relative_to(path).as_posix() for clip in found]
+        if names:
+            count = f"{len(names):,} clip{'s' * (len(names) > 1)}"
+            log_once(f"Using {count} in {path}: {format_examples(names)}")
+        contents |= _read_contents(path, names) if names and content is None else {""}
+    if content is None and len(contents) == 1 and (shared := contents.pop()):
+        log_once(f"Using {quoted(shared)} from the `content` column as --content.")
+        return clips, shared
+    return clips, content
+
+
+def _list_dataset_clips(folder: Path) -> list[Path]:
+    """List the clips in a folder, or nothing if the folder itself holds the frames of one clip."""
+    files = list_files(folder)
+    media_types = {file: get_media_type(file) for file in find_clips(files)}
+    if sum(file.parent == folder and kind == "picture" for file, kind in media_types.items()) > 1:
+        return []
+    videos = {file for file, kind in media_types.items() if kind == "video"}
+    return sorted(videos | find_frame_folders(folder, files, videos))
+
+
+def _read_contents(folder: Path, names: Sequence[str]) -> set[str]:
+    """Return the distinct `content` captions of the clips, with "" for clips that have none."""
+    contents = dict.fromkeys(names, "")
+    try:
+        pairing = pair_videos(folder, clips=names)
+        contents |= {pair.key: pair.content for pair in pairing.pairs}
+    except AmbiguityError as error:
+        log_once(f"The captions are not used. {error}")
+    except ClipError:
+        pass  # captions are optional
+    else:
+        if any(contents.values()):
+            log_once(pairing.describe())
+    return {*contents.values()}
