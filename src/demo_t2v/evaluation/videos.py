@@ -136,6 +136,8 @@ def _scan_folder(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
         raise EvaluationError(f"{folder} is not a folder of videos.")
     video_files = {file for file in files if get_media_type(file) == "video" and file.is_file()}
     frame_folders = find_frame_folders(folder, files, video_files)
+    if not video_files and not frame_folders:  # report single frames as too short
+        frame_folders = {file.parent for file in files if file.suffix.lower() == ".png"} - {folder}
     others = {file for file in files if file.parent not in frame_folders} - video_files
     warn_about_unused_files(folder, sorted(file for file in others if not is_sheet(file.name)))
     manifests: dict[Path, dict[str, dict[str, Any]]] = {}

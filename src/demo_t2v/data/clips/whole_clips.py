@@ -94,7 +94,7 @@ def _sample_images(
     if sampling is None:
         frames = [np.asarray(_load_image(image)) for image in images]
         if len({frame.shape for frame in frames}) > 1:
-            raise VideoError("The frames have different sizes.")
+            raise VideoError("All frames must have the same size.")
         return np.stack(frames), float(rate)
     indices = sampling.sample_indices(len(images), rate, rng)
     height, width = sampling.size or (sampling.resolution, sampling.resolution)

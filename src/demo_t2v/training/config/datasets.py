@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Discriminator, Field, Tag
@@ -106,8 +107,23 @@ class FolderDataset(FileDataset):
 
     type: Literal["folder"]
     folder: ExpandedPath
-    """Folder to search recursively for videos. Captions come from `.txt` files with matching names
-    or from a caption table."""
+    """Folder to search recursively for videos. Captions come from `.txt` files with matching names,
+    from a caption table, or from another layout in docs/own_dataset.md."""
+    captions: ExpandedPath | None = None
+    """The caption table or list to use if the folder has several. A relative path is looked up in
+    `folder` first."""
+    path_column: str | None = None
+    """Column with the video paths. By default, the column whose values name existing files."""
+    caption_column: str | None = None
+    """Column with the captions. Detected by default."""
+
+    @property
+    def caption_source(self) -> Path:
+        """The caption file, or `folder` if the captions are searched for."""
+        if self.captions is None:
+            return self.folder
+        inside = self.folder / self.captions
+        return inside if inside.is_file() else self.captions
 
 
 class WebvidDataset(FileDataset):
@@ -120,9 +136,10 @@ class WebvidDataset(FileDataset):
     """Folder that contains the videos."""
     path_column: str = "videoid"
     """Column with the video path relative to `video_dir`, with or without `.mp4`. Join several
-    column names with slashes to build the path from them."""
+    column names with slashes to build the path from them. If `videoid` names no files, the column
+    is detected."""
     caption_column: str = "name"
-    """Column with the caption."""
+    """Column with the caption. If there is no `name` column, the column is detected."""
 
 
 class ShardsDataset(StoredDataset):

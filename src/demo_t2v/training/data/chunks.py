@@ -17,6 +17,7 @@ from demo_t2v.training.config import (
     CustomDataset,
     DenoiserTrainConfig,
     FileDataset,
+    FolderDataset,
     ShardsDataset,
     SpritesDataset,
     ToysDataset,
@@ -144,6 +145,8 @@ def compute_cache_keys(config: DenoiserTrainConfig, chunks: Chunks) -> tuple[str
     """
     (dataset,) = config.datasets
     excluded = {"clips", "csv_path", "max_bad_share", "threads", "weight", "split_videos"}
+    if isinstance(dataset, FolderDataset):  # `Chunks.versions` tracks the effect of these keys
+        excluded |= {"captions", "path_column", "caption_column"}
     settings: dict[str, Any] = dataset.model_dump(mode="json", exclude=excluded)
     changed = dataset.model_dump(mode="json", exclude=excluded, exclude_defaults=True)
     settings = {

@@ -5,13 +5,15 @@ from __future__ import annotations
 import logging
 import mmap
 import zlib
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from demo_t2v.data.clips.bad_videos import BadVideoTracker
 from demo_t2v.data.clips.segments import SegmentedClips
 from demo_t2v.data.clips.shards import ShardedClips
 from demo_t2v.data.clips.video_clips import VideoClips
+from demo_t2v.data.pairing import PairingOptions, pair_videos
 from demo_t2v.training.config import (
     DenoiserTrainConfig,
     FileDataset,
@@ -29,12 +31,7 @@ _log = logging.getLogger(__name__)
 
 def open_videos(config: DenoiserTrainConfig, dataset: FolderDataset | WebvidDataset) -> VideoClips:
     """Open a dataset defined by a caption table or by a folder of captioned videos."""
-    columns: dict[str, Any] = {}
-    if isinstance(dataset, FolderDataset):
-        captions = videos = dataset.folder
-    else:
-        captions, videos = dataset.csv_path, dataset.video_dir
-        columns = {"path_column": dataset.path_column, "caption_column": dataset.caption_column}
+    videos, captions = get_locations(dataset)
     return VideoClips(
         captions,
         videos,
@@ -46,8 +43,25 @@ def open_videos(config: DenoiserTrainConfig, dataset: FolderDataset | WebvidData
         multiple=get_resolution_multiple(config) if dataset.aspect_ratio_buckets else 0,
         lengths=dataset.frame_buckets,
         split=splits_long_videos(dataset),
-        **columns,
+        path_column=dataset.path_column,
+        caption_column=dataset.caption_column,
     )
+
+
+def get_locations(dataset: FolderDataset | WebvidDataset) -> tuple[Path, Path]:
+    """Return the video folder and the caption table, or the folder twice if no table is set."""
+    if isinstance(dataset, FolderDataset):
+        return dataset.folder, dataset.caption_source
+    return dataset.video_dir, dataset.csv_path
+
+
+def iter_captions(dataset: FolderDataset | WebvidDataset) -> Iterator[str]:
+    """Yield every caption of a dataset, including those of missing videos."""
+    videos, captions = get_locations(dataset)
+    folder, table = (captions, None) if captions.is_dir() else (videos, captions)
+    options = PairingOptions(dataset.path_column, dataset.caption_column)
+    for pair in pair_videos(folder, table, options).pairs:
+        yield from filter(None, (*pair.captions, pair.content, pair.motion))
 
 
 def splits_long_videos(dataset: FileDataset) -> bool:
