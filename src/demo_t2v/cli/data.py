@@ -72,7 +72,8 @@ def shards(
     if caption_column:
         columns.setdefault("path_column", None)  # so that `name` is not taken for WebVid's default
     source = VideoClips(csv or videos, videos, **columns, **drop_none(max_bad_share=max_bad_share))
-    typer.echo(source.pairing, err=True)
+    if not out.exists():  # otherwise `write_shards` fails at once
+        typer.echo(source.pairing, err=True)
     written = write_shards(source, out, **drop_none(megabytes=megabytes, seed=seed))
     _print_skipped([f"{key}: {reason}" for key, reason in source.bad.reasons.items()])
     typer.echo(f"{written} videos", err=True)
