@@ -46,15 +46,16 @@ def lines(work: Path) -> Iterator[str]:
 
 def stages(work: Path) -> Iterator[str]:
     """Report the throughput and last logged step of each training stage."""
-    pace, plan = read(work / "run" / "pace.json") or {}, read(work / "run" / "plan.json") or {}
-    if pace:
+    plan = read(work / "run" / "plan.json") or {}
+    if plan:
         header = "  s/step   clips/s       data wait   GiB     steps  last step    loss"
         yield f"\n{'stage':16}  {header}"
-    for name, figures in pace.items():
-        steps = plan.get(name, ["num_steps=-"])[0].partition("=")[2]
-        line, metrics = {"step": "-"}, work / "run" / name / "metrics.jsonl"
-        if metrics.exists() and metrics.read_text(encoding="utf-8").strip():
-            line = json.loads(metrics.read_text(encoding="utf-8").splitlines()[-1])
+    for name, overrides in plan.items():
+        steps, metrics = overrides[0].partition("=")[2], work / "run" / name / "metrics.jsonl"
+        records = metrics.read_text(encoding="utf-8").splitlines() if metrics.exists() else []
+        if not records:
+            continue
+        figures, line = json.loads(records[len(records) // 2]), json.loads(records[-1])
         yield (
             f"{name:16} {figures['seconds_per_step']:>9.4f} {figures['clips_per_second']:>9.0f} "
             f"{figures['data_wait']:>15.0%} {figures['memory']:>5.1f} {steps:>9} "

@@ -7,14 +7,15 @@ from typing import Any, ClassVar
 
 import pytest
 import yaml
+from demo_t2v.evaluation.protocol import BenchmarkConfig
 from hypothesis import given
 from hypothesis import strategies as st
 
 from demo_t2v.config import ConfigError, InferenceConfig, StrictConfig, canonical_keys, load
 from demo_t2v.config.inference import InferDataset, flag, inference_options
 from demo_t2v.core.errors import UserError
-from demo_t2v.evaluation.protocol import BenchmarkConfig
 from demo_t2v.training.config import AnyTrainConfig
+from demo_t2v.training.recipe.config import Recipe
 
 ROOT = Path(__file__).parents[2]
 
@@ -522,5 +523,7 @@ def test_every_shipped_config_loads(file: Path) -> None:
     trains = "task" in keys or "train_dataset" in keys
     if file.parent.name == "evaluation":
         load(BenchmarkConfig, file)
+    elif file.stem == "recipe":
+        Recipe.read(file)
     else:
         load(AnyTrainConfig if trains else InferenceConfig, file)

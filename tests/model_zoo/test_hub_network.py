@@ -166,8 +166,8 @@ def test_training_accepts_single_component_repositories(hub: Path, tmp_path: Pat
 @pytest.mark.parametrize(
     ("named", "line"),
     [
-        ("autoencoder=org/clip", "org/clip contains clip, but AutoencoderKL is required"),
-        ("autoencoder=hub/org/clip", "hub/org/clip contains clip, but AutoencoderKL is required"),
+        ("autoencoder=org/clip", "org/clip contains clip, but AutoencoderKL or "),
+        ("autoencoder=hub/org/clip", "hub/org/clip contains clip, but AutoencoderKL or "),
         ("clip=org/vae", "org/vae contains AutoencoderKL, but clip or clip_text_model is required"),
         ("clip=hub/org/vae", "hub/org/vae contains AutoencoderKL, but clip or clip_text_model is"),
         ("clip=org/empty", "org/empty is not a diffusers model"),

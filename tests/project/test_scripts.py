@@ -9,7 +9,6 @@ import socket
 import subprocess
 import sys
 import tarfile
-from dataclasses import replace
 from pathlib import Path
 from types import ModuleType
 
@@ -19,12 +18,8 @@ import yaml
 from safetensors.torch import load_file
 
 import compare_encoders
-from demo_t2v.config import load
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.training.config import AnyTrainConfig, find_models
-from demo_t2v.training.data import samples
-from demo_t2v.training.tasks import make_task
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT
 from launch import split, with_free_port
 
@@ -174,73 +169,6 @@ def test_invalid_arguments_exit_with_code_2(
     assert message in capsys.readouterr().err.splitlines()[-1]
 
 
-def test_time_budget_is_divided_among_stages(
-    tmp_path: Path, script: ModuleType, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    stages = [replace(stage, minutes=1) for stage in script.SPRITES[:3]]
-    pace = {stage.name: {"seconds_per_step": 0.5, "set_up": 2.0} for stage in stages}
-    (tmp_path / "pace.json").write_text(json.dumps(pace))
-    clock = [100.0]
-    monkeypatch.setattr(script.time, "monotonic", lambda: clock[0])
-    budget = script.Budget(stages, tmp_path, "cpu", 3, [])
-    # 58 s remain for steps. The config's ratios hold: 2000 of 2600 steps on crops, 100 for warmup.
-    assert {"num_steps=116", "warmup_steps=4", "crop_steps=89"} <= set(budget.plan(0))
-    # The first stage took two minutes, which leaves half a minute for each of the others.
-    clock[0] += 120
-    assert budget.plan(1)[0] == "num_steps=56"
-    # An interrupted stage keeps its step count.
-    clock[0] += 1000
-    assert script.Budget(stages, tmp_path, "cpu", 3, []).plan(1) == budget.plan(1)
-    # A finished stage gets no time. The decay phase covers 320 of 800 steps.
-    (tmp_path / "autoencoder" / "final").mkdir(parents=True)
-    later = script.Budget(stages, tmp_path, "cpu", 3, []).plan(2)
-    assert {"num_steps=236", "decay_steps=94"} <= set(later)
-
-
-def test_gpu_overrides_apply_to_every_stage(tmp_path: Path, script: ModuleType) -> None:
-    for stages in script.RECIPES.values():
-        given = [*script.overrides_for("cuda", stages), "num_workers=14"]
-        for stage in stages:
-            overrides = script.overrides_of(stage, tmp_path, given)
-            config = load(AnyTrainConfig, stage.config, overrides)
-            assert config.mixed_precision == "bf16"
-            assert config.num_workers == 14
-            # encode_in_step cannot be combined with a feature cache.
-            assert not (getattr(config, "encode_in_step", False) and config.latents)
-        assert sum(stage.gpu_percent for stage in stages) == 100
-
-
-@pytest.mark.parametrize("name", ["toys/stills", "toys/paths", "toys/demo", "tiny/demo"])
-def test_denoiser_stages_accept_the_gpu_overrides(
-    tmp_path: Path, script: ModuleType, monkeypatch: pytest.MonkeyPatch, name: str
-) -> None:
-    """The built-in `toys` replaces the earlier stages, and only the device check sees a GPU."""
-    monkeypatch.setattr(samples, "process_device", lambda: "cuda:0")
-    recipe, stage_name = name.split("/")
-    stages = script.RECIPES[recipe]
-    (stage,) = [stage for stage in stages if stage.name == stage_name]
-    given = ["num_workers=14", *script.overrides_for("cuda", stages)]
-    given += ["autoencoder=toys", "clip=toys", "train_dataset.clips=2"]
-    given += [] if stage_name == "stills" else ["base=toys"]
-    overrides = script.overrides_of(stage, tmp_path, given)
-    task = make_task(find_models(load(AnyTrainConfig, stage.config, overrides)))
-    with torch.no_grad(), torch.autocast("cpu", torch.bfloat16):
-        assert task.loss(task.batch(range(1)))[0].isfinite()
-
-
-@pytest.mark.parametrize("device", ["cpu", "cuda"])
-def test_tiny_recipe_keeps_its_precision_and_losses(
-    tmp_path: Path, script: ModuleType, monkeypatch: pytest.MonkeyPatch, device: str
-) -> None:
-    monkeypatch.setattr(torch.cpu, "get_capabilities", dict)
-    (stage,) = script.RECIPES["tiny"]
-    overrides = script.overrides_of(stage, tmp_path, script.overrides_for(device, [stage]))
-    config, shipped = (load(AnyTrainConfig, stage.config, keys) for keys in (overrides, []))
-    assert (config.mixed_precision, config.log_dir) == ("bf16", tmp_path / "demo")
-    for key in ("text_motion_weight", "video_motion_weight", "batch_size", "lr"):
-        assert getattr(config, key) == getattr(shipped, key)
-
-
 @pytest.mark.slow
 def test_tiny_recipe_runs_end_to_end(tmp_path: Path) -> None:
     command = [PYTHON, "scripts/train_sprites.py", "--world", "tiny", "--out", str(tmp_path)]
@@ -250,21 +178,6 @@ def test_tiny_recipe_runs_end_to_end(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     assert "--world tiny" in (tmp_path / "final/README.md").read_text()
     assert json.loads((tmp_path / "score.json").read_text())["subjects"]
-
-
-@pytest.mark.parametrize("amx", [False, True])
-def test_cpu_with_amx_trains_in_bf16(
-    tmp_path: Path, script: ModuleType, monkeypatch: pytest.MonkeyPatch, amx: bool
-) -> None:
-    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"amx_bf16": amx})
-    in_bf16 = set()
-    given = script.overrides_for("cpu", script.SPRITES)
-    for stage in script.SPRITES:
-        overrides = script.overrides_of(stage, tmp_path, given)
-        if load(AnyTrainConfig, stage.config, overrides).mixed_precision == "bf16":
-            in_bf16.add(stage.name)
-    others = {stage.name for stage in script.SPRITES} - {"clip", "motion-encoder"}
-    assert in_bf16 == (others if amx else set())
 
 
 def gpu_run(out: Path, **variables: str) -> subprocess.CompletedProcess[str]:
@@ -355,7 +268,7 @@ def test_gpu_run_continues_after_a_failed_part(tmp_path: Path) -> None:
     known = json.loads((out / "home/environment.json").read_text())
     assert (known["missing"], known["torch"]) == ([], torch.__version__)
     plan = json.loads((out / "home/run/plan.json").read_text())
-    assert plan["demo"][0] == "num_steps=1"
+    steps = plan["demo"][0].removeprefix("num_steps=")
     assert json.loads((out / "home/full_size-bf16.json").read_text())["all_finite"] is True
     denoiser = json.loads((out / "home/denoiser.json").read_text())
     assert denoiser["variants"].keys() == {"demo", "diffusers base"}
@@ -363,7 +276,7 @@ def test_gpu_run_continues_after_a_failed_part(tmp_path: Path) -> None:
     stages, _, speed = done.stdout.partition("forward pass")
     assert re.search(r"\ndemo +[\d.]+ +\d+% .*\ndiffusers base .* 1\.00\n.*aten::copy_ \d+%", speed)
     lines = [line.split() for line in stages.splitlines()]
-    assert [line[-2] for line in lines if line[:1] == ["demo"]] == ["1"]  # the last step
+    assert [line[-2] for line in lines if line[:1] == ["demo"]] == [steps]  # the last step
     assert "real clips, trained pairs: motion 100.0%, thing 100.0% of 1 videos" in done.stdout
 
 

@@ -259,7 +259,7 @@ def test_sampling_defaults_are_inherited_unless_overridden(stages: Path, tmp_pat
 
 
 def test_the_shipped_stages_load() -> None:
-    files = sorted(ROOT.glob("configs/sprites/*.yaml"))
+    files = [file for file in ROOT.glob("configs/sprites/*.yaml") if file.stem != "recipe"]
     assert files
     for file in files:
         assert configs.load(AnyTrainConfig, file).log_dir == Path("runs/sprites") / file.stem

@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from demo_t2v.cli.recipe import train_from_scratch, train_recipe
 from demo_t2v.cli.terminal import progress, reserve_stdout
 from demo_t2v.config import ConfigError, load
-from demo_t2v.core.launch import rank
+from demo_t2v.core.launch import rank, world_size
 from demo_t2v.core.messages import silence_library_logs
 
 if TYPE_CHECKING:
@@ -38,14 +39,28 @@ def train(
         Path | None,
         typer.Option(
             metavar="FOLDER",
-            help="Train a LoRA on the captioned videos in this folder. Use instead of --config.",
+            help="Train on the captioned videos in this folder. By default, this trains a LoRA.",
         ),
+    ] = None,
+    from_scratch: Annotated[
+        bool,
+        typer.Option(
+            "--from-scratch",
+            help="With --clips, train a complete small model instead of a LoRA. Needs no download.",
+        ),
+    ] = False,
+    recipe: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="YAML recipe that lists several training stages."),
+    ] = None,
+    minutes: Annotated[
+        float | None,
+        typer.Option(help="Time budget for --from-scratch (default: 30) or --recipe."),
     ] = None,
     name: Annotated[
         str | None,
         typer.Option(
-            help="Name of the LoRA. Its config is saved as runs/NAME.yaml. Default: the folder "
-            "name."
+            help="Name of the run, which is saved to runs/NAME. Default: the --clips folder name."
         ),
     ] = None,
     model: Annotated[
@@ -66,10 +81,22 @@ def train(
         bool, typer.Option("--json", help="Print each log record as a line of JSON.")
     ] = False,
 ) -> None:
-    """Train a LoRA, fine-tune a model, or run one stage of a training recipe.
+    """Train a LoRA, fine-tune a model, or train a new model from scratch.
 
     Run the same command again to resume from the latest checkpoint.
     """
+    if from_scratch or recipe is not None or minutes is not None:
+        options = {"--config": config, "--model": model, "--resume": resume != "auto"}
+        _check_recipe_options(from_scratch, recipe, minutes, clips, name, options)
+        with reserve_stdout() as report:
+            records = report if as_json else None
+            if clips is not None:
+                train_from_scratch(clips, name, minutes, overrides or [], records)
+            elif recipe is not None:
+                from demo_t2v.training.recipe.config import Recipe
+
+                train_recipe(Recipe.read(recipe, overrides or []), minutes, report=records)
+        return
     with reserve_stdout() as report, ExitStack() as stack:
         # Building the training schemas is slow, so import them only for this command.
         from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
@@ -98,10 +125,14 @@ def train(
         from demo_t2v.training.trainer import train as run
 
         silence_library_logs()
+        diagnosis = None
         if clips and isinstance(settings, DenoiserTrainConfig) and rank() == 0:
+            from demo_t2v.training.base_check import diagnose_base_model
             from demo_t2v.visualization.training_clips import write_clip_sheet
 
             write_clip_sheet(settings, config.with_suffix(".jpg"))
+            if diagnosis := diagnose_base_model(settings, clips):
+                typer.echo(diagnosis, err=True)
         if isinstance(settings, DenoiserTrainConfig) and settings.latents is not None:
             from demo_t2v.training.data.feature_cache import prepare
 
@@ -125,11 +156,45 @@ def train(
                     bar.print_line(_format_record(line))
                 bar.update(int(line["step"]))
                 logger.log(line)  # also generates any previews that are due
+        if diagnosis:
+            typer.echo(diagnosis, err=True)
         if isinstance(requested, DenoiserTrainConfig) and not requested.stills and rank() == 0:
             typer.echo(
                 f"To generate a video, run: {shlex.join(build_generate_command(requested))}",
                 err=True,
             )
+
+
+def _check_recipe_options(
+    from_scratch: bool,
+    recipe: Path | None,
+    minutes: float | None,
+    clips: Path | None,
+    name: str | None,
+    options: Mapping[str, object],
+) -> None:
+    """Raise ConfigError if `--from-scratch`, `--recipe` or `--minutes` is used incorrectly."""
+    if not from_scratch and recipe is None:
+        raise ConfigError(
+            "--minutes requires --from-scratch or --recipe. For other runs, set num_steps=N."
+        )
+    if minutes is not None and not 0 < minutes < float("inf"):
+        raise ConfigError(f"--minutes must be greater than 0, but is {minutes:g}.")
+    if from_scratch and options["--model"]:
+        raise ConfigError(
+            "--from-scratch cannot be combined with --model. Remove --from-scratch to train a LoRA "
+            "for that model, or pass autoencoder=MODEL or clip=MODEL to reuse its VAE or CLIP."
+        )
+    mode = "--from-scratch" if from_scratch else "--recipe"
+    others = {"--recipe": recipe} if from_scratch else {"--clips": clips, "--name": name}
+    for flag, value in {**options, **others}.items():
+        if value:
+            hint = " To start over, delete the run's folder." * (flag == "--resume")
+            raise ConfigError(f"{mode} cannot be combined with {flag}. Remove {flag}.{hint}")
+    if from_scratch and clips is None:
+        raise ConfigError("--from-scratch requires --clips FOLDER with videos and their captions.")
+    if world_size() > 1:
+        raise ConfigError(f"{mode} trains in one process. Start it without a distributed launcher.")
 
 
 def _format_record(line: Mapping[str, float]) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from importlib import import_module
 from importlib.metadata import version
 from itertools import chain
 from pathlib import Path
@@ -37,6 +38,7 @@ CUSTOM_CLASSES: Final[Mapping[str, str]] = {
     "DemoUNet": "demo_t2v.models.unet",
     "ModelScopeDDIMScheduler": "demo_t2v.diffusion.schedulers",
     "OpenCLIPTokenizer": "demo_t2v.models.tokenizer",
+    "LinearAutoencoder": "demo_t2v.models.linear_autoencoder",
 }
 """The component classes defined in this package, mapped to their modules."""
 MODEL_FILES: Final = ("model_index.json", "*/*.json", "*/*.safetensors", "*/*.txt", "*/*.model")
@@ -45,7 +47,7 @@ EXTRA_FILES: Final = (SPEED_FILE, VOCABULARY_FILE)
 """Model files that belong to no component. They are excluded from fingerprints."""
 COMPONENT_FILES: Final = ("*.json", "*.safetensors", "*.bin", "*.txt", "*.model")
 """Patterns of the files in a single-component folder."""
-AUTOENCODER: Final = ("AutoencoderKL",)
+AUTOENCODER: Final = ("AutoencoderKL", "LinearAutoencoder")
 TEXT_ENCODER: Final = ("clip", "clip_text_model")
 """Component types accepted by `check_component`."""
 BASE_KEY: Final = "base_model"
@@ -186,7 +188,8 @@ def check_tokenizer(folder: Path) -> None:
 def load_network(kind: Any, folder: Path, **options: Any) -> Any:
     """Load a component with `kind.from_pretrained`.
 
-    If the weights exist in only one variant, such as `fp16`, that variant is selected.
+    If the weights exist in only one variant, such as `fp16`, that variant is selected. If the
+    folder holds a subclass of `kind` from `CUSTOM_CLASSES`, that subclass is loaded.
 
     Raises:
         ModelError: If the folder cannot be loaded or a weight is missing.
@@ -196,7 +199,7 @@ def load_network(kind: Any, folder: Path, **options: Any) -> Any:
     if "dtype" in options and hasattr(kind, "load_config"):  # a diffusers model
         options[DTYPE] = options.pop("dtype")
     try:
-        network, found = kind.from_pretrained(
+        network, found = _find_saved_class(kind, folder).from_pretrained(
             folder, variant=variant, output_loading_info=True, **options
         )
     except UnpicklingError:  # torch's message would suggest unsafe loading
@@ -204,10 +207,17 @@ def load_network(kind: Any, folder: Path, **options: Any) -> Any:
             f"{folder}: The weights were not loaded because the file is corrupt or contains "
             "pickled code. Download them again."
         ) from None
-    except (OSError, ValueError, KeyError, TypeError, RuntimeError) as error:
+    except (OSError, ValueError, AttributeError, KeyError, TypeError, RuntimeError) as error:
         raise ModelError(f"{folder} cannot be loaded ({first_line(error)}).") from None
     check_missing(folder, sorted(found["missing_keys"]))
     return network
+
+
+def _find_saved_class(kind: Any, folder: Path) -> Any:
+    file = folder / "config.json"
+    name = json.loads(file.read_bytes()).get("_class_name") if file.is_file() else None
+    saved = getattr(import_module(CUSTOM_CLASSES[name]), name) if name in CUSTOM_CLASSES else kind
+    return saved if saved is not kind and issubclass(saved, kind) else kind
 
 
 def get_init_arguments(network: Any) -> dict[str, Any]:

@@ -327,7 +327,7 @@ def register_classes() -> None:
     Modular Diffusers looks them up by the module names that `write_imports` uses.
     """
     for component, (name, module) in zip(
-        ("unet", "scheduler", "tokenizer"), CUSTOM_CLASSES.items(), strict=True
+        ("unet", "scheduler", "tokenizer", "vae"), CUSTOM_CLASSES.items(), strict=True
     ):
         LOADABLE_CLASSES[module] = {name: ["save_pretrained", "from_pretrained"]}
         sys.modules[f"demo_{component}"] = import_module(module)

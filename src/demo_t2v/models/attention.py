@@ -29,6 +29,9 @@ weights only once, and the activations of narrow layers fit in the CPU cache.
 MAX_ATTENTION_BATCH_SIZE: Final = 65_535
 """Maximum batch size that the CUDA attention kernels accept in one call."""
 
+MAX_MATMUL_ATTENTION_KEYS: Final = 64
+"""Up to this many keys, bf16 training on CPU is faster with plain matrix multiplications."""
+
 
 def is_eager_cpu(x: Tensor) -> bool:
     """Return True if operations on `x` run eagerly on the CPU, outside `torch.compile`."""
@@ -78,8 +81,8 @@ def scaled_dot_product_attention(query: Tensor, keys: Tensor, values: Tensor) ->
     manager or the DIFFUSERS_ATTN_BACKEND environment variable.
 
     On GPU, the batch is split into chunks of `MAX_ATTENTION_BATCH_SIZE` sequences. On CPU, bf16
-    training computes attention in fp32, because the bf16 backward pass is 4 to 23 times slower
-    (torch 2.13).
+    training uses matrix multiplications for short sequences and fp32 attention otherwise, because
+    the backward pass of PyTorch's bf16 kernel is 4 to 23 times slower (torch 2.13).
     """
     if not is_eager_cpu(query) and len(query) > MAX_ATTENTION_BATCH_SIZE:
         tensors = (
@@ -89,6 +92,8 @@ def scaled_dot_product_attention(query: Tensor, keys: Tensor, values: Tensor) ->
     needs_fp32 = is_eager_cpu(query) and query.dtype == torch.bfloat16 and torch.is_grad_enabled()
     if not needs_fp32:
         return _dispatch_attention(query, keys, values)
+    if keys.shape[2] <= MAX_MATMUL_ATTENTION_KEYS:
+        return (query * query.shape[-1] ** -0.5 @ keys.mT).softmax(dim=-1) @ values  # type: ignore[no-any-return]
     with torch.autocast("cpu", enabled=False):
         return _dispatch_attention(query.float(), keys.float(), values.float()).to(query.dtype)
 

@@ -57,13 +57,13 @@ def write_lora_config(
         ConfigError: If the existing file belongs to different clips or a different model.
         UserError: If the clips cannot be used for training.
     """
-    name = _derive_name(clips) if name is None else name
-    if not re.fullmatch(r"[A-Za-z0-9][\w-]*", name, re.ASCII):
-        raise ConfigError(
-            f"--name {name!r} is invalid. Use only ASCII letters, digits, hyphens and underscores, "
-            "and start with a letter or digit."
-        )
+    name = choose_run_name(clips, name)
     file = RUNS / f"{name}.yaml"
+    if (RUNS / name / "configs").exists():
+        raise ConfigError(
+            f"{RUNS / name} was started with --from-scratch. Add that option to resume the run, or "
+            "choose another --name for a LoRA."
+        )
     if file.exists():
         existing = load(AnyTrainConfig, file)
         requested: dict[str, Any] = {"base": model} if model else {}
@@ -90,6 +90,17 @@ def write_lora_config(
         text = yaml.safe_dump(ordered, sort_keys=False, allow_unicode=True)
         partial.write_text(f"# demo-t2v train --config {file}\n{text}", encoding="utf-8")
     return file
+
+
+def choose_run_name(clips: Path, name: str | None) -> str:
+    """Return `name`, or a name derived from the folder. Raises ConfigError if it is invalid."""
+    name = _derive_name(clips) if name is None else name
+    if not re.fullmatch(r"[A-Za-z0-9][\w-]*", name, re.ASCII):
+        raise ConfigError(
+            f"--name {name!r} is invalid. Use only ASCII letters, digits, hyphens and underscores, "
+            "and start with a letter or digit."
+        )
+    return name
 
 
 def _get_default_model() -> str:

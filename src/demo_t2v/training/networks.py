@@ -43,14 +43,14 @@ def check_config(config: AnyTrainConfig) -> None:
     """
     match config:
         case VaeDistillationTrainConfig():
-            _check_component("teacher", config.teacher, "vae", AUTOENCODER)
-            _check_component("base", config.base, "vae", AUTOENCODER)
+            check_model_component("teacher", config.teacher, "vae", AUTOENCODER)
+            check_model_component("base", config.base, "vae", AUTOENCODER)
         case DecoderTrainConfig():
             _require_files("base", config.base, "model_index.json", "vae/config.json")
         case ClipTrainConfig():
-            _check_component("text", config.text, "content_encoder", TEXT_ENCODER)
+            check_model_component("text", config.text, "content_encoder", TEXT_ENCODER)
         case MotionEncoderTrainConfig():
-            _check_component("clip", config.clip, "content_encoder", TEXT_ENCODER)
+            check_model_component("clip", config.clip, "content_encoder", TEXT_ENCODER)
         case DenoiserTrainConfig():
             kinds = {dataset.type for dataset in config.datasets}
             if config.p_motion_phrase and not kinds.issubset(DATASET_NAMES):
@@ -58,8 +58,8 @@ def check_config(config: AnyTrainConfig) -> None:
                     f"p_motion_phrase is only supported for the {' and '.join(DATASET_NAMES)} "
                     "datasets. Set it to 0."
                 )
-            _check_component("autoencoder", config.autoencoder, "vae", AUTOENCODER)
-            _check_component("clip", config.clip, "content_encoder", TEXT_ENCODER)
+            check_model_component("autoencoder", config.autoencoder, "vae", AUTOENCODER)
+            check_model_component("clip", config.clip, "content_encoder", TEXT_ENCODER)
             _require_files("base", config.base, "unet/config.json")
             _check_temporal_layers(config)
             _check_lora_base(config)
@@ -69,7 +69,7 @@ def check_config(config: AnyTrainConfig) -> None:
                 _check_distillation(config, config.distillation)
 
 
-def _check_component(key: str, folder: Path | None, name: str, kinds: Sequence[str]) -> None:
+def check_model_component(key: str, folder: Path | None, name: str, kinds: Sequence[str]) -> None:
     """Raise ConfigError unless `folder` provides the component and any tokenizer it needs."""
     if folder is None:
         return

@@ -168,9 +168,7 @@ def make_previews(pipeline: DemoPipeline, prompts: Sequence[str], seed: int) -> 
 
     Prompt n always uses the seed `seed + n`.
     """
-    strengths = {"base": 0.0}
-    if pipeline.motion_encoder is not None:
-        strengths = {"motion": 1.0, **strengths}
+    strengths = {"base": 1.0} if pipeline.motion_encoder is None else {"motion": 1.0, "base": 0.0}
     for number, prompt in enumerate(prompts):
         for name, strength in strengths.items():
             video: NDArray[np.float32] = pipeline(

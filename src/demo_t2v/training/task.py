@@ -44,10 +44,10 @@ class Task(Protocol):
 
 
 class SimpleTask:
-    """Base class for tasks with a single learning rate and stateless sampling."""
+    """Base class for tasks with a single learning rate."""
 
     model: Any
-    samples = None
+    samples: Any = None
 
     def parameter_groups(self) -> list[dict[str, Any]]:
         return [{"params": [weight for weight in self.model.parameters() if weight.requires_grad]}]

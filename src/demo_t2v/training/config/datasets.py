@@ -152,6 +152,14 @@ class ShardsDataset(StoredDataset):
     """Number of clips to decode in parallel."""
 
 
+class DecodedDataset(VideoDataset):
+    """Frames that `demo-t2v train --from-scratch` has decoded at the training resolution."""
+
+    type: Literal["decoded"]
+    folder: ExpandedPath
+    """The `clips` folder of the run."""
+
+
 def _check_class_path(source: str) -> str:
     if not re.fullmatch(r"[A-Za-z_][\w.]*:[A-Za-z_]\w*", source):
         raise ValueError("Expected the form package.module:Name.")
@@ -169,7 +177,13 @@ class CustomDataset(VideoDataset):
 
 
 AnyDataset = Annotated[
-    SpritesDataset | ToysDataset | FolderDataset | WebvidDataset | ShardsDataset | CustomDataset,
+    SpritesDataset
+    | ToysDataset
+    | FolderDataset
+    | WebvidDataset
+    | ShardsDataset
+    | CustomDataset
+    | DecodedDataset,
     Field(discriminator="type"),
 ]
 

@@ -185,6 +185,11 @@ class DenoiserTrainConfig(TrainConfig):
     """Probability that the motion prompt describes only the action and omits the background. The
     motion prompt is then one phrase per clip for `sprites` and a per-frame timeline for `toys`.
     Requires synthetic datasets."""
+    p_separate_prompts: Annotated[float, Field(ge=0, le=1)] = 0.5
+    """Probability that a sample uses its `content` caption as the content prompt and its `motion`
+    caption as the motion prompt, instead of the full caption for both. Without such samples, a
+    model ignores separate motion prompts. Applies only to clips that have these captions, and only
+    to a model with a motion branch."""
     p_motion_off: Annotated[float, Field(ge=0, le=1)] = 0.0
     """Probability that a sample skips the motion transformers. This keeps the model usable with
     `motion_strength=0` when the whole UNet is fine-tuned. Samples with a timeline never skip them.
@@ -231,6 +236,8 @@ class DenoiserTrainConfig(TrainConfig):
     flow_resolution: Annotated[int, Field(ge=8)] = 32
     """Resolution at which the text-motion loss compares the optical flow of the attention maps and
     of the real clips. The official code uses 128."""
+    flow_downscale: Annotated[int, Field(ge=1)] = 1
+    """Shrink the real frames by this factor to estimate their optical flow faster."""
     raft_weights: OptionalPath = None
     """Path to torchvision RAFT weights. If None, use the RAFT-small weights that `demo-t2v download
     raft` stores in the torch.hub cache. Training downloads them first if they are missing."""

@@ -10,6 +10,7 @@ from pydantic import AfterValidator, Field, ValidationInfo
 from demo_t2v.config.field_types import ExpandedPath, OptionalPath
 from demo_t2v.synthetic import DatasetName
 from demo_t2v.training.config.base import TrainConfig
+from demo_t2v.training.config.datasets import OneOrMoreDatasets
 
 TASK_ALIASES: Final = {"student": "vae_distillation", "decoder": "vae_decoder_finetune"}
 """Maps legacy task names, which are still accepted, to their current names."""
@@ -26,15 +27,23 @@ class SyntheticTrainConfig(TrainConfig):
     """Synthetic dataset: `sprites` (moving objects) or `toys` (animated characters)."""
 
 
-class AutoencoderTrainConfig(SyntheticTrainConfig):
+class StillsTrainConfig(SyntheticTrainConfig):
+    """Options for tasks that train on single frames from any dataset."""
+
+    train_dataset: OneOrMoreDatasets | None = None
+    """Training data: one dataset or a list of datasets. Each sample is a random frame. If None,
+    frames are rendered from the synthetic dataset in `world`."""
+
+
+class AutoencoderTrainConfig(StillsTrainConfig):
     """Config for training a VAE on single frames (stage 1)."""
 
     task: Literal["autoencoder"]
     kl_weight: Annotated[float, Field(ge=0)] = 1e-5
     """Weight of the KL divergence in the loss."""
     crop: Annotated[int, Field(ge=8)] | None = None
-    """Size in pixels of the square crops around the object. Cropping speeds up the first
-    `crop_steps` steps."""
+    """Size in pixels of the square crops, which speed up the first `crop_steps` steps. Crops are
+    centered on the object with `world`, and placed at random with `train_dataset`."""
     crop_steps: Annotated[int, Field(ge=0)] = 0
     """Number of initial steps that train on crops."""
 
@@ -90,7 +99,7 @@ class DecoderTrainConfig(TrainConfig):
     """Weight of the character's pixels in the loss, relative to the background."""
 
 
-class ClipTrainConfig(SyntheticTrainConfig):
+class ClipTrainConfig(StillsTrainConfig):
     """Config for contrastive training of CLIP on captions and still frames (stage 2)."""
 
     task: Literal["clip"]
@@ -99,6 +108,9 @@ class ClipTrainConfig(SyntheticTrainConfig):
     text: OptionalPath = None
     """Folder with a pretrained `tokenizer` and `content_encoder`. If set, only the image encoder is
     trained."""
+    token_embedding_std: Annotated[float, Field(gt=0)] | None = None
+    """Standard deviation of the initial token embeddings. If None, use CLIP's 0.02. A value near 1
+    keeps words distinct even if the dataset is too small to teach their differences."""
 
 
 class MotionEncoderTrainConfig(SyntheticTrainConfig):

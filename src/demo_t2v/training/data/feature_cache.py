@@ -62,6 +62,7 @@ class FeatureCache:
             raise ClipError(f"The feature cache in {folder} contains no usable clips.")
         self._slices: dict[tuple[int, str], Sequence[Any]] = {}
         self._captions: dict[int, list[str]] = {}
+        self._prompts: dict[int, list[list[str]]] = {}
 
     def __len__(self) -> int:
         return self._total
@@ -71,6 +72,12 @@ class FeatureCache:
         chunk, row = self._locate(index)
         features = {name: self._load_rows(chunk, name)[row][:] for name in self._names}
         return self._captions[chunk][row], features
+
+    def read_prompts(self, index: int) -> Sequence[str]:
+        """Return a clip's separate content and motion captions. Missing captions are empty."""
+        chunk, row = self._locate(index)
+        self._load_rows(chunk, "tokens")
+        return self._prompts[chunk][row] if self._prompts[chunk] else ("", "")
 
     def of_same_video(self, index: int) -> list[int]:
         """Return the indices of all clips from the same video as clip `index`. Older caches store
@@ -101,6 +108,7 @@ class FeatureCache:
                 self._slices[chunk, name] = slices[0] if names == [name] else slices
                 if name == "tokens":
                     self._captions[chunk] = json.loads(stored.metadata()["captions"])
+                    self._prompts[chunk] = json.loads(stored.metadata().get("prompts", "[]"))
         return self._slices[chunk, name]
 
 
@@ -179,11 +187,13 @@ class _CacheWriter:
         source_metadata = self._videos.metadata(number)
         version = self._find_hash_index(number, names)
         captions: list[str] = []
+        prompts: list[tuple[str, str]] = []
         videos: list[str] = []
         features: list[dict[str, Tensor]] = []
         for clip in self.chunks.clips(number, split=version == 0):
             features.append(self.extractor(clip, names))
             captions.append(clip.caption)
+            prompts.append((clip.content, clip.motion))
             videos.append(clip.key)
             if on_clip:
                 on_clip(clip)
@@ -194,6 +204,8 @@ class _CacheWriter:
             if name == "tokens":
                 metadata["captions"] = json.dumps(captions)
                 metadata["videos_of_clips"] = json.dumps(videos)
+                if any(map(any, prompts)):
+                    metadata["prompts"] = json.dumps(prompts)
             tensors = [item[name] for item in features]
             if len({tensor.shape for tensor in tensors}) > 1:
                 named = {f"{name}.{row}": tensor for row, tensor in enumerate(tensors)}

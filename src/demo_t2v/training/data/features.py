@@ -17,6 +17,7 @@ import torch
 from diffusers import AutoencoderKL
 from einops import rearrange
 from torch import Tensor
+from torch.nn import functional as F
 from transformers import CLIPConfig, CLIPModel, CLIPTextConfig, CLIPTextModel, CLIPTokenizer
 
 from demo_t2v.config import ConfigError, read_json
@@ -319,6 +320,8 @@ def flow_feature(config: DenoiserTrainConfig) -> Feature:
             # Clips with precomputed latents have frames smaller than `resolution`.
             resolution = config.resolution if clip.latents is None else frames.shape[1]
             height, width = (side * length // resolution for length in frames.shape[1:3])
+            if (factor := config.flow_downscale) > 1:
+                frames = F.avg_pool2d(frames.movedim(-1, 1).float(), factor).movedim(1, -1)
             return clip_flow(estimator, frames[None], (height, width))[0]
 
         return flow
@@ -326,7 +329,8 @@ def flow_feature(config: DenoiserTrainConfig) -> Feature:
     file = config.raft_weights
     weights = digest(file) if file and file.is_file() else file
     name = "flow" if side == min(MAX_FLOW_RESOLUTION, config.resolution) else f"flow_{side}"
-    return Feature(name, f"{config.flow} {side} {weights}", load)
+    downscale = f" {config.flow_downscale}" * (config.flow_downscale > 1)
+    return Feature(name, f"{config.flow} {side} {weights}{downscale}", load)
 
 
 def flow_estimator(config: DenoiserTrainConfig) -> FlowEstimator:

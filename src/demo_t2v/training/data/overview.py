@@ -64,10 +64,16 @@ def log_video_summary(
         clips = sum(map(source.count_segments_from_metadata, files))
         for line in (
             _summarize_files(files, clips, len(source)),
+            *_describe_separate_captions(source),
             *_check_captions(captions, vocabulary),
             *(_check_caption_lengths(source, clip) if clip else ()),
         ):
             _log.warning("%s: %s", source.bad.where, line)
+
+
+def _describe_separate_captions(source: VideoClips) -> Iterator[str]:
+    if any(any(source.prompts(row)) for row in range(min(len(source), _MAX_TOKENIZED_ROWS))):
+        yield "Using the content and motion columns as separate prompts (p_separate_prompts)."
 
 
 def _summarize_files(files: Sequence[VideoMetadata], clips: int, rows: int) -> str:

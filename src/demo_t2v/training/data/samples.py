@@ -10,6 +10,7 @@ from itertools import chain
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from demo_t2v.config import ConfigError
@@ -52,7 +53,7 @@ class Sample:
     """Scaled latents (C, F, h, w), or None if `frames` are encoded in the training step."""
     caption: str
     tokens: Tensor
-    """Token ids (L,) of the caption, int64."""
+    """Token ids (L,) of the caption, int64. Empty if the task has its own tokenizer."""
     content: Tensor | None
     """Content embeddings (L, D), or None if they are not cached."""
     flow: Tensor | None
@@ -72,17 +73,33 @@ class Sample:
     """Standard deviation (C, F, h, w) of the VAE's posterior, or None to use the mean `latents`."""
     posterior_noise: Tensor | None = None
     """Noise (C, F, h, w) with which the training step samples the latents of `frames`."""
+    content_prompt: str = ""
+    """Caption that describes only the appearance, or "" if the dataset has none."""
+    motion_prompt: str = ""
+    """Caption that describes only the motion, or "" if the dataset has none."""
 
     @classmethod
-    def from_features(cls, caption: str, features: Mapping[str, Tensor]) -> Sample:
-        """Build a sample from the output of a `FeatureExtractor`."""
+    def from_features(
+        cls,
+        caption: str,
+        features: Mapping[str, Tensor],
+        content_prompt: str = "",
+        motion_prompt: str = "",
+    ) -> Sample:
+        """Build a sample from its captions and the output of a `FeatureExtractor`."""
         names = ("latents", "latents_std", "content", "image", "distractor")
         floats = {name: features[name].float() if name in features else None for name in names}
         flows = (tensor.float() for name, tensor in features.items() if name.startswith("flow"))
         floats["flow"] = next(flows, None)  # the name may include the resolution
-        tokens, frames = features["tokens"].long(), features.get("frames")
-        motions = features["motions"].long() if "motions" in features else None
-        return cls(caption=caption, tokens=tokens, frames=frames, motions=motions, **floats)
+        return cls(
+            caption=caption,
+            tokens=features.get("tokens", torch.empty(0)).long(),
+            frames=features.get("frames"),
+            motions=features["motions"].long() if "motions" in features else None,
+            content_prompt=content_prompt,
+            motion_prompt=motion_prompt,
+            **floats,
+        )
 
     def select_frames(self, places: Tensor) -> Sample:
         """Select the frames at the given indices (F,), discarding the now invalid optical flow."""
@@ -127,7 +144,8 @@ class SampleSource(Protocol):
 
 def extract_sample(extractor: FeatureExtractor, clip: CaptionedClip) -> Sample:
     """Compute all features of a clip and return them as a sample."""
-    return Sample.from_features(clip.caption, extractor(clip, list(extractor.features)))
+    features = extractor(clip, list(extractor.features))
+    return Sample.from_features(clip.caption, features, clip.content, clip.motion)
 
 
 class ClipSamples(NamedTuple):
@@ -236,18 +254,23 @@ def open_samples(config: DenoiserTrainConfig) -> SampleSource:
     If the config uses a feature cache, call `feature_cache.prepare` first. Raises ConfigError for
     unsupported options and ClipError for unusable data.
     """
-    if config.latents is not None:
-        datasets = [_open_cached(dataset_config) for dataset_config in config.for_each_dataset()]
-    else:
-        extractor = FeatureExtractor(required_features(config))
-        _check_uncached_options(config, extractor)
-        first = config.datasets[0]
-        if isinstance(first, ShardsDataset):
-            return stream_samples(config, first, extractor)
-        datasets = [
-            _open_uncached(dataset_config, extractor)
-            for dataset_config in config.for_each_dataset()
-        ]
+    if config.latents is None:
+        return open_uncached_samples(config, FeatureExtractor(required_features(config)))
+    return _order_samples(config, [_open_cached(item) for item in config.for_each_dataset()])
+
+
+def open_uncached_samples(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> SampleSource:
+    """Open a sample source that computes the features of `extractor` on the fly."""
+    _check_uncached_options(config, extractor)
+    first = config.datasets[0]
+    if isinstance(first, ShardsDataset):
+        return stream_samples(config, first, extractor)
+    datasets = [_open_uncached(item, extractor) for item in config.for_each_dataset()]
+    return _order_samples(config, datasets)
+
+
+def _order_samples(config: DenoiserTrainConfig, datasets: Sequence[ClipSamples]) -> OrderedSamples:
+    """Hold out the validation clips, then shuffle and mix the remaining clips."""
     shapes, held_out = split_validation_clips(
         [dataset.shapes for dataset in datasets],
         config.validation_clips,
@@ -317,7 +340,7 @@ def _open_cached(config: DenoiserTrainConfig) -> ClipSamples:
     }
     return ClipSamples(
         [shapes[latents] for latents in cache.shapes],
-        lambda _, clip: Sample.from_features(*cache[clip]),
+        lambda _, clip: Sample.from_features(*cache[clip], *cache.read_prompts(clip)),
         cache.of_same_video,
     )
 

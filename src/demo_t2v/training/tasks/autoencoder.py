@@ -1,4 +1,4 @@
-"""Train a VAE on frames from a synthetic dataset."""
+"""Train a VAE on single frames."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from demo_t2v.synthetic import DatasetName
 from demo_t2v.synthetic.dataset import SyntheticClip, get_dataset
 from demo_t2v.training.config import AutoencoderTrainConfig, TrainConfig
 from demo_t2v.training.data.samples import sample_seed
+from demo_t2v.training.data.stills import open_stills, stack_frames
 from demo_t2v.training.networks import build, check_crop
 from demo_t2v.training.task import SimpleTask
 
@@ -51,6 +52,14 @@ def crop_around_objects(
     return torch.stack(squares)
 
 
+def _crop_at_random(pixels: Tensor, side: int, seeds: Iterable[int]) -> Tensor:
+    """Crop a random square (B, 3, side, side) from each frame."""
+    corners = [
+        np.random.default_rng(seed).integers(pixels.shape[-1] - side + 1, size=2) for seed in seeds
+    ]
+    return crop_images(pixels, torch.from_numpy(np.stack(corners)), side)
+
+
 def memory_layout(config: TrainConfig) -> torch.memory_format:
     """Return the fastest memory format for a VAE: channels-last, except for bf16 on a CPU."""
     channels_first = config.mixed_precision == "bf16" and not torch.cuda.is_available()
@@ -77,12 +86,13 @@ def psnr(error: Tensor) -> float:
 class AutoencoderTask(SimpleTask):
     """Stage 1: trains an AutoencoderKL on single frames with MSE and a small KL term.
 
-    Most of a frame is background, which is easy to learn. The first `crop_steps` steps therefore
-    train on crops around the object, which is also faster. The remaining steps use full frames.
+    The first `crop_steps` steps train on crops, which is faster. Synthetic frames are cropped
+    around the object, because their background is easy to learn.
     """
 
     def __init__(self, config: AutoencoderTrainConfig) -> None:
         self.config = config
+        self.samples = open_stills(config)
         sizes = {"sample_size": config.resolution, **config.model}
         self.layout = memory_layout(config)
         self.model = build(AutoencoderKL, sizes).to(memory_format=self.layout)
@@ -90,14 +100,17 @@ class AutoencoderTask(SimpleTask):
         check_crop(config.crop, factor, config.resolution)
 
     def batch(self, numbers: range) -> Tensor:
-        """Render the frames (B, 3, H, W) in [-1, 1] for the given sample indices."""
+        """Return the frames (B, 3, H, W) in [-1, 1] for the given sample indices."""
         config = self.config
-        clips = render_stills(config.world, config.seed, numbers, config.resolution)
-        pixels = stack_clip_frames(clips)
-        cropped = self.config.crop_steps * self.config.batch_size
-        if self.config.crop and numbers.start < cropped:
-            seeds = (sample_seed(self.config.seed, number) for number in numbers)
-            pixels = crop_around_objects(pixels, clips, self.config.crop, seeds)
+        crop = config.crop if numbers.start < config.crop_steps * config.batch_size else None
+        seeds = (sample_seed(config.seed, number) for number in numbers)
+        if self.samples is None:
+            clips = render_stills(config.world, config.seed, numbers, config.resolution)
+            pixels = stack_clip_frames(clips)
+            pixels = crop_around_objects(pixels, clips, crop, seeds) if crop else pixels
+        else:
+            pixels = stack_frames([self.samples.sample(number) for number in numbers])
+            pixels = _crop_at_random(pixels, crop, seeds) if crop else pixels
         return pixels.contiguous(memory_format=self.layout)
 
     def loss(self, batch: Tensor) -> tuple[Tensor, dict[str, float]]:

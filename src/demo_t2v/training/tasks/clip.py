@@ -1,10 +1,10 @@
-"""Train CLIP's text and image encoders on a synthetic dataset."""
+"""Train CLIP's text and image encoders on captioned frames."""
 
 from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Final, Self
 
 import torch
 from torch import Tensor, nn
@@ -16,10 +16,15 @@ from demo_t2v.loaders.model_folder import component_folder
 from demo_t2v.models.tokenizer import clip_vocabulary
 from demo_t2v.training.config import ClipTrainConfig, MotionEncoderTrainConfig
 from demo_t2v.training.data.features import load_tokenizer
+from demo_t2v.training.data.samples import Sample, SampleSource, sample_seed
+from demo_t2v.training.data.stills import open_stills, stack_frames
 from demo_t2v.training.networks import build
 from demo_t2v.training.task import SimpleTask
 from demo_t2v.training.tasks.autoencoder import render_stills, stack_clip_frames
 from demo_t2v.training.tasks.pretrained import load_encoder
+
+TOKENIZER_SAMPLES: Final = 1000
+"""Number of samples from `train_dataset` whose captions a new tokenizer is trained on."""
 
 
 class ClipTask(SimpleTask):
@@ -30,8 +35,15 @@ class ClipTask(SimpleTask):
     regularization loss requires.
     """
 
-    def __init__(self, config: ClipTrainConfig, tokenizer: CLIPTokenizer, model: CLIPModel) -> None:
+    def __init__(
+        self,
+        config: ClipTrainConfig,
+        tokenizer: CLIPTokenizer,
+        model: CLIPModel,
+        samples: SampleSource | None = None,
+    ) -> None:
         self.config = config
+        self.samples = samples
         self.tokenizer = tokenizer
         self.model = model
 
@@ -41,13 +53,15 @@ class ClipTask(SimpleTask):
 
         Raises ConfigError if the `model` section is invalid.
         """
-        sizes = dict(config.model)
+        sizes, samples = dict(config.model), open_stills(config)
         if config.text is None:
             text_config = sizes.get("text_config")
             if not isinstance(text_config, dict) or "max_position_embeddings" not in text_config:
                 raise ConfigError("model: text_config.max_position_embeddings is required.")
-            tokenizer, sizes["text_config"] = build_tokenizer(config, text_config)
+            tokenizer, sizes["text_config"] = build_tokenizer(config, text_config, samples)
             model = build(_build_clip, sizes)
+            if (std := config.token_embedding_std) is not None:
+                nn.init.normal_(model.text_model.embeddings.token_embedding.weight, std=std)
         else:
             tokenizer = load_tokenizer(component_folder(config.text, "tokenizer"))
             text = load_encoder(component_folder(config.text, "content_encoder"))
@@ -57,12 +71,20 @@ class ClipTask(SimpleTask):
             raise ConfigError(
                 f"resolution ({config.resolution}) must equal vision_config.image_size ({side})."
             )
-        return cls(config, tokenizer, model)
+        return cls(config, tokenizer, model, samples)
 
     def batch(self, numbers: range) -> tuple[Tensor, Tensor]:
         """Return token ids (B, L) and images (B, 3, H, W) in [-1, 1]."""
-        clips = render_stills(self.config.world, self.config.seed, numbers, self.config.resolution)
-        return self.tokens([clip.caption for clip in clips]), stack_clip_frames(clips)
+        config = self.config
+        if self.samples is None:
+            clips = render_stills(config.world, config.seed, numbers, config.resolution)
+            return self.tokens([clip.caption for clip in clips]), stack_clip_frames(clips)
+        samples = [self.samples.sample(number) for number in numbers]
+        captions = [
+            choices[sample_seed(config.seed, number) % len(choices)]
+            for number, choices in zip(numbers, map(_list_captions, samples), strict=True)
+        ]
+        return self.tokens(captions), stack_frames(samples)
 
     def tokens(self, captions: list[str]) -> Tensor:
         """Tokenize captions to (B, L). Attention is causal, so padding to the longest is enough."""
@@ -87,6 +109,11 @@ class ClipTask(SimpleTask):
         self.tokenizer.save_pretrained(folder / "tokenizer")
 
 
+def _list_captions(sample: Sample) -> list[str]:
+    """Return a sample's full caption and any separate content and motion captions."""
+    return [sample.caption, *filter(None, (sample.content_prompt, sample.motion_prompt))]
+
+
 def _build_clip(**sizes: Any) -> CLIPModel:
     return CLIPModel(CLIPConfig(**sizes))
 
@@ -103,10 +130,20 @@ def _build_clip_with_frozen_text(text: CLIPTextModel, sizes: dict[str, Any]) -> 
 
 
 def build_tokenizer(
-    config: ClipTrainConfig | MotionEncoderTrainConfig, sizes: dict[str, Any]
+    config: ClipTrainConfig | MotionEncoderTrainConfig,
+    sizes: dict[str, Any],
+    samples: SampleSource | None = None,
 ) -> tuple[CLIPTokenizer, dict[str, Any]]:
-    """Train a tokenizer on synthetic captions and return it with a matching text encoder config."""
-    captions = [clip.caption for clip in render_stills(config.world, config.seed, range(4000), 8)]
+    """Train a tokenizer and return it with a matching text encoder config.
+
+    The captions come from `samples`, or from the synthetic dataset if `samples` is None.
+    """
+    if samples is None:
+        clips = render_stills(config.world, config.seed, range(4000), 8)
+        captions = [clip.caption for clip in clips]
+    else:
+        drawn = map(samples.sample, range(TOKENIZER_SAMPLES))
+        captions = [caption for sample in drawn for caption in _list_captions(sample)]
     tokenizer = train_tokenizer(captions, config.vocab_size, sizes["max_position_embeddings"])
     tokens = {
         "vocab_size": len(tokenizer),
@@ -123,7 +160,7 @@ def train_tokenizer(captions: list[str], vocab_size: int, length: int) -> CLIPTo
     As in CLIP's vocabulary, every byte has a word-internal and a word-final token, so no word is
     unknown. The end-of-text token has the highest id.
     """
-    learned = CLIPTokenizer().train_new_from_iterator(captions, vocab_size)  # type: ignore[no-untyped-call]
+    learned = CLIPTokenizer().train_new_from_iterator(captions, vocab_size, show_progress=False)  # type: ignore[no-untyped-call]
     model = json.loads(learned.backend_tokenizer.to_str())["model"]
     merges = [tuple(pair) for pair in model["merges"]]
     vocabulary = clip_vocabulary(merges, "<|startoftext|>", "<|endoftext|>")

@@ -163,6 +163,15 @@ class DenoiserTask:
         ids, content = torch.stack([s.tokens for s in samples]), _stack(s.content for s in samples)
         motion_ids = self._select_motion_ids(samples, uniform[:, 4] < self.config.p_motion_phrase)
         motion_on = uniform[:, 5] >= self.config.p_motion_off
+        # Only the motion branch would see the action, so the branch must be active.
+        separate = motion_on & (uniform[:, 4] < self.config.p_separate_prompts)
+        if self.unet.config.motion and not self.config.stills:
+            ids = self._replace_ids(ids, [s.content_prompt for s in samples], separate)
+            motion_ids = self._replace_ids(motion_ids, [s.motion_prompt for s in samples], separate)
+            if any(
+                s.content_prompt and chosen for s, chosen in zip(samples, separate, strict=True)
+            ):
+                content = None  # the cache only has the embeddings of the full captions
         if content is not None:
             content = torch.where(no_content[:, None, None], self.null_states, content)
         return DenoiserBatch(
@@ -181,6 +190,14 @@ class DenoiserTask:
             frames=_stack(sample.frames for sample in samples),
             places=_stack(sample.places for sample in samples),
         )
+
+    def _replace_ids(self, ids: Tensor, prompts: Sequence[str], mask: Tensor) -> Tensor:
+        """Return `ids` with the selected rows set to the token ids of their non-empty prompts."""
+        ids = ids.clone()
+        for row, prompt in enumerate(prompts):
+            if prompt and mask[row]:
+                ids[row] = self.condition.tokens([prompt])[0]
+        return ids
 
     def _select_motion_ids(self, samples: Sequence[Sample], phrases: Tensor) -> Tensor:
         """Return motion token ids: the motion phrase where `phrases` is True, else the caption.

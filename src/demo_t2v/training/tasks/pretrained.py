@@ -14,6 +14,7 @@ from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import ConfigError, read_json
 from demo_t2v.config.inference import ALL_NOISE_LEVELS
 from demo_t2v.data.clips.captions import read_captions
+from demo_t2v.data.clips.decoded import read_index
 from demo_t2v.loaders.model_folder import (
     component_folder,
     get_init_arguments,
@@ -24,6 +25,7 @@ from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.dataset import get_dataset
 from demo_t2v.training.config import (
+    DecodedDataset,
     DenoiserTrainConfig,
     FolderDataset,
     SpritesDataset,
@@ -170,6 +172,13 @@ def build_vocabulary(config: DenoiserTrainConfig) -> Vocabulary | None:
                 tables.append(read_captions(folder))
             case WebvidDataset(csv_path=file, path_column=path, caption_column=column):
                 tables.append(read_captions(file, path, column))
+            case DecodedDataset(folder=folder):
+                segments = read_index(folder)[1]
+                tables.append((item.key, text) for item in segments for text in item.captions)
+                tables.append(
+                    (item.key, f"{item.content} {item.motion}".strip() or item.captions[0])
+                    for item in segments
+                )
             case _:
                 return None
     found = Vocabulary.from_captions(caption for table in tables for _, caption in table)

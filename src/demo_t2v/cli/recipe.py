@@ -1,0 +1,89 @@
+"""Run a training recipe and show its progress."""
+
+from __future__ import annotations
+
+import json
+import math
+import shlex
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, TextIO
+
+import typer
+
+from demo_t2v.cli.terminal import progress
+from demo_t2v.core.messages import silence_library_logs
+
+if TYPE_CHECKING:
+    from demo_t2v.training.recipe.config import Recipe
+
+_BAR_LENGTH: Final = 10_000
+
+
+def train_from_scratch(
+    clips: Path,
+    name: str | None,
+    minutes: float | None,
+    overrides: Sequence[str],
+    report: TextIO | None = None,
+) -> None:
+    """Train a complete model on a folder of clips, then print how to use the model."""
+    start = time.monotonic()
+    from demo_t2v.training.adapter import RUNS, choose_run_name
+    from demo_t2v.training.recipe.from_scratch import prepare_from_scratch
+
+    silence_library_logs()
+    out = RUNS / choose_run_name(clips, name)
+    with progress("preparing", None):
+        recipe = prepare_from_scratch(clips, out, minutes, overrides)
+    if (out / "final").exists():
+        typer.echo(f"{out} is already finished. To train again, choose another --name.", err=True)
+    else:
+        train_recipe(recipe, minutes, spent=time.monotonic() - start, report=report)
+    prompts = getattr(recipe.load_stage(recipe.config.stages[-1]), "preview_prompts", ())
+    command = ["demo-t2v", "generate", (*prompts, "PROMPT")[0], "--model", str(out / "final")]
+    typer.echo(f"To generate a video, run: {shlex.join(command)}", err=True)
+
+
+def train_recipe(
+    recipe: Recipe,
+    minutes: float | None = None,
+    processes: int = 1,
+    spent: float = 0.0,
+    report: TextIO | None = None,
+) -> None:
+    """Run a recipe with one progress bar for all stages, or with log lines if there is no terminal.
+
+    If `report` is given, each log record is written to it as JSON. See `run_recipe` for the other
+    arguments.
+    """
+    from demo_t2v.training.recipe.runner import run_recipe
+
+    silence_library_logs()
+    start, count = time.monotonic(), len(recipe.config.stages)
+    with progress("training", _BAR_LENGTH) as bar:
+        for event in run_recipe(recipe, minutes, processes, spent):
+            stage, record = event.stage, event.record
+            if record is None:
+                heading = f"stage {event.number} of {count}, {stage.name} ({stage.description})"
+                bar.print_line(heading + ": finished" * event.is_finished)
+                continue
+            loss = record.get("loss", math.nan)  # absent if all steps were skipped
+            status = f"step {record['step']} of {event.num_steps}, loss {loss:.4g}"
+            elapsed = time.monotonic() - start
+            done = round(_BAR_LENGTH * elapsed / (elapsed + event.seconds_left))
+            bar.update(done, f"{stage.name}: {status}")
+            if report is not None:
+                print(json.dumps({"stage": stage.name, **record}), file=report, flush=True)
+            elif bar.bar.disable:
+                bar.print_line(
+                    f"  {status}, {record['seconds_per_step']:.2f} s/step, "
+                    f"{_format_duration(record['seconds_left'])} left in this stage, "
+                    f"about {_format_duration(event.seconds_left)} in total"
+                )
+
+
+def _format_duration(seconds: float) -> str:
+    """Format a duration in minutes, or in hours if it is 90 minutes or more."""
+    return f"{seconds / 60:.0f} min" if seconds < 90 * 60 else f"{seconds / 3600:.1f} h"

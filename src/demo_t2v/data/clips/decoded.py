@@ -1,0 +1,215 @@
+"""Videos that are decoded once, at training resolution, and then read from disk without a codec.
+
+Decoding a clip from a large video can take longer than a training step of a small model. A decoded
+dataset is a folder with two files:
+
+    frames.bin    uint8 RGB frames of all segments, one after another
+    index.json    the resolution, and the position, frame rate and captions of each segment
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import time
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass, replace
+from fractions import Fraction
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.text_files import read_json
+from demo_t2v.data.clips.source import CaptionedClip
+from demo_t2v.data.clips.video_clips import VideoClips
+from demo_t2v.data.clips.whole_clips import sample_frame_folder
+from demo_t2v.data.errors import ClipError, VideoError
+from demo_t2v.data.video.images import read_image_as_clip
+from demo_t2v.data.video.reading import sample_clip
+from demo_t2v.data.video.sampling import Sampling
+
+OVERSAMPLING: Final = 3
+"""Frames are stored at up to this multiple of the clip frame rate, so that clips can also start
+between the frames of other clips."""
+CLIPS_PER_SEGMENT: Final = 4
+"""Long videos are decoded in segments of this many clip lengths."""
+MAX_BYTES: Final = 8 * 10**9
+"""Maximum size of a decoded dataset."""
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class Segment:
+    """A contiguous part of a video, or a still image."""
+
+    key: str
+    """Identifier of the source video."""
+    captions: list[str]
+    """Alternative captions, of which each clip uses one."""
+    content: str
+    motion: str
+    start: int
+    """Index of the first frame in `frames.bin`."""
+    length: int
+    """Number of frames."""
+    fps: float
+
+
+class DecodedClips:
+    """A clip source that reads a folder written by `decode_videos`.
+
+    Each segment counts as many clips as are needed to cover it. Still images are used only if a
+    clip has a single frame. Frames are read on demand, so memory does not grow with the dataset.
+
+    Raises:
+        UserError: If the folder is not a decoded dataset or does not fit `sampling`.
+    """
+
+    def __init__(self, folder: Path, sampling: Sampling) -> None:
+        self._file, self._sampling = folder / "frames.bin", sampling
+        resolution, segments = read_index(folder)
+        if resolution != sampling.resolution:
+            raise ClipError(
+                f"{folder} was decoded at {resolution} pixels, but resolution is "
+                f"{sampling.resolution}. Set resolution: {resolution}."
+            )
+        self.segments = [item for item in segments if item.length > 1 or sampling.frames == 1]
+        if not self.segments:
+            raise ClipError(
+                f"{folder} contains only still images. Add videos or set num_frames: 1."
+            )
+        counts = [
+            math.ceil(item.length * min(1, sampling.fps / item.fps) / sampling.frames)
+            for item in self.segments
+        ]
+        self._ends = np.cumsum(counts)
+
+    def __len__(self) -> int:
+        return int(self._ends[-1])
+
+    def clip(self, index: int, seed: int) -> CaptionedClip:
+        """Sample a clip that starts at a random frame of the segment containing clip `index`."""
+        segment = self.segments[int(np.searchsorted(self._ends, index, side="right"))]
+        rng = np.random.default_rng([seed, index])
+        indices = self._sampling.sample_indices(segment.length, Fraction(segment.fps), rng)
+        side = self._sampling.resolution
+        frames = np.empty((len(indices), side, side, 3), dtype=np.uint8)
+        with self._file.open("rb", buffering=0) as stream:
+            for frame, position in zip(frames, indices, strict=True):
+                stream.seek((segment.start + position) * frame.nbytes)
+                if stream.readinto(frame) != frame.nbytes:
+                    raise ClipError(f"{self._file} is truncated. Decode the videos again.")
+        caption = segment.captions[rng.integers(len(segment.captions))]
+        return CaptionedClip(
+            frames, caption, segment.key, content=segment.content, motion=segment.motion
+        )
+
+
+def read_index(folder: Path) -> tuple[int, list[Segment]]:
+    """Return the resolution and the segments of a decoded dataset."""
+    index = read_json(folder / "index.json")
+    return index["resolution"], [Segment(**segment) for segment in index["segments"]]
+
+
+def decode_videos(videos: VideoClips, folder: Path, max_seconds: float = math.inf) -> None:
+    """Decode a dataset at the resolution of `videos.sampling` and write it to `folder` atomically.
+
+    If decoding exceeds `max_seconds` or `MAX_BYTES`, the remaining segments are skipped with a
+    warning. Videos take turns, so that every video contributes before any contributes twice.
+
+    Raises:
+        ClipError: If no video is usable or too many are unusable.
+    """
+    deadline, side = time.monotonic() + max_seconds, videos.sampling.resolution
+    rows = np.random.default_rng(0).permutation(len(videos))
+    unopened, opened = deque(rows.tolist()), deque[tuple[int, _Segments]]()
+    segments: list[Segment] = []
+    count, has_video = 0, False
+    with atomic_write(folder) as partial:
+        partial.mkdir()
+        with (partial / "frames.bin").open("wb") as stream:
+            while unopened or opened:
+                if has_video and (time.monotonic() > deadline or stream.tell() > MAX_BYTES):
+                    _warn_incomplete(videos, segments, stream.tell() > MAX_BYTES)
+                    break
+                if unopened:
+                    row = unopened.popleft()
+                    opened.appendleft((row, _iter_segments(videos, row)))
+                row, remaining = opened.popleft()
+                for frames, fps, is_last in remaining:
+                    captions = videos.get_captions(row)
+                    content, motion = videos.prompts(row)
+                    key = videos.get_display_name(row)
+                    segments.append(
+                        Segment(key, captions, content, motion, count, len(frames), fps)
+                    )
+                    stream.write(frames.tobytes())
+                    count, has_video = count + len(frames), has_video or len(frames) > 1
+                    if not is_last:
+                        opened.append((row, remaining))
+                    break
+        videos.bad.check_limit()
+        if not segments:
+            raise ClipError(
+                f"{videos.bad.where}: No video is usable: {videos.bad.format_examples()}"
+            )
+        index = {"resolution": side, "segments": [asdict(segment) for segment in segments]}
+        (partial / "index.json").write_text(json.dumps(index), encoding="utf-8")
+
+
+_Segments = Iterator[tuple[NDArray[np.uint8], float, bool]]
+
+
+def _iter_segments(videos: VideoClips, row: int) -> _Segments:
+    """Yield `(frames, fps, is_last)` for the segments of one video, in random order."""
+    sampling, name = videos.sampling, videos.get_display_name(row)
+    try:
+        file = videos.get_video(row)[1]
+        _, total, rate = videos.buckets.read_metadata(file)
+        videos.bad.record_attempt(name)
+        if not rate:
+            yield read_image_as_clip(file, (sampling.resolution,) * 2)[:1], sampling.fps, True
+            return
+        stride = max(1, round(rate / (OVERSAMPLING * sampling.fps)))
+        fps = rate / stride
+        length = math.ceil(CLIPS_PER_SEGMENT * sampling.frames * max(1, fps / sampling.fps))
+        segment = replace(sampling, frames=length, fps=float(fps))
+        # Without a random offset, piece 0 of a long video is the same as piece 1.
+        pieces = np.random.default_rng(row).permutation(
+            range(1, segment.count_segments(total, rate))
+        )
+        if not len(pieces):
+            yield *_read_frames(file, replace(segment, frames=-(-total // stride))), True
+        for piece in pieces:
+            yield *_read_frames(file, replace(segment, piece=int(piece))), piece == pieces[-1]
+    except FileNotFoundError:
+        pass  # reported by `VideoClips.describe_missing`
+    except (ClipError, VideoError, OSError) as error:
+        videos.bad.record_attempt(name)
+        videos.bad.add(name, error)
+
+
+def _read_frames(file: Path, sampling: Sampling) -> tuple[NDArray[np.uint8], float]:
+    """Read a segment of a video or of a folder of frames, and return it with its frame rate."""
+    if file.is_dir():
+        return sample_frame_folder(file, sampling, np.random.default_rng(0)), sampling.fps
+    return sample_clip(file, sampling, None)
+
+
+def _warn_incomplete(videos: VideoClips, segments: list[Segment], is_full: bool) -> None:
+    limit = f"the size limit of {MAX_BYTES / 1e9:g} GB" if is_full else "its time limit"
+    advice = "" if is_full else " To use all footage, increase --minutes or downscale the videos."
+    _log.warning(
+        "%s: Decoding reached %s, so training uses only %.0f s of footage from %d of %d files.%s",
+        videos.bad.where,
+        limit,
+        sum(segment.length / segment.fps for segment in segments),
+        len({segment.key for segment in segments}),
+        len(videos),
+        advice,
+    )

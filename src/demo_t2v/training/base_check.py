@@ -1,0 +1,63 @@
+"""Detect clips that a base model cannot learn, given its VAE and vocabulary."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+from typing import Final
+
+from demo_t2v.conditioning.vocabulary import Vocabulary, tokenize
+from demo_t2v.core.devices import process_device
+from demo_t2v.models.linear_autoencoder import LinearAutoencoder
+from demo_t2v.training.config import DenoiserTrainConfig, ShardsDataset
+from demo_t2v.training.data.sources import open_source
+from demo_t2v.training.reconstruction import MIN_PSNR, measure_psnr, sample_stills, stack_stills
+from demo_t2v.training.tasks.pretrained import load_autoencoder
+
+NUM_FRAMES: Final = 8
+"""Number of frames that are reconstructed."""
+NUM_CAPTIONS: Final = 32
+MIN_TRAINED_PSNR: Final = 27.0
+"""A small trained VAE reaches about 31 dB on its own dataset and 18 to 26 dB on other footage. A
+linear VAE is not specialized, so the lower `MIN_PSNR` applies to it."""
+MAX_UNKNOWN_FRACTION: Final = 0.25
+"""Captions with a larger fraction of unknown words cannot be told apart reliably."""
+
+
+def diagnose_base_model(config: DenoiserTrainConfig, clips: Path) -> str | None:
+    """Return a warning if the base model cannot learn the clips, or None if it may be able to.
+
+    Only models with a limited vocabulary are checked, because general-purpose models have a
+    general-purpose VAE as well.
+    """
+    dataset = config.datasets[0]
+    vocabulary = Vocabulary.read(config.base) if config.base else None
+    if vocabulary is None or isinstance(dataset, ShardsDataset):
+        return None
+    square = dataset.model_copy(update={"aspect_ratio_buckets": False, "frame_buckets": ()})
+    source = open_source(config.model_copy(update={"num_frames": 1}), square)
+    stills = sample_stills(source, min(NUM_CAPTIONS, max(NUM_FRAMES, len(source))))
+    problems = []
+
+    frames = stack_stills(stills[:: len(stills) // NUM_FRAMES][:NUM_FRAMES])
+    vae = load_autoencoder(config).to(process_device())
+    psnr = measure_psnr(vae, frames)
+    is_distorted = psnr < (MIN_PSNR if isinstance(vae, LinearAutoencoder) else MIN_TRAINED_PSNR)
+    if is_distorted:
+        problems.append(f"its VAE reconstructs the frames at only {psnr:.1f} dB")
+
+    words = [word for still in stills for word in tokenize(still.caption)]
+    unknown = sum(bool(vocabulary.find_unknown_words(word)) for word in words) / max(1, len(words))
+    if unknown > MAX_UNKNOWN_FRACTION:
+        problems.append(f"{unknown:.0%} of the words in the captions are outside its vocabulary")
+
+    if not problems:
+        return None
+    name = f"{config.log_dir.name}-scratch"
+    command = ["demo-t2v", "train", "--clips", str(clips), "--from-scratch", "--name", name]
+    verdict = "cannot" if is_distorted else "is unlikely to"
+    return (
+        f"The base model {verdict} learn these clips: {', and '.join(problems)}. Train a new model "
+        f"with `{shlex.join(command)}`, or train a LoRA for the official model on a GPU with "
+        "`--model Ryan-PR/DEMO`."
+    )

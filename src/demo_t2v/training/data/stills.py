@@ -1,0 +1,51 @@
+"""Sample single captioned frames from any `train_dataset`, for the VAE and CLIP tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from demo_t2v.config import ConfigError
+from demo_t2v.models.autoencoder import to_pixels
+from demo_t2v.training.config import DenoiserTrainConfig, StillsTrainConfig
+from demo_t2v.training.data.features import FRAMES, FeatureExtractor
+from demo_t2v.training.data.samples import Sample, SampleSource, open_uncached_samples
+
+_DENOISER_OPTIONS: Final = ("aspect_ratio_buckets", "frame_buckets", "small_pictures")
+"""Dataset options that depend on a trained VAE or produce clips of several shapes."""
+
+
+def open_stills(config: StillsTrainConfig) -> SampleSource | None:
+    """Open `train_dataset` as a source of one-frame samples, or return None if it is not set.
+
+    Raises ConfigError for dataset options that only the denoiser task supports.
+    """
+    if config.train_dataset is None:
+        return None
+    if "world" in config.model_fields_set:
+        raise ConfigError("world cannot be combined with train_dataset. Remove one of them.")
+    shared = ("log_dir", "seed", "num_steps", "batch_size", "lr", "num_workers", "resolution")
+    loading = DenoiserTrainConfig(
+        task="denoiser",
+        autoencoder=Path(),  # raw frames need no models
+        clip=Path(),
+        train_dataset=config.train_dataset,
+        num_frames=1,
+        **{key: getattr(config, key) for key in shared},
+    )
+    for dataset in loading.datasets:
+        for key in _DENOISER_OPTIONS:
+            if getattr(dataset, key, False):
+                raise ConfigError(
+                    f"train_dataset.{key} is only supported by the denoiser task. Remove this key."
+                )
+    return open_uncached_samples(loading, FeatureExtractor([FRAMES]))
+
+
+def stack_frames(samples: Sequence[Sample]) -> Tensor:
+    """Concatenate the frames of all samples into a tensor (B*F, 3, H, W) in [-1, 1]."""
+    return to_pixels(torch.cat([sample.frames for sample in samples if sample.frames is not None]))

@@ -1,0 +1,1 @@
+"""Training recipes: several stages that run in order and produce a complete model."""

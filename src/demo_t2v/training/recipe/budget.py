@@ -1,0 +1,155 @@
+"""Fit the stages of a recipe into a time budget.
+
+Speed is measured during training, not in advance. Whenever a stage would miss its time slot, its
+step count is planned again and the stage resumes from a checkpoint. The learning rate therefore
+finishes its decay on time even if the machine becomes faster or slower.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from statistics import fmean
+from typing import Final
+
+from demo_t2v.config import read_json
+from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.training.checkpointing import Checkpoints
+from demo_t2v.training.config import TrainConfig
+from demo_t2v.training.optimizers import compute_lr_multiplier
+from demo_t2v.training.recipe.config import Recipe, Stage
+
+MEASURING: Final = ("log_interval=2",)
+"""The plan of a stage whose speed is not known yet."""
+CHECKPOINT_SECONDS: Final = 120
+LOG_SECONDS: Final = 10
+"""Maximum time between log records, at which the plan is checked."""
+TOLERANCE: Final = 0.03
+"""Fraction of its time slot by which a stage may finish early or late."""
+MIN_ERROR_SECONDS: Final = 4.0
+"""Smaller errors are not worth the time that resuming a stage takes."""
+MIN_DECAY: Final = 0.03
+"""If time runs out, the learning rate still decays over this fraction of the completed steps."""
+_PHASES: Final = ("num_steps", "warmup_steps", "decay_steps", "crop_steps")
+_PLAN_FILE: Final = "plan.json"
+
+
+def read_plans(recipe: Recipe) -> dict[str, list[str]]:
+    """Return the saved plan of each stage that has been trained with a time budget."""
+    file = recipe.out / _PLAN_FILE
+    return dict(read_json(file)) if file.exists() else {}
+
+
+def reschedule(
+    nominal: TrainConfig, current: TrainConfig | None, step: int, steps_left: int
+) -> TrainConfig:
+    """Scale a stage's schedule so that it ends `steps_left` steps after `step`.
+
+    `nominal` gives the proportions of the phases, and `current` is the schedule planned earlier, if
+    any. A `constant` learning rate continues from its current value.
+    """
+    if current is not None:
+        steps_left = max(steps_left, int(MIN_DECAY * step * compute_lr_multiplier(current, step)))
+    steps_left = max(1, steps_left)
+    scaled = nominal.over(step + steps_left)
+    changes = {"decay_steps": min(scaled.decay_steps, steps_left)}
+    if current is not None:
+        changes["warmup_steps"] = min(current.warmup_steps, scaled.num_steps // 2)
+        if (decay_left := current.num_steps - step) < current.decay_steps:
+            changes["decay_steps"] = round(steps_left * current.decay_steps / decay_left)
+    return scaled.model_copy(update=changes)
+
+
+class TimeBudget:
+    """Gives each stage its fraction of the remaining time and plans its steps.
+
+    A plan is a list of config overrides. Plans are saved in `plan.json`, so a resumed run continues
+    its schedule and gets the fraction of `minutes` that its unfinished work accounts for.
+
+    Args:
+        recipe: The recipe to run.
+        minutes: Time for the whole recipe.
+        spent: Seconds of the budget that were already used, for example to decode videos.
+        clock: Returns the current time in seconds.
+    """
+
+    def __init__(
+        self,
+        recipe: Recipe,
+        minutes: float,
+        spent: float = 0.0,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._recipe, self._clock, self.plans = recipe, clock, read_plans(recipe)
+        stages = recipe.config.stages
+        self._weights = {item.name: recipe.weight(item) * self._unfinished(item) for item in stages}
+        fraction = sum(self._weights.values()) / sum(map(recipe.weight, stages))
+        self._end = clock() + 60 * minutes * fraction - spent
+        self._stage_end, self._slot, self._is_fixed = self._end, 0.0, False
+        self._paces: deque[float] = deque(maxlen=8)
+
+    def _unfinished(self, stage: Stage) -> float:
+        """Return the fraction of a stage that remains to be trained."""
+        config = self._recipe.load_stage(stage, self.plans.get(stage.name, ()))
+        if (config.log_dir / "final").exists():
+            return 0.0
+        checkpoint = Checkpoints(config).find("auto")
+        return max(1e-3, 1 - int(checkpoint.name) / config.num_steps) if checkpoint else 1.0
+
+    def seconds_left(self) -> float:
+        """Return the time until the budget is used up."""
+        return max(0.0, self._end - self._clock())
+
+    def begin(self, stage: Stage) -> Sequence[str]:
+        """Start the time slot of a stage and return its initial plan."""
+        weight = self._weights.pop(stage.name)
+        self._slot = self.seconds_left() * weight / (weight + sum(self._weights.values()))
+        self._stage_end = self._clock() + self._slot
+        self._paces.clear()
+        overridden = {item.partition("=")[0] for item in self._recipe.stage_overrides(stage)}
+        self._is_fixed = "num_steps" in overridden
+        if not self._is_fixed:
+            return self.plans.get(stage.name, MEASURING)
+        # An explicit step count replaces the time slot. The other phases are scaled to match.
+        config = self._recipe.load_stage(stage)
+        schedule = self._recipe.defaults[stage.name].over(config.num_steps)
+        explicit = {key: getattr(config, key) for key in _PHASES if key in overridden}
+        return self._save(stage, schedule, explicit)
+
+    def update(
+        self, stage: Stage, config: TrainConfig, record: Mapping[str, float]
+    ) -> Sequence[str] | None:
+        """Check the progress in a log record, and return a new plan if the stage needs one."""
+        step, left = int(record["step"]), self._stage_end - self._clock()
+        if self._is_fixed or step == config.num_steps:
+            return None
+        self._paces.append(max(record["seconds_per_step"], 1e-4))
+        is_planned = stage.name in self.plans
+        if len(self._paces) < 3 and left > 0:
+            return None
+        pace = fmean([*self._paces][-2:] if not is_planned else self._paces)  # skip the slow start
+        pauses = max(0, record["seconds_left"] - self._paces[-1] * (config.num_steps - step))
+        error = abs(pace * (config.num_steps - step) + pauses - left)
+        if is_planned and error < max(TOLERANCE * self._slot, 0.15 * left, MIN_ERROR_SECONDS):
+            return None
+        nominal, current = self._recipe.load_stage(stage), config if is_planned else None
+        schedule = reschedule(nominal, current, step, int((left - pauses) / pace))
+        if is_planned and schedule.num_steps == config.num_steps:
+            return None
+        self._paces.clear()
+        log_interval = max(1, round(min(LOG_SECONDS, max(2.0, self._slot / 30)) / pace))
+        intervals = {
+            "log_interval": log_interval,
+            "save_ckp_interval": max(1, round(CHECKPOINT_SECONDS / pace)),
+        }
+        return self._save(stage, schedule, intervals)
+
+    def _save(self, stage: Stage, schedule: TrainConfig, keys: Mapping[str, int]) -> Sequence[str]:
+        """Store a schedule and additional keys as the plan of a stage."""
+        values = {key: getattr(schedule, key) for key in _PHASES if hasattr(schedule, key)}
+        self.plans[stage.name] = [f"{key}={value}" for key, value in {**values, **keys}.items()]
+        with atomic_write(self._recipe.out / _PLAN_FILE) as partial:
+            partial.write_text(json.dumps(self.plans, indent=2) + "\n", encoding="utf-8")
+        return self.plans[stage.name]

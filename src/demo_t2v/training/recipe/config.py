@@ -1,0 +1,165 @@
+"""The schema of a recipe file, and the config of each stage that results from it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Annotated, Self
+
+from pydantic import Field
+
+from demo_t2v.config import ConfigError, StrictConfig, load
+from demo_t2v.config.field_types import ExpandedPath
+from demo_t2v.config.schema import key_names, normalize_key
+from demo_t2v.core.devices import trains_on_cpu
+from demo_t2v.training.config import AnyTrainConfig
+
+
+def get_top_level_key(override: str) -> str:
+    """Return the first part of the dotted key in a `KEY=VALUE` override."""
+    return normalize_key(override.partition("=")[0].partition(".")[0].strip())
+
+
+class Stage(StrictConfig):
+    """One stage of a recipe."""
+
+    name: Annotated[str, Field(pattern=r"^[\w-]+$")]
+    """Name of the stage. Its config is NAME.yaml, next to the recipe file."""
+    description: str
+    """Short description for progress messages."""
+    minutes: Annotated[float, Field(gt=0)]
+    """Approximate duration on a CPU. A time budget is divided in proportion to this value."""
+    gpu_percent: Annotated[float, Field(gt=0)] | None = None
+    """Replaces `minutes` on a GPU, where small stages need a larger fraction of the time."""
+    one_process: bool = False
+    """Never train in several processes, for example because a contrastive loss needs the full
+    batch."""
+
+
+class RecipeModel(StrictConfig):
+    """A model that a recipe assembles from its stages."""
+
+    stage: str
+    """The stage that provides the pipeline."""
+    vae: str | None = None
+    """A stage whose VAE replaces the VAE of the pipeline."""
+
+
+class RecipeConfig(StrictConfig):
+    """The contents of a recipe file."""
+
+    out: ExpandedPath
+    """Output folder. The `log_dir` of each stage must be inside it."""
+    stages: Annotated[tuple[Stage, ...], Field(min_length=1)]
+    """The stages, in training order."""
+    models: dict[str, RecipeModel]
+    """The models to save, by folder name under `out`."""
+    minutes: Annotated[float, Field(gt=0)] | None = None
+    """Default time budget. If None, each stage trains for its `num_steps`."""
+    overrides: tuple[str, ...] = ()
+    """`[STAGE.]KEY=VALUE` overrides that always apply."""
+    gpu_overrides: tuple[str, ...] = ()
+    """Overrides that apply on a GPU. `{workers}` stands for the spare CPU cores per process."""
+    amx_overrides: tuple[str, ...] = ()
+    """Overrides that apply on a CPU with AMX, which is much faster in bf16."""
+
+
+@dataclass(frozen=True)
+class Recipe:
+    """A recipe with the output folder and overrides of one run."""
+
+    config: RecipeConfig
+    folder: Path
+    """Folder of the stage configs."""
+    out: Path
+    overrides: Sequence[str]
+    on_gpu: bool
+
+    @classmethod
+    def read(
+        cls, file: Path, overrides: Sequence[str] = (), out: Path | None = None, processes: int = 1
+    ) -> Self:
+        """Read a recipe file and validate the config of every stage.
+
+        Args:
+            file: The recipe file.
+            overrides: `STAGE.KEY=VALUE` sets a key in one stage, and `KEY=VALUE` in every stage
+                that has the key.
+            out: Output folder. Defaults to `out` in the file.
+            processes: Number of training processes.
+
+        Returns:
+            The recipe, with the overrides for this machine applied.
+
+        Raises:
+            ConfigError: If the recipe, a stage config or an override is invalid.
+        """
+        import torch  # slow to import
+
+        config: RecipeConfig = load(RecipeConfig, file)
+        on_gpu, device_overrides = not trains_on_cpu(), []
+        if on_gpu:
+            workers = str(max(1, (os.cpu_count() or 1) // processes - 2))
+            device_overrides = [item.replace("{workers}", workers) for item in config.gpu_overrides]
+        elif torch.cpu.get_capabilities().get("amx_bf16"):
+            device_overrides = [*config.amx_overrides]
+        merged = [*device_overrides, *config.overrides, *overrides]
+        recipe = cls(config, file.parent, out or config.out, merged, on_gpu)
+        names = {stage.name for stage in config.stages}
+        for folder, model in config.models.items():
+            if unknown := {model.stage, model.vae or model.stage} - names:
+                raise ConfigError(
+                    f"{file}: models.{folder} names the unknown stage {min(unknown)}."
+                )
+        for stage in config.stages:
+            recipe.load_stage(stage)
+        return recipe
+
+    def config_file(self, stage: Stage) -> Path:
+        """Return the path of a stage's config file."""
+        return self.folder / f"{stage.name}.yaml"
+
+    @cached_property
+    def defaults(self) -> Mapping[str, AnyTrainConfig]:
+        """The config of each stage by name, without any overrides."""
+        stages = self.config.stages
+        return {stage.name: load(AnyTrainConfig, self.config_file(stage)) for stage in stages}
+
+    def weight(self, stage: Stage) -> float:
+        """Return the relative duration of a stage on this machine."""
+        return (self.on_gpu and stage.gpu_percent) or stage.minutes
+
+    def stage_overrides(self, stage: Stage, plan: Sequence[str] = ()) -> list[str]:
+        """Return the overrides for one stage: its paths, then the run's overrides, then `plan`."""
+        config = self.defaults[stage.name]
+        paths = [
+            f"{key}={self.out / value.relative_to(self.config.out)}"
+            for key, value in config
+            if isinstance(value, Path) and value.is_relative_to(self.config.out)
+        ]
+        # A key that no stage has is passed on, so that loading the config reports it.
+        kinds = {type(other) for other in self.defaults.values()}
+        foreign = {key for kind in kinds for key in key_names(kind)} - {*key_names(type(config))}
+        selected = []
+        for override in self.overrides:
+            name, _, rest = override.partition(".")
+            if name == stage.name:
+                selected.append(rest)
+            elif name not in self.defaults and get_top_level_key(override) not in foreign:
+                selected.append(override)
+        return [f"tensorboard={self.out / 'tensorboard'}", *paths, *selected, *plan]
+
+    def load_stage(self, stage: Stage, plan: Sequence[str] = ()) -> AnyTrainConfig:
+        """Load the config of a stage. Model names are not resolved yet."""
+        config: AnyTrainConfig = load(
+            AnyTrainConfig, self.config_file(stage), self.stage_overrides(stage, plan)
+        )
+        return config
+
+    def final_folder(self, name: str) -> Path:
+        """Return the folder with the trained weights of the stage `name`."""
+        (stage,) = [stage for stage in self.config.stages if stage.name == name]
+        return self.load_stage(stage).log_dir / "final"

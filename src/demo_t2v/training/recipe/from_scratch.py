@@ -1,0 +1,390 @@
+"""Prepare a recipe that trains a complete small model on a folder of clips.
+
+Preparation checks the clips, chooses the model size, decodes the videos and fits the VAE. It writes
+these entries under `runs/NAME`:
+
+    clips/      the decoded frames and their captions
+    vae/        the linear VAE, unless a pretrained VAE is used
+    configs/    `recipe.yaml` and the config of each stage, which can be edited
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import shutil
+from collections.abc import Mapping, Sequence
+from contextlib import closing, suppress
+from dataclasses import replace
+from pathlib import Path
+from statistics import median
+from typing import Any, Final
+
+import torch
+import yaml
+from diffusers import AutoencoderKL
+
+from demo_t2v.conditioning.vocabulary import tokenize
+from demo_t2v.config import ConfigError, load, read_json
+from demo_t2v.config.schema import key_names
+from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.devices import process_device
+from demo_t2v.data.clips.buckets import VideoMetadata
+from demo_t2v.data.clips.decoded import DecodedClips, Segment, decode_videos, read_index
+from demo_t2v.data.clips.video_clips import VideoClips
+from demo_t2v.data.errors import ClipError, VideoError
+from demo_t2v.data.video.reading import decode_frames
+from demo_t2v.data.video.sampling import Sampling
+from demo_t2v.loaders.model_folder import (
+    AUTOENCODER,
+    TEXT_ENCODER,
+    component_folder,
+    load_network,
+)
+from demo_t2v.models.autoencoder import to_pixels
+from demo_t2v.models.linear_autoencoder import LinearAutoencoder
+from demo_t2v.training.config import DenoiserTrainConfig, FolderDataset, find_models
+from demo_t2v.training.data.features import get_vae_scale_factor, image_feature
+from demo_t2v.training.data.overview import log_video_summary
+from demo_t2v.training.data.videos import log_bad_videos, open_videos
+from demo_t2v.training.networks import check_model_component
+from demo_t2v.training.recipe.config import Recipe, get_top_level_key
+from demo_t2v.training.recipe.scratch_stages import (
+    STAGES,
+    ModelSize,
+    build_stage_configs,
+    choose_size,
+    count_core_minutes,
+)
+from demo_t2v.training.reconstruction import MIN_PSNR, measure_psnr, sample_stills, stack_stills
+from demo_t2v.training.requirements import check_requirements
+from demo_t2v.training.run_lock import lock_run
+
+RECIPE_FILE: Final = Path("configs", "recipe.yaml")
+"""Path of the recipe in the folder of a run."""
+DEFAULT_MINUTES: Final = 30.0
+MIN_CORE_MINUTES: Final = 10
+"""With less compute than this, videos stay blurry and mostly ignore their prompts."""
+MIN_VIDEOS: Final = 8
+DECODING_FRACTION: Final = 0.15
+"""Fraction of the time budget that decoding may take."""
+MAX_FPS: Final = 8.0
+MAX_TOKENS: Final = 77
+TARGET_PSNR: Final = 35.0
+LATENT_CHANNELS: Final = (16, 24, 32)
+"""The VAE uses the first of these channel counts that reaches `TARGET_PSNR`."""
+_PREPARATION_KEYS: Final = ("train_dataset", "resolution", "num_frames", "autoencoder", "clip")
+"""Overrides that are consumed during preparation and cannot change afterwards."""
+_log = logging.getLogger(__name__)
+
+
+def prepare_from_scratch(
+    clips: Path, out: Path, minutes: float | None = None, overrides: Sequence[str] = ()
+) -> Recipe:
+    """Prepare a run that trains a model from scratch, or reopen the run in `out`.
+
+    Args:
+        clips: Folder of videos and captions.
+        out: Folder of the run.
+        minutes: Time budget for a new run, which also determines the model size.
+        overrides: `[STAGE.]KEY=VALUE` overrides. `autoencoder` and `clip` select a pretrained VAE
+            or CLIP, and `resolution`, `num_frames` and `train_dataset.*` control the clips.
+
+    Returns:
+        The recipe to pass to `run_recipe`.
+
+    Raises:
+        UserError: If the clips or overrides are unusable, or if `out` holds a different run.
+    """
+    if not clips.is_dir():
+        raise ConfigError(
+            f"--clips {clips} is not a folder. Pass a folder of videos and their captions."
+        )
+    fixed = [item for item in overrides if _resolve_key(item) in _PREPARATION_KEYS]
+    others = [item for item in overrides if item not in fixed]
+    with lock_run(out):
+        if (out / RECIPE_FILE).exists():
+            _check_same_run(clips, out, fixed)
+            return Recipe.read(out / RECIPE_FILE, others)
+        if _is_taken(out):
+            raise ConfigError(
+                f"{out} is already used by another run or by other files. Choose another --name."
+            )
+        _prepare(clips, out, minutes or DEFAULT_MINUTES, fixed, others)
+    return Recipe.read(out / RECIPE_FILE)
+
+
+def _is_taken(out: Path) -> bool:
+    """Return True if `out` holds anything but the leftovers of an interrupted preparation."""
+    names = {path.name for path in out.glob("[!.]*")}
+    is_decoded = (out / "clips" / "frames.bin").is_file()
+    return out.with_suffix(".yaml").exists() or bool(
+        names - ({"clips", "vae"} if is_decoded else set())
+    )
+
+
+def _resolve_key(override: str) -> str:
+    """Return the top-level config key that an override sets, resolving aliases."""
+    key = get_top_level_key(override)
+    return key_names(DenoiserTrainConfig).get(key, (key,))[0]
+
+
+def _load_request(clips: Path, out: Path, overrides: Sequence[str]) -> DenoiserTrainConfig:
+    """Validate the preparation overrides. `autoencoder` and `clip` default to `out`."""
+    dataset = {"type": "folder", "folder": clips, "repeat_frames": True}
+    defaults = {"task": "denoiser", "log_dir": out, "autoencoder": out, "clip": out}
+    defaults |= {"train_dataset": dataset, "num_steps": 1, "batch_size": 1, "lr": 1}
+    request: DenoiserTrainConfig = load(DenoiserTrainConfig, None, overrides, defaults)
+    (dataset,) = request.datasets
+    unsupported = {"aspect_ratio_buckets", "frame_buckets"} & dataset.model_fields_set
+    if unsupported or not isinstance(dataset, FolderDataset):
+        key = min(unsupported, default="type")
+        raise ConfigError(f"--from-scratch does not support train_dataset.{key}. Remove this key.")
+    if request.resolution % 16 or request.num_frames < 2:
+        raise ConfigError(
+            "--from-scratch needs a resolution that is a multiple of 16 and at least 2 frames, but "
+            f"got resolution={request.resolution} and num_frames={request.num_frames}."
+        )
+    return request
+
+
+def _open_videos(request: DenoiserTrainConfig) -> VideoClips:
+    (dataset,) = request.datasets
+    assert isinstance(dataset, FolderDataset)
+    if "sample_fps" not in dataset.model_fields_set:  # also the frame rate of folders of frames
+        dataset = dataset.model_copy(update={"sample_fps": MAX_FPS})
+    return open_videos(request, dataset)
+
+
+def _fingerprint(videos: VideoClips) -> list[int]:
+    """Identify a dataset by its names, captions and file sizes, but not by its location."""
+    rows = range(len(videos))
+    return [videos.checksum(rows), sum(size for size, _ in videos.versions(rows).values())]
+
+
+def _check_same_run(clips: Path, out: Path, overrides: Sequence[str]) -> None:
+    """Raise ConfigError if the run in `out` was prepared from other clips or settings."""
+    source = read_json(out / RECIPE_FILE.with_name("source.json"))
+    changed = [item for item in overrides if item not in source["overrides"]]
+    if changed:
+        problem = f"was started without {changed[0]}"
+    elif out.resolve().is_relative_to(clips.resolve()):
+        return  # the previews of the run would count as new videos
+    elif source["clips"] != _fingerprint(
+        _open_videos(_load_request(clips, out, source["overrides"]))
+    ):
+        problem = f"was started with other videos or captions than {clips} contains"
+    else:
+        return
+    raise ConfigError(f"The run in {out} {problem}. Choose another --name or delete {out}.")
+
+
+def _prepare(
+    clips: Path, out: Path, minutes: float, fixed: Sequence[str], overrides: Sequence[str]
+) -> None:
+    """Check the inputs, decode the videos, fit the VAE and write the configs."""
+    # 1. Check the clips and choose the model size
+    request = _load_request(clips, out, fixed)
+    check_requirements(request)
+    videos = _open_videos(request)
+    log_bad_videos(videos.bad)
+    log_video_summary(videos, None)
+    usable = videos.inspect_videos(0)
+    if not usable:
+        videos.clip(0, 0)  # raises an error that explains why no video is usable
+    captions = [*dict.fromkeys(caption for caption, _ in usable)]
+    size, fps = _choose_clip_shape(request, videos, [file for _, file in usable], minutes)
+
+    # 2. Validate the configs before the slow steps
+    configs = build_stage_configs(out, size, fps, _choose_context_length(captions), captions[:2])
+    pretrained = find_models(request)
+    assert isinstance(pretrained, DenoiserTrainConfig)
+    if request.clip != out:
+        _use_pretrained_clip(configs, pretrained)
+    if request.autoencoder != out:
+        _use_pretrained_vae(configs, pretrained, size)
+    with atomic_write(out / RECIPE_FILE.parent) as partial:
+        _write_configs(partial, out, configs, minutes, overrides)
+        Recipe.read(partial / RECIPE_FILE.name)
+
+        # 3. Decode the videos
+        dataset = request.datasets[0].model_copy(update={"sample_fps": fps})
+        shape = {"resolution": size.resolution, "num_frames": size.num_frames}
+        videos = _open_videos(request.model_copy(update=shape | {"train_dataset": dataset}))
+        log_bad_videos(videos.bad)
+        shutil.rmtree(out / "clips", ignore_errors=True)  # left by an interrupted preparation
+        decode_videos(videos, out / "clips", max(10, DECODING_FRACTION * 60 * minutes))
+        _warn_about_data(clips, read_index(out / "clips")[1], minutes)
+
+        # 4. Fit the VAE
+        stills = DecodedClips(out / "clips", Sampling(1, fps, size.resolution))
+        if request.autoencoder == out:
+            vae: AutoencoderKL = fit_linear_vae(stills, size.resolution)
+            vae.save_pretrained(out / "vae")
+        else:
+            folder = component_folder(pretrained.autoencoder, "vae")
+            vae = load_network(AutoencoderKL, folder, dtype=torch.float32).to(process_device())
+        _report_plan(vae, stills, size, fps, minutes)
+        source = {"clips": _fingerprint(videos), "overrides": [*fixed]}
+        (partial / "source.json").write_text(json.dumps(source), encoding="utf-8")
+
+
+def _choose_clip_shape(
+    request: DenoiserTrainConfig, videos: VideoClips, files: Sequence[VideoMetadata], minutes: float
+) -> tuple[ModelSize, float]:
+    """Choose the model size and frame rate, without exceeding those of the typical video."""
+    moving = [file for file in files if file.rate and file.frames > 1]
+    if not moving:
+        raise ClipError(
+            f"{videos.folder} contains only still images, from which no motion can be learned. Add "
+            "videos, or remove --from-scratch to train a LoRA on the images."
+        )
+    durations = [float(file.frames / file.rate) for file in moving]
+    size = choose_size(count_core_minutes(minutes), sum(durations) * len(videos) / len(files))
+    (dataset,) = request.datasets
+    assert isinstance(dataset, FolderDataset)
+    fps = min(MAX_FPS, round(float(median(file.rate for file in moving)), 3))
+    fps = dataset.sample_fps if "sample_fps" in dataset.model_fields_set else fps
+    shape = {
+        "resolution": min(size.resolution, max(16, _measure_short_side(videos) // 16 * 16)),
+        "num_frames": min(size.num_frames, max(2, round(median(durations) * fps))),
+    }
+    shape |= {key: getattr(request, key) for key in shape.keys() & request.model_fields_set}
+    return replace(size, resolution=shape["resolution"], num_frames=shape["num_frames"]), fps
+
+
+def _measure_short_side(videos: VideoClips) -> int:
+    """Return the median of the shorter frame dimension over a few videos, in pixels."""
+    sides = []
+    for row in range(0, len(videos), math.ceil(len(videos) / 5)):
+        with (
+            suppress(ClipError, VideoError, OSError, StopIteration),
+            videos.get_video(row)[1].open("rb") as stream,
+            closing(decode_frames(stream)) as frames,  # type: ignore[type-var]
+        ):
+            sides.append(min(next(frames).shape[:2]))
+    return int(median(sides or [4096]))
+
+
+def _choose_context_length(captions: Sequence[str]) -> int:
+    """Return a token count that fits the longest caption with a margin."""
+    longest = max(len(tokenize(text)) + sum(map(text.count, ".,;:-")) for text in captions)
+    if longest > MAX_TOKENS - 2:
+        _log.warning(
+            "The longest caption has about %d tokens, but only the first %d are used. Shorten the "
+            "captions or describe the motion first.",
+            *(longest, MAX_TOKENS - 2),
+        )
+    return min(MAX_TOKENS, 8 * math.ceil((1.25 * longest + 4) / 8))
+
+
+def _use_pretrained_clip(configs: dict[str, dict[str, Any]], models: DenoiserTrainConfig) -> None:
+    """Replace the text stage with `models.clip`."""
+    check_model_component("clip", models.clip, "content_encoder", TEXT_ENCODER)
+    del configs["text"]
+    for config in configs.values():
+        config["clip"] = models.clip
+    configs["demo"]["motion_lr"] = 5e-5
+    try:
+        image_feature(models)
+    except ConfigError:
+        _log.warning(
+            "%s has no matching image encoder, so the regularization loss is disabled.", models.clip
+        )
+        configs["demo"]["regularization_weight"] = 0
+
+
+def _use_pretrained_vae(
+    configs: Mapping[str, dict[str, Any]], models: DenoiserTrainConfig, size: ModelSize
+) -> None:
+    """Use `models.autoencoder`, with cached latents because it is too slow to run in every step."""
+    check_model_component("autoencoder", models.autoencoder, "vae", AUTOENCODER)
+    multiple = get_vae_scale_factor(models) * 2 ** (len(size.widths) - 1)
+    if size.resolution % multiple:
+        raise ConfigError(f"resolution must be a multiple of {multiple} for {models.autoencoder}.")
+    for config in configs.values():
+        if config["task"] == "denoiser":
+            config |= {"autoencoder": models.autoencoder, "encode_in_step": False}
+            config |= {"latents": models.log_dir / "latents", "num_frames": size.num_frames}
+
+
+def _write_configs(
+    folder: Path,
+    out: Path,
+    configs: Mapping[str, Mapping[str, Any]],
+    minutes: float,
+    overrides: Sequence[str],
+) -> None:
+    """Write the recipe and its stage configs to the new folder `folder`."""
+    recipe = {
+        "out": out,
+        "minutes": minutes,
+        "stages": [s.model_dump(exclude_unset=True) for s in STAGES if s.name in configs],
+        "models": {"final": {"stage": "demo"}},
+        "overrides": [*overrides],
+    }
+    folder.mkdir()
+    for name, keys in {RECIPE_FILE.stem: recipe, **configs}.items():
+        plain = json.loads(json.dumps(keys, default=str))  # converts paths to strings
+        text = yaml.safe_dump(plain, sort_keys=False, allow_unicode=True)
+        (folder / f"{name}.yaml").write_text(text, encoding="utf-8")
+
+
+def fit_linear_vae(stills: DecodedClips, resolution: int) -> LinearAutoencoder:
+    """Fit the smallest linear VAE that reconstructs the frames well."""
+    frames = stack_stills(sample_stills(stills, max(64, 512 * 64**2 // max(64, resolution) ** 2)))
+    for channels in LATENT_CHANNELS:
+        vae = LinearAutoencoder.fit(to_pixels(frames), 8 if resolution >= 64 else 4, channels)
+        if measure_psnr(vae, frames) >= TARGET_PSNR:
+            break
+    return vae
+
+
+def _report_plan(
+    vae: AutoencoderKL, stills: DecodedClips, size: ModelSize, fps: float, minutes: float
+) -> None:
+    """Log the chosen settings, and warn if the VAE cannot reconstruct the frames."""
+    psnr = measure_psnr(vae, stack_stills(sample_stills(stills, 32, seed=99)))
+    _log.warning(
+        "Training for %g min on clips of %d frames at %dx%d and %g fps. The VAE has %d latent "
+        "channels and reconstructs the frames at %.1f dB.",
+        *(minutes, size.num_frames, size.resolution, size.resolution, fps),
+        *(vae.config.latent_channels, psnr),
+    )
+    if psnr < MIN_PSNR:
+        _log.warning(
+            "The VAE loses most of the detail in these clips, so the videos will be blurry or "
+            "distorted. Crop the videos closer to the subject, or use a different `autoencoder`."
+        )
+
+
+def _warn_about_data(clips: Path, segments: Sequence[Segment], minutes: float) -> None:
+    """Warn about data or a budget from which the model can learn little."""
+    videos = {segment.key for segment in segments if segment.length > 1}
+    if not videos:
+        raise ClipError(f"{clips}: None of the videos could be decoded.")
+    if len(videos) < MIN_VIDEOS:
+        _log.warning(
+            "%s has only %d usable video%s, so the model will mostly reproduce this footage. Use "
+            "at least a few dozen videos to generate new combinations.",
+            *(clips, len(videos), "s" * (len(videos) > 1)),
+        )
+    if len(videos) > 1 and len({text for item in segments for text in item.captions}) == 1:
+        _log.warning(
+            "All videos in %s have the same caption, so the model cannot learn to follow prompts. "
+            "Describe the subject and action of each video.",
+            clips,
+        )
+    if not any(segment.content and segment.motion for segment in segments):
+        _log.warning(
+            "%s has no `content` and `motion` columns, so separate motion prompts and timelines "
+            "will have little effect. Add these columns to the caption table to train them.",
+            clips,
+        )
+    if count_core_minutes(minutes) < MIN_CORE_MINUTES:
+        _log.warning(
+            "--minutes %g is too short to learn recognizable videos on this machine. Use at least "
+            "--minutes %g.",
+            *(minutes, math.ceil(MIN_CORE_MINUTES / count_core_minutes(1))),
+        )

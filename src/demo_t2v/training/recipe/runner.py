@@ -1,0 +1,173 @@
+"""Run the stages of a recipe in order and assemble its models."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Final
+
+import torch
+from diffusers import AutoencoderKL
+
+from demo_t2v.config import ConfigError
+from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.devices import free_memory
+from demo_t2v.core.errors import Stopped
+from demo_t2v.core.launch import world_size
+from demo_t2v.loaders.model_folder import load_network
+from demo_t2v.model_zoo.resolve import load_pipeline
+from demo_t2v.training.config import AnyTrainConfig
+from demo_t2v.training.data.feature_cache import prepare
+from demo_t2v.training.logging import RunLogger
+from demo_t2v.training.preflight import prepare_config
+from demo_t2v.training.recipe.budget import MEASURING, TimeBudget
+from demo_t2v.training.recipe.config import Recipe, Stage
+from demo_t2v.training.requirements import check_requirements
+from demo_t2v.training.run_lock import lock_run
+from demo_t2v.training.tasks import make_task
+from demo_t2v.training.trainer import train
+
+Record = Mapping[str, float]
+_NO_PREVIEWS: Final = {"preview_prompts": ()}
+
+
+@dataclass(frozen=True)
+class RecipeProgress:
+    """An event of a recipe run: the start of a stage, or one of its log records."""
+
+    stage: Stage
+    number: int
+    """Position of the stage in the recipe, starting at 1."""
+    is_finished: bool = False
+    """True if an earlier run has already finished the stage."""
+    record: Record | None = None
+    """The log record, or None at the start of the stage."""
+    num_steps: int = 0
+    """The planned number of steps of the stage."""
+    seconds_left: float = 0.0
+    """Estimated time until the whole recipe is finished."""
+
+
+def run_recipe(
+    recipe: Recipe, minutes: float | None = None, processes: int = 1, spent: float = 0.0
+) -> Iterator[RecipeProgress]:
+    """Train the unfinished stages of a recipe and save its models under `recipe.out`.
+
+    Args:
+        recipe: The recipe to run.
+        minutes: Time budget, which determines the step counts. Defaults to the recipe's budget.
+        processes: Number of training processes. A time budget requires a single process.
+        spent: Seconds of the budget that the caller has already used.
+
+    Yields:
+        An event at the start of each stage and for each log record.
+
+    Raises:
+        ConfigError: If the arguments or a stage config are invalid.
+        Stopped: If training is interrupted or fails. Call this function again to resume.
+    """
+    minutes = minutes or recipe.config.minutes
+    if world_size() > 1:
+        raise ConfigError("A recipe cannot run under a distributed launcher. Start it directly.")
+    if minutes is not None and processes > 1:
+        raise ConfigError("A time budget requires a single process.")
+    stages = recipe.config.stages
+    for stage in stages:
+        check_requirements(recipe.load_stage(stage))
+    with lock_run(recipe.out):
+        budget = None if minutes is None else TimeBudget(recipe, minutes, spent)
+        for number, stage in enumerate(stages, start=1):
+            is_finished = recipe.final_folder(stage.name).exists()
+            yield RecipeProgress(stage, number, is_finished)
+            later = sum(map(recipe.weight, stages[number:])) / recipe.weight(stage)
+            for num_steps, record in (
+                () if is_finished else _train(recipe, stage, budget, processes)
+            ):
+                left = record["seconds_left"] + later * num_steps * record["seconds_per_step"]
+                left = budget.seconds_left() if budget else left
+                yield RecipeProgress(stage, number, False, record, num_steps, left)
+            _assemble_models(recipe)
+
+
+def _train(
+    recipe: Recipe, stage: Stage, budget: TimeBudget | None, processes: int
+) -> Iterator[tuple[int, Record]]:
+    """Train one stage, yielding the planned number of steps with each log record."""
+    if processes > 1 and not stage.one_process:
+        num_steps = recipe.load_stage(stage).num_steps
+        yield from ((num_steps, record) for record in _launch(recipe, stage, processes))
+        return
+    plan: Sequence[str] | None = budget.begin(stage) if budget else ()
+    while plan is not None:
+        config, is_measuring = recipe.load_stage(stage, plan), plan is MEASURING
+        if is_measuring and hasattr(config, "preview_prompts"):
+            config = config.model_copy(update=_NO_PREVIEWS)
+        plan = None
+        with closing(train_stage(config)) as records:  # closing saves a checkpoint
+            for record in records:
+                if not is_measuring:
+                    yield config.num_steps, record
+                if budget and (plan := budget.update(stage, config, record)):
+                    break
+
+
+def train_stage(requested: AnyTrainConfig) -> Generator[Record]:
+    """Train one config in this process, resuming if possible, and yield its log records."""
+    config = prepare_config(requested)
+    free_memory()
+    prepare(config)
+    task = make_task(config)
+    with RunLogger(task, config) as logger:
+        records = train(task, config, "auto", logger.begin, logger.seconds_left, requested)
+        with closing(records):  # type: ignore[type-var]
+            for record in records:
+                logger.log(record)  # also generates any previews that are due
+                yield record
+
+
+def _launch(recipe: Recipe, stage: Stage, processes: int) -> Iterator[Record]:
+    """Train a stage with torchrun and yield its log records.
+
+    Ctrl-C reaches the processes through the terminal, and SIGTERM is forwarded. In both cases they
+    save a checkpoint and stop.
+    """
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
+    command += [f"--nproc-per-node={processes}", "-m", "demo_t2v", "train", "--json"]
+    command += [f"--config={recipe.config_file(stage)}", *recipe.stage_overrides(stage)]
+    environment = {"OMP_NUM_THREADS": "1"} | os.environ
+    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as launcher:
+        previous = {
+            signal.SIGTERM: signal.signal(signal.SIGTERM, lambda *_: launcher.terminate()),
+            signal.SIGINT: signal.signal(signal.SIGINT, lambda *_: None),
+        }
+        try:
+            assert launcher.stdout is not None
+            yield from map(json.loads, launcher.stdout)
+        finally:
+            for signum, handler in previous.items():
+                signal.signal(signum, handler)
+    if code := launcher.returncode:
+        raise Stopped(f"The stage {stage.name} did not finish.", code if code > 0 else 128 - code)
+
+
+def _assemble_models(recipe: Recipe) -> None:
+    """Save each model whose stages are finished, so that it survives a failure in a later stage."""
+    for name, model in recipe.config.models.items():
+        source, vae = (
+            recipe.final_folder(item) for item in (model.stage, model.vae or model.stage)
+        )
+        if (recipe.out / name).exists() or not (source.exists() and vae.exists()):
+            continue
+        pipeline = load_pipeline(str(source), "cpu", "float32")
+        if model.vae is not None:
+            pipeline.register_modules(
+                vae=load_network(AutoencoderKL, vae / "vae", dtype=torch.float32)
+            )
+        with atomic_write(recipe.out / name) as partial:
+            pipeline.save_pretrained(partial)

@@ -1,0 +1,288 @@
+"""Tests for `train --clips --from-scratch`, and for the parts that it adds to training."""
+
+import csv
+import json
+import logging
+import os
+import shlex
+import shutil
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from diffusers import DiffusionPipeline
+from PIL import Image
+
+from demo_t2v.config import ConfigError, load
+from demo_t2v.data.clips import VideoClips
+from demo_t2v.data.clips.decoded import DecodedClips, decode_videos, read_index
+from demo_t2v.data.video import Sampling, write_video
+from demo_t2v.models.autoencoder import encode_frames, to_pixels
+from demo_t2v.models.linear_autoencoder import LinearAutoencoder
+from demo_t2v.training.base_check import diagnose_base_model
+from demo_t2v.training.config import AnyTrainConfig, find_models
+from demo_t2v.training.data.feature_cache import prepare
+from demo_t2v.training.recipe.from_scratch import prepare_from_scratch
+from demo_t2v.training.recipe.scratch_stages import choose_size
+from demo_t2v.training.reconstruction import measure_psnr
+from demo_t2v.training.tasks import make_task
+from helpers import in_process, stages
+from helpers.program import COMMAND, ENVIRONMENT, assert_one_line
+
+ROWS = [("a red box", "rises"), ("a red box", "falls"), ("a green box", "rises")]
+SHORT = ["num_steps=2", "batch_size=2", "tensorboard=off", "num_inference_steps=2"]
+
+
+def write_table(folder: Path, rows: Sequence[Sequence[str]]) -> None:
+    with (folder / "metadata.csv").open("w", newline="") as stream:
+        header = ["file_name", "caption", "content", "motion"][: len(rows[0])]
+        csv.writer(stream).writerows([header, *rows])
+
+
+def write_ramp(file: Path, count: int, fps: int, height: int = 16, width: int = 16) -> None:
+    """Write a video whose frame n has the gray level 2 n."""
+    levels = 2 * np.arange(count, dtype=np.uint8)[:, None, None, None]
+    write_video(levels + np.zeros((1, height, width, 3), np.uint8), file, fps, "mp4")
+
+
+@pytest.fixture(scope="module")
+def clips(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Three videos of a moving box, with separate content and motion captions."""
+    folder = tmp_path_factory.mktemp("boxes")
+    for number, (content, motion) in enumerate(ROWS):
+        frames = np.full((4, 16, 16, 3), 128, np.uint8)
+        for index, frame in enumerate(frames[:: 1 if motion == "falls" else -1]):
+            frame[3 * index : 3 * index + 6, 4:10, int("green" in content)] = 255
+        write_video(frames, folder / f"{number}.mp4", 8, "mp4")
+    write_table(folder, [(f"{n}.mp4", " ".join(row), *row) for n, row in enumerate(ROWS)])
+    return folder
+
+
+def test_killed_run_resumes_and_produces_a_working_model(clips: Path, tmp_path: Path) -> None:
+    words = ["train", "--clips", str(clips), "--from-scratch", "--name", "mine", *SHORT]
+    options = {"cwd": tmp_path, "env": ENVIRONMENT, "stderr": subprocess.PIPE, "text": True}
+    # A long `base` stage ensures that the run is killed before it can finish.
+    with subprocess.Popen([*COMMAND, *words, "base.num_steps=9999"], **options) as first:
+        lines = []
+        for line in first.stderr:
+            lines.append(line)
+            if line.startswith("stage 3 of 4"):
+                first.kill()
+    run = tmp_path / "runs/mine"
+    assert (run / "stills/final").is_dir(), lines
+    assert not (run / "final").exists()
+    assert any("clips of 4 frames at 16x16 and 8 fps" in line for line in lines)
+
+    done = in_process.run(tmp_path, *words, "base.num_steps=2", "--json")
+    assert done.returncode == 0, done.stderr
+    headings = [line for line in done.stderr.splitlines() if line.startswith("stage ")]
+    assert [line.endswith(": finished") for line in headings] == [True, True, False, False]
+    last = json.loads((run / "demo/metrics.jsonl").read_text().splitlines()[-1])
+    assert {"text_motion", "video_motion", "regularization"} <= last.keys()
+    assert list(run.glob("demo/samples/00000002-*-motion.mp4"))
+    assert "green" in json.loads((run / "final/vocabulary.json").read_text())["words"]
+
+    command = shlex.split(done.stderr.splitlines()[-1].partition("run: ")[2])[1:]
+    generated = in_process.run(tmp_path, *command, "--motion", "0: rises; 2: falls")
+    assert generated.returncode == 0, generated.stderr
+    assert len(list(tmp_path.glob("outputs/*.mp4"))) == 1
+    plain = DiffusionPipeline.from_pretrained(run / "final", trust_remote_code=True)
+    assert isinstance(plain.vae, LinearAutoencoder)
+
+    assert_one_line(in_process.run(tmp_path, *words, "resolution=32"), 2, "without resolution=32")
+    lora = in_process.run(tmp_path, "train", "--clips", clips, "--name", "mine")
+    assert_one_line(lora, 2, "was started with --from-scratch")
+
+
+@pytest.mark.slow
+def test_time_budget_with_pretrained_models(clips: Path, tiny_folder: Path, tmp_path: Path) -> None:
+    words = ["--minutes", "0.1", f"autoencoder={tiny_folder}", f"clip={tiny_folder}", *SHORT[1:]]
+    done = in_process.run(tmp_path, "train", "--clips", clips, "--from-scratch", *words)
+    assert done.returncode == 0, done.stderr
+    assert "stage 1 of 3, stills" in done.stderr
+    run = tmp_path / "runs" / clips.name
+    assert json.loads((run / "final/vae/config.json").read_text())["_class_name"] == "AutoencoderKL"
+    for stage, plan in json.loads((run / "plan.json").read_text()).items():
+        last = json.loads((run / stage / "metrics.jsonl").read_text().splitlines()[-1])
+        assert plan[0] == f"num_steps={last['step']}"
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--clips CLIPS --from-scratch --model tiny", "cannot be combined with --model"),
+        ("--clips CLIPS --from-scratch --resume none", "To start over, delete"),
+        ("--clips CLIPS --from-scratch --minutes 0", "--minutes must be greater than 0"),
+        ("--clips CLIPS --minutes 5", "--minutes requires --from-scratch"),
+        ("--from-scratch", "requires --clips FOLDER"),
+        ("--clips nowhere --from-scratch", "nowhere is not a folder"),
+        ("--clips CLIPS --from-scratch resolution=20", "a multiple of 16"),
+        ("--clips CLIPS --from-scratch nonsense=1", "nonsense"),
+        ("--clips CLIPS --recipe recipe.yaml", "--recipe cannot be combined with --clips"),
+    ],
+)
+def test_invalid_options_are_rejected(
+    clips: Path, tmp_path: Path, words: str, message: str
+) -> None:
+    done = in_process.run(tmp_path, "train", *words.replace("CLIPS", str(clips)).split())
+    assert done.returncode == 2
+    assert message in done.stderr.splitlines()[-1]
+    assert not list(tmp_path.glob("runs/*/*"))
+
+
+def test_existing_files_in_the_run_folder_are_kept(clips: Path, tmp_path: Path) -> None:
+    videos = shutil.copytree(clips, tmp_path / "clips")
+    with pytest.raises(ConfigError, match="already used by another run or by other files"):
+        prepare_from_scratch(videos, tmp_path)
+    assert (videos / "0.mp4").is_file()
+
+
+def test_still_images_are_rejected(tmp_path: Path) -> None:
+    Image.new("RGB", (16, 16)).save(tmp_path / "a.png")
+    (tmp_path / "a.txt").write_text("darkness")
+    done = in_process.run(tmp_path, "train", "--clips", ".", "--from-scratch", "--name", "mine")
+    assert done.returncode == 2
+    assert "contains only still images" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("count", "minutes", "warning"),
+    [(1, 30, "only 1 usable video,"), (2, 30, "the same caption"), (2, 0.5, "0.5 is too short")],
+)
+def test_poor_data_and_short_budgets_get_a_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, count: int, minutes: float, warning: str
+) -> None:
+    folder, out = tmp_path / "videos", tmp_path / "run"
+    folder.mkdir()
+    for number in range(count):
+        write_ramp(folder / f"{number}.mp4", 8, 8)
+    write_table(folder, [(f"{number}.mp4", "dawn") for number in range(count)])
+    prepare_from_scratch(folder, out, minutes)
+    assert warning in caplog.text
+    assert "no `content` and `motion` columns" in caplog.text
+    write_table(folder, [(f"{number}.mp4", "dusk") for number in range(count)])
+    with pytest.raises(ConfigError, match="other videos or captions"):
+        prepare_from_scratch(folder, out)
+
+
+def test_mixed_sizes_and_frame_rates_give_uniform_clips(tmp_path: Path) -> None:
+    """The clips are 4 frames at 4 fps, so the gray level rises by half the video's frame rate."""
+    write_ramp(tmp_path / "long.mp4", 120, 12, width=32)
+    write_ramp(tmp_path / "fast.mp4", 96, 48, height=48)
+    Image.new("RGB", (20, 30)).save(tmp_path / "still.png")
+    write_table(tmp_path, [(name, name[:4]) for name in ("long.mp4", "fast.mp4", "still.png")])
+    decode_videos(VideoClips(tmp_path, tmp_path, frames=4, fps=4, resolution=16), tmp_path / ".out")
+    source = DecodedClips(tmp_path / ".out", Sampling(4, 4, 16))
+    levels = {"long": [], "fast": []}
+    for clip in (source.clip(index, seed) for index in range(len(source)) for seed in range(8)):
+        assert clip.frames.shape == (4, 16, 16, 3)
+        levels[clip.caption].append(clip.frames.mean(axis=(1, 2, 3)))
+    assert np.diff(levels["long"]) == pytest.approx(6, abs=2.5)
+    assert np.diff(levels["fast"]) == pytest.approx(24, abs=2.5)
+    assert np.min(levels["long"]) < 10  # the whole video is used
+    assert np.max(levels["long"]) > 228
+    stills = DecodedClips(tmp_path / ".out", Sampling(1, 4, 16))
+    assert {segment.key for segment in stills.segments} == {"long.mp4", "fast.mp4", "still.png"}
+
+
+def test_decoding_of_4k_videos_stops_at_the_time_limit(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    write_ramp(tmp_path / "a.mp4", 2, 30, height=3840, width=2160)
+    os.link(tmp_path / "a.mp4", tmp_path / "b.mp4")
+    write_table(tmp_path, [("a.mp4", "night"), ("b.mp4", "dusk")])
+    videos = VideoClips(tmp_path, tmp_path, frames=2, fps=8, resolution=16)
+    with caplog.at_level(logging.WARNING):
+        decode_videos(videos, tmp_path / ".out", max_seconds=0)
+    assert "from 1 of 2 files. To use all footage, increase --minutes" in caplog.text
+    assert len(read_index(tmp_path / ".out")[1]) == 1
+    assert (tmp_path / ".out/frames.bin").stat().st_size == 2 * 16 * 16 * 3
+
+
+def test_model_size_needs_both_compute_and_footage() -> None:
+    budgets = [(120, 10_000), (5000, 60), (5000, 200), (5000, 10_000)]
+    shapes = [(size.num_frames, size.resolution) for size in (choose_size(*b) for b in budgets)]
+    assert shapes == [(8, 64), (8, 64), (16, 64), (16, 128)]
+
+
+def test_linear_vae_is_exact_for_frames_in_its_subspace() -> None:
+    """Frames made of uniform 4x4 blocks have three degrees of freedom per patch."""
+    blocks = torch.randint(256, (16, 4, 4, 3), generator=torch.Generator().manual_seed(0))
+    frames = blocks.byte().repeat_interleave(4, 1).repeat_interleave(4, 2)
+    exact, lossy = (LinearAutoencoder.fit(to_pixels(frames), 4, count) for count in (3, 2))
+    assert measure_psnr(exact, frames) > 80
+    assert measure_psnr(lossy, frames) < 20
+    latents = encode_frames(exact, frames)
+    assert latents.shape == (16, 3, 4, 4)
+    assert (latents.mean().item(), latents.std().item()) == pytest.approx((0, 1), abs=0.01)
+
+
+@pytest.mark.parametrize("cached", [False, True])
+def test_separate_captions_are_used_for_a_fraction_of_the_samples(
+    clips: Path, tiny_folder: Path, tmp_path: Path, cached: bool
+) -> None:
+    keys = {"task": "denoiser", "log_dir": tmp_path, "base": tiny_folder, "num_frames": 4}
+    keys |= {"train_dataset": {"type": "folder", "folder": clips}, "num_steps": 1, "lr": 1}
+    keys |= {"batch_size": 1, "p_zero": 0, "text_motion_weight": 0, "regularization_weight": 0}
+    keys |= {"latents": tmp_path, "encode_text": True, "lora": {}} if cached else {}
+    for fraction, count, expected in ((0, 3, {False}), (1, 3, {True}), (0.5, 9, {False, True})):
+        config = find_models(load(AnyTrainConfig, None, [f"p_separate_prompts={fraction}"], keys))
+        prepare(config)
+        task = make_task(config)
+        batch, tokens = task.batch(range(count)), task.condition.tokens
+        allowed = {False: [[" ".join(row)] * 2 for row in ROWS], True: ROWS}
+        found = {
+            next(key for key in allowed if any(pair.equal(tokens(row)) for row in allowed[key]))
+            for pair in torch.stack([batch.content_ids, batch.motion_ids], dim=1)
+        }
+        assert found == expected
+        states = task.condition.states(batch.content_ids).content
+        torch.testing.assert_close(task.content_states(batch), states, atol=1e-2, rtol=1e-2)
+
+
+@pytest.mark.parametrize("stage", [stages.AUTOENCODER, stages.CLIP], ids=["vae", "clip"])
+@pytest.mark.parametrize("kind", ["folder", "sprites"])
+def test_vae_and_clip_train_on_any_dataset(
+    clips: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stage: dict, kind: str
+) -> None:
+    monkeypatch.setattr("demo_t2v.training.tasks.clip.TOKENIZER_SAMPLES", 6)
+    dataset = {"type": kind} | ({"folder": str(clips)} if kind == "folder" else {})
+    task = make_task(stages.load(tmp_path, stage | {"train_dataset": dataset}, "run"))
+    batch = task.batch(range(3))
+    pixels = batch[1] if stage is stages.CLIP else batch
+    assert pixels.shape == (3, 3, 32, 32)
+    assert (pixels[..., -1].abs().max() < 0.1) == (kind == "folder")  # the gray background
+    assert task.loss(batch)[0].isfinite()
+    if stage is stages.CLIP:
+        assert (task.tokenizer.tokenize("box") == ["box</w>"]) == (kind == "folder")
+
+
+def test_lora_run_warns_twice_if_the_base_model_cannot_learn_the_clips(tmp_path: Path) -> None:
+    folder = tmp_path / "noise"
+    folder.mkdir()
+    blocks = np.random.default_rng(0).integers(256, size=(2, 16, 16, 3), dtype=np.uint8)
+    write_video(blocks.repeat(4, 1).repeat(4, 2), folder / "a.mp4", 8, "mp4")
+    (folder / "a.txt").write_text("confetti flutters")
+    words = [
+        "num_steps=1",
+        "num_frames=2",
+        "resolution=32",
+        "preview_prompts=[]",
+        "tensorboard=off",
+    ]
+    done = in_process.run(tmp_path, "train", "--clips", "noise", *words)
+    assert done.returncode == 0, done.stderr
+    lines = done.stderr.splitlines()
+    first_step = next(n for n, line in enumerate(lines) if line.startswith("step 1 "))
+    assert lines[-2] in lines[:first_step]
+    for part in ("cannot learn", " dB", "50% of the words", "--from-scratch", "Ryan-PR/DEMO"):
+        assert part in lines[-2]
+
+
+def test_base_model_accepts_its_own_dataset(tmp_path: Path) -> None:
+    keys = {"task": "denoiser", "log_dir": tmp_path, "base": "sprites", "num_steps": 1, "lr": 1}
+    keys |= {"train_dataset": {"type": "sprites", "clips": 8}, "batch_size": 1, "resolution": 128}
+    assert diagnose_base_model(find_models(load(AnyTrainConfig, None, (), keys)), tmp_path) is None

@@ -1,0 +1,138 @@
+"""Tests for the recipe runner, its time budget and the recipes of the built-in models."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from demo_t2v.config import ConfigError, load
+from demo_t2v.training.config import AnyTrainConfig, find_models
+from demo_t2v.training.data import samples
+from demo_t2v.training.optimizers import compute_lr_multiplier
+from demo_t2v.training.recipe import config as recipe_config
+from demo_t2v.training.recipe.budget import TimeBudget
+from demo_t2v.training.recipe.config import Recipe
+from demo_t2v.training.tasks import make_task
+from helpers.program import ROOT
+
+
+def read(name: str, out: Path, *overrides: str) -> Recipe:
+    return Recipe.read(ROOT / "configs" / name / "recipe.yaml", overrides, out)
+
+
+def load_stages(recipe: Recipe) -> dict[str, Any]:
+    return {stage.name: recipe.load_stage(stage) for stage in recipe.config.stages}
+
+
+@pytest.fixture
+def gpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make recipes, but nothing else, see a GPU and 16 cores."""
+    monkeypatch.setattr(recipe_config, "trains_on_cpu", lambda: False)
+    monkeypatch.setattr(recipe_config.os, "cpu_count", lambda: 16)
+
+
+def test_overrides_reach_the_stages_that_have_the_key(tmp_path: Path) -> None:
+    stages = load_stages(read("toys", tmp_path, "seed=7", "p_zero=0.5", "demo.seed=8"))
+    assert (stages["text"].seed, stages["stills"].seed, stages["demo"].seed) == (7, 7, 8)
+    assert stages["stills"].p_zero == 0.5
+    assert stages["demo"].base == tmp_path / "paths/final"
+    for override in ("nonsense=1", "text.p_zero=0.5"):
+        with pytest.raises(ConfigError, match=r"nonsense|p_zero"):
+            read("toys", tmp_path, override)
+
+
+@pytest.mark.parametrize("slowdown", [0.4, 1, 3])
+@pytest.mark.parametrize("change_at", [200, 500])
+def test_stage_ends_on_time_with_a_decayed_learning_rate(
+    tmp_path: Path, slowdown: float, change_at: float
+) -> None:
+    """The speed changes before or during the decay, on a simulated clock."""
+    recipe, now = read("tiny", tmp_path), [0.0]
+    (stage,) = recipe.config.stages
+    budget = TimeBudget(recipe, minutes=10, clock=lambda: now[0])
+    config, step, rates = recipe.load_stage(stage, budget.begin(stage)), 0, []
+    while step < config.num_steps:
+        rates.append(compute_lr_multiplier(config, step))
+        pace = 0.5 * (slowdown if now[0] > change_at else 1)
+        now[0], step = now[0] + pace, step + 1
+        if step % config.log_interval == 0:
+            left = pace * (config.num_steps - step)
+            record = {"step": step, "seconds_per_step": pace, "seconds_left": left}
+            if plan := budget.update(stage, config, record):
+                config = recipe.load_stage(stage, plan)
+    assert now[0] == pytest.approx(600, rel=0.08)
+    assert rates[-1] < 0.03
+    changes = torch.tensor(rates[20:]).diff()
+    assert changes.min() > -0.03
+    assert changes.max() < 0.002
+    saved = json.loads((tmp_path / "plan.json").read_text())
+    assert saved["demo"][0] == f"num_steps={step}"
+
+
+def test_time_is_divided_among_the_unfinished_stages(tmp_path: Path) -> None:
+    recipe = read("toys", tmp_path)  # 505 minutes, of which the first two stages take 110
+    for name in ("decoder", "encoder"):
+        (tmp_path / name / "final").mkdir(parents=True)
+    budget = TimeBudget(recipe, minutes=505, clock=lambda: 0.0)
+    assert budget.seconds_left() == pytest.approx(60 * 395)
+    text = recipe.config.stages[2]
+    config = recipe.load_stage(text, budget.begin(text))
+    for step in (2, 4, 6):
+        record = {"step": step, "seconds_per_step": 0.8, "seconds_left": 0}
+        plan = budget.update(text, config, record)
+    # 20 minutes are 1,500 more steps. The config has 30 warmup and 700 decay steps per 3,000.
+    assert plan[:3] in (
+        [f"num_steps={steps}", "warmup_steps=15", "decay_steps=351"] for steps in (1505, 1506)
+    )
+
+
+@pytest.mark.usefixtures("gpu")
+@pytest.mark.parametrize("name", ["sprites", "toys"])
+def test_gpu_overrides_apply_to_every_stage(tmp_path: Path, name: str) -> None:
+    recipe = read(name, tmp_path)
+    for config in load_stages(recipe).values():
+        assert (config.mixed_precision, config.num_workers) == ("bf16", 14)
+        # encode_in_step cannot be combined with a feature cache.
+        assert not (getattr(config, "encode_in_step", False) and config.latents)
+    assert sum(map(recipe.weight, recipe.config.stages)) == 100
+
+
+@pytest.mark.usefixtures("gpu")
+@pytest.mark.parametrize("name", ["toys/stills", "toys/paths", "toys/demo", "tiny/demo"])
+def test_denoiser_stages_accept_the_gpu_overrides(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    """The built-in `toys` replaces the earlier stages, and only the device check sees a GPU."""
+    monkeypatch.setattr(samples, "process_device", lambda: "cuda:0")
+    recipe_name, stage_name = name.split("/")
+    recipe = read(recipe_name, tmp_path)
+    (stage,) = [stage for stage in recipe.config.stages if stage.name == stage_name]
+    keys = ["autoencoder=toys", "clip=toys", "train_dataset.clips=2"]
+    keys += [] if stage_name == "stills" else ["base=toys"]
+    task = make_task(find_models(recipe.load_stage(stage, keys)))
+    with torch.no_grad(), torch.autocast("cpu", torch.bfloat16):
+        assert task.loss(task.batch(range(1)))[0].isfinite()
+
+
+@pytest.mark.parametrize("on_cpu", [True, False])
+def test_tiny_recipe_keeps_its_precision_and_losses(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, on_cpu: bool
+) -> None:
+    monkeypatch.setattr(recipe_config, "trains_on_cpu", lambda: on_cpu)
+    config = load_stages(read("tiny", tmp_path))["demo"]
+    shipped = load(AnyTrainConfig, ROOT / "configs/tiny/demo.yaml")
+    assert (config.mixed_precision, config.log_dir) == ("bf16", tmp_path / "demo")
+    for key in ("text_motion_weight", "video_motion_weight", "batch_size", "lr"):
+        assert getattr(config, key) == getattr(shipped, key)
+
+
+@pytest.mark.parametrize("amx", [False, True])
+def test_cpu_with_amx_trains_in_bf16(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, amx: bool
+) -> None:
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"amx_bf16": amx})
+    stages = load_stages(read("sprites", tmp_path))
+    in_bf16 = {name for name, config in stages.items() if config.mixed_precision == "bf16"}
+    assert in_bf16 == (stages.keys() - {"clip", "motion-encoder"} if amx else set())
