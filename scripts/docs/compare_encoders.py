@@ -23,9 +23,8 @@ command resumes an interrupted comparison.
 from __future__ import annotations
 
 import argparse
-import json
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import product
 from pathlib import Path
 from typing import Final
@@ -36,11 +35,10 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from demo_t2v.config import load
-from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.data.clips import CaptionedClip
 from demo_t2v.data.video import Sampling
-from demo_t2v.evaluation.statistics import estimate_mean
+from demo_t2v.evaluation.ablation import format_ablation, log_training, run_ablation
 from demo_t2v.losses.objective import DenoiserBatch
 from demo_t2v.models.text import encode_penultimate_hidden_states
 from demo_t2v.pipeline import DemoPipeline
@@ -155,11 +153,11 @@ def train_encoders(out: Path, steps: int) -> None:
         config = find_models(
             load(AnyTrainConfig, CONFIGS / "motion-encoder.yaml", (), keys | overrides)
         )
-        show("motion encoder", train(ClipTunedEncoderTask(config), config))
+        log_training("motion encoder", train(ClipTunedEncoderTask(config), config))
     if not (out / "clip" / "final").exists():
         overrides = {"text": BASE, "log_dir": out / "clip"}
         config = find_models(load(AnyTrainConfig, CONFIGS / "clip.yaml", (), keys | overrides))
-        show("image encoder", train(make_task(config), config))
+        log_training("image encoder", train(make_task(config), config))
 
 
 def train_network(name: str, seed: int, folder: Path, out: Path, steps: int) -> DemoPipeline:
@@ -198,14 +196,8 @@ def train_network(name: str, seed: int, folder: Path, out: Path, steps: int) -> 
     prepare(config)
     torch.manual_seed(seed)
     task = (SingleEncoderTask if name == "one encoder" else DenoiserTask)(config)
-    show(f"{name}, seed {seed}", train(task, config))
+    log_training(f"{name}, seed {seed}", train(task, config))
     return task.pipeline()
-
-
-def show(name: str, lines: Iterable[Mapping[str, float]]) -> None:
-    """Print the log records of a training run."""
-    for line in lines:
-        print(f"{name}: step {line['step']}, loss {line['loss']:.4f}", flush=True)
 
 
 def measure(pipeline: DemoPipeline) -> dict[str, float]:
@@ -231,15 +223,6 @@ def measure(pipeline: DemoPipeline) -> dict[str, float]:
     return {figure: 100 * count / len(cases) for figure, count in correct.items()}
 
 
-def mean_and_interval(values: Sequence[float]) -> str:
-    """Format the mean over seeds with its confidence interval."""
-    mean = estimate_mean(np.array(values))
-    if mean.interval is None:
-        return f"{mean.value:.0f}%"
-    low, high = mean.interval
-    return f"{mean.value:.0f}% ({max(0.0, low):.0f} to {min(100.0, high):.0f})"
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
@@ -253,19 +236,12 @@ def main() -> None:
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
     silence_library_logs()
     train_encoders(args.out, min(500, args.steps))
-    found: dict[str, list[dict[str, float]]] = {name: [] for name in NETWORKS}
-    for seed, name in product(range(args.seeds), NETWORKS):
-        folder = args.out / f"{name.replace(', ', '-').replace(' ', '-')}-{seed}"
-        file = folder / "figures.json"
-        if not file.exists():
-            figures = measure(train_network(name, seed, folder, args.out, args.steps))
-            with atomic_write(file) as partial:
-                partial.write_text(json.dumps(figures), encoding="utf-8")
-        found[name].append(json.loads(file.read_text(encoding="utf-8")))
-    print(f"| network | {' | '.join(FIGURES)} |\n|---|{'---|' * len(FIGURES)}")
-    for name, rows in found.items():
-        cells = [mean_and_interval([row[figure] for row in rows]) for figure in FIGURES]
-        print(f"| {name} | {' | '.join(cells)} |")
+
+    def run(name: str, seed: int, folder: Path) -> dict[str, float]:
+        return measure(train_network(name, seed, folder, args.out, args.steps))
+
+    results = run_ablation(NETWORKS, args.seeds, args.out, run)
+    print(format_ablation("network", results, dict.fromkeys(FIGURES, "%")))
 
 
 if __name__ == "__main__":

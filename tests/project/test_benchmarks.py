@@ -4,12 +4,14 @@ import importlib
 import runpy
 import shlex
 import sys
+from itertools import product
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
+from demo_t2v.data.video import write_video
 from demo_t2v.synthetic.sprites.renderer import (
     MOTIONS,
     SPEEDS,
@@ -54,6 +56,59 @@ def test_benchmark_runs(
     monkeypatch.setattr(sys, "executable", PYTHON)
     runpy.run_path(str(FOLDER / sys.argv[0]), run_name="__main__")
     assert shown in capsys.readouterr().out
+
+
+def write_footage(folder: Path) -> None:
+    """Write videos of a box that moves up and down on the left or right of the frame."""
+    for split, colors in (("train", (190, 250)), ("held-out", (220,))):
+        (folder / split).mkdir()
+        rows = ["file_name,caption,content,motion"]
+        for color, side in product(colors, (0, 1)):
+            frames = np.full((30, 32, 32, 3), 60, np.uint8)
+            for index, frame in enumerate(frames):
+                top = abs(index - 24)
+                frame[top : top + 8, 4 + 16 * side : 12 + 16 * side] = color
+            write_video(frames, folder / split / f"{color}{side}.mp4", 24, "mp4")
+            content, motion = f"box {color}", f"hops {('left', 'right')[side]}"
+            rows.append(f"{color}{side}.mp4,{content} {motion},{content},{motion}")
+        (folder / split / "metadata.csv").write_text("\n".join(rows))
+
+
+def test_footage_judges_tell_apart_action_direction_and_speed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.syspath_prepend(FOLDER)
+    write_footage(tmp_path)
+    benchmark = importlib.import_module("footage_ablation").Benchmark(tmp_path)
+    assert benchmark.validate() == {"action": 100, "direction": 100, "speed": 100}
+    cases = benchmark.timed_held_out
+    opposite = [clip.frames for clip in reversed(cases)]
+    assert benchmark.timing.score(opposite, cases) == {"direction": 0, "speed": 0}
+
+
+@pytest.mark.slow
+def test_footage_ablation_resumes_and_its_models_can_be_scored(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(FOLDER)
+    write_footage(tmp_path)
+    ablation, score = map(importlib.import_module, ("footage_ablation", "score_footage"))
+    names = (ablation.LONGER, "motion branch, all losses")
+    monkeypatch.setattr(ablation, "VARIANTS", {name: ablation.VARIANTS[name] for name in names})
+    options = "--steps 1 --seeds 1 --videos 1 batch_size=2 num_inference_steps=1"
+    monkeypatch.setattr(sys, "argv", ["footage_ablation.py", ".", *options.split()])
+    ablation.main()
+    log, table = capsys.readouterr().out.split("| variant |")
+    assert "motion-branch-all-losses-0: step 1" in log
+    assert [line.split(" | ")[0] for line in table.splitlines()[2:]] == [f"| {n}" for n in names]
+    ablation.main()
+    log, again = capsys.readouterr().out.split("| variant |")
+    assert ("step" in log, again) == (False, table)
+    model = "runs/ablation/base-trained-longer-0/final"
+    monkeypatch.setattr(sys, "argv", ["score_footage.py", ".", "--model", model, "--sheet=a.png"])
+    score.main()
+    assert "| real clips | 12 | 100% | 100% | 1.00 |" in capsys.readouterr().out
 
 
 def test_timeline_judge_accepts_only_the_rendered_motions(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,70 @@
+"""Compare training variants over several seeds, with results that survive an interruption."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import product
+from pathlib import Path
+
+import numpy as np
+
+from demo_t2v.core.atomic_io import atomic_write, make_folder
+from demo_t2v.core.text_files import read_json
+from demo_t2v.evaluation.statistics import estimate_mean
+
+Metrics = Mapping[str, float]
+
+
+def run_ablation(
+    variants: Iterable[str], seeds: int, out: Path, run: Callable[[str, int, Path], Metrics]
+) -> dict[str, list[Metrics]]:
+    """Call `run(variant, seed, folder)` for each variant and seed that has no saved result.
+
+    All variants finish one seed before the next seed starts, so an interrupted ablation can still
+    be reported with fewer seeds.
+
+    Returns:
+        The metrics of each variant, one mapping per seed.
+    """
+    results: dict[str, list[Metrics]] = {variant: [] for variant in variants}
+    for seed, variant in product(range(seeds), results):
+        folder = out / "-".join([*re.findall(r"\w+", variant), str(seed)])
+        file = folder / "figures.json"
+        if not file.exists():
+            metrics = run(variant, seed, folder)
+            make_folder(folder)
+            with atomic_write(file) as partial:
+                partial.write_text(json.dumps(metrics), encoding="utf-8")
+        results[variant].append(read_json(file))
+    return results
+
+
+def format_ablation(
+    heading: str, results: Mapping[str, Sequence[Metrics]], formats: Mapping[str, str]
+) -> str:
+    """Format a Markdown table of the means over seeds, with 95% confidence intervals.
+
+    `formats` maps each metric to its format specification. `%` denotes a value from 0 to 100.
+    """
+    lines = [f"| {heading} | {' | '.join(formats)} |", "|---|" + "---|" * len(formats)]
+    for variant, rows in results.items():
+        cells = [_format_mean([row[name] for row in rows], spec) for name, spec in formats.items()]
+        lines.append(f"| {variant} | {' | '.join(cells)} |")
+    return "\n".join(lines)
+
+
+def _format_mean(values: Sequence[float], spec: str) -> str:
+    mean = estimate_mean(np.array(values))
+    unit, spec, limit = ("%", ".0f", 100.0) if spec == "%" else ("", spec, np.inf)
+    if mean.interval is None:
+        return f"{mean.value:{spec}}{unit}"
+    low, high = np.clip(mean.interval, 0.0, limit)
+    return f"{mean.value:{spec}}{unit} ({low:{spec}} to {high:{spec}})"
+
+
+def log_training(name: str, records: Iterable[Metrics]) -> None:
+    """Consume a training run and print its log records."""
+    for record in records:
+        print(f"{name}: step {record['step']}, loss {record.get('loss', np.nan):.4f}", flush=True)
