@@ -12,7 +12,7 @@ from demo_t2v.training.config import AnyTrainConfig, find_models
 from demo_t2v.training.data import samples
 from demo_t2v.training.optimizers import compute_lr_multiplier
 from demo_t2v.training.recipe import config as recipe_config
-from demo_t2v.training.recipe.budget import TimeBudget
+from demo_t2v.training.recipe.budget import TimeBudget, reschedule
 from demo_t2v.training.recipe.config import Recipe
 from demo_t2v.training.tasks import make_task
 from helpers.program import ROOT
@@ -69,6 +69,11 @@ def test_stage_ends_on_time_with_a_decayed_learning_rate(
     assert changes.max() < 0.002
     saved = json.loads((tmp_path / "plan.json").read_text())
     assert saved["demo"][0] == f"num_steps={step}"
+
+
+def test_overdue_stage_without_decay_is_not_extended(tmp_path: Path) -> None:
+    config = load_stages(read("tiny", tmp_path, "num_steps=1010", "decay_steps=0"))["demo"]
+    assert reschedule(config, config, step=1000, steps_left=-50).num_steps == 1010
 
 
 def test_time_is_divided_among_the_unfinished_stages(tmp_path: Path) -> None:

@@ -51,7 +51,8 @@ def reschedule(
     any. A `constant` learning rate continues from its current value.
     """
     if current is not None:
-        steps_left = max(steps_left, int(MIN_DECAY * step * compute_lr_multiplier(current, step)))
+        shortest = int(MIN_DECAY * step * compute_lr_multiplier(current, step))
+        steps_left = max(steps_left, min(shortest, current.num_steps - step))
     steps_left = max(1, steps_left)
     scaled = nominal.over(step + steps_left)
     changes = {"decay_steps": min(scaled.decay_steps, steps_left)}
