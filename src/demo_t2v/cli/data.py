@@ -95,9 +95,7 @@ def encode(
 
     settings = find_models(load(AnyTrainConfig, config, overrides or []))
     if not isinstance(settings, DenoiserTrainConfig):
-        raise ConfigError(
-            f"{config}: `data encode` only supports configs whose `task` trains a denoiser."
-        )
+        raise ConfigError(f"{config}: `data encode` supports only denoiser training configs.")
     from demo_t2v.training.data.feature_cache import encode_clips
 
     silence_library_logs()

@@ -46,7 +46,7 @@ def learn_motion(
         str | None,
         typer.Option(
             metavar="TEXT",
-            help="What the clips show, without the motion, such as `a dog in the park`.",
+            help="The subject and scene (no motion), such as `a dog in the park`.",
         ),
     ] = None,
     out: Annotated[
@@ -62,7 +62,7 @@ def learn_motion(
     ] = False,
     **options: Any,
 ) -> None:
-    """Learn a motion from clips as a token for motion prompts.
+    """Learn a motion token from example clips, for use in motion prompts.
 
     Only the token's embeddings are trained. Run the same command to resume an interrupted run.
     """
@@ -95,10 +95,10 @@ def learn_motion(
 def _choose_model_and_content(
     base: InferenceConfig, config: MotionWordTrainConfig, clips: list[Path]
 ) -> tuple[InferenceConfig, MotionWordTrainConfig]:
-    """Choose a built-in model based on the content prompt, or on what generated the clips."""
+    """Choose a built-in model from the content prompt, or use the one that generated the clips."""
     from demo_t2v.training.motion_words import has_interrupted_run  # imports torch
 
-    # Before version 0.6, every run without --model used `sprites`.
+    # Before version 0.6, every run without --model used the fallback model.
     if has_interrupted_run(config, resolve(FALLBACK_MODEL), clips):
         model = ModelChoice(FALLBACK_MODEL, f"Resuming an interrupted run with {FALLBACK_MODEL}.")
     elif config.content:

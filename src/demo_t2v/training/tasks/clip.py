@@ -28,7 +28,7 @@ TOKENIZER_SAMPLES: Final = 1000
 
 
 class ClipTask(SimpleTask):
-    """Stage 2: trains CLIP on still frames. As in the original CLIP, verbs are barely learned.
+    """Stage 2: trains CLIP on still frames, so it learns little about verbs.
 
     If `text` provides a pretrained text encoder, only the image encoder is trained. The image
     embeddings are aligned with the text encoder's [eot] hidden states (arXiv 2111.07991), as the

@@ -262,7 +262,7 @@ class DenoiserTask:
         return sample, noise, uniform
 
     def _get_latent_shape(self, sample: Sample) -> Sequence[int]:
-        """Return the latent shape (C, F, h, w) of a sample, even if it is not encoded yet."""
+        """Return the latent shape (C, F, h, w) of a sample, even if it has not been encoded yet."""
         if sample.latents is not None:
             return sample.latents.shape
         assert sample.frames is not None
