@@ -284,6 +284,11 @@ def test_conventional_columns_keep_their_precedence(
     assert "Using the videos in `video` rather than those in `control`" in caplog.text
 
 
+def test_first_caption_may_span_lines(tmp_path: Path) -> None:
+    build(tmp_path, "a.mp4", {"a.csv": 'clip,text,fps\na.mp4,"a dog\nruns, slowly",8\nb.mp4,x,8'})
+    assert read(tmp_path)[0] == ("a.mp4", "a dog\nruns, slowly")
+
+
 def test_lists_of_different_lengths_are_rejected(tmp_path: Path) -> None:
     build(tmp_path, "a.mp4 b.mp4", {"videos.txt": "a.mp4\nb.mp4", "prompt.txt": f"{DOG}\n\n"})
     with pytest.raises(ClipError, match=r"videos.txt lists 2 videos, but .*prompt.txt has 1 "):

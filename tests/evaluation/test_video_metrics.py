@@ -10,6 +10,9 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 import torch
+from demo_t2v.evaluation.networks.clip import ClipEmbedder
+from demo_t2v.evaluation.networks.dino import Dino
+from demo_t2v.evaluation.networks.flow import VideoFlow, compute_visibility_mask
 from sentencepiece import SentencePieceTrainer
 from torch import nn
 from torch.nn import functional as F
@@ -38,9 +41,6 @@ from demo_t2v.evaluation.metrics.flow_score import flow_score
 from demo_t2v.evaluation.metrics.metric import Metric
 from demo_t2v.evaluation.metrics.subject_consistency import subject_consistency
 from demo_t2v.evaluation.metrics.warp_error import warp_error
-from demo_t2v.evaluation.networks.clip import ClipEmbedder
-from demo_t2v.evaluation.networks.dino import Dino
-from demo_t2v.evaluation.networks.flow import VideoFlow, compute_visibility_mask
 from demo_t2v.evaluation.results import MetricResult, read_results
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.videos import VideoClip, VideoSource
@@ -343,7 +343,8 @@ def test_results_name_the_variant_and_weights(tmp_path, clip_folder):
 
     def measured(*words: object) -> dict[str, MetricResult]:
         done = run(tmp_path, "evaluate", "videos", "videos", "--out", "r.json", *words)
-        assert (done.returncode, done.stderr) == (0, "")
+        assert done.returncode == 0
+        assert all(line.startswith("Paired videos with") for line in done.stderr.splitlines())
         return {each.name: each for each in read_results(tmp_path / "r.json").metrics}
 
     metrics = measured("--clip", clip_folder, "--prompts", "prompts.csv", "--feature-cache", "f")

@@ -14,6 +14,8 @@ import torch
 from diffusers import DiffusionPipeline
 from numpy.typing import NDArray
 
+from demo_t2v.core.errors import UserError
+from demo_t2v.core.weight_files import find_weight_file
 from demo_t2v.loaders.model_folder import ModelError, list_unused_weights
 from demo_t2v.model_zoo.model import read_defaults
 from demo_t2v.model_zoo.resolve import load_pipeline
@@ -198,6 +200,24 @@ def test_corrupt_file_is_reported(folder: Path, file: str, text: str, line: str)
         load_pipeline(str(folder), "cpu")
 
 
+@pytest.mark.parametrize(
+    ("damage", "cause"),
+    [
+        (lambda data: data[:-100], r"is truncated \([\d,]+ of [\d,]+ bytes\)\. Download it again"),
+        (lambda data: data[:100], r"is truncated after 100 bytes\. Download it again"),
+        (lambda _: b"version https://git-lfs.github.com/spec/v1", "Git LFS pointer.*git lfs pull"),
+        (lambda _: b"<!DOCTYPE html>", "is a web page"),
+    ],
+)
+def test_failed_download_names_the_cause(folder: Path, damage: Any, cause: str) -> None:
+    (file,) = (folder / "motion_encoder").glob("*.safetensors")
+    file.write_bytes(damage(file.read_bytes()))
+    with pytest.raises(ModelError, match=f"^{file} cannot be loaded because it .*{cause}"):
+        DemoPipeline.from_pretrained(folder)
+    with pytest.raises(UserError, match=cause):
+        find_weight_file(file, file.name, "LoRA", UserError)
+
+
 @pytest.mark.parametrize("part", ["unet", "vae", "content_encoder", "motion_encoder"])
 def test_missing_weights_are_not_randomly_initialized(folder: Path, part: str) -> None:
     spoil(folder, part, lambda tensors: tensors.popitem())
@@ -253,7 +273,7 @@ def test_pickled_weights_load_in_python_but_not_in_the_cli(
         ("--offload sequential --device cpu", "`--offload sequential` requires a GPU"),
         ("--max-memory 1kB", "`max_memory` is 1MiB, but this model needs at least"),
         ("--preset fast --steps 50", "preset `fast` already sets `num_inference_steps`"),
-        ("--lora empty.safetensors", "empty.safetensors is not a valid LoRA safetensors file"),
+        ("--lora empty.safetensors", "empty.safetensors cannot be loaded because it is empty"),
         ("--deepspeed-config empty.safetensors", "empty.safetensors"),
     ],
 )

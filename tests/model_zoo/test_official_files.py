@@ -219,7 +219,9 @@ def test_truncated_file_is_reported(tmp_path: Path, zipped: bool) -> None:
     whole = file.read_bytes()
     for fraction in (0.0, 0.1, 0.5, 0.9, 0.999):
         file.write_bytes(whole[: int(len(whole) * fraction)])
-        with pytest.raises(ModelError, match=rf"^{file} is corrupt.* Download it again\.\Z"):
+        with pytest.raises(
+            ModelError, match=rf"^{file} is (corrupt|truncated|empty).* Download it again\.\Z"
+        ):
             read_torch_file(file)
 
 
@@ -242,5 +244,7 @@ def test_missing_file_and_lfs_pointer_are_reported(tmp_path: Path) -> None:
     with pytest.raises(ModelError, match=r"a\.pth does not exist"):
         read_torch_file(tmp_path / "a.pth")
     (tmp_path / "a.pth").write_text("version https://git-lfs.github.com/spec/v1\noid sha256:12\n")
-    with pytest.raises(ModelError, match=r"a\.pth is corrupt or is not a checkpoint"):
+    with pytest.raises(
+        ModelError, match=r"a\.pth is a Git LFS pointer, not the weights\. Download"
+    ):
         read_torch_file(tmp_path / "a.pth")

@@ -21,7 +21,6 @@ from demo_t2v.config.inference import schema_options
 from demo_t2v.core.atomic_io import check_writable
 from demo_t2v.evaluation.benchmark_config import FeatureExtractorConfig
 from demo_t2v.evaluation.errors import EvaluationError
-from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL, built_in_folder
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.model_zoo.training_runs import is_training_output
@@ -207,8 +206,20 @@ def videos(
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="Prompt file whose ids are the video file names (default: the manifest).",
+            help="Prompts of the videos, matched by path, number or file name. Default: the "
+            "manifest or captions in FOLDER.",
         ),
+    ] = None,
+    path_column: Annotated[
+        str | None,
+        typer.Option(help="Column of --prompts with the video paths. Default: detected."),
+    ] = None,
+    caption_column: Annotated[
+        str | None, typer.Option(help="Column of --prompts with the prompts. Default: detected.")
+    ] = None,
+    first_number: Annotated[
+        int | None,
+        typer.Option(min=0, help="Number of the video for the first prompt. Default: detected."),
     ] = None,
     frames: Annotated[
         int | None, typer.Option(min=1, help="Number of frames to sample from each video.")
@@ -223,10 +234,12 @@ def videos(
     **options: Any,
 ) -> None:
     """Compute quality and motion metrics for a folder of videos."""
+    from demo_t2v.data.pairing import PairingOptions
     from demo_t2v.data.video import Sampling
     from demo_t2v.evaluation.all_metrics import make_metrics
     from demo_t2v.evaluation.measurement import check_videos, measure
     from demo_t2v.evaluation.results import build_results_table, folder_display_name, save_results
+    from demo_t2v.evaluation.video_prompts import attach_prompts
     from demo_t2v.evaluation.videos import find_common_model, list_videos
 
     if out is not None:
@@ -236,8 +249,8 @@ def videos(
         sampling = Sampling(frames, fps, resolution)
     elif (frames, fps, resolution) != (None, None, None):
         raise EvaluationError("Pass --frames, --fps and --resolution together, or omit all three.")
-    texts = {row[0]: row[1] for row in read_prompts(prompts)} if prompts else None
-    files = list_videos(folder, texts)
+    pairing = PairingOptions(path_column, caption_column, first_number)
+    files = attach_prompts(list_videos(folder), prompts, pairing)
     real_files = list_videos(real) if real else []
     settings: dict[str, Any] = {"frames": frames, "fps": fps, "resolution": resolution}
     if fingerprint := find_common_model(files):

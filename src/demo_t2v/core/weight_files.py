@@ -1,8 +1,9 @@
-"""Helpers for locating and saving small add-on weight files, such as LoRAs and motion tokens."""
+"""Locate, check and save weight files, such as LoRAs and motion tokens."""
 
 from __future__ import annotations
 
 import json
+import zipfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -48,6 +49,7 @@ def find_weight_file(
     names = (weight_name, *other_names)
     file = _find_first_existing(path, names) if path.is_dir() else path
     if file.is_file():
+        check_weight_file(file, error)
         return file
     hint = f"a file, a folder that contains {weight_name}, or a Hub repository (org/name)"
     if latest := _find_latest_trained_folder(path, names):
@@ -75,7 +77,51 @@ def find_weight_file(
         )
     except RepositoryError:
         raise missing from None
-    return _find_first_existing(folder, names)
+    file = _find_first_existing(folder, names)
+    check_weight_file(file, error)
+    return file
+
+
+def check_weight_file(file: Path, error: type[UserError]) -> None:
+    """Raise `error` if a weight file is the result of a failed download."""
+    if problem := diagnose_download(file):
+        is_pointer = "Git LFS" in problem
+        fix = "Run `git lfs pull` in its repository, or download" if is_pointer else "Download"
+        cached = f"Delete {file.resolve()} and download" if file.is_symlink() else fix
+        raise error(f"{file} cannot be loaded because it {problem}. {cached} it again.")
+
+
+def diagnose_download(file: Path) -> str | None:
+    """Describe how the download of a safetensors or PyTorch file failed, from its header.
+
+    Returns None if the file shows no sign of a failed download, or cannot be read at all.
+    """
+    try:
+        size = file.stat().st_size
+        with file.open("rb") as stream:
+            start = stream.read(64)
+    except OSError:
+        return None
+    if not size:
+        return "is empty"
+    if start.startswith(b"version https://git-lfs"):
+        return "is a Git LFS pointer, not the weights"
+    if start.lstrip().lower().startswith((b"<!doctype html", b"<html")):
+        return "is a web page, not the weights"
+    if start.startswith(b"PK\x03\x04") and not zipfile.is_zipfile(file):
+        return f"is truncated after {size:,} bytes"
+    header_end = 8 + int.from_bytes(start[:8], "little")
+    if start[8:9] != b"{" or header_end > _MAX_HEADER_BYTES:
+        return None
+    if size < header_end:
+        return f"is truncated after {size:,} bytes"
+    try:
+        header, offset = read_safetensors_header(file)
+        header.pop("__metadata__", None)
+        expected = offset + max((entry["data_offsets"][1] for entry in header.values()), default=0)
+    except (ValueError, LookupError, TypeError):
+        return None
+    return f"is truncated ({size:,} of {expected:,} bytes)" if size < expected else None
 
 
 def _find_latest_trained_folder(path: Path, names: Sequence[str]) -> Path | None:

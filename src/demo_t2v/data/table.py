@@ -306,7 +306,7 @@ class Table:
         for line, cells, record in _read_csv_records(
             chain(head[offset:], text), delimiter, self.name, offset
         ):
-            if not "".join(cells).strip():
+            if not (cells and cells[0].strip()) and not "".join(cells).strip():
                 continue
             number += 1
             where = f"{self.name}, row {number} (line {line})"
@@ -401,13 +401,14 @@ class Table:
             (n, *max(((d, _split_record([line], d)) for d in delimiters), key=lambda s: len(s[1])))
             for n, line in filled
         ]
-        for (index, delimiter, cells), (_, line) in zip(splits, filled[1:], strict=False):
-            is_as_wide = len(_split_record([line], delimiter)) >= len(cells)
+        for index, delimiter, cells in splits:
             is_known = any(found is not None for found in self._find_columns(cells))
-            if is_as_wide and is_known and not any(map(_MEDIA_FILE_NAME.search, cells)):
+            is_only_column = index == filled[0][0] and len(cells) == 1
+            is_header = is_known and (_count_filled(cells) > 1 or is_only_column)
+            if is_header and not any(map(_MEDIA_FILE_NAME.search, cells)):
                 return index, delimiter, cells
-        for (index, delimiter, cells), (_, line) in zip(splits, filled[1:], strict=False):
-            if _count_filled(cells) > 1 and len(_split_record([line], delimiter)) >= len(cells):
+        for (index, delimiter, cells), (following, _) in zip(splits, filled[1:], strict=False):
+            if 1 < _count_filled(cells) <= len(_split_record(lines[following:], delimiter)):
                 return index, delimiter, cells
         return None
 

@@ -19,6 +19,7 @@ from typing import Any, Final
 from demo_t2v.conditioning.speed import FILE as SPEED_FILE
 from demo_t2v.conditioning.vocabulary import FILE as VOCABULARY_FILE
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.weight_files import check_weight_file
 
 _ASSETS: Final = Path(__file__).parent.parent / "assets"
 BUILT_IN: Final[Mapping[str, Path]] = {
@@ -196,6 +197,8 @@ def load_network(kind: Any, folder: Path, **options: Any) -> Any:
     """
     folder = weights_folder(folder)
     variant = _find_sole_variant([_group_weights(folder.glob("*"))])
+    for file in weight_files(folder, variant):
+        check_weight_file(file, ModelError)
     if "dtype" in options and hasattr(kind, "load_config"):  # a diffusers model
         options[DTYPE] = options.pop("dtype")
     try:
@@ -246,6 +249,13 @@ def network_files(folder: Path) -> list[Path]:
 def weight_files(folder: Path, variant: str | None) -> list[Path]:
     """Return a component's weight files for a variant, preferring safetensors."""
     return _select_files(_group_weights(weights_folder(folder).glob("*")), variant)
+
+
+def check_downloads(folder: Path, variant: str | None, without: Collection[str] = ()) -> None:
+    """Raise ModelError if a weight file of a model is truncated or is a Git LFS pointer."""
+    for component in sorted(folder.glob("*/")):
+        for file in () if component.name in without else weight_files(component, variant):
+            check_weight_file(file, ModelError)
 
 
 def has_weights(folder: Path, without: Collection[str] = ()) -> bool:

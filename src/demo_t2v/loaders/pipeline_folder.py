@@ -31,6 +31,7 @@ from demo_t2v.loaders.model_folder import (
     adapted_defaults,
     base_folder,
     built_in_folder,
+    check_downloads,
     check_files,
     check_missing,
     components,
@@ -165,6 +166,7 @@ class FolderMixin(DownloadMixin):
             return adapted
         check_files(folder, index, options.keys())
         options = {"variant": infer_variant(folder), **options}
+        check_downloads(folder, options["variant"], options.keys())
         shared = _load_shared_vae(folder, options)
         pipeline: Any = super().from_pretrained(folder, **options, **shared)  # type: ignore[misc]
         pipeline.register_to_config(_name_or_path=str(name))

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.weight_files import check_weight_file
 
 URL: Final = "https://download.pytorch.org/models/raft_small_C_T_V2-01064c6d.pth"
 """torchvision's default `raft_small` weights. The file name ends with a SHA-256 prefix."""
@@ -57,6 +58,7 @@ def read_weights(file: Path) -> dict[str, Tensor]:
     Raises:
         UserError: If the file cannot be opened.
     """
+    check_weight_file(file, UserError)
     try:
         stream = file.open("rb")
     except OSError as error:

@@ -7,6 +7,7 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from demo_t2v.core.weight_files import check_weight_file
 from demo_t2v.loaders.model_folder import ModelError, first_line
 
 if TYPE_CHECKING:
@@ -47,6 +48,7 @@ def read_tensors(file: Path) -> dict[str, Tensor]:
     from safetensors import SafetensorError
     from safetensors.torch import load_file
 
+    check_weight_file(file, ModelError)
     try:
         tensors: dict[str, Tensor] = load_file(file)
     except (OSError, SafetensorError) as error:

@@ -43,9 +43,11 @@ class PathColumn(NamedTuple):
 
 def format_path(cell: Any) -> str:
     """Convert a cell to a path. Spreadsheets store integer IDs as floats."""
+    if isinstance(cell, str):
+        return cell.strip()
     if isinstance(cell, float) and cell.is_integer():
         return str(int(cell))
-    return "" if cell is None else str(cell).strip()
+    return "" if cell is None else str(cell)
 
 
 def format_names(names: Iterable[str]) -> str:

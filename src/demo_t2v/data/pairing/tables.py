@@ -25,7 +25,7 @@ from demo_t2v.data.pairing.columns import (
     format_path,
     is_text,
 )
-from demo_t2v.data.pairing.finder import VideoFinder
+from demo_t2v.data.pairing.finder import Lookup, VideoFinder
 from demo_t2v.data.pairing.pairs import (
     AmbiguityError,
     Pair,
@@ -44,6 +44,8 @@ from demo_t2v.data.table import (
 
 SAMPLE_ROWS: Final = 1000
 """Number of leading rows from which the columns are chosen."""
+_MAX_ERROR_LENGTH: Final = 32
+"""Longer cells cannot be spreadsheet errors such as `#REF!`."""
 
 
 def read_records(file: Path, options: PairingOptions) -> Iterator[Record]:
@@ -159,18 +161,20 @@ class RowReader:
     def read(self, records: Iterable[Record], warn: bool = False) -> Iterator[Pair]:
         """Yield a pair for each record without a spreadsheet error."""
         header, uncaptioned = None, []
-        for record in records:
+        for record in records:  # keep this loop fast: tables can have 10 million rows
             if record.header != header:
                 header = record.header
                 *folders, path, caption, content, motion = self._find_indices(header)
                 has_parts = content >= 0 or motion >= 0
-            # The padding fills short rows, and index -1 selects it for absent columns.
-            cells = [*record.values, *[None] * (max(len(header) - len(record.values), 0) + 1)]
-            key, captions = format_path(cells[path]), parse_captions(cells[caption])
-            if error := sheet_error(key) or sheet_error(cells[caption]):
+                padding = [None] * (len(header) + 1)  # fills short rows; index -1 selects None
+            cells = [*record.values, *padding]
+            key, text = format_path(cells[path]), cells[caption]
+            may_be_error = "#" in key or (isinstance(text, str) and len(text) < _MAX_ERROR_LENGTH)
+            if (may_be_error or "Err:" in key) and (error := sheet_error(key) or sheet_error(text)):
                 if warn:
                     warn_about_sheet_error(record.where, error)
                 continue
+            captions = parse_captions(text)
             if folders:
                 key = "/".join(filter(None, (*(format_path(cells[i]) for i in folders), key)))
             parts: Sequence[str] = ()
@@ -206,12 +210,15 @@ def _format_part(cell: Any) -> str:
 
 def _resolve(
     table: str, pairs: Iterable[Pair], path: PathColumn, finder: VideoFinder | None
-) -> Iterator[Pair]:
+) -> Iterable[Pair]:
     """Replace keys that are not valid paths with the paths of the files that they name."""
     lookup = path.match.lookup
-    if lookup is None or finder is None:
-        yield from pairs
-        return
+    return pairs if lookup is None or finder is None else _look_up(table, pairs, lookup, finder)
+
+
+def _look_up(
+    table: str, pairs: Iterable[Pair], lookup: Lookup, finder: VideoFinder
+) -> Iterator[Pair]:
     for pair in pairs:
         found = lookup(pair.key)
         if finder.is_restricted:

@@ -32,6 +32,7 @@ import torch
 from huggingface_hub import try_to_load_from_cache
 from torch import Tensor
 
+from demo_t2v.core.weight_files import diagnose_download
 from demo_t2v.loaders.model_folder import ModelError, first_line, network_files
 from demo_t2v.model_zoo.convert.key_maps import has_motion
 from demo_t2v.model_zoo.readers import OFFICIAL_REPOSITORIES, read_tensors
@@ -242,6 +243,8 @@ def read_weights(folder: Path) -> dict[str, Tensor]:
 def _load_checkpoint(file: Path) -> Any:
     if not file.is_file():
         raise ModelError(f"{file} does not exist.{suggest_remedy(file)}")
+    if failure := diagnose_download(file):
+        raise ModelError(f"{file} {failure}.{suggest_remedy(file)}")
     replaced: list[Any] = [(_Placeholder, name) for name in _PLACEHOLDER_GLOBALS]
     try:
         # Files written before PyTorch 1.6 are not zip archives and cannot be memory-mapped.
