@@ -301,6 +301,7 @@ class Table:
         merge_extra = self.free and found[0] == len(header) - 1
         names = [*map(normalize_column_name, header)]
         written = () if index == -1 else tuple(header)
+        may_be_plain = delimiter != "|" and not self.free
         number = 0
         comments: list[int] = []
         for line, cells, record in _read_csv_records(
@@ -310,6 +311,10 @@ class Table:
                 continue
             number += 1
             where = f"{self.name}, row {number} (line {line})"
+            is_plain = may_be_plain and len(cells) == len(header) and record[0][:1].isalnum()
+            if is_plain and header[-1] not in cells[-1]:  # fast path for tables of millions of rows
+                yield Record(where, cells, number, written, found)
+                continue
             if delimiter == "|" and _HEADER_SEPARATOR.match(record[0]):
                 continue
             # header repeated in concatenated files
