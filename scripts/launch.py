@@ -22,7 +22,7 @@ from demo_t2v.cli.terminal import one_line_errors
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.errors import UserError
 from demo_t2v.inference.prompt_files import read_prompts
-from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.model_zoo.resolve import resolve_for_config
 from demo_t2v.training.config import AnyTrainConfig
 
 COMMANDS = ("generate", "train")
@@ -88,7 +88,7 @@ def check(command: str, *args: str) -> None:
             return
         if config.infer_dataset.csv_path:
             read_prompts(config.infer_dataset.csv_path)
-        resolve(config.model)
+        resolve_for_config(config)
     finally:
         logging.disable(logging.NOTSET)
 

@@ -15,6 +15,7 @@ values gets zeros.
 
 from __future__ import annotations
 
+import mmap
 import threading
 import weakref
 from collections.abc import Callable
@@ -22,7 +23,6 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final
 
-import numpy as np
 import torch
 from accelerate.state import PartialState
 from torch import Tensor
@@ -156,7 +156,10 @@ class DeviceTensor(Tensor):
         return self.detach()
 
     @data.setter
-    def data(self, tensor: DeviceTensor) -> None:
+    def data(self, tensor: Tensor) -> None:
+        if not isinstance(tensor, DeviceTensor):
+            _move_in_place(self, tensor)
+            return
         torch._C.TensorBase.data.__set__(self, tensor)  # type: ignore[attr-defined]
         self.content, self.storage = tensor.content, tensor.storage
 
@@ -172,6 +175,20 @@ class DeviceTensor(Tensor):
     @classmethod
     def __torch_dispatch__(cls, op: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
         return compute(op, *args, **(kwargs or {}))
+
+
+def _move_in_place(target: Tensor, tensor: Tensor) -> None:
+    """Implement `target.data = tensor` across devices, as group offloading needs."""
+    is_parameter = isinstance(target, torch.nn.Parameter)
+    moved = torch.nn.Parameter(tensor, target.requires_grad) if is_parameter else tensor
+    torch.utils.swap_tensors(target, moved)
+
+
+def _set_data(target: Tensor, tensor: Tensor) -> None:
+    if isinstance(tensor, DeviceTensor):
+        _move_in_place(target, tensor)
+    else:
+        torch._C.TensorBase.data.__set__(target, tensor)  # type: ignore[attr-defined]
 
 
 def compute(op: Any, *args: Any, **kwargs: Any) -> Any:
@@ -283,8 +300,10 @@ def _zeros(name: str, *args: Any, **kwargs: Any) -> Any:
     if name == "copy_":
         return args[0].zero_()
     shape, dtype = args[0].shape, kwargs.get("dtype") or args[0].dtype
-    # NumPy allocates zeros lazily, so they use no memory until accessed.
-    zeros = torch.from_numpy(np.zeros(shape.numel() * dtype.itemsize, np.uint8))
+    # Mapped pages use no memory until they are written, so offloaded weights cost nothing.
+    size = shape.numel() * dtype.itemsize
+    pages = mmap.mmap(-1, max(size, 1), access=mmap.ACCESS_COPY)
+    zeros = torch.frombuffer(pages, dtype=torch.uint8)[:size]
     return zeros.view(dtype).view(shape).to(kwargs["device"])
 
 
@@ -337,6 +356,7 @@ def install(numbers: bool = True, total_memory: int = 16 << 30) -> None:
     PartialState.default_device = property(lambda _: torch.device(KIND, 0))
     # Keep parameter objects identical when a model moves between devices, as on a real GPU.
     torch.__future__.set_swap_module_params_on_conversion(True)
+    Tensor.data = property(torch._C.TensorBase.data.__get__, _set_data)  # type: ignore[assignment, attr-defined]
     _ALL.fallback(fallthrough_kernel, "AutocastPrivateUse1")
     for name in _FACTORIES:
         _ATEN.impl(name, partial(compute, _operation(name)), "PrivateUse1")

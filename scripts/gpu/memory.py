@@ -2,6 +2,7 @@
 
     python scripts/gpu/memory.py                 # generation with every model at its official size
     python scripts/gpu/memory.py "Wan 2.1 14B"   # one model, by name or folder
+    python scripts/gpu/memory.py "Wan 2.2 5B" --max-memory 12GB 24GB   # the plans for these budgets
     python scripts/gpu/memory.py training        # LoRA training of DEMO with `train --clips`
 
 See `fake_gpu` for what the estimate includes. The planned memory is printed without its fixed
@@ -15,7 +16,7 @@ import gc
 import json
 import os
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,18 +27,21 @@ from transformers import CLIPTextConfig, CLIPTextModel, initialization
 
 from demo_t2v.cli.train import train
 from demo_t2v.config import InferenceConfig
+from demo_t2v.config.values import parse_size
 from demo_t2v.data.video import write_video
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.loaders import pipeline_folder
 from demo_t2v.model_zoo.memory import (
     RESERVE,
+    Plan,
     build_request,
+    describe_networks,
     estimate_peak_memory,
     iter_plans,
-    read_networks,
+    select_plan,
 )
-from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.model_zoo.resolve import resolve, resolve_for_config
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.training.adapter import GPU_SETTINGS
 from demo_t2v.training.distributed import model_weights
@@ -48,23 +52,34 @@ from official_sizes import MODELS, save
 TRAINING: Final = "training"
 
 
-def count_videos(folder: Path, size: Mapping[str, int]) -> Iterator[dict[str, Any]]:
+def count_videos(
+    folder: Path, options: Mapping[str, Any], budgets: Sequence[str]
+) -> Iterator[dict[str, Any]]:
     """Yield the planned and simulated peak bytes for one video under each memory plan.
 
-    `size` holds a height and width, or is empty to use the model's defaults.
+    `options` are generation options. If `budgets` are given, only the plans that `--max-memory`
+    selects for them are run. Otherwise, all plans run that leave the output unchanged.
     """
-    model, image = resolve(str(folder)), None
-    if model.needs_image:
+    image = None
+    if resolve(str(folder)).needs_image:
         Image.new("RGB", (64, 64)).save(image := str(folder / "start.png"))
     requested_config = InferenceConfig(
-        model=str(folder), num_inference_steps=2, image=image, **size
+        model=str(folder), num_inference_steps=2, image=image, **options
     )
+    model = resolve_for_config(requested_config)
     config, jobs = (
         model.complete(requested_config),
         make_jobs([("1", "a dog runs")], 1, 0, requested_config),
     )
-    networks, request = read_networks(folder), build_request(model, config, 1)
-    for plan in iter_plans(config.decode_chunk_size, KIND, networks):
+    networks, request = describe_networks(model), build_request(model, config, 1)
+    plans: dict[Plan, list[str]] = {}
+    for budget in budgets:
+        config = config.model_copy(update={"max_memory": parse_size(budget)})
+        plans.setdefault(select_plan(model, config, 1)[0], []).append(budget)
+    for plan in () if budgets else iter_plans(config.decode_chunk_size, KIND, networks):
+        if not (plan.vae_tiling or plan.fp8):
+            plans[plan.enable(config.vae_tiling, config.fp8)] = []
+    for plan, selected_by in plans.items():
         gpu.reset_peak_memory_stats()
         runner = Runner.load(model, config, plan, jobs)
         if plan.offload == "model" and "transformer_2" in networks:
@@ -74,7 +89,8 @@ def count_videos(folder: Path, size: Mapping[str, int]) -> Iterator[dict[str, An
         done = runner.denoise(jobs)
         runner.decode(done.latents)
         planned = estimate_peak_memory(networks, request, plan, KIND) - RESERVE["gpu"]
-        yield {"case": str(plan), "planned": planned, "counted": gpu.max_memory_allocated()}
+        case = f"{', '.join(selected_by)}: {plan}" if budgets else str(plan)
+        yield {"case": case, "planned": planned, "counted": gpu.max_memory_allocated()}
         del runner, done
         gc.collect()
 
@@ -120,10 +136,17 @@ def main() -> None:
     )
     parser.add_argument("models", nargs="*", default=[*MODELS])
     parser.add_argument("--size", metavar="HEIGHTxWIDTH", help="default: the model's native size")
+    parser.add_argument(
+        "--max-memory", nargs="+", default=[], metavar="SIZE", help="run only the selected plans"
+    )
+    parser.add_argument("--lora", metavar="FILE")
+    parser.add_argument("--fp8", action="store_true")
+    parser.add_argument("--vae-tiling", action="store_true")
     parser.add_argument("--json", action="store_true", help="print JSON Lines, with sizes in bytes")
     args = parser.parse_args()
     sides = map(int, args.size.split("x")) if args.size else ()
-    size = dict(zip(("height", "width"), sides, strict=bool(args.size)))
+    options = {"lora": args.lora, "fp8": args.fp8, "vae_tiling": args.vae_tiling}
+    options |= dict(zip(("height", "width"), sides, strict=bool(args.size)))
     install(numbers=False, total_memory=1 << 40)
     # The placeholder weight files contain no data, so skip validation and initialization.
     pipeline_folder.check_weights = lambda *_: None
@@ -134,7 +157,10 @@ def main() -> None:
             if name in (*MODELS, TRAINING):
                 folder = Path(temporary)
                 save("DEMO" if name == TRAINING else name, folder)
-            rows = count_training(folder) if name == TRAINING else count_videos(folder, size)
+            if name == TRAINING:
+                rows = count_training(folder)
+            else:
+                rows = count_videos(folder, options, args.max_memory)
             for row in rows:
                 planned, counted = (row[key] / 2**30 for key in ("planned", "counted"))
                 line = f"| {name} | {row['case']} | {planned:.1f} GiB | {counted:.1f} GiB |"

@@ -84,6 +84,31 @@ def wan_image_to_video() -> WanImageToVideoPipeline:
     return WanImageToVideoPipeline(**parts, boundary_ratio=0.9)
 
 
+def wan_experts() -> WanPipeline:
+    """Build Wan 2.2 T2V-A14B."""
+    parts = wan().components | {"transformer_2": WanTransformer3DModel()}
+    return WanPipeline(**parts, boundary_ratio=0.875)
+
+
+def wan_5b() -> WanPipeline:
+    """Build Wan 2.2 TI2V-5B, whose VAE compresses 16x spatially."""
+    sizes = {"num_attention_heads": 24, "ffn_dim": 14336, "num_layers": 30}
+    vae = AutoencoderKLWan(
+        base_dim=160,
+        decoder_base_dim=256,
+        z_dim=48,
+        latents_mean=[0.0] * 48,
+        latents_std=[1.0] * 48,
+        is_residual=True,
+        in_channels=12,
+        out_channels=12,
+        patch_size=2,
+        scale_factor_spatial=16,
+    )
+    parts = wan(in_channels=48, out_channels=48, **sizes).components | {"vae": vae}
+    return WanPipeline(**parts, expand_timesteps=True)
+
+
 def ltx() -> LTXPipeline:
     """Build Lightricks/LTX-Video, which matches the diffusers defaults."""
     return LTXPipeline(
@@ -126,6 +151,8 @@ MODELS: Final[Mapping[str, Callable[[], Any]]] = {
     "DEMO": demo,
     "Wan 2.1 1.3B": lambda: wan(num_attention_heads=12, ffn_dim=8960, num_layers=30),
     "Wan 2.1 14B": wan,
+    "Wan 2.2 5B": wan_5b,
+    "Wan 2.2 T2V-A14B": wan_experts,
     "Wan 2.2 I2V-A14B": wan_image_to_video,
     "LTX-Video": ltx,
     "LTX-2": ltx2,

@@ -13,7 +13,12 @@ from typing import Any, Final
 
 TEXT_COMPONENTS: Final = ("content_encoder", "motion_encoder")
 DENOISING_COMPONENTS: Final = ("unet", "vae")
+TEXT_ENCODER: Final = "text_encoder"
+"""The text encoder component of the third-party backbones."""
 ITEM_BYTES: Final[Mapping[str, int]] = {"float32": 4, "bfloat16": 2, "float16": 2}
+_WAN_TILES: Final = (256, 192)
+_LTX_TILES: Final = (512, 448)
+"""The size and stride in pixels of the VAE tiles that diffusers uses by default."""
 
 
 @dataclass(frozen=True)
@@ -25,6 +30,15 @@ class ComponentInfo:
     parameters: int
     largest: int
     config: Mapping[str, Any]
+    blocks: int = 0
+    """The number of transformer blocks, which have `block_parameters` parameters in total."""
+    block_parameters: int = 0
+    quantized_parameters: int = 0
+    """The number of parameters that stay quantized, in a total of `quantized_bytes` bytes."""
+    quantized_bytes: int = 0
+    is_gguf: bool = False
+    lora_parameters: int = 0
+    """The number of LoRA parameters, which `parameters` does not include."""
 
 
 ComponentInfos = Mapping[str, ComponentInfo]
@@ -50,6 +64,7 @@ class BatchSpec:
     item: int
     window: int | None = None
     cached: int = 0
+    vae_tiling: bool = False
 
     @property
     def rows(self) -> int:
@@ -99,14 +114,16 @@ def estimate_wan_activations(
     channels = (vae.get("decoder_base_dim") or vae["base_dim"]) / (vae.get("patch_size") or 1) ** 2
     # The VAE decodes one latent frame at a time.
     per_pixel = (84 if vae.get("is_residual") else 51) * channels + 4 * request.frames
-    return _estimate_dit_activations(networks, request, stride, 4, per_pixel)
+    vae_values = _count_vae_values(request, per_pixel, _WAN_TILES)
+    return _estimate_dit_activations(networks, request, stride, 4, vae_values)
 
 
 def estimate_ltx_activations(
     networks: ComponentInfos, request: BatchSpec, _decode_chunk_size: int
 ) -> dict[str, int]:
     """Estimate the activation memory of each LTX-Video component, in bytes."""
-    return _estimate_dit_activations(networks, request, 32, 8, 35 * request.frames)
+    vae_values = _count_vae_values(request, 35 * request.frames, _LTX_TILES)
+    return _estimate_dit_activations(networks, request, 32, 8, vae_values)
 
 
 def estimate_ltx2_activations(
@@ -121,11 +138,24 @@ def estimate_ltx2_activations(
     texts = request.rows * 1024 * connectors["caption_channels"] * connectors["text_proj_in_factor"]
     values = dict.fromkeys(networks, 2 * texts) | {
         "text_encoder": 3 * texts,
-        "connectors": 6 * texts,
+        "connectors": 7 * texts,
         "transformer": 2 * texts + tokens * 24 * width,
-        "vae": 2 * texts + pixels * 40 * request.frames,
+        "vae": 2 * texts + _count_vae_values(request, 40 * request.frames, _LTX_TILES),
     }
     return {name: count * request.item for name, count in values.items()}
+
+
+def _count_vae_values(request: BatchSpec, per_pixel: float, tiles: tuple[int, int]) -> int:
+    """Return the peak number of values in the VAE decoder. `per_pixel` applies without tiling."""
+    size, stride = tiles
+    pixels = request.batch * request.height * request.width
+    if not request.vae_tiling or max(request.height, request.width) <= size:
+        return int(pixels * per_pixel)
+    tile = request.batch * min(request.height, size) * min(request.width, size)
+    # All decoded tiles are kept, including their overlap, and are then concatenated and clamped.
+    video = 3 * request.frames * pixels
+    decoded = video * (size / stride) ** 2
+    return int(decoded + max(tile * per_pixel, 3 * video))
 
 
 def _estimate_dit_activations(
@@ -133,7 +163,7 @@ def _estimate_dit_activations(
     request: BatchSpec,
     pixels_per_token_side: int,
     frames_per_latent: int,
-    vae_values_per_pixel: float,
+    vae_values: int,
 ) -> dict[str, int]:
     """Estimate the activation memory of each component of a diffusion transformer, in bytes."""
     config = networks["transformer"].config
@@ -146,7 +176,7 @@ def _estimate_dit_activations(
     if "text_encoder" in networks:  # T5 materializes its attention scores for 512 tokens
         heads = networks["text_encoder"].config["num_heads"]
         sizes["text_encoder"] = request.rows * heads * 512**2 * 8
-    return sizes | {"vae": int(pixels * vae_values_per_pixel * ITEM_BYTES["float32"])}
+    return sizes | {"vae": vae_values * ITEM_BYTES["float32"]}
 
 
 def _count_peak_unet_values(config: Mapping[str, Any]) -> int:

@@ -18,7 +18,7 @@ from typing import Any, Final, get_args
 
 from demo_t2v.backbones import activations
 from demo_t2v.backbones.activations import BatchSpec, ComponentInfos
-from demo_t2v.config.inference import SchedulerName
+from demo_t2v.config.inference import TRANSFORMERS, SchedulerName
 from demo_t2v.diffusion.guidance import ALL_NOISE_LEVELS, Interval, Scale
 from demo_t2v.loaders.model_folder import ModelError, class_name
 
@@ -55,7 +55,6 @@ _LTX2_NEGATIVE_PROMPT: Final = (
 _WAN_1_3B_WIDTH: Final = 1536
 """Hidden size of the Wan 2.1 1.3B transformer (5,120 in the 14B model)."""
 _DEMO_OPTIONS: Final = (
-    "lora",
     "motion_word",
     "preset",
     "cache",
@@ -68,6 +67,8 @@ _DEMO_OPTIONS: Final = (
     "deepspeed_config",
 )
 """`InferenceConfig` options that only DEMO models support."""
+_SCHEDULE_OPTIONS: Final = ("flow_shift", "timestep_spacing")
+"""Options that set the noise levels of a flow-matching model."""
 
 
 @dataclass(frozen=True)
@@ -279,7 +280,7 @@ DEMO: Final = BackboneSpec(
     size_multiple=_demo_size_multiple,
     temporal_ratio=1,
     supports_image=lambda _index: False,
-    unsupported_options=("flow_shift",),
+    unsupported_options=(*_SCHEDULE_OPTIONS, *TRANSFORMERS, "lora_expert", "vae_tiling", "fp8"),
     flow_matching=False,
     schedulers=get_args(SchedulerName),
     decodes_in_chunks=True,
@@ -327,7 +328,7 @@ LTX: Final = BackboneSpec(
     temporal_ratio=8,
     supports_image=lambda _index: True,
     # The LTX pipelines compute their own noise levels.
-    unsupported_options=(*_DEMO_OPTIONS, "flow_shift", "scheduler"),
+    unsupported_options=(*_DEMO_OPTIONS, *_SCHEDULE_OPTIONS, "scheduler"),
     activation_bytes=activations.estimate_ltx_activations,
 )
 LTX_CONDITION: Final = replace(  # LTX-Video 0.9.7 and later

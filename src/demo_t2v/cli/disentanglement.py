@@ -13,7 +13,7 @@ from rich.table import Table
 from demo_t2v.cli.options import add_config_options, check_png_path, collect_explicit_options
 from demo_t2v.cli.terminal import print_tables, progress
 from demo_t2v.config import ConfigError, InferenceConfig, load
-from demo_t2v.config.inference import inference_options, video_settings
+from demo_t2v.config.inference import IMPLIED_SETTINGS, inference_options, video_settings
 from demo_t2v.core.atomic_io import atomic_write, check_writable
 from demo_t2v.evaluation.errors import prefix_errors
 from demo_t2v.inference.default_model import select_default_model
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 _MOTION_KEYS: Final = ("motion", "motion_prompt")
 """Options that the grid sets for each video."""
-_HIDDEN_KEYS: Final = {"height", "width", "format", *_MOTION_KEYS}
+_HIDDEN_KEYS: Final = {"height", "width", "format", *_MOTION_KEYS, *IMPLIED_SETTINGS}
 """Generation options that have no flag because the grid sets or ignores them."""
 
 

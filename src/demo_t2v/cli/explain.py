@@ -12,7 +12,7 @@ import typer
 from demo_t2v.cli.options import add_config_options, check_png_path, collect_explicit_options
 from demo_t2v.cli.terminal import progress
 from demo_t2v.config import InferenceConfig, load
-from demo_t2v.config.inference import inference_options
+from demo_t2v.config.inference import IMPLIED_SETTINGS, inference_options
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import log_once
@@ -28,7 +28,7 @@ from demo_t2v.inference.routing import find_video_model
 from demo_t2v.inference.workload import check_speed
 from demo_t2v.model_zoo.resolve import resolve
 
-_UNSUPPORTED: Final = {"height", "width", "format", "cache"}
+_UNSUPPORTED: Final = {"height", "width", "format", "cache", *IMPLIED_SETTINGS}
 
 
 @add_config_options(

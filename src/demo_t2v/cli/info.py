@@ -17,17 +17,20 @@ from demo_t2v.core.devices import get_name_and_memory, resolve_device
 from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.model_zoo.memory import (
     build_request,
+    describe_networks,
     estimate_peak_memory,
     format_size,
+    get_weight_bytes,
     iter_plans,
-    read_networks,
 )
 from demo_t2v.model_zoo.model import ModelInfo
-from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.model_zoo.resolve import resolve_for_config
 
 
 @add_config_options(
-    "model", "num_frames", "window_frames", "height", "width", "device", "dtype", batch_size=1
+    *("model", "transformer", "transformer_2"),
+    *("num_frames", "window_frames", "height", "width", "device", "dtype"),
+    batch_size=1,
 )
 def info(
     as_json: Annotated[
@@ -40,7 +43,7 @@ def info(
         load(InferenceConfig, None, (), collect_explicit_options(options))
     )
     resolve_device(config.device, config.dtype)  # reject an unavailable device before downloading
-    model = resolve(config.model, device=config.device, dtype=config.dtype)
+    model = resolve_for_config(config)
     report = _build_report(model, config)
     if as_json:
         typer.echo(json.dumps(report))
@@ -51,7 +54,7 @@ def info(
 def _build_report(model: ModelInfo, config: InferenceConfig) -> dict[str, Any]:
     """Build a JSON-serializable report. Sizes are in bytes."""
     vocabulary = Vocabulary.read(model.components)
-    networks = read_networks(model.folder)
+    networks = describe_networks(model)
     request = build_request(model, model.complete(config), config.batch_size)
     device, dtype = resolve_device(config.device, config.dtype)
     name, memory = get_name_and_memory(device)
@@ -67,7 +70,7 @@ def _build_report(model: ModelInfo, config: InferenceConfig) -> dict[str, Any]:
                 "name": p.name,
                 "class": p.kind,
                 "parameters": p.parameters,
-                "bytes": p.parameters * request.item,
+                "bytes": get_weight_bytes(p, request.item),
             }
             for p in networks.values()
         ],

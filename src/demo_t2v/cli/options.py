@@ -84,10 +84,17 @@ def collect_explicit_options(
     known = {**inference_options(), **(more or {})}
     keys = {_get_parameter_name(key, option): key for key, (_, option) in known.items()}
     return {
-        keys[name]: UnquotedScalar(value) if value in ("none", "off") else value  # same as in YAML
+        keys[name]: _parse_off(value)
         for name, value in options.items()
         if value not in (None, [], ())
     }
+
+
+def _parse_off(value: Any) -> Any:
+    """Give `none` and `off` the meaning that they have in YAML."""
+    if isinstance(value, list | tuple):
+        return [_parse_off(element) for element in value]
+    return UnquotedScalar(value) if value in ("none", "off") else value
 
 
 def drop_none(**options: Any) -> dict[str, Any]:
@@ -115,7 +122,7 @@ def _make_parameter(
         metavar = "|".join(get_args(scalar))
     kind: Any = scalar if scalar in (bool, int, float) and metavar is None else str
     if get_origin(scalar) is tuple:
-        kind = list[str]
+        kind = list[float] if _unwrap_optional(get_args(scalar)[0]) is float else list[str]
     shown = (option.default or field.get_default()) if default is None else default
     if isinstance(shown, tuple):  # an interval
         shown = "-".join(f"{bound:g}" for bound in shown)
@@ -144,10 +151,12 @@ def _get_parameter_name(key: str, option: Option) -> str:
 
 
 def _unwrap_optional(annotation: Any) -> Any:
-    """Strip `None` and `Annotated` constraints from a type annotation."""
+    """Strip `None` and `Annotated` from a type. For `T | tuple[T, ...]`, return the tuple."""
     if get_origin(annotation) in (Union, UnionType):
-        (annotation,) = (kind for kind in get_args(annotation) if kind is not NoneType)
-    return get_args(annotation)[0] if get_origin(annotation) is Annotated else annotation
+        return _unwrap_optional([kind for kind in get_args(annotation) if kind is not NoneType][-1])
+    if get_origin(annotation) is Annotated:
+        return _unwrap_optional(get_args(annotation)[0])
+    return annotation
 
 
 def check_png_path(option: str, file: Path) -> None:

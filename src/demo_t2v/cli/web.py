@@ -15,12 +15,13 @@ from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.extras import install_command
 from demo_t2v.core.hub import check_certificates
 from demo_t2v.inference.default_model import select_default_model
-from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.model_zoo.resolve import resolve_for_config
 from demo_t2v.web.proxies import bypass_proxies
 
 
 @add_config_options(
-    "model", "lora", "motion_word", "scheduler", "cache", "cache_interval", "device", "dtype"
+    *("model", "transformer", "transformer_2", "lora", "lora_strength", "lora_expert"),
+    *("motion_word", "scheduler", "cache", "cache_interval", "device", "dtype"),
 )
 def web(
     host: Annotated[
@@ -55,11 +56,13 @@ def web(
         model_selector = not (config.lora or config.motion_word)
         config = select_default_model(config)
     # Download now, before the slow imports and while the environment's proxies still apply.
-    _ = resolve(config.model, device=config.device, dtype=config.dtype).defaults
-    if config.lora:
+    model = resolve_for_config(config)
+    _ = model.defaults
+    if config.loras and model.is_demo:  # the LoRAs of other models are already resolved
         from demo_t2v.loaders.lora import find_lora_file
 
-        find_lora_file(config.lora)
+        for lora in config.loras:
+            find_lora_file(lora.source)
     if config.motion_word:
         from demo_t2v.loaders.motion_token_files import find_motion_token_file
 

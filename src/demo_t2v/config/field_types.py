@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Annotated, Any, Final
 
 import yaml
-from pydantic import BeforeValidator
+from pydantic import BeforeValidator, Discriminator
 from pydantic_core import PydanticCustomError
 
 from demo_t2v.core.errors import UserError
@@ -40,6 +40,11 @@ def none_if_off(value: Any) -> Any:
     return None if off or value is False else value
 
 
+def unwrap_single(value: Any) -> Any:
+    """Replace a list that has one element with that element."""
+    return value[0] if isinstance(value, list | tuple) and len(value) == 1 else value
+
+
 def expand_path(value: Any) -> Any:
     """Expand `$NAME`, `${NAME}` and a leading `~` or `~user` in a path or name."""
     if not isinstance(value, (str, Path)):
@@ -67,3 +72,7 @@ ExpandedPath = Annotated[Path, BeforeValidator(expand_path)]
 OptionalPath = Annotated[ExpandedPath | None, BeforeValidator(none_if_off)]
 PathOrName = Annotated[str, BeforeValidator(expand_path)]
 """A path, model name, Hub repository ID or URL."""
+ONE_OR_MANY: Final = Discriminator(
+    lambda value: "many" if isinstance(value, list | tuple) else "one"
+)
+"""Validates a repeatable option against only one of its types, tagged `one` and `many`."""

@@ -8,12 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Literal, Self
 
-from pydantic import AfterValidator, BaseModel, BeforeValidator, Field
+from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, Tag, model_validator
 from pydantic.fields import FieldInfo
 
-from demo_t2v.config.field_types import OptionalPath, PathOrName, none_if_off
+from demo_t2v.config.field_types import (
+    ONE_OR_MANY,
+    OptionalPath,
+    PathOrName,
+    none_if_off,
+    unwrap_single,
+)
 from demo_t2v.config.schema import Aliases, Option, StrictConfig, iter_fields
 from demo_t2v.config.values import ALL_NOISE_LEVELS as ALL_NOISE_LEVELS
 from demo_t2v.config.values import (
@@ -40,6 +46,17 @@ _DTYPE_ALIASES: Final = {
 }
 """Aliases for dtype names, including those used in training configs."""
 _MODEL_DEFAULT: Final = "set by the model"
+TRANSFORMERS: Final = ("transformer", "transformer_2")
+"""The transformer components, which are also the options that replace their weights."""
+IMPLIED_SETTINGS: Final[Mapping[str, Any]] = {
+    **dict.fromkeys(("lora_expert", *TRANSFORMERS)),
+    "timestep_spacing": "linspace",
+    "vae_tiling": False,
+    "fp8": False,
+}
+"""The values of the settings that a manifest record may omit."""
+CHOSEN_BY_PLANNER: Final = "max_memory"
+"""The manifest value of `vae_tiling` or `fp8` if the memory planner enabled the option."""
 
 
 PixelSize = Annotated[int, Field(ge=8, le=8192)]
@@ -49,6 +66,18 @@ SchedulerName = Literal["dpm++", "ddim", "unipc", "euler", "euler_a", "heun", "l
 CacheName = Literal["deep", "forecast"]
 """Caching methods accepted by `demo_t2v.diffusion.caching.CacheConfig`."""
 PresetName = Literal["fast", "balanced", "best"]
+Offload = Literal["none", "model", "group", "sequential"]
+Expert = Literal["high", "low", "both"]
+"""The transformers of Wan 2.2 A14B that a LoRA applies to: high-noise, low-noise or both."""
+
+
+@dataclass(frozen=True)
+class LoraOptions:
+    """One `--lora` with its strength and expert."""
+
+    source: str
+    strength: float
+    expert: Expert | None
 
 
 @dataclass(frozen=True)
@@ -126,14 +155,21 @@ class InferenceConfig(StrictConfig):
         Aliases("pretrained"),
     ] = "sprites"
     lora: Annotated[
-        PathOrName | None,
-        BeforeValidator(none_if_off),
-        Option("LoRA weights to load.", metavar="FILE|FOLDER|HUB_ID", shapes_video=True),
+        Annotated[
+            Annotated[PathOrName, Tag("one")] | Annotated[tuple[PathOrName, ...], Tag("many")],
+            ONE_OR_MANY,
+        ]
+        | None,
+        BeforeValidator(lambda value: none_if_off(unwrap_single(value)) if value != [] else None),
+        Option(
+            "LoRA weights to load. Repeatable.", metavar="FILE|FOLDER|HUB_ID", shapes_video=True
+        ),
     ] = None
     lora_strength: Annotated[
-        float,
-        Field(allow_inf_nan=False),
-        Option("LoRA scale; 0 disables the LoRA."),
+        Annotated[float, Tag("one")] | Annotated[tuple[float, ...], Tag("many")],
+        ONE_OR_MANY,
+        BeforeValidator(unwrap_single),
+        Option("LoRA scale; 0 disables the LoRA. Pass one for all LoRAs, or one per --lora."),
     ] = 1.0
     motion_word: Annotated[
         Annotated[tuple[PathOrName, ...], BeforeValidator(as_list)] | None,
@@ -387,8 +423,11 @@ class InferenceConfig(StrictConfig):
         ),
     ] = "auto"
     offload: Annotated[
-        Literal["none", "model", "sequential"],
-        Option("Offload whole models (model) or single layers (sequential) to the CPU."),
+        Offload,
+        Option(
+            "Offload whole models (model), transformer blocks (group) or single layers "
+            "(sequential) to the CPU."
+        ),
     ] = "none"
     max_memory: Annotated[
         Annotated[int, BeforeValidator(parse_size), Field(gt=0)] | None,
@@ -398,6 +437,58 @@ class InferenceConfig(StrictConfig):
         bool,
         Option(
             "Apply torch.compile to the denoiser. The first step is slow, later steps are faster."
+        ),
+    ] = False
+    transformer: Annotated[
+        PathOrName | None,
+        BeforeValidator(none_if_off),
+        Option(
+            "GGUF or safetensors file that replaces the transformer of a Wan or LTX model (the "
+            "high-noise expert of Wan 2.2 A14B).",
+            metavar="FILE|HUB_FILE",
+            shapes_video=True,
+            section="Wan and LTX",
+        ),
+    ] = None
+    transformer_2: Annotated[
+        PathOrName | None,
+        BeforeValidator(none_if_off),
+        Option(
+            "File that replaces the low-noise expert of Wan 2.2 A14B.",
+            metavar="FILE|HUB_FILE",
+            shapes_video=True,
+        ),
+    ] = None
+    lora_expert: Annotated[
+        Annotated[tuple[Expert, ...], BeforeValidator(as_list)] | None,
+        Option(
+            "The expert of Wan 2.2 A14B that a LoRA applies to. Pass one per --lora.",
+            metavar="high|low|both",
+            shapes_video=True,
+            default="both",
+        ),
+    ] = None
+    timestep_spacing: Annotated[
+        Literal["trailing", "linspace"] | None,
+        Option(
+            "Noise levels of `euler` and `heun` with Wan; trailing matches `unipc` and few-step "
+            "LoRAs.",
+            shapes_video=True,
+            default="trailing",
+        ),
+    ] = None
+    vae_tiling: Annotated[
+        bool,
+        Option(
+            "Run the VAE of a Wan or LTX model in tiles. Saves memory; changes the output.",
+            shapes_video=True,
+        ),
+    ] = False
+    fp8: Annotated[
+        bool,
+        Option(
+            "Store the transformer of a Wan or LTX model in fp8. Saves memory; changes the output.",
+            shapes_video=True,
         ),
     ] = False
     engine: Annotated[
@@ -425,6 +516,31 @@ class InferenceConfig(StrictConfig):
         "preset": SET_BY_PRESET,
         **dict.fromkeys(SET_BY_PRESET, ("preset",)),
     }
+
+    @model_validator(mode="after")
+    def _check_lora_counts(self) -> Self:
+        count = len(as_list(self.lora or ()))
+        for key in ("lora_strength", "lora_expert"):
+            values = getattr(self, key)
+            if count and isinstance(values, tuple) and len(values) != count:
+                raise ValueError(
+                    f"Expected one {flag(key)} per --lora, but got {len(values)} for {count}."
+                )
+        return self
+
+    @property
+    def loras(self) -> list[LoraOptions]:
+        """The requested LoRAs, in order."""
+        sources, strengths = as_list(self.lora or ()), self.lora_strength
+        if not isinstance(strengths, tuple):
+            strengths = (strengths,) * len(sources)
+        experts = self.lora_expert or (None,) * len(sources)
+        return list(map(LoraOptions, sources, strengths, experts))
+
+    @property
+    def transformer_files(self) -> dict[str, str]:
+        """The files that replace the model's transformers, by component name."""
+        return {name: file for name in TRANSFORMERS if (file := getattr(self, name)) is not None}
 
     @property
     def guidance(self) -> dict[str, Any]:
@@ -480,9 +596,11 @@ def label(key: str) -> str:
 def video_settings(config: InferenceConfig) -> dict[str, Any]:
     """Return the options that affect a video's content, as JSON values for the manifest.
 
-    Content and motion guidance intervals that are None fall back to `guidance_interval`.
+    Content and motion guidance intervals that are None fall back to `guidance_interval`. The
+    options in `IMPLIED_SETTINGS` are omitted unless they are set.
     """
     keys = {key for key, (_, option) in inference_options().items() if option.shapes_video}
+    keys -= {key for key in IMPLIED_SETTINGS if not getattr(config, key)}
     if config.lora is not None:
         keys.add("lora_strength")
     if config.cache is not None:

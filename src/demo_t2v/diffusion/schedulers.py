@@ -83,6 +83,37 @@ class ModelScopeDDIMScheduler(DDIMScheduler, SchedulerMixin):
         self.timesteps = timesteps.clamp(max=count - 1).flip(0)
 
 
+class TrailingFlowMatchEulerScheduler(FlowMatchEulerDiscreteScheduler):
+    """Euler with the noise levels 1, (N - 1) / N, ..., 1 / N before the shift, as in Wan's code.
+
+    diffusers spaces the N levels from 1 to almost 0. With 4 steps and a shift of 5, that gives the
+    timesteps 1000, 910, 717 and 24, whereas few-step LoRAs expect 1000, 937.5, 833.3 and 625.
+    """
+
+    def set_timesteps(
+        self, num_inference_steps: int | None = None, device: Any = None, **options: Any
+    ) -> None:
+        """Set the timesteps for inference. Explicit `sigmas` or `timesteps` take precedence."""
+        if (steps := num_inference_steps) and not options.keys() & {"sigmas", "timesteps"}:
+            options["sigmas"] = [step / steps for step in range(steps, 0, -1)]
+        super().set_timesteps(num_inference_steps, device, **options)
+
+
+class TrailingFlowMatchHeunScheduler(FlowMatchHeunDiscreteScheduler):
+    """Heun with the noise levels of `TrailingFlowMatchEulerScheduler`."""
+
+    def set_timesteps(self, num_inference_steps: int, device: Any = None) -> None:
+        """Set the timesteps for inference."""
+        self.sigma_min = 1 / num_inference_steps  # this class does not accept `sigmas`
+        super().set_timesteps(num_inference_steps, device)
+
+
+_TRAILING_SCHEDULER_CLASSES: Final[dict[str, Any]] = {
+    "euler": TrailingFlowMatchEulerScheduler,
+    "heun": TrailingFlowMatchHeunScheduler,
+}
+
+
 def make_scheduler(name: str, config: Mapping[str, Any]) -> SchedulerMixin:
     """Create the scheduler called `name` with the noise process of another scheduler's config.
 
@@ -119,9 +150,14 @@ def disable_clipping_in_config(scheduler: Any) -> None:
         scheduler.register_to_config(clip_sample=False)
 
 
-def make_flow_scheduler(name: str, own: Any) -> SchedulerMixin:
-    """Create the flow matching scheduler `name`, copying the shift from the scheduler `own`."""
+def make_flow_scheduler(name: str, own: Any, timestep_spacing: str | None = None) -> SchedulerMixin:
+    """Create the flow matching scheduler `name`, copying the shift from the scheduler `own`.
+
+    `euler` and `heun` use trailing noise levels, unless `timestep_spacing` is "linspace".
+    """
     scheduler_class = _FLOW_SCHEDULER_CLASSES[name]
+    if timestep_spacing != "linspace":
+        scheduler_class = _TRAILING_SCHEDULER_CLASSES.get(name, scheduler_class)
     shift = own.config[flow_shift_option(own)]
     options = {
         "num_train_timesteps": own.config.num_train_timesteps,

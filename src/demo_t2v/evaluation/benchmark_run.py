@@ -31,7 +31,7 @@ from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.inference.outputs import slug
 from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.inference.workload import Workload
-from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.model_zoo.resolve import resolve_for_config
 
 RESIZING: Final = "short side scaled by area averaging, centre cropped"
 """Description of the resizing method, as recorded in result files."""
@@ -75,7 +75,7 @@ class BenchmarkRun:
         config: InferenceConfig = load(InferenceConfig, None, overrides, merged)
         if not protocol.sprite_score:  # the sprite score uses the schema's default model
             config = select_default_model(config)
-        model = resolve(config.model, device=config.device, dtype=config.dtype)
+        model = resolve_for_config(config)
         defaults: InferenceConfig = load(InferenceConfig, None, (), fixed)
         subject = _format_subject(*map(model.complete, (config, defaults)))
         videos = folder / f"{slug(subject, _NAME_LENGTH)}-{model.fingerprint[:8]}"

@@ -103,12 +103,13 @@ def choose_base_model(config: InferenceConfig) -> ModelChoice | None:
     If the base is not a built-in model, the default model is returned, and loading the file will
     report the mismatch.
     """
-    if config.lora is not None:
-        weights_type, base = "LoRA", built_in_base(Path(config.lora))
+    if config.loras:
+        source = config.loras[0].source
+        weights_type, base = "LoRA", built_in_base(Path(source))
         if base is None:  # possibly a Hub repository
             from demo_t2v.loaders.lora_files import find_lora_file  # imports torch
 
-            base = built_in_base(find_lora_file(config.lora))
+            base = built_in_base(find_lora_file(source))
     elif config.motion_word:
         weights_type, base = "motion token", built_in_base(Path(config.motion_word[0]))
         if base is None:

@@ -2,6 +2,7 @@
 
 Before the `flow_shift` option existed, Wan and LTX-Video used an empty negative prompt and the flow
 shift of the model's scheduler. Some models also had different default steps and guidance scales.
+Before the `timestep_spacing` option existed, `euler` and `heun` used linspace noise levels.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from demo_t2v.backbones.specs import diffusers_defaults
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.messages import log_once
+from demo_t2v.inference.manifest import get_record_settings
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.model_zoo.model import ModelInfo
 
@@ -26,6 +28,23 @@ def uses_legacy_defaults(folder: OutputFolder, config: InferenceConfig) -> bool:
         for entry in folder.entries()
         if entry.get("model_hash") == folder.model_hash and isinstance(entry.get("settings"), dict)
     )
+
+
+def keep_timestep_spacing(complete: ResolvedConfig, folder: OutputFolder) -> ResolvedConfig:
+    """Return `complete` with linspace spacing if the folder's videos from this scheduler use it."""
+    records = (entry for entry in folder.entries() if entry.get("model_hash") == folder.model_hash)
+    spacings = {
+        settings["timestep_spacing"]
+        for settings in map(get_record_settings, records)
+        if settings["scheduler"] == complete.scheduler
+    }
+    if "linspace" not in spacings:
+        return complete
+    log_once(
+        f"{complete.out} was started with --timestep-spacing linspace, which is kept. Use a new "
+        "--out folder to get the noise levels that few-step LoRAs expect."
+    )
+    return complete.model_copy(update={"timestep_spacing": "linspace"})
 
 
 def apply_legacy_defaults(

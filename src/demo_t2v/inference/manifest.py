@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 from demo_t2v.config import InferenceConfig, canonical_keys
-from demo_t2v.config.inference import video_settings
+from demo_t2v.config.inference import IMPLIED_SETTINGS, video_settings
 
 MANIFEST: Final = "manifest.jsonl"
 _FILE: Final = re.compile(rb'"file": ?"([^"\\]+)"')  # quotes inside strings are escaped
@@ -97,5 +97,5 @@ def get_record_settings(entry: Mapping[str, Any]) -> Mapping[str, Any]:
 
 @lru_cache(maxsize=32)  # all videos of a run share their settings
 def _canonicalize_settings(settings: str) -> Mapping[str, Any]:
-    defaults = video_settings(InferenceConfig())
+    defaults = {**IMPLIED_SETTINGS, **video_settings(InferenceConfig())}
     return defaults | canonical_keys(json.loads(settings), InferenceConfig)[0]

@@ -29,6 +29,7 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from demo_t2v.config.inference import CHOSEN_BY_PLANNER, IMPLIED_SETTINGS
 from demo_t2v.core.atomic_io import (
     FRAME_PATTERN,
     append_line,
@@ -259,9 +260,11 @@ class OutputFolder:
         fields = {"prompt": job.prompt, "seed": job.seed}
         fields |= {"model": self.model, "model_hash": self.model_hash}
         settings = get_record_settings(entry)
+        omitted = {k: value for k, value in IMPLIED_SETTINGS.items() if k not in self.settings}
         for requested, made in (
             (fields, entry),
             (self.settings, settings),
+            (omitted, settings),
             (
                 _collect_conditioning(job.entry, self.settings),
                 _collect_conditioning(entry, settings),
@@ -269,6 +272,7 @@ class OutputFolder:
         ):
             for key, value in requested.items():
                 exempt = (key, value) == ("dtype", "auto") or _has_same_hash(key, requested, made)
+                exempt |= key in IMPLIED_SETTINGS and made.get(key) == CHOSEN_BY_PLANNER
                 if made.get(key) != value and not exempt:
                     return key, made.get(key), value
         return None

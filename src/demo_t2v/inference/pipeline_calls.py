@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 import torch
+from diffusers import FlowMatchEulerDiscreteScheduler
 from einops import rearrange
 from numpy.typing import NDArray
 
@@ -15,7 +16,7 @@ from demo_t2v.backbones.specs import spec_for_pipeline
 from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig
-from demo_t2v.core.messages import quoted
+from demo_t2v.core.messages import log_once, quoted
 from demo_t2v.data.video.audio import Audio
 from demo_t2v.diffusion.caching import CacheConfig
 from demo_t2v.diffusion.guidance import make_guidance
@@ -23,6 +24,9 @@ from demo_t2v.diffusion.schedulers import make_flow_scheduler, make_scheduler, s
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.prompt_embeds import get_prompt_arguments
 from demo_t2v.model_zoo.model import get_model_info
+
+_MAX_DISTILLED_STEPS: Final = 8
+"""A run with a LoRA and at most this many steps is assumed to use a few-step LoRA."""
 
 
 def prepare(pipeline: Any, config: ResolvedConfig) -> None:
@@ -46,7 +50,9 @@ def set_sampler(pipeline: Any, config: InferenceConfig) -> None:
     """Set the configured scheduler and cache. By default, the model's scheduler is kept."""
     if spec_for_pipeline(pipeline).flow_matching:  # `ModelInfo.complete` has rejected any cache
         if config.scheduler is not None:
-            pipeline.scheduler = make_flow_scheduler(config.scheduler, pipeline.scheduler)
+            pipeline.scheduler = make_flow_scheduler(
+                config.scheduler, pipeline.scheduler, config.timestep_spacing
+            )
         return
     if config.scheduler is not None:
         pipeline.scheduler = make_scheduler(config.scheduler, pipeline.scheduler.config)
@@ -59,12 +65,34 @@ def set_sampler(pipeline: Any, config: InferenceConfig) -> None:
 def check_steps(pipeline: Any, config: ResolvedConfig) -> None:
     """Raise ConfigError if the scheduler or cache does not support the number of steps."""
     if spec_for_pipeline(pipeline).flow_matching:
+        if config.loras and "scheduler" not in spec_for_pipeline(pipeline).unsupported_options:
+            _warn_about_lora_schedule(pipeline, config)
         return
     try:
         pipeline.check_cache(config.num_inference_steps)
         set_timesteps(pipeline.scheduler, config.num_inference_steps, None, torch.device("cpu"))
     except ValueError as error:
         raise ConfigError(" ".join(str(error).split())) from None
+
+
+def _warn_about_lora_schedule(pipeline: Any, config: ResolvedConfig) -> None:
+    """Warn if the noise levels do not suit a few-step LoRA, or never reach a LoRA's expert."""
+    steps = config.num_inference_steps
+    is_linspace = type(pipeline.scheduler) is FlowMatchEulerDiscreteScheduler
+    if is_linspace and config.scheduler is None and steps <= _MAX_DISTILLED_STEPS:
+        log_once(
+            f"The scheduler of {config.model} does not use the noise levels that few-step LoRAs "
+            "expect. Add --scheduler euler or --scheduler unipc."
+        )
+    if (boundary := pipeline.config.get("boundary_ratio")) and "low" in (config.lora_expert or ()):
+        with pipeline.override_flow_shift(config.flow_shift):
+            scheduler = pipeline.scheduler
+            scheduler.set_timesteps(steps)
+        if scheduler.timesteps.min() >= boundary * scheduler.config.num_train_timesteps:
+            log_once(
+                "The low-noise LoRA has no effect, because every step uses the high-noise expert. "
+                "Raise --steps or lower --flow-shift."
+            )
 
 
 def check_prompts(pipeline: Any, jobs: Iterable[Job], config: ResolvedConfig) -> None:

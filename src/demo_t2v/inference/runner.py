@@ -155,10 +155,10 @@ class Runner:
             A runner that is ready to generate.
 
         Raises:
-            UserError: If the model cannot be loaded, a LoRA is combined with a plan that unloads
-                any component, or compilation is combined with offloading.
+            UserError: If the model cannot be loaded, a DEMO LoRA is combined with a plan that
+                unloads any component, or compilation is combined with offloading.
         """
-        plan = plan or Plan(config.decode_chunk_size)
+        plan = (plan or Plan(config.decode_chunk_size)).enable(config.vae_tiling, config.fp8)
         jobs = [job.effective for job in jobs]
         changes = {"decode_chunk_size": plan.decode_chunk_size}
         complete = model.complete(config).model_copy(update=changes)
@@ -171,14 +171,19 @@ class Runner:
                     "--compile cannot be used with CPU offloading. Raise --max-memory or remove "
                     "--offload."
                 )
-        if config.lora is not None and (plan.drop_text or plan.offload != "none"):
+        if not model.loras and not model.single_files:  # unless `resolve_for_config` added them
+            model = model.with_custom_weights(config)
+        demo_loras = config.loras if model.is_demo else []
+        if demo_loras and (plan.drop_text or plan.offload != "none"):
             raise ConfigError(
                 "--lora requires the whole model to stay in memory. Raise --max-memory or remove "
                 "--offload."
             )
 
         def load(**options: Any) -> Any:
-            pipeline = model.load(config.device, config.dtype, **options)
+            pipeline = model.load(
+                config.device, config.dtype, vae_tiling=plan.vae_tiling, fp8=plan.fp8, **options
+            )
             prepare(pipeline, complete)
             check_prompts(pipeline, jobs, complete)
             return pipeline
@@ -192,9 +197,11 @@ class Runner:
             gc.collect()
             return cls(load(without=TEXT_COMPONENTS), complete, embeds, pending)
         pipeline = load(on_device=config.deepspeed_config is None)
-        if config.lora is not None:
-            pipeline.load_lora_weights(config.lora, "lora")
-            pipeline.set_adapters("lora", config.lora_strength)
+        if demo_loras:
+            names = ["lora", *(f"lora_{number}" for number in range(1, len(demo_loras)))]
+            for name, lora in zip(names, demo_loras, strict=True):
+                pipeline.load_lora_weights(lora.source, name)
+            pipeline.set_adapters(names, [lora.strength for lora in demo_loras])
         return cls(pipeline, complete, max_pending=pending)
 
     def videos(self, jobs: Sequence[Job], on_step: OnStep | None = None) -> Iterator[Video]:

@@ -30,9 +30,10 @@ from demo_t2v.inference.folders import open_folder
 from demo_t2v.inference.jobs import Failure, Job, Outcome, Video, batch_by_size, describe
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.prompt_embeds import check_motion
-from demo_t2v.model_zoo.memory import limit_to_device, select_plan
+from demo_t2v.model_zoo.fingerprint import hash_file
+from demo_t2v.model_zoo.memory import Plan, get_plan_settings, limit_to_device, select_plan
 from demo_t2v.model_zoo.model import ModelInfo
-from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.model_zoo.resolve import resolve_for_config
 
 if TYPE_CHECKING:
     from demo_t2v.inference.runner import Runner
@@ -40,7 +41,8 @@ if TYPE_CHECKING:
 
 _LOAD_TIME_OPTIONS: Final = (
     *("device", "dtype", "offload", "max_memory", "compile"),
-    *("lora", "lora_strength", "motion_word", "scheduler"),
+    *("lora", "lora_strength", "lora_expert", "transformer", "transformer_2", "motion_word"),
+    *("scheduler", "timestep_spacing"),
 )
 """Options that are fixed when a model is loaded. All other options can change between calls."""
 
@@ -119,12 +121,7 @@ class Workload:
         """
         _check_device(config)  # fail before downloading anything
         _warn_about_unused_options(config)
-        model = resolve(
-            config.model,
-            device=config.device,
-            dtype=config.dtype,
-            from_image=config.image is not None,
-        )
+        model = resolve_for_config(config)
         complete = model.complete(config)
         if model.takes_image or any(job.image for job in jobs):
             from demo_t2v.inference.input_images import attach_image_metadata
@@ -149,6 +146,9 @@ class Workload:
         folder = open_folder(
             config.out, config.model, _build_manifest_settings(complete, model), model.fingerprint
         )
+        if not overwrite and complete.timestep_spacing and config.timestep_spacing is None:
+            complete = legacy_defaults.keep_timestep_spacing(complete, folder)
+            folder = folder.with_settings(timestep_spacing=complete.timestep_spacing)
         had_other_defaults = model.spec.call_defaults is not None
         if (
             not overwrite
@@ -194,8 +194,10 @@ class Workload:
             if self.config.engine == "ray":
                 self._run_on_ray(observer)
             else:
-                runner = self._load(observer)
-                folder = self.folder.with_settings(dtype=runner.dtype)
+                config, plan = self._plan(observer)
+                runner = self._load(config, plan)
+                plan_settings = get_plan_settings(plan, config)
+                folder = self.folder.with_settings(dtype=runner.dtype, **plan_settings)
 
                 def finish(result: Video | Failure) -> None:
                     self._record_outcome(observer, *runner.write(result, folder))
@@ -246,17 +248,22 @@ class Workload:
             self._add_steps(observer, self.config.num_inference_steps)
             self._record_outcome(observer, kind, entry)
 
-    def _load(self, observer: Observer) -> Runner:
-        """Load the model according to its memory plan, or shard it with DeepSpeed."""
-        from demo_t2v.inference.pipeline_calls import check_prompts, set_sampler
-        from demo_t2v.inference.runner import Runner
-
+    def _plan(self, observer: Observer) -> tuple[ResolvedConfig, Plan]:
+        """Select and report the memory plan, and return it with the config that it applies to."""
         config = limit_to_device(self.model, self.config, len(self.missing))
         plan, line = select_plan(self.model, config, len(self.missing))
         if self.coordinator.is_main:
             for text in filter(None, (line, _cpu_fallback_warning(self.config))):
                 observer.message(text)
+        return config, plan
+
+    def _load(self, config: ResolvedConfig, plan: Plan) -> Runner:
+        """Load the model according to its memory plan, or shard it with DeepSpeed."""
+        from demo_t2v.inference.pipeline_calls import check_prompts, set_sampler
+        from demo_t2v.inference.runner import Runner
+
         fixed = config.model_dump(mode="json", include=set(_LOAD_TIME_OPTIONS))
+        fixed |= {"vae_tiling": plan.vae_tiling, "fp8": plan.fp8}
         key = json.dumps([str(self.model.folder), self.model.fingerprint, plan.offload, fixed])
         if not plan.drop_text and (cached := self.loaded.get(key)) is not None:
             sizes = {"decode_chunk_size": plan.decode_chunk_size}
@@ -315,11 +322,15 @@ def _build_manifest_settings(config: InferenceConfig, model: ModelInfo) -> dict[
 
         hashes = [digest(find_motion_token_file(source))[:16] for source in config.motion_word]
         settings["motion_word_hash"] = " ".join(hashes)
+    for name, file in model.single_files.items():
+        settings[f"{name}_hash"] = hash_file(file.path)[:16]
     if config.lora is None:
         return settings
     from demo_t2v.loaders.lora import find_lora_file  # imports diffusers
 
-    return settings | {"lora_hash": digest(find_lora_file(config.lora))[:16]}
+    files = [lora.file for lora in model.loras]
+    files = files or [find_lora_file(lora.source) for lora in config.loras]
+    return settings | {"lora_hash": " ".join(hash_file(file)[:16] for file in files)}
 
 
 def _check_device(config: InferenceConfig) -> None:
@@ -365,6 +376,7 @@ def _warn_about_unused_options(config: InferenceConfig) -> None:
     """Warn about each option that has no effect because the option it depends on is unset."""
     for key, other, is_set in (
         ("lora_strength", "--lora", config.lora is not None),
+        ("lora_expert", "--lora", config.lora is not None),
         ("cache_interval", "--cache", config.cache is not None),
         ("workers", "--engine ray", config.engine == "ray"),
     ):

@@ -6,7 +6,7 @@ import hashlib
 import os
 import re
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Final
@@ -59,12 +59,13 @@ def _acquire_lock(folder: Path) -> AbstractContextManager[object]:
         return SoftFileLock(folder.with_suffix(".busy")).acquire()
 
 
-def fingerprint(folder: Path, base: Path | None = None) -> str:
+def fingerprint(folder: Path, base: Path | None = None, replaced: Collection[str] = ()) -> str:
     """Return the first 16 hex digits of a SHA-256 over a model's files.
 
     For an adapted model, `base` is the folder of its base model. Hashes of large files are cached
     by path, size and modification time. A merged model in the cache reports the fingerprint of its
-    source. Raises ModelError if a file cannot be read.
+    source. Of the components in `replaced`, only the config is hashed, because their weights may or
+    may not have been downloaded. Raises ModelError if a file cannot be read.
     """
     if base is not None:
         return short_hash(f"{_ADAPTED_VERSION} {fingerprint(folder)} {fingerprint(base)}")
@@ -76,6 +77,8 @@ def fingerprint(folder: Path, base: Path | None = None) -> str:
         shared = weights_folder(component).glob("*.safetensors")
         files |= {component / file.name: file for file in shared}
     for path, file in sorted(files.items()):
+        if path.parent.name in replaced and path.name != "config.json":
+            continue
         combined.update(f"{path.relative_to(folder).as_posix()} {_hash_files([file])}\n".encode())
     return combined.hexdigest()[:16]
 
@@ -105,13 +108,13 @@ def _hash_files(files: Sequence[Path]) -> str:
     hashes = []
     for file in files:
         try:
-            hashes.append(_hash_file(file))
+            hashes.append(hash_file(file))
         except OSError as error:
             raise ModelError(f"{file} cannot be read ({describe_os_error(error, file)}).") from None
     return " ".join(hashes)
 
 
-def _hash_file(file: Path) -> str:
+def hash_file(file: Path) -> str:
     """Return a file's SHA-256, using the cache for large files when possible."""
     stat = file.stat()
     if stat.st_size < _MIN_CACHED_BYTES or not stat.st_mtime_ns:  # the file system has no mtimes

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import shutil
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -25,6 +25,7 @@ from demo_t2v.loaders.model_folder import (
     files_to_load,
     has_weights,
 )
+from demo_t2v.model_zoo.foreign_layouts import check_repository_layout
 from demo_t2v.model_zoo.memory import ITEM_BYTES
 from demo_t2v.model_zoo.model import Dtype
 from demo_t2v.model_zoo.readers import read_json_object
@@ -39,12 +40,16 @@ def download(
     checks: Mapping[str, Callable[[Mapping[str, Any]], None]],
     device: str = "auto",
     dtype: Dtype = "float32",
+    replaced: Collection[str] = (),
+    inspect: Callable[[Path], None] | None = None,
 ) -> Path:
     """Download a Hub repository's model and return its folder in the Hub cache.
 
     `checks` maps the files that may describe the model (`model_index.json` for a pipeline,
     `config.json` for a single component) to validators. A validator receives the file's contents
-    before any weights are downloaded and raises ModelError for an unsuitable model.
+    before any weights are downloaded and raises ModelError for an unsuitable model. `inspect`
+    validates the folder in the same way, once it holds the component configs. Of the components in
+    `replaced`, only the config is downloaded.
 
     Raises:
         ModelError: If the repository has no suitable model, or the weights do not fit on disk or in
@@ -52,9 +57,14 @@ def download(
         ConnectionError: If the Hub is unreachable.
     """
 
+    def is_complete(folder: Path) -> bool:
+        has_configs = all((folder / part / "config.json").is_file() for part in replaced)
+        return has_configs and has_weights(folder, (*_get_unused_components(folder), *replaced))
+
     def choose(repository: Repository) -> list[str]:
         config = next((file for file in checks if file in repository.files), None)
         if config is None:
+            check_repository_layout(name, repository.files)
             missing = " or ".join(checks)
             raise ModelError(
                 f"The Hub repository {name} is not a diffusers model: it has no {missing}."
@@ -65,8 +75,12 @@ def download(
         files = files_to_load(repository.files, patterns)
         if unused := _get_unused_components(folder):
             files = drop_unlisted_folders(files, index, unused)
+        configs = [file for file in files if file.endswith("config.json")]
+        files = [file for file in files if file in configs or file.split("/")[0] not in replaced]
+        if inspect is not None:
+            inspect(repository.download([config, *configs]))
         weights = [file for file in files if file.endswith((".safetensors", ".bin"))]
-        if _is_complete(folder):  # possibly a variant that was requested from Python
+        if is_complete(folder):  # possibly a variant that was requested from Python
             return [file for file in files if file not in weights]
         _check_resources(repository, weights, resolve_device(device, dtype)[1])
         return files
@@ -74,7 +88,7 @@ def download(
     if path_exists(Path(name)):
         raise ModelError(f"{name} is not a model folder.")
     try:
-        folder = download_files(name, choose, _is_complete, EXTRA_FILES)
+        folder = download_files(name, choose, is_complete, EXTRA_FILES)
     except RepositoryError as error:
         raise ModelError(str(error)) from None
     config = next(file for file in checks if (folder / file).is_file())
@@ -87,10 +101,6 @@ def _get_unused_components(folder: Path) -> Sequence[str]:
     with suppress(ModelError):  # a single component, or a model that must be converted first
         return get_spec(read_json_object(folder / "model_index.json")).unused_components
     return ()
-
-
-def _is_complete(folder: Path) -> bool:
-    return has_weights(folder, _get_unused_components(folder))
 
 
 def _check_resources(repository: Repository, weights: Sequence[str], precision: str) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +11,7 @@ from diffusers.utils import is_accelerate_available
 
 from demo_t2v.backbones.specs import get_spec
 from demo_t2v.core.devices import SHARED_MEMORY, check_dtype
-from demo_t2v.core.messages import silence_library_logs
+from demo_t2v.core.messages import log_once, silence_library_logs
 from demo_t2v.loaders.model_folder import (
     DTYPE,
     ModelError,
@@ -19,6 +19,9 @@ from demo_t2v.loaders.model_folder import (
     infer_variant,
     weight_files,
 )
+from demo_t2v.model_zoo.custom_weights import apply_loras, load_transformers
+from demo_t2v.model_zoo.model import ModelInfo
+from demo_t2v.model_zoo.offloading import enable_group_offload
 from demo_t2v.pipeline import DemoPipeline
 
 
@@ -30,10 +33,12 @@ def load_folder(
     precision: str,
     offload: str,
     without: Sequence[str],
+    loaded: Mapping[str, Any] | None = None,
 ) -> Any:
     """Load the pipeline in `folder` on the CPU, skipping the components in `without`.
 
     `base` is the base folder of an adapted model, and `kind` is the pipeline class in the index.
+    `loaded` holds components to use instead of those in the folder.
     Raises UserError if the model cannot be read or the device does not support `precision` or
     `offload`.
     """
@@ -44,7 +49,7 @@ def load_folder(
     variant = infer_variant(base or folder)
     spec = get_spec({"_class_name": kind}, folder)
     without = (*without, *spec.unused_components)
-    _check_safetensors(base or folder, variant, without)
+    _check_safetensors(base or folder, variant, (*without, *(loaded or ())))
     pipeline_class: Any = DemoPipeline
     dtype: Any = getattr(torch, precision)
     if base:  # merge the LoRA in float32 before casting
@@ -55,7 +60,7 @@ def load_folder(
         pipeline_class = getattr(motion_pipelines, spec.motion_pipeline)
     if spec.float32_components:
         dtype = {"default": dtype, **dict.fromkeys(spec.float32_components, torch.float32)}
-    options = {DTYPE: dtype, "variant": variant, **dict.fromkeys(without)}
+    options = {DTYPE: dtype, "variant": variant, **dict.fromkeys(without), **(loaded or {})}
     try:
         pipeline = pipeline_class.from_pretrained(
             folder, low_cpu_mem_usage=is_accelerate_available(), **options
@@ -70,6 +75,38 @@ def load_folder(
     return pipeline
 
 
+def load_backbone(
+    model: ModelInfo,
+    device: str,
+    precision: str,
+    offload: str,
+    without: Sequence[str],
+    vae_tiling: bool,
+    fp8: bool,
+) -> Any:
+    """Load a third-party pipeline on the CPU, with its transformer files and LoRAs."""
+    if offload != "none":
+        _check_offload(offload, device)
+    files = model.single_files
+    has_fp8_file = any(file.quantized_bytes and not file.is_gguf for file in files.values())
+    if (fp8 or has_fp8_file) and device.startswith("mps"):
+        raise ModelError("Device mps does not support fp8 weights. Use a GGUF transformer instead.")
+    silence_library_logs()
+    transformers = load_transformers(model, getattr(torch, precision))
+    pipeline = load_folder(
+        model.folder, None, model.kind, device, precision, offload, without, transformers
+    )
+    apply_loras(pipeline, model)  # before casting, or peft would store the LoRAs in fp8 too
+    for name, transformer in pipeline.transformers.items() if fp8 else ():
+        if name in files and files[name].quantized_bytes:
+            log_once(f"--fp8 has no effect on {files[name].path}, which is already quantized.")
+        else:
+            transformer.enable_layerwise_casting(torch.float8_e4m3fn, getattr(torch, precision))
+    if vae_tiling:
+        pipeline.vae.enable_tiling()
+    return pipeline
+
+
 def move_to_device(pipeline: Any, device: str, offload: str) -> None:
     """Move a pipeline to `device`, or enable CPU offloading."""
     # Pass the device index, or diffusers would put every process on the first device.
@@ -77,6 +114,8 @@ def move_to_device(pipeline: Any, device: str, offload: str) -> None:
         pipeline.to(device)
     elif offload == "model":
         pipeline.enable_model_cpu_offload(device=torch.device(device))
+    elif offload == "group":
+        enable_group_offload(pipeline, torch.device(device))
     else:
         pipeline.enable_sequential_cpu_offload(device=torch.device(device))
 

@@ -8,28 +8,29 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final, Self
 
 from safetensors import SafetensorError, safe_open
 
 from demo_t2v.backbones.activations import DENOISING_COMPONENTS as DENOISING_COMPONENTS
 from demo_t2v.backbones.activations import ITEM_BYTES as ITEM_BYTES
 from demo_t2v.backbones.activations import TEXT_COMPONENTS as TEXT_COMPONENTS
+from demo_t2v.backbones.activations import TEXT_ENCODER
 from demo_t2v.backbones.activations import BatchSpec as BatchSpec
 from demo_t2v.backbones.activations import ComponentInfo as ComponentInfo
 from demo_t2v.backbones.activations import ComponentInfos as ComponentInfos
-from demo_t2v.backbones.specs import DEMO, SPECS, spec_for_networks
-from demo_t2v.config import ConfigError
-from demo_t2v.config.inference import ResolvedConfig
+from demo_t2v.backbones.specs import SPECS, spec_for_networks
+from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.config.inference import CHOSEN_BY_PLANNER, TRANSFORMERS, ResolvedConfig
+from demo_t2v.config.inference import Offload as Offload
 from demo_t2v.core.devices import SHARED_MEMORY, get_name_and_memory, resolve_device
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.loaders.model_folder import ModelError, components, infer_variant, weight_files
 from demo_t2v.model_zoo.model import ModelInfo
-
-Offload = Literal["none", "model", "sequential"]
 
 NETWORKS: Final = tuple(dict.fromkeys(name for spec in SPECS.values() for name in spec.networks))
 """The component names used by any backbone."""
@@ -42,17 +43,25 @@ OVERHEAD: Final[Mapping[str, float]] = {"cpu": 2.3, "gpu": 1.15}
 tensors and the allocator retains memory, so the ratio for `sprites` is 2.2 for workloads from 4
 frames at 64x64 up to four 16-frame videos at 128x128. The GPU value is a guess.
 """
+_DEQUANTIZATION_BYTES: Final = 8
+"""Temporary bytes per element of a quantized weight while its layer runs."""
+_BLOCK: Final = re.compile(r"\w*blocks\.\d+(?=\.)")
+"""Matches the name of a transformer block at the start of a state dict key."""
+_LOSSY_OPTIONS: Final = {"vae_tiling": "VAE tiling", "fp8": "fp8 weights"}
+"""The options that save memory at the cost of changing the output, with their descriptions."""
 
 
 @dataclass(frozen=True)
 class Plan:
-    """An execution plan: the offloading strategy and the number of frames decoded at once."""
+    """An execution plan: the offloading strategy and the other ways in which memory is saved."""
 
     decode_chunk_size: int
     drop_text: bool = False
     offload: Offload = "none"
     whole_videos: bool = False
     """True if the model decodes all frames at once and ignores `decode_chunk_size`."""
+    vae_tiling: bool = False
+    fp8: bool = False
 
     def __str__(self) -> str:
         description = "all parts in memory"
@@ -61,38 +70,82 @@ class Plan:
         elif self.drop_text:
             description = "text encoders dropped after encoding"
         if self.whole_videos:
-            return description
+            savings = (text for key, text in _LOSSY_OPTIONS.items() if getattr(self, key))
+            return ", ".join([description, *savings])
         frames = "1 frame" if self.decode_chunk_size == 1 else f"{self.decode_chunk_size} frames"
         return f"{description}, {frames} decoded at once"
+
+    def enable(self, vae_tiling: bool, fp8: bool) -> Self:
+        """Return the plan with the options that are True switched on."""
+        return replace(self, vae_tiling=self.vae_tiling or vae_tiling, fp8=self.fp8 or fp8)
 
 
 def read_networks(folder: Path) -> dict[str, ComponentInfo]:
     """Describe the components of the model in `folder` from file headers, or raise ModelError."""
-    model = ModelInfo.read(str(folder), folder)
+    return describe_networks(ModelInfo.read(str(folder), folder))
+
+
+def describe_networks(model: ModelInfo) -> dict[str, ComponentInfo]:
+    """Describe a model's components, including its LoRAs and transformer files."""
     kinds = {name: kind for name, _, kind in components(model.index)}
     names = [name for name in model.spec.networks if name in kinds]
-    return {name: _read_network(model.components / name, kinds[name]) for name in names}
+    return {name: _describe_network(model, name, kinds[name]) for name in names}
 
 
 def iter_plans(
     decode_chunk_size: int, device: str, networks: ComponentInfos | None = None
 ) -> Iterator[Plan]:
-    """Yield all plans that decode at most `decode_chunk_size` frames at once, fastest first.
+    """Yield all plans that decode at most `decode_chunk_size` frames at once, best first.
 
-    Wan and LTX-Video decode whole videos and encode all prompts up front. Devices that share memory
-    with the CPU have no offloading plans. No plan uses half precision to save memory, because it is
-    much slower on CPUs without native support.
+    Plans that leave the output unchanged come first, from fastest to slowest. Third-party backbones
+    then have plans with VAE tiling and fp8 weights. Devices that share memory with the CPU have no
+    offloading plans. No plan uses half precision to save memory, because it is much slower on CPUs
+    without native support.
     """
+    kind = device.partition(":")[0]
     chunks = [decode_chunk_size, *(size for size in (4, 1) if size < decode_chunk_size)]
-    whole = not (DEMO if networks is None else spec_for_networks(networks)).decodes_in_chunks
-    if whole:
-        yield Plan(decode_chunk_size, whole_videos=True)
-    else:
+    if networks is None or spec_for_networks(networks).decodes_in_chunks:
         yield from map(Plan, chunks)
         yield Plan(chunks[-1], drop_text=True)
-    if device.partition(":")[0] not in SHARED_MEMORY:
-        yield Plan(chunks[-1], offload="model", whole_videos=whole)
-        yield Plan(chunks[-1], offload="sequential", whole_videos=whole)
+        if kind not in SHARED_MEMORY:
+            yield Plan(chunks[-1], offload="model")
+            yield Plan(chunks[-1], offload="sequential")
+        return
+    exact, sequential = [Plan(decode_chunk_size, whole_videos=True)], []
+    if kind not in SHARED_MEMORY:
+        exact.append(Plan(chunks[-1], offload="model", whole_videos=True))
+        exact.append(Plan(chunks[-1], offload="group", whole_videos=True))
+        if not any(network.is_gguf for network in networks.values()):
+            sequential.append(Plan(chunks[-1], offload="sequential", whole_videos=True))
+    yield from (*exact, *sequential)
+    yield from (replace(plan, vae_tiling=True) for plan in exact)
+    transformers = [networks[name] for name in TRANSFORMERS if name in networks]
+    if kind != "mps" and not all(network.quantized_parameters for network in transformers):
+        for tiling in (False, True):
+            yield from (replace(plan, vae_tiling=tiling, fp8=True) for plan in exact)
+    yield from (replace(plan, vae_tiling=True) for plan in sequential)
+
+
+def get_weight_bytes(network: ComponentInfo, item: int, fp8: bool = False) -> int:
+    """Return the size of a component's weights, given the bytes per unquantized element."""
+    quantized, size = network.quantized_parameters, network.quantized_bytes
+    if fp8 and not quantized and network.name in TRANSFORMERS:
+        quantized = size = network.block_parameters
+    return size + (network.parameters - quantized + network.lora_parameters) * item
+
+
+def _estimate_device_weights(network: ComponentInfo, item: int, plan: Plan) -> int:
+    """Estimate the bytes of a component's weights that are on the device while it runs."""
+    is_transformer = network.name in TRANSFORMERS
+    size = get_weight_bytes(network, item, plan.fp8)
+    if plan.offload == "sequential" or (plan.offload, network.name) == ("group", TEXT_ENCODER):
+        size = network.largest * item
+    elif plan.offload == "group" and is_transformer and network.blocks:
+        outside_blocks = min(size, (network.parameters - network.block_parameters) * item)
+        size = outside_blocks + (size - outside_blocks) // network.blocks
+    if network.quantized_parameters:
+        return size + network.largest * _DEQUANTIZATION_BYTES
+    return size + network.largest * item if plan.fp8 and is_transformer else size
 
 
 def estimate_peak_memory(
@@ -103,9 +156,9 @@ def estimate_peak_memory(
     active = activation_bytes(networks, request, plan)
     needs, weights = dict[str, float](), dict[str, int]()
     for name, network in networks.items():
-        held = network.largest if plan.offload == "sequential" else network.parameters
         in_float32 = name in spec_for_networks(networks).float32_components
-        weights[name] = held * (ITEM_BYTES["float32"] if in_float32 else request.item)
+        item = ITEM_BYTES["float32"] if in_float32 else request.item
+        weights[name] = _estimate_device_weights(network, item, plan)
         needs[name] = active[name] * OVERHEAD[kind]
     # The components in a group are on the device at the same time.
     if plan.offload != "none":
@@ -124,12 +177,16 @@ def fastest_plan(
     decode_chunk_size: int,
     device: str,
     limit: int,
+    *,
+    vae_tiling: bool = False,
+    fp8: bool = False,
 ) -> tuple[Plan, int]:
-    """Return the fastest plan that fits in `limit` bytes, and its estimated peak memory.
+    """Return the first of `iter_plans` that fits in `limit` bytes, and its estimated peak memory.
 
-    Raises ModelError if no plan fits.
+    `vae_tiling` and `fp8` enable these options in every plan. Raises ModelError if no plan fits.
     """
-    candidates = iter_plans(decode_chunk_size, device, networks)
+    plans = iter_plans(decode_chunk_size, device, networks)
+    candidates = (plan.enable(vae_tiling, fp8) for plan in plans)
     peaks = [(plan, estimate_peak_memory(networks, request, plan, device)) for plan in candidates]
     for plan, need in peaks:
         if need <= limit:
@@ -145,23 +202,35 @@ def fastest_plan(
 def select_plan(model: ModelInfo, config: ResolvedConfig, videos: int) -> tuple[Plan, str]:
     """Return the plan for generating `videos` videos, and a summary if `max_memory` is set.
 
+    The summary says whether the plan changes the output.
+
     Raises:
         ModelError: If no plan fits.
         ConfigError: If both `max_memory` and `offload` are set.
     """
+    requested = {key: getattr(config, key) for key in _LOSSY_OPTIONS}
     if config.max_memory is None:
-        return Plan(config.decode_chunk_size, offload=config.offload), ""
+        return Plan(config.decode_chunk_size, offload=config.offload, **requested), ""
     if config.offload != "none":
         raise ConfigError(
             "`max_memory` selects the offloading strategy automatically. Remove `offload`."
         )
     device, dtype = resolve_device(config.device, config.dtype)
-    networks, request = read_networks(model.folder), build_request(model, config, videos)
+    networks, request = describe_networks(model), build_request(model, config, videos)
     plan, need = fastest_plan(
-        networks, request, config.decode_chunk_size, device, config.max_memory
+        networks, request, config.decode_chunk_size, device, config.max_memory, **requested
     )
     line = f"{plan}: about {format_size(need)} of {format_size(config.max_memory)}"
+    if added := " and ".join(_LOSSY_OPTIONS[key] for key in get_plan_settings(plan, config)):
+        line += f". Using {added} changes the output, but no exact plan fits"
+        line += f" a batch of {request.batch}; try --batch-size 1." if request.batch > 1 else "."
     return plan, f"max_memory on {device}, {dtype}: {line}"
+
+
+def get_plan_settings(plan: Plan, config: InferenceConfig) -> dict[str, str]:
+    """Return the manifest settings for output-changing options that only the planner enabled."""
+    added = (key for key in _LOSSY_OPTIONS if getattr(plan, key) and not getattr(config, key))
+    return dict.fromkeys(added, CHOSEN_BY_PLANNER)
 
 
 def limit_to_device(model: ModelInfo, config: ResolvedConfig, videos: int) -> ResolvedConfig:
@@ -169,12 +238,18 @@ def limit_to_device(model: ModelInfo, config: ResolvedConfig, videos: int) -> Re
 
     The config is returned unchanged if it already controls memory use or if no plan fits.
     """
-    chosen = (config.max_memory, config.lora, config.deepspeed_config)
-    if config.offload != "none" or config.compile or any(option is not None for option in chosen):
+    has_demo_lora = config.lora is not None and model.is_demo  # which cannot be offloaded
+    is_set = config.max_memory is not None or config.deepspeed_config is not None
+    if config.offload != "none" or config.compile or has_demo_lora or is_set:
         return config
     device, _ = resolve_device(config.device, config.dtype)
-    networks, request = read_networks(model.folder), build_request(model, config, videos)
-    candidates = list(iter_plans(config.decode_chunk_size, device, networks))
+    networks, request = describe_networks(model), build_request(model, config, videos)
+    candidates = [
+        plan.enable(config.vae_tiling, config.fp8)
+        for plan in iter_plans(config.decode_chunk_size, device, networks)
+        # System memory can be swapped, so exceeding it does not justify a different output.
+        if device.partition(":")[0] not in SHARED_MEMORY or not (plan.vae_tiling or plan.fp8)
+    ]
     needs = [estimate_peak_memory(networks, request, plan, device) for plan in candidates]
     memory, overlap = get_name_and_memory(device)[1], 0.0
     if model.spec.decodes_in_chunks and videos > request.batch:
@@ -208,6 +283,7 @@ def build_request(model: ModelInfo, config: ResolvedConfig, videos: int) -> Batc
 
 def activation_bytes(networks: ComponentInfos, request: BatchSpec, plan: Plan) -> dict[str, int]:
     """Estimate the activation bytes of each component."""
+    request = replace(request, vae_tiling=plan.vae_tiling)
     return spec_for_networks(networks).activation_bytes(networks, request, plan.decode_chunk_size)
 
 
@@ -218,21 +294,36 @@ def format_size(size: int) -> str:
     return f"{math.ceil(size / (1 << 20))}MiB"
 
 
-def _read_network(folder: Path, kind: str) -> ComponentInfo:
+def _describe_network(model: ModelInfo, name: str, kind: str) -> ComponentInfo:
+    folder, file = model.components / name, model.single_files.get(name)
+    sizes = _read_tensor_sizes(folder) if file is None else file.sizes
+    quantized = {} if file is None else file.quantized_bytes
+    blocks = {key: match[0] for key in sizes if (match := _BLOCK.match(key))}
+    return ComponentInfo(
+        name,
+        kind,
+        parameters=sum(sizes.values()),
+        largest=max(sizes.values()),
+        config=json.loads((folder / "config.json").read_text(encoding="utf-8")),
+        blocks=len(set(blocks.values())),
+        block_parameters=sum(sizes[key] for key in blocks),
+        quantized_parameters=sum(sizes[key] for key in quantized),
+        quantized_bytes=sum(quantized.values()),
+        is_gguf=file is not None and file.is_gguf,
+        lora_parameters=sum(lora.parameters.get(name, 0) for lora in model.loras),
+    )
+
+
+def _read_tensor_sizes(folder: Path) -> dict[str, int]:
+    """Return the element count of each tensor of a component, reading only the file headers."""
+    sizes = {}
     files = weight_files(folder, infer_variant(folder.parent))
-    sizes = [
-        size for file in files if file.suffix == ".safetensors" for size in _read_tensor_sizes(file)
-    ]
+    for file in (file for file in files if file.suffix == ".safetensors"):
+        try:
+            with safe_open(file, "np") as stored:
+                sizes |= {k: math.prod(stored.get_slice(k).get_shape()) for k in stored.keys()}  # noqa: SIM118
+        except SafetensorError:
+            raise ModelError(f"{file} is not a valid safetensors file.") from None
     if not sizes:
         raise ModelError(f"{folder} has no *.safetensors files, so its size cannot be determined.")
-    config = json.loads((folder / "config.json").read_text(encoding="utf-8"))
-    return ComponentInfo(folder.name, kind, sum(sizes), max(sizes), config)
-
-
-def _read_tensor_sizes(file: Path) -> Iterator[int]:
-    """Yield the element count of each tensor in a safetensors file, reading only the header."""
-    try:
-        with safe_open(file, "np") as stored:
-            yield from (math.prod(stored.get_slice(k).get_shape()) for k in stored.keys())  # noqa: SIM118
-    except SafetensorError:
-        raise ModelError(f"{file} is not a valid safetensors file.") from None
+    return sizes

@@ -20,6 +20,8 @@ from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.config.inference import (
     PRESETS,
     SET_BY_PRESET,
+    TRANSFORMERS,
+    Offload,
     Preset,
     ResolvedConfig,
 )
@@ -35,17 +37,22 @@ from demo_t2v.loaders.model_folder import (
     adapted_defaults,
     base_folder,
     class_name,
+    components,
 )
 from demo_t2v.model_zoo.fingerprint import fingerprint
 from demo_t2v.model_zoo.readers import read_json_object
 
 if TYPE_CHECKING:
+    from demo_t2v.loaders.single_file import SingleFile
+    from demo_t2v.model_zoo.custom_weights import Lora
     from demo_t2v.pipeline import DemoPipeline
 
 Dtype = Literal["auto", "float32", "bfloat16", "float16"]
 
 _IGNORED_OPTIONS: Final = ("motion_strength", "decode_chunk_size")
 """Options that only cause a warning when the model does not support them."""
+_SPACED_SCHEDULERS: Final = ("euler", "heun")
+"""The flow-matching schedulers whose noise levels depend on `timestep_spacing`."""
 _CONVERTER_FLOW_SHIFT: Final = 3.0
 """The flow shift that the diffusers conversion script writes for Wan models."""
 
@@ -66,6 +73,10 @@ class ModelInfo:
     """For an adapted model, the base folder that holds its components."""
     scheduler: Mapping[str, Any] = field(default_factory=dict)
     """The scheduler config of a flow-matching model."""
+    loras: Sequence[Lora] = ()
+    """The LoRAs that `load` adds to a third-party backbone."""
+    single_files: Mapping[str, SingleFile] = field(default_factory=dict)
+    """The files that replace the weights of transformers, by component name."""
 
     @classmethod
     def read(cls, name: str, folder: Path, demo_only: bool = False) -> Self:
@@ -84,6 +95,25 @@ class ModelInfo:
         scheduler_file = folder / "scheduler/scheduler_config.json"
         scheduler = read_json_object(scheduler_file) if spec.flow_matching else {}
         return cls(index, unet, vae, name, folder, base, scheduler)
+
+    def with_custom_weights(self, config: InferenceConfig) -> ModelInfo:
+        """Return the model with the LoRAs and transformer files of `config`, after validating them.
+
+        A DEMO model is returned unchanged, because `DemoPipeline` loads LoRAs itself.
+
+        Raises:
+            UserError: If a file is missing or does not fit the model.
+        """
+        if self.is_demo or not (config.loras or config.transformer_files):
+            return self
+        from demo_t2v.model_zoo.custom_weights import attach_custom_weights  # imports torch
+
+        return attach_custom_weights(self, config)
+
+    @property
+    def transformers(self) -> list[str]:
+        """The names of the transformer components. Wan 2.2 A14B has two."""
+        return [name for name, _, _ in components(self.index) if name in TRANSFORMERS]
 
     @property
     def components(self) -> Path:
@@ -154,7 +184,7 @@ class ModelInfo:
     @cached_property
     def fingerprint(self) -> str:
         """A 16-digit hex hash of the model's files. Raises ModelError if a file is unreadable."""
-        return fingerprint(self.folder, self.base)
+        return fingerprint(self.folder, self.base, self.single_files)
 
     @cached_property
     def speed_calibration(self) -> SpeedCalibration | None:
@@ -172,16 +202,10 @@ class ModelInfo:
         """
         if isinstance(config, ResolvedConfig):
             return config
+        check_options(self.spec, config)
         for key in self.lacking:
-            if getattr(config, key) == InferenceConfig.model_fields[key].default:
-                continue
-            if key not in _IGNORED_OPTIONS:
-                families = {s.family for s in SPECS.values() if key not in s.unsupported_options}
-                raise ConfigError(
-                    f"{config.model} does not support `{key}`. Remove the option or use a "
-                    f"{' or '.join(sorted(families))} model."
-                )
-            log_once(f"`{key}` has no effect with this model.")
+            if getattr(config, key) != InferenceConfig.model_fields[key].default:
+                log_once(f"`{key}` has no effect with this model.")
         defaults, preset = self.defaults, self._resolve_preset(config)
         values = {
             "height": defaults.side,
@@ -195,6 +219,10 @@ class ModelInfo:
         }
         changes = {key: value for key, value in values.items() if getattr(config, key) is None}
         changes["preset"] = None
+        if self.spec.flow_matching and config.scheduler in _SPACED_SCHEDULERS:
+            changes["timestep_spacing"] = config.timestep_spacing or "trailing"
+        elif config.timestep_spacing is not None:
+            raise ConfigError("--timestep-spacing requires --scheduler euler or --scheduler heun.")
         if "fps" not in config.model_fields_set:
             changes["fps"] = defaults.fps
         resolved: ResolvedConfig = load(ResolvedConfig, None, (), config.model_dump() | changes)
@@ -271,19 +299,23 @@ class ModelInfo:
         device: str = "auto",
         dtype: Dtype = "auto",
         *,
-        offload: Literal["none", "model", "sequential"] = "none",
+        offload: Offload = "none",
         without: Sequence[str] = (),
         on_device: bool = True,
+        vae_tiling: bool = False,
+        fp8: bool = False,
     ) -> DemoPipeline:
         """Load the pipeline for inference.
 
         Args:
             device: The target device, as in `devices.resolve_device`.
             dtype: The precision, as in `devices.resolve_device`.
-            offload: Keep components (`model`) or layers (`sequential`) in CPU memory until the GPU
-                needs them.
+            offload: Keep components (`model`), transformer blocks (`group`) or layers
+                (`sequential`) in CPU memory until the GPU needs them.
             without: Components to skip.
             on_device: If False, leave the pipeline on the CPU, in the target device's dtype.
+            vae_tiling: Run the VAE of a third-party backbone in tiles.
+            fp8: Store the unquantized transformers of a third-party backbone in fp8.
 
         Raises:
             UserError: If the model cannot be loaded or cannot run on the device.
@@ -293,13 +325,18 @@ class ModelInfo:
         if dtype == "auto" and precision == "float16":
             precision = self.spec.half_dtype
         from demo_t2v.model_zoo.loading import (  # imports torch and diffusers
+            load_backbone,
             load_folder,
             move_to_device,
         )
 
-        pipeline: DemoPipeline = load_folder(
-            self.folder, self.base, self.kind, device, precision, offload, without
-        )
+        pipeline: DemoPipeline
+        if self.is_demo:
+            pipeline = load_folder(
+                self.folder, self.base, self.kind, device, precision, offload, without
+            )
+        else:
+            pipeline = load_backbone(self, device, precision, offload, without, vae_tiling, fp8)
         if on_device:
             move_to_device(pipeline, device, offload)
         return pipeline
@@ -340,6 +377,24 @@ def check_pipeline_class(
     if demo_only and spec is not DEMO:
         raise ModelError(f"{name} is a {spec.pipeline_class}, but a DEMO model is required.")
     check_versions(spec.family, spec.min_versions)
+
+
+def check_options(spec: BackboneSpec, config: InferenceConfig) -> None:
+    """Raise ConfigError if `config` sets an option that the backbone does not support."""
+    if isinstance(config, ResolvedConfig):  # already checked, and now holds the model's defaults
+        return
+    for key in spec.unsupported_options:
+        is_set = getattr(config, key) != InferenceConfig.model_fields[key].default
+        if is_set and key not in _IGNORED_OPTIONS:
+            families = {s.family for s in SPECS.values() if key not in s.unsupported_options}
+            raise ConfigError(
+                f"{config.model} does not support `{key}`. Remove the option or use a "
+                f"{' or '.join(sorted(families))} model."
+            )
+    if config.offload == "group" and spec.denoiser not in TRANSFORMERS:
+        raise ConfigError(
+            f"{config.model} does not support --offload group. Use --offload model or sequential."
+        )
 
 
 def read_defaults(folder: Path) -> ModelDefaults:

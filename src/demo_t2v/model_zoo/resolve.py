@@ -5,12 +5,14 @@ from __future__ import annotations
 import errno
 import json
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
+from demo_t2v.backbones.specs import get_spec
+from demo_t2v.config import InferenceConfig
 from demo_t2v.core.atomic_io import describe_broken_link, path_exists
 from demo_t2v.loaders.model_folder import (
     DEFAULT_MODEL,
@@ -20,7 +22,8 @@ from demo_t2v.loaders.model_folder import (
 )
 from demo_t2v.model_zoo.checkpoint_cache import get_cached_checkpoint
 from demo_t2v.model_zoo.fingerprint import get_cache_root, get_cached_folder, short_hash
-from demo_t2v.model_zoo.model import Dtype, ModelInfo, check_pipeline_class
+from demo_t2v.model_zoo.foreign_layouts import check_local_layout
+from demo_t2v.model_zoo.model import Dtype, ModelInfo, check_options, check_pipeline_class
 from demo_t2v.model_zoo.readers import HUB_ID as HUB_ID
 from demo_t2v.model_zoo.readers import OFFICIAL_REPOSITORIES, read_json_object
 from demo_t2v.model_zoo.readers import is_official as is_official
@@ -71,21 +74,74 @@ def resolve(
     """
     demo_only = demo_only or to_train
     check = partial(check_pipeline_class, name, demo_only=demo_only, from_image=from_image)
+    folder = _find_folder(name, check, device, "float32" if to_train else dtype, to_train)
+    model = ModelInfo.read(name, folder, demo_only)
+    if model.base is None or not to_train:
+        return model
+    from demo_t2v.model_zoo.adapted import materialize_adapted_model
+
+    return ModelInfo.read(name, materialize_adapted_model(model))
+
+
+def resolve_for_config(config: InferenceConfig) -> ModelInfo:
+    """Look up the model of an inference config, together with its LoRAs and transformer files.
+
+    The options, LoRAs and transformer files of a third-party backbone are validated before its
+    weights are downloaded, and replaced transformers are not downloaded at all.
+
+    Args:
+        config: The generation settings.
+
+    Returns:
+        The model, without any weights loaded.
+
+    Raises:
+        UserError: If the model or a file does not exist, or if they do not fit the options.
+        ConnectionError: If the Hub is unreachable.
+    """
+    name, inspected = config.model, dict[Path, ModelInfo]()
+
+    def check(index: Mapping[str, Any]) -> None:
+        check_pipeline_class(name, index, from_image=config.image is not None)
+        check_options(get_spec(index), config)
+
+    def inspect(folder: Path) -> None:
+        if get_spec(read_json_object(folder / "model_index.json")).motion_pipeline is not None:
+            model = ModelInfo.read(name, folder)
+            model.complete(config)
+            inspected[folder] = model.with_custom_weights(config)
+
+    folder = _find_folder(
+        name, check, config.device, config.dtype, False, config.transformer_files, inspect
+    )
+    return inspected.get(folder) or ModelInfo.read(name, folder).with_custom_weights(config)
+
+
+def _find_folder(
+    name: str,
+    check: Callable[[Mapping[str, Any]], None],
+    device: str,
+    dtype: Dtype,
+    to_train: bool,
+    replaced: Collection[str] = (),
+    inspect: Callable[[Path], None] | None = None,
+) -> Path:
+    """Return a model's folder. `check` receives the index; see `download` for the rest."""
     folder = built_in_folder(name) or Path(name)
     if name and (folder / "model_index.json").is_file():
         check(read_json_object(folder / "model_index.json"))
-    elif name and is_training_output(folder):
+        return folder
+    if name and is_training_output(folder):
         check({"_class_name": "DemoPipeline"})
-        folder = resolve_training_output(folder, to_train)
-    elif is_official(name):
+        return resolve_training_output(folder, to_train)
+    check_local_layout(name, folder)
+    if is_official(name):
         check({"_class_name": "DemoPipeline"})
         folder = _convert_cached(name, to_train)
     elif not path_exists(folder) and HUB_ID.fullmatch(name):
         from demo_t2v.model_zoo.hub_download import download
 
-        folder = download(
-            name, {"model_index.json": check}, device, "float32" if to_train else dtype
-        )
+        folder = download(name, {"model_index.json": check}, device, dtype, replaced, inspect)
     else:
         remedy = (
             f"use a built-in model such as `{DEFAULT_MODEL}`, a folder with model_index.json, or "
@@ -105,12 +161,7 @@ def resolve(
             problem = "is a training run without a checkpoint"
             remedy = "wait for its first checkpoint, or stop the run with Ctrl-C to save one"
         raise ModelError(f"The model {name!r} {problem}. {remedy[0].upper()}{remedy[1:]}.")
-    model = ModelInfo.read(name, folder, demo_only)
-    if model.base is None or not to_train:
-        return model
-    from demo_t2v.model_zoo.adapted import materialize_adapted_model
-
-    return ModelInfo.read(name, materialize_adapted_model(model))
+    return folder
 
 
 def resolve_training_output(path: Path, to_train: bool = False, base: Path | None = None) -> Path:

@@ -364,7 +364,8 @@ class GenerationRequest:
         # Always name the model. Without `--model`, the CLI would choose one from the prompt.
         options["model"] = base.model
         default = InferenceConfig()
-        for name in ("lora", *ADVANCED, "device", "dtype", "motion_word"):
+        weights = ("lora", "lora_strength", "lora_expert", "transformer", "transformer_2")
+        for name in (*weights, *ADVANCED, "device", "dtype", "motion_word"):
             if (value := getattr(base, name)) != getattr(default, name):
                 options.setdefault(name, value)
         for name in dict.fromkeys(("model", *SETTINGS, "motion_prompt", *options)):
@@ -399,7 +400,7 @@ def _format_option(name: str, value: Any) -> Iterator[str]:
             yield from (option, str(value))
         case float():
             yield from (option, f"{value:g}")
-        case (float(low), float(high)):
+        case (float(low), float(high)) if name != "lora_strength":
             yield f"{option}={low:g}-{high:g}"
         case str():
             yield f"{option}={value}"

@@ -19,7 +19,7 @@ from demo_t2v.inference.pipeline_calls import set_sampler
 from demo_t2v.inference.runner import Runner
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 from demo_t2v.model_zoo.model import get_model_info
-from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.model_zoo.resolve import resolve_for_config
 from demo_t2v.web.page import build_page
 from demo_t2v.web.proxies import bypass_proxies
 from demo_t2v.web.routing import SELECTABLE_MODELS
@@ -64,7 +64,7 @@ def open_session(
 
 def _load_model(config: InferenceConfig) -> ServedModel:
     """Load a model with its default scheduler and no feature cache. Each request sets both."""
-    model = resolve(config.model, device=config.device, dtype=config.dtype)
+    model = resolve_for_config(config)
     runner = Runner.load(model, config.model_copy(update={"scheduler": None, "cache": None}))
     return ServedModel.from_pipeline(runner.pipeline, config)
 

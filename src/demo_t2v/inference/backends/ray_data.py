@@ -21,6 +21,7 @@ from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.extras import install_command
 from demo_t2v.core.launch import world_size
+from demo_t2v.core.messages import log_once
 from demo_t2v.inference.backends.processes import create_marker_file
 from demo_t2v.inference.folders import open_folder
 from demo_t2v.inference.jobs import Job, Outcome, batch_by_size
@@ -28,8 +29,8 @@ from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.runner import Runner
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.convert.files import OfficialFiles
-from demo_t2v.model_zoo.memory import limit_to_device, select_plan
-from demo_t2v.model_zoo.resolve import is_official, resolve
+from demo_t2v.model_zoo.memory import get_plan_settings, limit_to_device, select_plan
+from demo_t2v.model_zoo.resolve import is_official, resolve_for_config
 
 
 class Worker:
@@ -54,12 +55,14 @@ class Worker:
             new: The driver's `OutputFolder.new`.
             pictures: Ray object references to the input images, which may live on another node.
         """
-        model = resolve(config.model, device=config.device, dtype=config.dtype)
+        model = resolve_for_config(config)
         config = limit_to_device(model, model.complete(config), len(jobs))
-        plan, _ = select_plan(model, config, len(jobs))
+        plan, summary = select_plan(model, config, len(jobs))
+        if plan_settings := get_plan_settings(plan, config):
+            log_once(summary)
         self.batches = batch_by_size(jobs, config.batch_size)
         self.runner = Runner.load(model, config, plan, jobs)
-        self.folder = open_folder(*folder).with_settings(dtype=self.runner.dtype)
+        self.folder = open_folder(*folder).with_settings(dtype=self.runner.dtype, **plan_settings)
         self.folder.names.update(names)
         self.folder.new.update(new)
         self.folder.prepare()
@@ -175,10 +178,10 @@ def make_paths_absolute(config: InferenceConfig) -> InferenceConfig:
         return str(Path(name).resolve()) if Path(name).exists() else name
 
     changes: dict[str, Any] = {
-        key: absolute(name) for key in ("lora", "image") if (name := getattr(config, key))
+        key: absolute(names) if isinstance(names, str) else tuple(map(absolute, names))
+        for key in ("lora", "image", "motion_word", *config.transformer_files)
+        if (names := getattr(config, key))
     }
-    if config.motion_word:
-        changes["motion_word"] = tuple(map(absolute, config.motion_word))
     if is_official(config.model) and (files := OfficialFiles.find(Path(config.model))):
         changes["model"] = ",".join(str(file.resolve()) for file in files)
     elif config.model not in BUILT_IN:  # built-in names take precedence over folders

@@ -1,0 +1,33 @@
+"""Rename the weights of third-party transformers from their authors' layout to diffusers'."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+import torch
+from diffusers.loaders.single_file_model import SINGLE_FILE_LOADABLE_CLASSES
+from torch import nn
+
+_EXTRA_RENAMES: Final = {
+    "prompt_adaln_single": "prompt_adaln",
+    "text_embedding_projection.": "connectors.",
+    "aggregate_embed": "text_proj_in",
+}
+"""LTX-2 names that diffusers converts in LoRAs, but not in single-file checkpoints."""
+
+
+def convert_keys(transformer: nn.Module, keys: Iterable[str]) -> dict[str, str]:
+    """Map original state dict keys to diffusers keys, omitting those that diffusers discards."""
+    convert = SINGLE_FILE_LOADABLE_CLASSES[type(transformer).__name__]["checkpoint_mapping_fn"]
+    # The converters rename a state dict, so each key is traced through a placeholder tensor.
+    placeholders = {key: torch.empty(1, 1, 1, 1) for key in keys}
+    sources = {id(tensor): key for key, tensor in placeholders.items()}
+    names = {}
+    for key, tensor in convert(checkpoint=dict(placeholders)).items():
+        renamed = key
+        for old, new in _EXTRA_RENAMES.items():
+            renamed = renamed.replace(old, new)
+        if id(tensor) in sources:
+            names[sources[id(tensor)]] = renamed
+    return names

@@ -1,0 +1,222 @@
+"""Read LoRAs for third-party transformers, check them against the model, and load them with peft.
+
+diffusers loads a LoRA with unknown key names as a no-op and silently drops some tensors. This
+module therefore matches each layer itself. The supported key layouts are:
+
+- diffusers: `transformer.blocks.0.attn1.to_q.lora_A.weight`, with alpha in the metadata.
+- ComfyUI, lightx2v and Lightricks: `diffusion_model.blocks.0.self_attn.q.lora_down.weight` or
+  `lora_A.weight`, optionally with `alpha` or the bias and weight differences `diff_b` and `diff`.
+- kohya (musubi-tuner): `lora_unet_blocks_0_self_attn_q.lora_down.weight`, with `alpha`.
+- DiffSynth-Studio: `blocks.0.self_attn.q.lora_A.default.weight`.
+- peft: `base_model.model.blocks.0.attn1.to_q.lora_A.weight`, with alpha in `adapter_config.json`.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import warnings
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+from safetensors import SafetensorError, safe_open
+from torch import Tensor, nn
+
+from demo_t2v.core.messages import log_once
+from demo_t2v.core.text_files import read_json
+from demo_t2v.loaders.file_sources import PEFT_CONFIG
+from demo_t2v.loaders.lora_files import METADATA
+from demo_t2v.loaders.model_folder import ModelError
+from demo_t2v.loaders.original_keys import convert_keys
+
+TRANSFORMER: Final = "transformer"
+_KEY: Final = re.compile(
+    r"(?:base_model\.model\.|pipe\.dit\.|model\.|diffusion_model\.|transformer\.|lora_unet_+)*"
+    r"(?P<layer>.+?)\.(?P<part>lora[._](?:A|B|down|up)(?:\.default)?\.(?:weight|bias)|alpha|diff_b|diff)"
+)
+_PARTS: Final = {"lora.": "lora_", "_down": "_A", "_up": "_B", ".default": ""}
+_DOWN, _UP, _BIAS = "lora_A.weight", "lora_B.weight", "lora_B.bias"
+_BLOCK: Final = re.compile(r"\w*blocks\.\d+")
+_KOHYA_SEPARATOR: Final = re.compile(r"_(?=\d)|(?<=\d)_|(?<=attn)_|(?<=^head)_|(?<=^img_emb)_")
+"""The underscores in a kohya layer name that replace dots in Wan's original names."""
+
+Parts = dict[str, Tensor]
+"""The tensors of one layer, such as `lora_A.weight` and `alpha`."""
+
+
+def read_transformer_lora(
+    file: Path, networks: Mapping[str, Any], model_name: str
+) -> dict[str, dict[str, Tensor]]:
+    """Read a LoRA as one peft state dict per component, with alpha folded into the weights.
+
+    Logs a warning for tensors that cannot be applied.
+
+    Args:
+        file: A safetensors file.
+        networks: The components that accept LoRAs, including `transformer`. They may be on the meta
+            device and must not have LoRAs yet.
+        model_name: The name of the model, for messages.
+
+    Raises:
+        ModelError: If the file is corrupt, has no effect, or was trained for another model.
+    """
+    tensors, settings = _read_file(file)
+    layers, ignored = _group_by_layer(tensors)
+    targets = _match_layers(layers, networks)
+    trained = [name for name, parts in layers.items() if parts.keys() & {_DOWN, _UP}]
+    unmatched = [name for name in trained if name not in targets]
+    if not trained:
+        raise ModelError(
+            f"{file} contains no LoRA weights (lora_A/lora_B or lora_down/lora_up). LoKr and LoHa "
+            "are not supported; pass a full checkpoint with --transformer."
+        )
+
+    def mismatch(reason: str) -> ModelError:
+        return ModelError(
+            f"The LoRA {file} does not match {model_name} ({reason}). Pass the model that it was "
+            "trained for with --model."
+        )
+
+    modules = dict(networks[TRANSFORMER].named_modules())
+    for name in unmatched:
+        block = _BLOCK.match(_KOHYA_SEPARATOR.sub(".", name))
+        if 2 * len(unmatched) > len(trained) or (block and block[0] not in modules):
+            raise mismatch(f"the model lacks {len(unmatched)} of its layers, such as {name}")
+    states: dict[str, dict[str, Tensor]] = defaultdict(dict)
+    for name, parts in layers.items():
+        if name not in targets or not parts.keys() & {_DOWN, _UP, "diff"}:
+            ignored |= {f"{name}.{part}": parts[part] for part in parts.keys() - {"alpha"}}
+            continue
+        component, path = targets[name]
+        layer = networks[component].get_submodule(path)
+        if not parts.keys() & {_DOWN, _UP} and not isinstance(layer, nn.Linear):
+            ignored |= {f"{name}.{part}": tensor for part, tensor in parts.items()}
+            continue
+        try:
+            weights = _convert_layer(parts, layer, settings.get(component, {}), path)
+        except ValueError as error:
+            raise mismatch(f"{name}: {error}") from None
+        states[component] |= {f"{path}.{part}": tensor for part, tensor in weights.items()}
+    applied = [tensor for state in states.values() for key, tensor in state.items() if "_B." in key]
+    if not any(tensor.count_nonzero() for tensor in applied):
+        raise ModelError(f"The LoRA {file} has no effect, because it is untrained (all zeros).")
+    if lost := sorted(key for key, tensor in ignored.items() if tensor.float().count_nonzero()):
+        log_once(
+            f"{file}: Ignoring {len(lost)} of {len(tensors)} tensors that cannot be applied to "
+            f"{model_name}, such as {lost[0]}."
+        )
+    return states
+
+
+def add_lora(network: Any, state: Mapping[str, Tensor], adapter_name: str) -> None:
+    """Add a state dict from `read_transformer_lora` to a component, without merging it."""
+    has_bias = any(key.endswith(_BIAS) for key in state)
+    weights = {}
+    for path in (key.removesuffix(f".{_DOWN}") for key in state if key.endswith(_DOWN)):
+        base = network.get_submodule(path).weight
+        dtype = base.dtype if base.is_floating_point() else network.dtype
+        weights |= {f"{path}.{part}": state[f"{path}.{part}"].to(dtype) for part in (_DOWN, _UP)}
+        if has_bias:  # peft requires a bias for all layers or for none
+            zeros = torch.zeros(len(state[f"{path}.{_UP}"]))
+            weights[f"{path}.{_BIAS}"] = state.get(f"{path}.{_BIAS}", zeros).to(dtype)
+    with warnings.catch_warnings():  # peft warns about every LoRA after the first
+        warnings.filterwarnings("ignore", "Already found a `peft_config` attribute")
+        network.load_lora_adapter(
+            weights, prefix=None, adapter_name=adapter_name, low_cpu_mem_usage=True
+        )
+
+
+def _read_file(file: Path) -> tuple[dict[str, Tensor], dict[str, dict[str, Any]]]:
+    """Return a file's tensors and the peft settings of each component."""
+    try:
+        with safe_open(file, framework="pt") as stored:
+            tensors = {key: stored.get_tensor(key) for key in stored.keys()}  # noqa: SIM118
+            metadata = dict(json.loads((stored.metadata() or {}).get(METADATA, "{}")))
+    except (SafetensorError, OSError, ValueError, TypeError):
+        raise ModelError(
+            f"{file} is truncated or is not a LoRA safetensors file. Download it again."
+        ) from None
+    config = file.with_name(PEFT_CONFIG)
+    if not metadata and file.stem == "adapter_model" and config.is_file():
+        metadata = read_json(config)
+        if not isinstance(metadata, dict):
+            raise ModelError(f"{config} must contain a JSON object of peft settings.")
+    settings: dict[str, dict[str, Any]] = defaultdict(dict)
+    for key, value in metadata.items():
+        component, _, name = key.rpartition(".")
+        settings[component or TRANSFORMER][name] = value
+    return tensors, settings
+
+
+def _group_by_layer(tensors: Mapping[str, Tensor]) -> tuple[dict[str, Parts], dict[str, Tensor]]:
+    """Return the tensors of each layer under peft's names, and the unrecognized tensors."""
+    layers: dict[str, Parts] = defaultdict(dict)
+    unknown = {}
+    for key, tensor in tensors.items():
+        if match := _KEY.fullmatch(key):
+            part = match["part"]
+            for old, new in _PARTS.items():
+                part = part.replace(old, new)
+            layers[match["layer"]][part] = tensor
+        else:
+            unknown[key] = tensor
+    return layers, unknown
+
+
+def _match_layers(
+    names: Collection[str], networks: Mapping[str, Any]
+) -> dict[str, tuple[str, str]]:
+    """Map the layer names in a file to the component and path of an adaptable layer."""
+    known = {}
+    for component, network in networks.items():
+        prefix = "" if component == TRANSFORMER else f"{component}."
+        for path, layer in network.named_modules():
+            if isinstance(layer, nn.Linear | nn.Conv3d):
+                known[f"{prefix}{path}".replace(".", "_")] = component, path
+    keys = {name: name if "." in name else _KOHYA_SEPARATOR.sub(".", name) for name in names}
+    converted = convert_keys(networks[TRANSFORMER], (f"{key}.weight" for key in keys.values()))
+    targets = {}
+    for name, key in keys.items():
+        for candidate in (name, converted.get(f"{key}.weight", "").removesuffix(".weight")):
+            if target := known.get(candidate.replace(".", "_")):
+                targets[name] = target
+                break
+    return targets
+
+
+def _convert_layer(parts: Parts, layer: Any, settings: Mapping[str, Any], path: str) -> Parts:
+    """Return a layer's scaled peft weights, or raise ValueError if they do not fit `layer`."""
+    if not parts.keys() & {_DOWN, _UP}:  # a weight difference is a LoRA of full rank
+        parts = parts | {_DOWN: parts["diff"], _UP: torch.eye(len(parts["diff"]))}
+    if not parts.keys() >= {_DOWN, _UP}:
+        raise ValueError("one of the two LoRA matrices is missing")
+    down, up = parts[_DOWN], parts[_UP]
+    is_linear = isinstance(layer, nn.Linear)
+    # Quantized weights do not have their logical shape.
+    expected = [layer.out_features, layer.in_features] if is_linear else [*layer.weight.shape]
+    shape = [*up.shape[:1], *down.shape[1:]]
+    if shape != expected or up.shape[1:2] != down.shape[:1]:
+        raise ValueError(f"the LoRA has shape {shape}, but the layer has shape {expected}")
+    scale = _get_scale(parts, settings, path)
+    weights = {_DOWN: down if scale == 1 else down.float() * scale, _UP: up}
+    if (bias := parts.get(_BIAS, parts.get("diff_b"))) is not None:
+        if [*bias.shape] != expected[:1]:
+            raise ValueError(f"the bias has shape {[*bias.shape]} instead of {expected[:1]}")
+        weights[_BIAS] = bias.float() * (scale if _BIAS in parts else 1)
+    return weights
+
+
+def _get_scale(parts: Parts, settings: Mapping[str, Any], path: str) -> float:
+    """Return alpha / rank (arXiv 2106.09685, section 4.1). Alpha defaults to the rank."""
+    from peft.utils.other import get_pattern_key
+
+    rank = len(parts[_DOWN])
+    if "alpha" in parts:
+        return float(parts["alpha"]) / rank
+    alphas = settings.get("alpha_pattern") or {}
+    alpha = alphas.get(get_pattern_key(alphas, path), settings.get("lora_alpha", rank))
+    return float(alpha) / (math.sqrt(rank) if settings.get("use_rslora") else rank)

@@ -1,0 +1,151 @@
+"""Find, validate and apply the LoRAs and single-file transformers of a third-party backbone.
+
+Validation needs only the model's config files, so it runs before the weights are downloaded.
+Importing this module imports torch.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+from diffusers.loaders import PeftAdapterMixin
+
+from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.config.inference import TRANSFORMERS, LoraOptions, flag
+from demo_t2v.core.extras import install_command
+from demo_t2v.core.messages import log_once
+from demo_t2v.loaders.file_sources import find_file
+from demo_t2v.loaders.lora import require_peft
+from demo_t2v.loaders.model_folder import ModelError, components
+from demo_t2v.loaders.single_file import SingleFile, inspect_single_file, load_single_file
+from demo_t2v.loaders.transformer_lora import TRANSFORMER, add_lora, read_transformer_lora
+from demo_t2v.model_zoo.model import ModelInfo
+from demo_t2v.model_zoo.readers import read_json_object
+
+_EXPERTS: Final = {"high": TRANSFORMERS[:1], "low": TRANSFORMERS[1:], "both": TRANSFORMERS}
+
+
+@dataclass(frozen=True)
+class Lora:
+    """A validated LoRA."""
+
+    file: Path
+    strength: float
+    parameters: Mapping[str, int]
+    """The number of parameters that the LoRA adds to each component."""
+
+
+def attach_custom_weights(model: ModelInfo, config: InferenceConfig) -> ModelInfo:
+    """Return `model` with the LoRAs and transformer files of `config`, downloading them if needed.
+
+    Raises:
+        UserError: If a file is missing, corrupt or made for another model, if the model lacks the
+            requested expert, or if a required package is not installed.
+        ConnectionError: If a file is on the Hub and the Hub is unreachable.
+    """
+    _check_options(model, config)
+    networks = _build_empty_networks(model)
+    loras = tuple(_inspect_lora(model, options, networks) for options in config.loras)
+    files: dict[str, SingleFile] = {}
+    for name, source in config.transformer_files.items():
+        path = find_file(source, "transformer file", (".gguf", ".safetensors"))
+        if path.suffix == ".gguf":
+            _check_gguf_support(config)
+        files[name] = inspect_single_file(path, networks[name], model.name)
+    return replace(model, loras=loras, single_files=files)
+
+
+def load_transformers(model: ModelInfo, dtype: torch.dtype) -> dict[str, Any]:
+    """Load the transformers of `model` that come from single files."""
+    transformer_class = getattr(import_module("diffusers"), model.spec.denoiser_class)
+    return {
+        name: load_single_file(file, transformer_class, model.components / name, dtype)
+        for name, file in model.single_files.items()
+    }
+
+
+def apply_loras(pipeline: Any, model: ModelInfo) -> None:
+    """Load the LoRAs of `model` into its pipeline. Call this before fp8 casting and offloading."""
+    empty_networks = _build_empty_networks(model) if model.loras else {}
+    strengths: dict[str, dict[str, float]] = defaultdict(dict)
+    for number, lora in enumerate(model.loras):
+        states = read_transformer_lora(lora.file, empty_networks, model.name)
+        for name in lora.parameters:
+            state = states[TRANSFORMER if name in TRANSFORMERS else name]
+            add_lora(getattr(pipeline, name), state, f"lora_{number}")
+            strengths[name][f"lora_{number}"] = lora.strength
+    for name, adapters in strengths.items():
+        getattr(pipeline, name).set_adapters([*adapters], [*adapters.values()])
+
+
+def _check_options(model: ModelInfo, config: InferenceConfig) -> None:
+    """Reject everything that can be detected without downloading a file."""
+    if len(model.transformers) == 1:
+        for key, is_set in (
+            ("transformer_2", config.transformer_2 is not None),
+            ("lora_expert", any(lora.expert in ("high", "low") for lora in config.loras)),
+        ):
+            if is_set:
+                raise ConfigError(
+                    f"{model.name} has a single transformer, not a high-noise and a low-noise "
+                    f"expert. Remove {flag(key)} or use a Wan 2.2 A14B model."
+                )
+    elif config.loras and config.lora_expert is None:
+        log_once(
+            f"Each LoRA is applied to both experts of {model.name}. If a LoRA was trained for one "
+            "expert, add --lora-expert high or --lora-expert low."
+        )
+    if config.loras:
+        require_peft()
+    sources = config.transformer_files.values()
+    if any(".gguf" in source for source in sources):
+        _check_gguf_support(config)
+    if sources and not find_spec("accelerate"):
+        raise ModelError("--transformer requires accelerate. Run `pip install accelerate`.")
+
+
+def _check_gguf_support(config: InferenceConfig) -> None:
+    if not (find_spec("gguf") and find_spec("accelerate")):
+        raise ModelError(
+            f"GGUF files require gguf and accelerate. Install them with: {install_command('gguf')}"
+        )
+    if config.offload == "sequential":
+        raise ConfigError("GGUF files do not support --offload sequential. Use --offload group.")
+
+
+def _build_empty_networks(model: ModelInfo) -> dict[str, Any]:
+    """Build the components that accept LoRAs on the meta device."""
+    networks = {}
+    for name, library, kind in components(model.index):
+        if name not in model.spec.networks or library == "transformers":
+            continue
+        module = library if library == "diffusers" else f"diffusers.pipelines.{library}"
+        try:
+            network_class = getattr(import_module(module), kind)
+        except (ImportError, AttributeError):
+            raise ModelError(
+                f"{model.name} needs {kind}, which the installed diffusers lacks. Run "
+                "`pip install -U diffusers`."
+            ) from None
+        if issubclass(network_class, PeftAdapterMixin):
+            config = read_json_object(model.components / name / "config.json")
+            with torch.device("meta"):
+                networks[name] = network_class.from_config(config)
+    return networks
+
+
+def _inspect_lora(model: ModelInfo, options: LoraOptions, networks: Mapping[str, Any]) -> Lora:
+    file = find_file(options.source, "LoRA", (".safetensors",))
+    parameters = {}
+    for component, state in read_transformer_lora(file, networks, model.name).items():
+        names = _EXPERTS[options.expert or "both"] if component == TRANSFORMER else (component,)
+        count = sum(tensor.numel() for tensor in state.values())
+        parameters |= {name: count for name in names if name in networks}
+    return Lora(file, options.strength, parameters)

@@ -1,0 +1,41 @@
+"""Group offloading for third-party backbones. Importing this module imports torch."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from diffusers.hooks import apply_group_offloading
+
+from demo_t2v.backbones.activations import TEXT_ENCODER
+from demo_t2v.config.inference import TRANSFORMERS
+
+
+def enable_group_offload(pipeline: Any, device: torch.device) -> None:
+    """Keep the weights in CPU memory, and move each part to `device` only while it runs.
+
+    The transformers move one block at a time, and the text encoder one layer at a time. The other
+    components move as a whole, because a VAE runs once per tile and latent frame.
+    """
+    from accelerate import cpu_offload_with_hook  # optional
+
+    hooks: list[Any] = []
+
+    def offload_whole_components(*_: Any) -> None:
+        for hook in hooks:
+            hook.offload()
+
+    order = pipeline.model_cpu_offload_seq.split("->")
+    for name in dict.fromkeys([*order, *pipeline.components]):
+        network = getattr(pipeline, name, None)
+        if not isinstance(network, torch.nn.Module):
+            continue
+        if name in TRANSFORMERS:
+            apply_group_offloading(network, device, num_blocks_per_group=1)
+        elif name == TEXT_ENCODER:
+            apply_group_offloading(network, device, offload_type="leaf_level")
+        else:
+            previous = hooks[-1] if hooks else None
+            hooks.append(cpu_offload_with_hook(network, device, prev_module_hook=previous)[1])
+            continue
+        network.register_forward_pre_hook(offload_whole_components)

@@ -1,0 +1,261 @@
+"""`--lora` with Wan, LTX-Video and LTX-2."""
+
+import copy
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from diffusers import DiffusionPipeline, LTXPipeline, WanPipeline
+from safetensors.torch import load_file, save_file
+
+from demo_t2v.config import ConfigError, InferenceConfig, load
+from demo_t2v.config.inference import LoraOptions
+from demo_t2v.core.messages import log_once
+from demo_t2v.loaders import lora as demo_lora
+from demo_t2v.loaders.model_folder import ModelError
+from demo_t2v.loaders.transformer_lora import add_lora, read_transformer_lora
+from demo_t2v.model_zoo.resolve import resolve_for_config
+from helpers import in_process
+from helpers.backbone_runs import FLAGS, load_runner, run, run_diffusers, save_wan, wide_transformer
+from helpers.community_files import RANK, lora_tensors, random_lora, save_lora
+from helpers.program import assert_one_line
+from helpers.tiny_ltx2 import save_ltx2
+from helpers.tiny_video_models import ltx_components, wan_components
+
+
+@pytest.fixture(scope="module")
+def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    root = tmp_path_factory.mktemp("loras")
+    save_wan(root / "a14b")
+    save_wan(root / "wan", experts=1)
+    for seed, name in enumerate(("high", "low", "style")):
+        file = root / f"{name}.safetensors"
+        save_lora(file, wide_transformer(), seed, layout="lightx2v", alpha=2.0)
+    return root
+
+
+@pytest.fixture(autouse=True)
+def _repeat_warnings() -> None:
+    log_once.cache_clear()
+
+
+def predict(transformer: Any) -> torch.Tensor:
+    generator = torch.Generator().manual_seed(0)
+    latents, text = (torch.randn(s, generator=generator) for s in ((1, 4, 2, 4, 4), (1, 3, 16)))
+    with torch.no_grad():
+        prediction: torch.Tensor = transformer(latents, torch.tensor([500]), text).sample
+    return prediction
+
+
+def with_lora(transformer: Any, file: Path) -> Any:
+    adapted = copy.deepcopy(transformer)
+    state = read_transformer_lora(file, {"transformer": transformer}, "wan")["transformer"]
+    add_lora(adapted, state, "test")
+    return adapted
+
+
+def with_diffusers_lora(transformer: Any, file: Path) -> Any:
+    pipeline = WanPipeline(None, None, None, None, copy.deepcopy(transformer))
+    pipeline.load_lora_weights(file)
+    return pipeline.transformer
+
+
+@pytest.mark.parametrize("layout", ["diffusers", "comfy", "lightx2v", "kohya", "diffsynth", "peft"])
+def test_each_key_layout_equals_the_merged_weights(tmp_path: Path, layout: str) -> None:
+    """Each layout stores alpha = rank / 2 in its own way, if it can store alpha at all."""
+    transformer, file = wide_transformer(), tmp_path / "adapter_model.safetensors"
+    lora, alpha = random_lora(transformer), RANK / 2
+    settings = {"r": RANK, "lora_alpha": alpha, "target_modules": [*lora]}
+    metadata = {f"transformer.{key}": value for key, value in settings.items()}
+    save_file(
+        lora_tensors(transformer, lora, layout, alpha if layout in ("lightx2v", "kohya") else None),
+        file,
+        {"lora_adapter_metadata": json.dumps(metadata)} if layout == "diffusers" else None,
+    )
+    if layout == "peft":
+        (tmp_path / "adapter_config.json").write_text(json.dumps(settings))
+    merged, scale = copy.deepcopy(transformer), 1 if layout in ("comfy", "diffsynth") else 0.5
+    for name, (down, up) in lora.items():
+        merged.get_submodule(name).weight.data += scale * up @ down
+    prediction = predict(with_lora(transformer, file))
+    torch.testing.assert_close(prediction, predict(merged), rtol=0, atol=1e-4)
+    assert (prediction - predict(transformer)).abs().max() > 0.05
+    if layout not in ("diffsynth", "peft"):  # diffusers loads these two as a no-op
+        assert torch.equal(prediction, predict(with_diffusers_lora(transformer, file)))
+
+
+def test_extracted_lora_with_differences_equals_diffusers(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """lightx2v's files also hold bias, head, norm and modulation differences, and I2V layers."""
+    transformer, file = wide_transformer(), tmp_path / "lightx2v.safetensors"
+    lora = random_lora(transformer, pattern="blocks|embedder")
+    tensors = lora_tensors(transformer, lora, "lightx2v")
+    for key in [key for key in tensors if "lora_up" in key]:
+        tensors[key.replace("lora_up.weight", "diff_b")] = torch.randn(len(tensors[key])) / 4
+    extra = {"head.head.diff": torch.randn(16, 32) / 4, "head.head.diff_b": torch.randn(16)}
+    extra |= {"blocks.0.norm3.diff": torch.zeros(32), "blocks.0.diff_m": torch.ones(1, 6, 32)}
+    tensors |= {f"diffusion_model.{key}": value for key, value in extra.items()}
+    save_file(tensors, file)
+    expected = predict(with_diffusers_lora(transformer, file))
+    for part, shape in (("down", (RANK, 32)), ("up", (32, RANK))):
+        tensors[f"diffusion_model.blocks.0.cross_attn.k_img.lora_{part}.weight"] = torch.ones(shape)
+    save_file(tensors, file)
+    assert torch.equal(predict(with_lora(transformer, file)), expected)
+    assert f"Ignoring 3 of {len(tensors)} tensors that cannot be applied to wan" in caplog.text
+
+
+@pytest.mark.parametrize("fp8", [False, True])
+def test_four_step_recipe_equals_diffusers(root: Path, fp8: bool) -> None:
+    """One LoRA per expert and one for both. With fp8, the LoRAs themselves keep their precision."""
+    files = [str(root / f"{name}.safetensors") for name in ("high", "low", "style")]
+    options = {"lora_expert": ["high", "low", "both"], "lora_strength": [1.0, 0.8, -0.3]}
+    runner = load_runner(root / "a14b", lora=files, fp8=fp8, **options)
+    pipeline = WanPipeline.from_pretrained(root / "a14b")
+    pipeline.load_lora_weights(files[0], "high")
+    pipeline.load_lora_weights(files[1], "low", load_into_transformer_2=True)
+    pipeline.load_lora_weights(files[2], "style")
+    pipeline.load_lora_weights(files[2], "style", load_into_transformer_2=True)
+    pipeline.set_adapters(["high", "low", "style"], options["lora_strength"])
+    calls: list[str] = []
+    for name, transformer in runner.pipeline.transformers.items():
+        transformer.register_forward_pre_hook(lambda *_, name=name: calls.append(name))
+        if fp8:
+            getattr(pipeline, name).enable_layerwise_casting(compute_dtype=torch.float32)
+        dtypes = {key: weight.dtype for key, weight in transformer.named_parameters()}
+        assert {dtype for key, dtype in dtypes.items() if "lora_" in key} == {torch.float32}
+        assert (torch.float8_e4m3fn in dtypes.values()) == fp8
+    assert np.array_equal(run(runner), run_diffusers(pipeline))
+    assert calls == ["transformer"] * 2 + ["transformer_2"] * 2
+
+
+@pytest.mark.parametrize("family", ["LTX-Video", "LTX-2"])
+def test_ltx_lora_equals_diffusers(tmp_path: Path, family: str) -> None:
+    """An LTX-2 LoRA may also adapt the text connectors."""
+    folder, file = tmp_path / "model", tmp_path / "lora.safetensors"
+    if family == "LTX-2":
+        save_ltx2(folder)
+    else:
+        LTXPipeline(**ltx_components()).save_pretrained(folder)
+    pipeline = DiffusionPipeline.from_pretrained(folder)
+    tensors = lora_tensors(pipeline.transformer, random_lora(pipeline.transformer))
+    if family == "LTX-2":
+        ((down, up),) = random_lora(pipeline.connectors, pattern="text_proj_in").values()
+        layer = "text_embedding_projection.aggregate_embed"
+        tensors |= {f"{layer}.lora_A.weight": down, f"{layer}.lora_B.weight": up}
+    save_file(tensors, file)
+    size = {"height": 64, "width": 64, "num_frames": 9, "num_inference_steps": 2}
+    runner = load_runner(folder, lora=str(file), lora_strength=0.5, **size)
+    frames = run(runner)
+    runner.pipeline.unload_lora_weights()
+    assert np.abs(frames - run(runner)).max() > 1e-3
+    runner.pipeline.load_lora_weights(file, "reference")
+    runner.pipeline.set_adapters("reference", 0.5)
+    assert np.array_equal(frames, run(runner))
+
+
+def test_manifest_records_each_lora(root: Path, caplog: pytest.LogCaptureFixture) -> None:
+    words = ("generate", "a car", "--model", "a14b", *FLAGS, "--out", "recorded", "--json")
+    words += ("--motion", "0: rises", "--motion", "3: falls", "--lora", "high.safetensors")
+
+    def generate(low: str, *flags: object) -> Any:
+        return in_process.run(root, *words, "--lora", f"{low}.safetensors", *flags)
+
+    experts = ("--lora-expert", "high", "--lora-expert", "low")
+    strengths = ("--lora-strength", 1, "--lora-strength", 0.5)
+    done = generate("low", *experts, *strengths)
+    assert done.returncode == 0, done.stderr
+    assert "both experts" not in caplog.text
+    settings = json.loads((root / "recorded/manifest.jsonl").read_text())["settings"]
+    assert settings["lora"] == ["high.safetensors", "low.safetensors"]
+    assert (settings["lora_strength"], settings["lora_expert"]) == ([1, 0.5], ["high", "low"])
+    assert len(set(settings["lora_hash"].split())) == 2
+    shutil.copy(root / "low.safetensors", root / "renamed.safetensors")
+    assert json.loads(generate("renamed", *experts, *strengths).stdout)["skipped"] == 1
+    for key, low, flags in (
+        ("lora [", "style", (*experts, *strengths)),
+        ("lora_strength", "low", experts),
+        ("lora_expert", "low", strengths),
+    ):
+        done = generate(low, *flags)
+        assert done.returncode == 2
+        assert f"was generated with {key}" in done.stderr
+    assert "Each LoRA is applied to both experts of a14b" in caplog.text
+
+
+def test_lora_options_accept_one_value_or_a_list(tmp_path: Path) -> None:
+    single = load(InferenceConfig, None, (), {"lora": ["a"], "lora_strength": [0.5]})
+    assert (single.lora, single.lora_strength) == ("a", 0.5)
+    file = tmp_path / "config.yaml"
+    file.write_text("lora: [a, b]\nlora_strength: 2\nlora_expert: [low, both]")
+    assert load(InferenceConfig, file).loras == [
+        LoraOptions("a", 2.0, "low"),
+        LoraOptions("b", 2.0, "both"),
+    ]
+    assert load(InferenceConfig, file, ["lora_strength=[1, 3]"]).lora_strength == (1, 3)
+    for override, message in (
+        ("lora_expert=high", "Expected one --lora-expert per --lora, but got 1 for 2"),
+        ("lora_strength=[1, 2, 3]", "Expected one --lora-strength per --lora, but got 3 for 2"),
+        ("lora_strength=[1, nan]", r"lora_strength\.1: Input should be a finite number"),
+        ("lora_expert=[low, middle]", "Input should be 'high', 'low' or 'both'"),
+    ):
+        with pytest.raises(ConfigError, match=message):
+            load(InferenceConfig, file, [override])
+
+
+def test_unusable_loras_are_rejected(root: Path, tmp_path: Path) -> None:
+    good, file = load_file(root / "style.safetensors"), tmp_path / "bad.safetensors"
+
+    def made_for(transformer: Any) -> dict[str, torch.Tensor]:
+        return lora_tensors(transformer, random_lora(transformer))
+
+    for tensors, message in (
+        (made_for(wan_components()["transformer"]), r"shape \[\d+, \d+\], but the layer has"),
+        (made_for(wide_transformer(num_layers=3)), r"lacks 10 of its layers, such as blocks\.2"),
+        (made_for(ltx_components()["transformer"]), "does not match .*wan .the model lacks 20"),
+        (wide_transformer().state_dict(), "contains no LoRA weights.*--transformer"),
+        ({"lora_unet_blocks_0_ffn_0.lokr_w1": torch.ones(2, 2)}, "LoKr and LoHa are not"),
+        ({key: value * ("up" not in key) for key, value in good.items()}, "has no effect"),
+        ({key: value for key, value in good.items() if "0.lora_up" not in key}, "is missing"),
+    ):
+        save_file(tensors, file)
+        with pytest.raises(ModelError, match=message):
+            resolve_for_config(InferenceConfig(model=str(root / "wan"), lora=str(file)))
+
+
+@pytest.mark.parametrize(
+    ("words", "line"),
+    [
+        ("--lora low.safetensors --lora-expert low", "wan has a single transformer, not a high"),
+        ("--lora ./typo.safetensors", "typo.safetensors: No such LoRA"),
+        ("--lora .", "contains 3 weight files. Name one of them, such as ./high.safetensors"),
+        ("--lora cut/lora.safetensors", "is truncated or is not a LoRA safetensors file"),
+        ("--lora a --lora-expert low --model sprites", "sprites does not support `lora_expert`"),
+    ],
+)
+def test_cli_rejects_bad_lora_options(root: Path, tmp_path: Path, words: str, line: str) -> None:
+    for name in ("high", "low", "style"):
+        shutil.copy(root / f"{name}.safetensors", tmp_path)
+    (tmp_path / "wan").symlink_to(root / "wan")
+    (tmp_path / "cut").mkdir()
+    (tmp_path / "cut/lora.safetensors").write_bytes((root / "low.safetensors").read_bytes()[:-9])
+    in_process.assert_refused(tmp_path, line, "generate", "a car", "--model", "wan", *words.split())
+
+
+def test_missing_peft_is_reported(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(demo_lora, "USE_PEFT_BACKEND", False)
+    done = in_process.run(root, "generate", "a car", "--model", "wan", "--lora", "low.safetensors")
+    assert_one_line(done, 2, "requires peft", "pip install")
+
+
+def test_unreached_expert_logs_a_warning(root: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """With 2 steps and a shift of 12, the last timestep is 923, above the boundary of 875."""
+    options = {"lora": str(root / "low.safetensors"), "lora_expert": "low"}
+    load_runner(root / "a14b", num_inference_steps=2, **options)
+    assert "has no effect" not in caplog.text
+    load_runner(root / "a14b", num_inference_steps=2, flow_shift=12.0, **options)
+    assert "The low-noise LoRA has no effect" in caplog.text

@@ -1,0 +1,58 @@
+"""Generates one tiny video with the CLI's runner, or the same video with plain diffusers."""
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from diffusers import UniPCMultistepScheduler, WanPipeline
+from numpy.typing import NDArray
+
+from demo_t2v.config import InferenceConfig
+from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.runner import Runner
+from demo_t2v.model_zoo.resolve import resolve_for_config
+from helpers.tiny_video_models import wan_components, wan_transformer
+
+RECIPE = {"num_inference_steps": 4, "guidance_scale": 1.0}
+SIZE = {"height": 16, "width": 16, "num_frames": 5}
+FLAGS = ("--height", 16, "--width", 16, "--frames", 5, "--steps", 4, "--guidance", 1)
+PROMPT = "a car"
+
+
+def wide_transformer(**options: Any) -> Any:
+    """Create a Wan transformer that is wide enough for Q8_0 blocks, with non-trivial norms."""
+    transformer = wan_transformer(**{"attention_head_dim": 16, "ffn_dim": 32} | options)
+    for block in transformer.blocks:
+        torch.nn.init.normal_(block.norm2.weight, 1.0, 0.3)
+    return transformer
+
+
+def save_wan(folder: Path, experts: int = 2) -> Path:
+    """Save a tiny Wan 2.2 A14B, or a Wan 2.1 if it has one expert."""
+    scheduler = UniPCMultistepScheduler(
+        prediction_type="flow_prediction", use_flow_sigmas=True, flow_shift=5.0
+    )
+    parts = wan_components() | {"scheduler": scheduler, "transformer": wide_transformer()}
+    if experts == 2:
+        parts |= {"transformer_2": wide_transformer(), "boundary_ratio": 0.875}
+    WanPipeline(**parts).save_pretrained(folder)
+    return folder
+
+
+def load_runner(model: Path, **options: Any) -> Runner:
+    config = InferenceConfig(model=str(model), device="cpu", **RECIPE | SIZE | options)
+    return Runner.load(resolve_for_config(config), config)
+
+
+def run(runner: Runner) -> NDArray[np.float32]:
+    """Return the frames (1, F, H, W, 3) before they are rounded to 8 bits."""
+    return np.asarray(runner.denoise(make_jobs([("1", PROMPT)], 1, 0, runner.config)).latents)
+
+
+def run_diffusers(pipeline: Any, **options: Any) -> NDArray[np.float32]:
+    """Call a plain Wan pipeline with the seed and settings of `run`."""
+    (job,) = make_jobs([("1", PROMPT)], 1, 0)
+    pipeline.set_progress_bar_config(disable=True)
+    generator = torch.Generator().manual_seed(job.seed)
+    return np.asarray(pipeline(PROMPT, generator=generator, **RECIPE | SIZE | options).frames)
