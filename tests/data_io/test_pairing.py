@@ -15,7 +15,7 @@ from pyarrow import parquet
 
 from demo_t2v.data.clips import ClipError, VideoClips
 from demo_t2v.data.clips.shards import ShardedClips, write_shards
-from demo_t2v.data.clips.whole_clips import digest_clip
+from demo_t2v.data.clips.whole_clips import hash_clip
 from demo_t2v.data.pairing import AmbiguityError, PairingOptions, pair_videos
 from demo_t2v.data.pairing.pairs import parse_captions
 from demo_t2v.data.video import write_video
@@ -383,10 +383,10 @@ def test_images_with_their_own_captions_stay_images(tmp_path: Path) -> None:
 
 def test_replaced_jpeg_frame_changes_the_clip_version(tmp_path: Path) -> None:
     build(tmp_path, "x/1.jpg x/2.jpg", {"x.txt": DOG})
-    before = VideoClips(tmp_path, tmp_path).versions(range(1)), digest_clip(tmp_path / "x")
+    before = VideoClips(tmp_path, tmp_path).versions(range(1)), hash_clip(tmp_path / "x")
     Image.new("RGB", (8, 8)).save(tmp_path / "x/2.jpg")
     assert VideoClips(tmp_path, tmp_path).versions(range(1)) != before[0]
-    assert digest_clip(tmp_path / "x") != before[1]
+    assert hash_clip(tmp_path / "x") != before[1]
 
 
 def test_learn_motion_accepts_a_dataset_folder(tmp_path: Path) -> None:

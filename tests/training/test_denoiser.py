@@ -321,7 +321,7 @@ def test_prompt_dropout_matches_the_reported_rates(
     config = DenoiserTrainConfig(**NEEDED, **keys)
     assert config.dropped_prompts() == pytest.approx(rates)
     task: Any = SimpleNamespace(config=config)
-    content, motion = DenoiserTask._dropped_prompts(task, torch.rand(100_000, 5))
+    content, motion = DenoiserTask._sample_prompt_dropout(task, torch.rand(100_000, 5))
     drawn = [(content & ~motion), (motion & ~content), (content & motion)]
     assert [each.float().mean().item() for each in drawn] == pytest.approx(rates, abs=0.01)
 

@@ -164,7 +164,7 @@ def test_poor_data_and_short_budgets_get_a_warning(
     assert warning in caplog.text
     assert "no `content` and `motion` columns" in caplog.text
     write_table(folder, [(f"{number}.mp4", "dusk") for number in range(count)])
-    with pytest.raises(ConfigError, match="other videos or captions"):
+    with pytest.raises(ConfigError, match="different videos or captions"):
         prepare_from_scratch(folder, out)
 
 

@@ -64,7 +64,7 @@ _NO_SEPARATE_GUIDANCE: Final = (
 
 
 class _TextAttention:
-    """A view of an attention layer that does only the work specific to one text.
+    """A proxy for an attention layer that runs only the text-specific computation.
 
     The queries are already projected, the output projection is skipped, and the keys and values
     are taken from `cache` if present. All other attributes are forwarded to the layer.
@@ -181,13 +181,13 @@ class _LTX2Mixin(MotionPromptMixin):
         return arguments | _NO_GUIDANCE | {"distilled": is_distilled}
 
     def locate_audio_tokens(self, count: int, fps: float) -> Tensor:
-        """Return the latent frame (count,) that is on screen in the middle of each audio token."""
+        """Return the latent frame index (count,) at the midpoint of each audio token."""
         seconds: Tensor = self.transformer.audio_rope.prepare_audio_coords(1, count, "cpu")[0, 0]
         return ((seconds.mean(-1) * fps).floor() / self.frames_per_latent).ceil().long()
 
     @contextmanager
     def concatenate_texts(self, videos: Sequence[WeightedTexts], length: int) -> Iterator[None]:
-        """Temporarily append each video's remaining texts to the connectors' output for its first.
+        """Temporarily make the connectors return all texts of each video, concatenated.
 
         The connectors attend over their whole input, so concatenating the texts any earlier would
         let one text change the embeddings of another.
@@ -276,7 +276,7 @@ class _LTX2Mixin(MotionPromptMixin):
             yield
 
     def can_cache_text_projections(self, given: Mapping[str, Any]) -> bool:
-        """Return True if a call with these arguments would reuse keys and values, and has room."""
+        """Return True if caching keys and values would help this call and fit in memory."""
         block = self.transformer.transformer_blocks[0]
         if next(block.parameters()).device != self._execution_device:  # the model is offloaded
             return False

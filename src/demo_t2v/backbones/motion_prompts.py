@@ -116,7 +116,7 @@ class MotionPromptMixin(DownloadMixin):
         raise NotImplementedError
 
     def get_call_arguments(self, _config: ResolvedConfig, /) -> dict[str, Any]:
-        """Return any further call arguments that the CLI and web UI derive from their settings."""
+        """Return any extra call arguments that the CLI and web UI derive from their settings."""
         return {}
 
     def for_pictures(self) -> Any:

@@ -53,7 +53,7 @@ class PromptRewriter:
         reasons: list[str] = []
         character = self._choose_character(content, [*map(parse_prompt, editable)], reasons)
 
-        unknown = [word for text in (prompt, *editable) for word in self._unknown_words(text)]
+        unknown = [word for text in (prompt, *editable) for word in self._list_unknown_words(text)]
         if unknown:
             words = list(dict.fromkeys(unknown))
             shown = ", ".join(f"{word:.30}" for word in words[:_MAX_WORDS_SHOWN])
@@ -94,7 +94,7 @@ class PromptRewriter:
         motions = [motion for part in segments or [content] for motion in part.motions]
         return self.grammar.default_character(motions, content.scene)
 
-    def _unknown_words(self, text: str) -> list[str]:
+    def _list_unknown_words(self, text: str) -> list[str]:
         # In "it falls", "it" stands for the character of the content prompt.
         return [word for word in self.vocabulary.find_unknown_words(text) if word != "it"]
 
@@ -120,7 +120,7 @@ class PromptRewriter:
                     f"{quoted(motion.direction)}."
                 )
         reasons += problems
-        if self._unknown_words(text) or not 0 < len(tokenize(text)) <= _MAX_WORDS:
+        if self._list_unknown_words(text) or not 0 < len(tokenize(text)) <= _MAX_WORDS:
             return False
         if grammar.accepts_any_phrase:
             return not parsed.has_other_characters

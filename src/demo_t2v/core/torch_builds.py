@@ -60,7 +60,7 @@ def _format_pip_command(*args: str) -> str:
 
 
 def find_torchvision_mismatch() -> str | None:
-    """Return a message with the fix if torchvision was built for another torch, or else None."""
+    """Return an error message if torchvision was built for a different torch, else None."""
     installed = _read_version("torchvision")
     torch = _read_version("torch") if installed else None
     if torch is None or installed == (expected := torch.get_matching_torchvision()):
@@ -123,7 +123,7 @@ def diagnose_unused_gpu() -> str | None:
 
 
 def diagnose_unsupported_gpu(index: int) -> str | None:
-    """Explain why torch has no kernels for the CUDA device `index`, or return None if it has."""
+    """Return an error message if torch has no kernels for the CUDA device `index`, else None."""
     import torch
 
     if torch.version.cuda is None:  # a ROCm build
@@ -148,7 +148,7 @@ def diagnose_unsupported_gpu(index: int) -> str | None:
 
 
 def _format_install_command(build: str) -> str:
-    """Format the command that switches torch and torchvision to another build of their release."""
+    """Format the command that installs a different build of the same torch and torchvision."""
     torch = _read_version("torch")
     assert torch is not None
     torch = torch._replace(build=build)

@@ -123,7 +123,7 @@ def find_clips(files: Sequence[Path]) -> list[Path]:
 
 
 def find_frame_folders(folder: Path, files: Iterable[Path], videos: Collection[Path]) -> set[Path]:
-    """Find the subfolders of `folder` that hold the frames of one uncaptioned video each.
+    """Find the subfolders of `folder` that each contain the frames of one uncaptioned video.
 
     Images next to videos or named after videos are previews, and a single image is not a video.
     Formats other than PNG count only if they are numbered and there are no video files.
@@ -135,7 +135,7 @@ def find_frame_folders(folder: Path, files: Iterable[Path], videos: Collection[P
             images.setdefault(file.parent, []).append(file)
     images.pop(folder, None)
 
-    def holds_frames(found: Sequence[Path]) -> bool:
+    def contains_frames(found: Sequence[Path]) -> bool:
         names = {file.stem for file in found if file.suffix.lower() == ".png"}
         if not names and not videos and len({re.sub(r"\d+", "0", f.name) for f in found}) == 1:
             names = {file.stem for file in found}
@@ -143,7 +143,7 @@ def find_frame_folders(folder: Path, files: Iterable[Path], videos: Collection[P
         are_previews = names == video_names if is_numbered else names <= video_names
         return len(names) > 1 and not are_previews
 
-    return {parent for parent, found in images.items() if holds_frames(found)}
+    return {parent for parent, found in images.items() if contains_frames(found)}
 
 
 def _read_start(file: Path) -> bytes:

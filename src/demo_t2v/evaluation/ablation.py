@@ -1,4 +1,4 @@
-"""Compare training variants over several seeds, with results that survive an interruption."""
+"""Compare training variants over several seeds, saving results so that runs can resume."""
 
 from __future__ import annotations
 

@@ -33,10 +33,10 @@ def attach_prompts(
         videos: The result of `list_videos`.
         file: A prompt file or caption table. If None, videos without a prompt use the captions in
             their folder, if there are any.
-        options: Choices that override the evidence.
+        options: Explicit settings that override auto-detection.
 
     Raises:
-        UserError: If the file is unreadable or fits the videos in several ways.
+        UserError: If the file is unreadable or matches the videos ambiguously.
     """
     options, folder = options or PairingOptions(), videos[0].folder
     assert folder is not None
@@ -57,9 +57,11 @@ def attach_prompts(
 
 
 def _find_captions(folder: Path, names: Sequence[str], options: PairingOptions) -> dict[str, str]:
-    """Look for captions in the video folder. Most metrics need none, so a failure is no error."""
+    """Look for captions in the video folder. Failures are not fatal, as captions are optional."""
     try:
-        return _collect(pair_videos(folder, None, options, clips=names)) if names else {}
+        return (
+            _select_first_prompts(pair_videos(folder, None, options, clips=names)) if names else {}
+        )
     except UserError as error:
         if options != PairingOptions():
             raise
@@ -78,7 +80,9 @@ def _read_prompts(
         if file == STDIN_PATH:
             raise
         try:
-            return _collect(pair_videos(folder, file, options, clips=[v.name for v in videos]))
+            return _select_first_prompts(
+                pair_videos(folder, file, options, clips=[v.name for v in videos])
+            )
         except AmbiguityError:
             raise
         except ClipError:
@@ -90,14 +94,18 @@ def _read_prompts(
         prompts = {video.name: by_id[video.id] for video in generated if video.id in by_id}
         if prompts:
             name, prompt = next(iter(prompts.items()))
-            pairing = Pairing.of(f"{file} by the IDs in {MANIFEST}", [Pair(name, (prompt,))])
+            pairing = Pairing.from_pairs(
+                f"{file} by the IDs in {MANIFEST}", [Pair(name, (prompt,))]
+            )
             _log.warning("%s", pairing.describe())
     if not (names := [video.name for video in videos if video.name not in prompts]):
         return prompts
     records = [_insert_cleaned_cells(*row) for row in rows] or None
     if records and records[0].header:
         options = replace(options, caption_column=records[0].header[records[0].indices[0] or 0])
-    return prompts | _collect(pair_videos(folder, file, options, clips=names, records=records))
+    return prompts | _select_first_prompts(
+        pair_videos(folder, file, options, clips=names, records=records)
+    )
 
 
 def _get_stem(name: str) -> str:
@@ -113,8 +121,8 @@ def _insert_cleaned_cells(row: PromptRow, record: Record) -> Record:
     return record._replace(values=values)
 
 
-def _collect(pairing: Pairing) -> dict[str, str]:
-    """Return the first prompt of each video, and log the decision."""
+def _select_first_prompts(pairing: Pairing) -> dict[str, str]:
+    """Return the first prompt of each video, and log how the prompts were matched."""
     pairs = [pair for pair in pairing.pairs if pair.captions]
     if pairs:
         _log.warning("%s", pairing.describe())

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from demo_t2v.data.clips.whole_clips import Frames, digest_clip, read_clip
+from demo_t2v.data.clips.whole_clips import Frames, hash_clip, read_clip
 from demo_t2v.data.folder import (
     VIDEO_EXTENSIONS,
     find_frame_folders,
@@ -74,7 +74,7 @@ class VideoSource:
     def sha256(self) -> str:
         """The SHA-256 of the video's content. Raises OSError if the file is unreadable."""
         if isinstance(self.source, Path):
-            return digest_clip(self.source)
+            return hash_clip(self.source)
         return hashlib.sha256(np.ascontiguousarray(self.source).data).hexdigest()
 
     def read(self, sampling: Sampling | None = None) -> VideoClip:

@@ -80,7 +80,7 @@ def _locate_source(
     resolve: Callable[[str], Path],
     base: Path | None,
 ) -> Path:
-    """Return a folder with exactly the weights that the run started from, or raise ModelError."""
+    """Locate the exact pretrained weights that the run started from, or raise ModelError."""
 
     def list_candidates() -> Iterator[Path]:
         yield Path(source.folder)

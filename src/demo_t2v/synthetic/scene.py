@@ -55,14 +55,14 @@ class Scene:
     @cached_property
     def centers(self) -> NDArray[np.float64]:
         """Foreground centroids (F, 2) as (y, x), in fractions of the frame size."""
-        mass, coords = self.opacity, _pixel_centers(self.opacity.shape[1])
+        mass, coords = self.opacity, _get_pixel_centers(self.opacity.shape[1])
         total = mass.sum((1, 2))
         return np.stack([mass.sum(2) @ coords / total, mass.sum(1) @ coords / total], 1)
 
     @cached_property
     def ellipse_fraction(self) -> NDArray[np.float64]:
         """Fraction of <D, D> that a solid ellipse fitted to the foreground explains, (F,)."""
-        mass, coords = self.opacity, _pixel_centers(self.opacity.shape[1])
+        mass, coords = self.opacity, _get_pixel_centers(self.opacity.shape[1])
         y, x = (coords - self.centers[:, axis, None] for axis in (0, 1))  # (F, N) each
         total = mass.sum((1, 2))
         xx, yy = (
@@ -143,5 +143,5 @@ def average_pool(pixels: NDArray[np.float32], side: int) -> Floats:
     return np.asarray(total / len(blocks), dtype=np.float32)
 
 
-def _pixel_centers(side: int) -> NDArray[np.float64]:
+def _get_pixel_centers(side: int) -> NDArray[np.float64]:
     return (np.arange(side) + 0.5) / side

@@ -25,7 +25,7 @@ MAX_UNKNOWN_FRACTION: Final = 0.25
 
 
 def diagnose_base_model(config: DenoiserTrainConfig, clips: Path) -> str | None:
-    """Return a warning if the base model cannot learn the clips, or None if it may be able to.
+    """Return a warning if the base model is unable to learn the clips, otherwise None.
 
     Only models with a limited vocabulary are checked, because general-purpose models have a
     general-purpose VAE as well.

@@ -39,13 +39,13 @@ def distractor_noise(
 def signal_canceling_noise(
     latents: Tensor, distractor: Tensor, alpha_bar: Tensor, has_motion_prompt: bool
 ) -> Tensor:
-    """Return the noise offset (C, F, h, w) that removes the signal that the prompts determine.
+    """Return a noise offset (C, F, h, w) that cancels the prompt-determined part of the signal.
 
     Sampling starts from pure noise, but a noisy training input reveals the clip even at the last
     timestep (arXiv 2305.08891), so the model learns to trust its input more than its prompts. The
     content prompt determines the channels that `latents` shares with `distractor`, and the motion
-    prompt determines those that change over time. The other channels keep their signal, so that
-    the model still derives what the prompts leave open from the initial noise.
+    prompt determines those that change over time. The other channels keep their signal, so the
+    model still learns to infer unspecified details from the initial noise.
     """
     determined = (latents == distractor).flatten(1).all(1)
     if has_motion_prompt:

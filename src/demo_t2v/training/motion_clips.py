@@ -42,7 +42,7 @@ def resolve_motion_clips(
 
 
 def _list_dataset_clips(folder: Path) -> list[Path]:
-    """List the clips in a folder, or nothing if the folder itself holds the frames of one clip."""
+    """List the clips in a dataset folder. The list is empty for a folder of frames."""
     files = list_files(folder)
     media_types = {file: get_media_type(file) for file in find_clips(files)}
     if sum(file.parent == folder and kind == "picture" for file, kind in media_types.items()) > 1:

@@ -65,9 +65,9 @@ def describe_sources(
 def check_sources(
     checkpoint: Path, recorded: Mapping[str, Source], current: Mapping[str, Source]
 ) -> None:
-    """Raise ConfigError if a checkpoint was trained from other weights than the current ones.
+    """Raise ConfigError if a checkpoint was trained from different pretrained weights.
 
-    Moving or renaming a model is allowed. So is removing `lora.pretrained`, because the checkpoint
+    A model may be moved or renamed. `lora.pretrained` may be removed, because the checkpoint
     replaces all of its weights.
     """
     for key in {**recorded, **current}:

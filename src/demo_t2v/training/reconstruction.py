@@ -1,4 +1,4 @@
-"""Measure how well a VAE reconstructs the training frames, which limits any model built on it."""
+"""Measure a VAE's reconstruction quality, which bounds the quality of generated videos."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
-from demo_t2v.data.clips.whole_clips import measure_frame_folder
+from demo_t2v.data.clips.whole_clips import probe_frame_folder
 from demo_t2v.data.folder import get_media_type
 from demo_t2v.data.video.images import read_image_aspect
 from demo_t2v.data.video.reading import measure_length, probe_video
@@ -63,7 +63,7 @@ class Buckets:
         set.
         """
         if file.is_dir():
-            return VideoMetadata(*measure_frame_folder(file), Fraction(self.sampling.fps))
+            return VideoMetadata(*probe_frame_folder(file), Fraction(self.sampling.fps))
         if get_media_type(file) == "picture":
             return VideoMetadata(read_image_aspect(file) if self.multiple else 1.0, 1, Fraction(0))
         if self.has_variable_shape or with_aspect:

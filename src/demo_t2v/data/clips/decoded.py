@@ -1,4 +1,4 @@
-"""Videos that are decoded once, at training resolution, and then read from disk without a codec.
+"""A cache of raw frames, decoded once at the training resolution.
 
 Decoding a clip from a large video can take longer than a training step of a small model. A decoded
 dataset is a folder with two files:
@@ -63,8 +63,9 @@ class Segment:
 class DecodedClips:
     """A clip source that reads a folder written by `decode_videos`.
 
-    Each segment counts as many clips as are needed to cover it. Still images are used only if a
-    clip has a single frame. Frames are read on demand, so memory does not grow with the dataset.
+    Each segment provides as many clips as it takes to cover the segment. Still images are used only
+    if a clip has a single frame. Frames are read on demand, so memory does not grow with the
+    dataset.
 
     Raises:
         UserError: If the folder is not a decoded dataset or does not fit `sampling`.
@@ -120,7 +121,8 @@ def decode_videos(videos: VideoClips, folder: Path, max_seconds: float = math.in
     """Decode a dataset at the resolution of `videos.sampling` and write it to `folder` atomically.
 
     If decoding exceeds `max_seconds` or `MAX_BYTES`, the remaining segments are skipped with a
-    warning. Videos take turns, so that every video contributes before any contributes twice.
+    warning. Segments are taken round-robin, so every video contributes one segment before any video
+    contributes a second.
 
     Raises:
         ClipError: If no video is usable or too many are unusable.

@@ -42,11 +42,12 @@ _CAPTION_SEPARATOR: Final = "\x1f"
 class VideoClips:
     """A dataset that samples clips from captioned video files and images.
 
-    `pair_videos` detects the layout, and the `pairing` attribute describes its decision. An image
+    `pair_videos` detects the layout, and the `pairing` attribute describes the result. An image
     is a one-frame clip, and a folder of frames is a video at `fps`. No files are kept open.
 
     Missing, corrupt and too-short videos are deterministically replaced with other videos. `bad`
-    tracks corrupt and too-short videos per process, and `missing()` reports missing videos.
+    tracks corrupt and too-short videos per process, and `describe_missing()` reports missing
+    videos.
 
     Args:
         captions: A caption table, or a folder that contains both videos and captions.
@@ -63,7 +64,7 @@ class VideoClips:
         multiple: If positive, enables aspect ratio buckets whose height and width are multiples of
             this value.
         lengths: Additional frame counts to use as buckets.
-        split: Split long videos into several clips (see `pieces`).
+        split: Split long videos into several clips (see `count_segments`).
 
     Raises:
         ClipError: If the captions cannot be read. Also raised during sampling if the fraction of
@@ -331,7 +332,7 @@ class VideoClips:
     def _add_captions(
         self, frames: NDArray[np.uint8], row: int, seed: int, skipped: Sequence[str]
     ) -> CaptionedClip:
-        """Build a clip with the row's caption for the epoch with this seed."""
+        """Build a captioned clip, using the seed to choose among the row's captions."""
         key, captions, (content, motion) = (
             self._keys[row],
             self.get_captions(row),

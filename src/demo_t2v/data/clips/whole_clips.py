@@ -109,7 +109,7 @@ def _load_image(image: Path | Frames) -> Image.Image:
     return read_rgb_image(image) if isinstance(image, Path) else Image.fromarray(image)
 
 
-def measure_frame_folder(folder: Path) -> tuple[float, int]:
+def probe_frame_folder(folder: Path) -> tuple[float, int]:
     """Return the aspect ratio and frame count of a folder of frames. Raises VideoError."""
     frames = list_frames(folder)
     return read_image_aspect(frames[0]), len(frames)
@@ -120,7 +120,7 @@ def sample_frame_folder(folder: Path, sampling: Sampling, rng: np.random.Generat
     return _sample_images(list_frames(folder), sampling, Fraction(sampling.fps), rng)[0]
 
 
-def digest_clip(source: Path) -> str:
+def hash_clip(source: Path) -> str:
     """Return the SHA-256 of a video file, or of the images that `list_frames` finds in a folder."""
     has_png = source.is_dir() and any(source.glob(_PNG_FILES))
     return digest(source, _PNG_FILES if has_png else _OTHER_IMAGE_FILES)

@@ -58,9 +58,9 @@ def format_names(names: Iterable[str]) -> str:
 def choose_path_column(
     table: str, columns: Columns, finder: VideoFinder | None, requested: str | None, probe: bool
 ) -> PathColumn | None:
-    """Choose the column whose values name existing files.
+    """Choose the column whose values match existing files.
 
-    If no sampled value names a file, the column is chosen by its name or file extensions, since a
+    If no sampled value matches a file, the column is chosen by its name or file extensions, since a
     partial download may start later in the table. Returns None if no column looks like paths.
 
     With `probe`, the folder is listed only if no column holds valid paths, because listing
@@ -82,7 +82,7 @@ def choose_path_column(
         return PathColumn(names, find(["/".join(filter(None, parts)) for parts in cells]))
 
     if finder is not None:
-        folders = [name for name, values in paths.items() if _names_folders(values, finder)]
+        folders = [name for name, values in paths.items() if _contains_folder_names(values, finder)]
         nested = [(folder, *likely[0]) for folder in folders] if likely else []
         attempts = [(likely, finder.probe), (nested, finder.probe)] if probe else []
         for group, find in (*attempts, (likely, finder.search), (other, finder.search)):
@@ -115,25 +115,27 @@ def _choose_best(
     preferred: str | None,
     requested: str | None,
 ) -> PathColumn:
-    """Choose among columns that all name existing files, or raise AmbiguityError."""
+    """Choose among several columns that match existing files, or raise AmbiguityError."""
     videos = [c for c in found if not all(map(is_image, c.match.files.values()))]
     contenders = videos or [*found]
     if found[0].names == (preferred,):
         # Only full file names outweigh a conventional column, and only if it holds bare IDs.
         contenders = [found[0], *(c for c in videos if c.names[-1] in with_extension)]
         if preferred in with_extension or preferred == requested:
-            rivals = [c.names[-1] for c in contenders if _disagree(c, found[0])]
+            rivals = [c.names[-1] for c in contenders if _have_conflicting_matches(c, found[0])]
             return found[0]._replace(rivals=tuple(rivals))
     best = max(contenders, key=_count_files)
-    rivals = [column.names[-1] for column in contenders if _disagree(column, best)]
+    rivals = [column.names[-1] for column in contenders if _have_conflicting_matches(column, best)]
     for column in contenders:
         # A few missing files do not decide between two columns of full file names.
         margin = 2 if {column.names[-1], best.names[-1]} <= {*with_extension} else 1
-        if _disagree(column, best) and _count_files(column) * margin >= _count_files(best):
+        if _have_conflicting_matches(column, best) and _count_files(
+            column
+        ) * margin >= _count_files(best):
             names = format_names("/".join(c.names) for c in (best, column))
             raise AmbiguityError(
-                f"{table}: Two columns name different existing files ({names}). Choose one with "
-                "--path-column, or with `path_column` in a config."
+                f"{table}: Two columns refer to different sets of existing files ({names}). Choose "
+                "one with --path-column, or with `path_column` in a config."
             )
     return best._replace(rivals=tuple(rivals))
 
@@ -142,12 +144,12 @@ def _count_files(column: PathColumn) -> int:
     return len({*column.match.files.values()})
 
 
-def _disagree(one: PathColumn, other: PathColumn) -> bool:
+def _have_conflicting_matches(one: PathColumn, other: PathColumn) -> bool:
     return any(other.match.files.get(row, file) != file for row, file in one.match.files.items())
 
 
 def _has_duplicates(column: PathColumn, paths: Mapping[str, Sequence[str]]) -> bool:
-    """Return True if a value names files in several subfolders."""
+    """Return True if a value matches files in several subfolders."""
     files, lookup = column.match
     values = ("/".join(paths[name][row] for name in column.names) for row in files)
     return lookup is not None and any(len(lookup(value)) > 1 for value in values)
@@ -172,7 +174,7 @@ def _is_id(name: str, values: Sequence[str]) -> bool:
     return is_distinct and name != "seed" and name not in CAPTION_COLUMNS[:-2]
 
 
-def _names_folders(values: Sequence[str], finder: VideoFinder) -> bool:
+def _contains_folder_names(values: Sequence[str], finder: VideoFinder) -> bool:
     sample = {*values[:: len(values) // 20 + 1]} - {""}
     return any(finder.is_folder(value) for value in sample)
 
@@ -214,7 +216,7 @@ def choose_caption_column(
     parts = [name for name in ("content", "motion") if any(map(is_text, columns.get(name, ())))]
     if parts and not named:
         return None, []
-    sentences = [name for name in texts if _holds_sentences(columns[name])]
+    sentences = [name for name in texts if _contains_sentences(columns[name])]
     candidates = [name for name in named if name in sentences] or sentences or named
     candidates = candidates or [name for name in texts if name.isdecimal()]  # no header
     option = "--caption-column, or with `caption_column` in a config"
@@ -232,14 +234,14 @@ def choose_caption_column(
 
 
 def is_text(cell: Any) -> bool:
-    """Return True if a cell holds words rather than a score, a URL or a file name."""
+    """Return True if a cell contains text rather than a score, a URL or a file name."""
     return any(
         re.search(r"[^\W\d_]{2}", text) and not re.fullmatch(r"\w+://\S+|\S+\.\w{3,4}|nan", text)
         for text in parse_captions(cell)
     )
 
 
-def _holds_sentences(cells: Sequence[Any]) -> bool:
+def _contains_sentences(cells: Sequence[Any]) -> bool:
     texts = [text for cell in cells for text in parse_captions(cell)]
     return 2 * sum(" " in text or not text.isascii() for text in texts) > len(texts)
 

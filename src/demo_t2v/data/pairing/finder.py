@@ -1,4 +1,4 @@
-"""Find the files that the values of a table column name."""
+"""Resolve the values in a table column to video files."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _LEADING_ZEROS: Final = re.compile(r"(^|/)0+(?=\d+$)")
 
 
 class Match(NamedTuple):
-    """The evidence that a column holds video paths."""
+    """The result of matching a column's values against the video files."""
 
     files: dict[int, str]
     """The file that each row names, for the rows that name an existing file."""
@@ -68,7 +68,7 @@ class VideoFinder:
 
     @cached_property
     def frame_folders(self) -> dict[str, list[str]]:
-        """The images of each subfolder that could be a clip: several images and no videos."""
+        """The images in each possible frame folder (several images and no videos)."""
         folders: dict[str, list[str]] = {}
         for clip in self.clips:
             folders.setdefault(clip.rpartition("/")[0], []).append(clip)
@@ -124,7 +124,7 @@ class VideoFinder:
         return Match({row: os.path.relpath(file, self.folder) for row, file in found.items()})
 
     def search(self, values: Sequence[str]) -> Match:
-        """Match values in the strictest way that finds any file.
+        """Match values to files, using the strictest strategy that finds at least one file.
 
         The values are tried as relative paths, then as names in any subfolder, and then without
         their common prefix, such as a folder on another machine.
@@ -137,38 +137,38 @@ class VideoFinder:
             may_be_unlisted = lookup == self._find_by_path and not self.is_restricted
             if may_be_unlisted and (files := self.probe(values).files):
                 return Match(files, lookup)
-        return Match({}, self._find_anywhere)
+        return Match({}, self._find_in_subfolders)
 
     def _iter_lookups(self, values: Sequence[str]) -> Iterator[Lookup]:
         if not self.is_restricted:
             yield self._find_by_path
-        yield self._find_anywhere
+        yield self._find_in_subfolders
         folders = [normalize_name(value).split("/")[:-1] for value in values if value]
         shared = takewhile(lambda names: len({*names}) == 1, zip(*folders, strict=False))
         depths = range(1, len([*shared]) + 1)
-        for lookup in (self._find_by_path, self._find_anywhere):
+        for lookup in (self._find_by_path, self._find_in_subfolders):
             yield from (partial(_strip_folders, lookup, depth) for depth in depths)
 
     def _find_by_path(self, value: str) -> Sequence[str]:
-        return _look_up(self._by_path, value)
+        return _look_up(self._clips_by_path, value)
 
-    def _find_anywhere(self, value: str) -> Sequence[str]:
-        return _look_up(self._by_suffix, value)
+    def _find_in_subfolders(self, value: str) -> Sequence[str]:
+        return _look_up(self._clips_by_suffix, value)
 
     @cached_property
-    def _by_path(self) -> dict[str, Sequence[str]]:
+    def _clips_by_path(self) -> dict[str, Sequence[str]]:
         """The clips by their path relative to the folder or to their deepest common subfolder."""
         clips = [*self.clips, *self.frame_folders]
         common = posixpath.commonpath({*map(posixpath.dirname, self.clips)} or {""})
         index: dict[str, Sequence[str]] = {}
         for start in dict.fromkeys((0, len(common) + 1 if common else 0)):
             for clip in clips:
-                for name in _list_spellings(clip[start:]):
+                for name in _list_name_variants(clip[start:]):
                     index.setdefault(name, (clip,))
         return index
 
     @cached_property
-    def _by_suffix(self) -> dict[str, Sequence[str]]:
+    def _clips_by_suffix(self) -> dict[str, Sequence[str]]:
         """The clips by each trailing part of their path. Videos take precedence over images."""
         images = [*filter(is_image, self.clips)]
         videos = [clip for clip in self.clips if not is_image(clip)]
@@ -178,7 +178,7 @@ class VideoFinder:
             for clip in clips:
                 parts = clip.split("/")
                 for start in range(len(parts)):
-                    for name in _list_spellings("/".join(parts[start:])):
+                    for name in _list_name_variants("/".join(parts[start:])):
                         found.setdefault(name, []).append(clip)
             index |= found
         return index
@@ -194,8 +194,8 @@ def normalize_name(name: str) -> str:
     return normalize("NFC", name).casefold().strip().replace("\\", "/").removeprefix("./")
 
 
-def _list_spellings(path: str) -> set[str]:
-    """List a path with and without its extension and the leading zeros that spreadsheets drop."""
+def _list_name_variants(path: str) -> set[str]:
+    """List variants of a path with and without its extension and leading zeros."""
     name = normalize_name(path)
     stem = strip_media_extension(name)
     has_zeros = stem[:1] == "0" or "/0" in stem

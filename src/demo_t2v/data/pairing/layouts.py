@@ -1,4 +1,4 @@
-"""Decide where the texts of a set of videos are and how they belong together."""
+"""Detect the layout of a dataset and match its videos to their captions."""
 
 from __future__ import annotations
 
@@ -57,22 +57,23 @@ def pair_videos(
 ) -> Pairing:
     """Pair the videos in a folder with their captions or prompts.
 
-    The layout is inferred from evidence. For example, the path column of a table is the column
-    whose values name existing files. docs/own_dataset.md lists the layouts.
+    The layout is detected automatically. For example, the path column of a table is the column
+    whose values match existing files. docs/own_dataset.md lists the layouts.
 
     Args:
-        folder: Folder that contains the videos. If None, `texts` is read by column names alone.
+        folder: Folder that contains the videos. If None, the columns of `texts` are chosen by name
+            only.
         texts: A table or a list of texts. If None, the texts are searched for in `folder`.
-        options: Choices that override the evidence.
+        options: Explicit settings that override auto-detection.
         clips: Pair only these paths, relative to `folder`, and allow some to have no text.
         records: The rows of `texts`, if the caller has already parsed the file.
 
     Returns:
-        The pairs and a description of the decision. Rows whose video is missing are kept, unless
-        `clips` is given.
+        The pairs and a description of the detected layout. Rows whose video is missing are kept,
+        unless `clips` is given.
 
     Raises:
-        AmbiguityError: If two readings fit equally well. The message names the fix.
+        AmbiguityError: If two interpretations are equally plausible.
         ClipError: If the texts cannot be found or read.
     """
     options = options or PairingOptions()
@@ -91,7 +92,7 @@ def _pair_file(
     records: Iterable[Record] | None = None,
     probe: bool = False,
 ) -> Pairing:
-    """Pair videos with a file of texts, by the paths in the file or else by the video names."""
+    """Pair videos with a caption file, using its paths or, failing that, the video names."""
     rows = iter(read_records(file, options) if records is None else records)
     sample = [*islice(rows, SAMPLE_ROWS)]
     if not sample:
@@ -128,7 +129,7 @@ def _pair_list(
 def _pair_by_name(
     file: Path, records: Sequence[Record], finder: VideoFinder | None, options: PairingOptions
 ) -> Pairing:
-    """Pair videos with rows that name no files."""
+    """Pair videos with rows that contain no file paths."""
     columns = collect_columns(records[:SAMPLE_ROWS])
     problem = f"{file} has no column of video paths"
     if finder is not None:
@@ -137,7 +138,7 @@ def _pair_by_name(
         pairing = pair_by_file_name(str(file), texts, finder, options.first_number)
         if pairing.example or finder.is_restricted:
             return pairing
-        problem = f"{file} names none of the videos in {finder.folder}"
+        problem = f"{file} does not match any of the videos in {finder.folder}"
     raise ClipError(
         f"{problem}. Found these columns: {', '.join(columns):.200}. Add a column of paths, or "
         "choose one with --path-column."
@@ -147,7 +148,7 @@ def _pair_by_name(
 def _pair_by_path_or_name(
     file: Path, records: Sequence[Record], finder: VideoFinder, options: PairingOptions
 ) -> Pairing:
-    """Pair generated videos by a column of the table or by their names, whichever covers more."""
+    """Pair generated videos by table column or by file name, whichever matches more videos."""
     table = (
         None
         if options.first_number is not None
@@ -168,11 +169,11 @@ def _pair_by_path_or_name(
                             "Pass --path-column to use the IDs or --first-number to use the order."
                         )
                 return pairing
-    return Pairing.of(table.method, [*by_path.values()])
+    return Pairing.from_pairs(table.method, [*by_path.values()])
 
 
 def _pair_folder(finder: VideoFinder, options: PairingOptions) -> Pairing:
-    """Find the texts in a folder, trying the most specific layout first."""
+    """Find the captions in a folder, trying the most specific layout first."""
     if not finder.clips:
         videos, images = (
             ", ".join(sorted(extension[1:] for extension in extensions))
@@ -197,9 +198,9 @@ def _pair_folder(finder: VideoFinder, options: PairingOptions) -> Pairing:
     unmatched: list[Pairing] = []
     if pairing := _choose_table(finder, top_level, options, errors, unmatched):
         return pairing
-    if not adjacent and not unmatched and (parts := _find_parts(finder, tables)):
+    if not adjacent and not unmatched and (parts := _find_splits(finder, tables)):
         try:
-            return _pair_parts(finder, parts, options)
+            return _pair_splits(finder, parts, options)
         except AmbiguityError:
             raise
         except ClipError as error:
@@ -253,7 +254,7 @@ def _rank_table(table: str) -> int:
 
 
 def _is_likely_table(table: str) -> bool:
-    """Return False for text files that are probably something else, such as `README.txt`."""
+    """Return False for text files that are unlikely to be tables, such as `README.txt`."""
     name = posixpath.basename(table).lower().replace("_", " ")
     has_captions = CAPTION_WORD.search(name) is not None and "negative" not in name
     return _rank_table(table) < _OTHER_TEXT or has_captions
@@ -266,10 +267,10 @@ def _choose_table(
     errors: list[ClipError],
     unmatched: list[Pairing],
 ) -> Pairing | None:
-    """Return the pairing of the only table that names existing files, if there is one.
+    """Return the pairing from the only table that refers to existing files, if there is one.
 
-    The errors of likely tables are added to `errors`, and tables that name no existing file to
-    `unmatched`.
+    Errors from likely tables are appended to `errors`. Tables that match no existing file are
+    appended to `unmatched`.
     """
     for rank in sorted({*map(_rank_table, tables)}):
         found: dict[str, Pairing] = {}
@@ -309,7 +310,7 @@ def _choose_table(
 
 
 def _report_unused(pairs: Iterable[Pair], table: str, finder: VideoFinder) -> Iterator[Pair]:
-    """Yield the pairs, then warn about the clips that no pair names."""
+    """Yield the pairs, then warn about any clips that were left unpaired."""
     if finder.is_restricted:
         yield from pairs
         return
@@ -328,7 +329,7 @@ def _report_unused(pairs: Iterable[Pair], table: str, finder: VideoFinder) -> It
         )
 
 
-def _find_parts(finder: VideoFinder, tables: Sequence[str]) -> list[str]:
+def _find_splits(finder: VideoFinder, tables: Sequence[str]) -> list[str]:
     """Return the subfolders that have their own tables, provided that they contain all clips.
 
     Hugging Face datasets store their splits this way.
@@ -341,7 +342,7 @@ def _find_parts(finder: VideoFinder, tables: Sequence[str]) -> list[str]:
     return [] if "" in parts else sorted(parts, key=lambda part: part.split("/"))
 
 
-def _pair_parts(finder: VideoFinder, parts: Sequence[str], options: PairingOptions) -> Pairing:
+def _pair_splits(finder: VideoFinder, parts: Sequence[str], options: PairingOptions) -> Pairing:
     pairs: list[Pair] = []
     pairings = []
     for part in parts:

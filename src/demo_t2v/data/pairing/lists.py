@@ -95,7 +95,7 @@ def pair_with_path_list(file: Path, lines: Sequence[Record], finder: VideoFinder
 def pair_by_file_name(
     name: str, texts: Mapping[int, Pair], finder: VideoFinder, first_number: int | None
 ) -> Pairing:
-    """Pair clips with the texts that their file names spell out or number.
+    """Pair clips with texts, using file names that contain the text or its index.
 
     Args:
         name: Name of the list in messages.
@@ -104,7 +104,7 @@ def pair_by_file_name(
         first_number: Number of the video that belongs to the first text, if known.
 
     Raises:
-        AmbiguityError: If the numbers fit the list in several ways.
+        AmbiguityError: If the numbers can be mapped to the list in several ways.
     """
     clips, pairs = finder.clips, [*texts.values()]
     if not finder.is_restricted:
@@ -122,7 +122,7 @@ def pair_by_file_name(
             best = [reading for reading in readings if len(reading[1]) == most]
             _check_numberings_agree(name, best, len(texts))
             method, rows = best[0]
-    return Pairing.of(f"{name} by {method}", [pairs[rows[c]]._replace(key=c) for c in rows])
+    return Pairing.from_pairs(f"{name} by {method}", [pairs[rows[c]]._replace(key=c) for c in rows])
 
 
 def _check_numberings_agree(
@@ -177,7 +177,7 @@ def _slugify(text: str) -> str:
 def _iter_numberings(
     stems: dict[str, str], numbers: Sequence[int], first: int | None
 ) -> Iterator[tuple[str, dict[str, int]]]:
-    """Yield each way of reading the file names as positions in the list."""
+    """Yield each possible interpretation of the file names as list indices."""
     count = len(numbers)
     starts: dict[str, Iterable[int]] = {
         f"file number, starting at {start}": range(start, start + count)

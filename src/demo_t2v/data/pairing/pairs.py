@@ -25,12 +25,12 @@ _NESTED_KEYS: Final = ("caption", "text", "sentence")
 
 
 class AmbiguityError(ClipError):
-    """Raised when two ways of pairing videos with texts fit equally well."""
+    """Raised when videos can be matched to captions in more than one plausible way."""
 
 
 @dataclass(frozen=True)
 class PairingOptions:
-    """Choices that override the evidence.
+    """Explicit settings that override auto-detection.
 
     Attributes:
         path_column: Column with the video paths. `page_dir/videoid` joins two columns.
@@ -44,7 +44,7 @@ class PairingOptions:
 
 
 class Pair(NamedTuple):
-    """A video and its texts."""
+    """A video and its captions."""
 
     key: str
     """Path relative to the video folder, possibly without `.mp4`. The file may be missing."""
@@ -61,7 +61,7 @@ class Pairing:
     """The result of `pair_videos`.
 
     Attributes:
-        method: Where the texts came from and how they were matched to the videos.
+        method: Where the captions came from and how they were matched to the videos.
         pairs: The pairs in dataset order. Long tables are streamed, so iterate only once.
         example: A pair whose video exists, or None if no such pair was found.
     """
@@ -71,12 +71,12 @@ class Pairing:
     example: Pair | None
 
     @classmethod
-    def of(cls, method: str, pairs: Sequence[Pair]) -> Pairing:
+    def from_pairs(cls, method: str, pairs: Sequence[Pair]) -> Pairing:
         """Build a pairing from pairs whose videos all exist."""
         return cls(method, pairs, pairs[0] if pairs else None)
 
     def describe(self) -> str:
-        """Describe the decision in one line, with an example."""
+        """Summarize the detected layout in one line, with an example."""
         line = f"Paired videos with {self.method}."
         if self.example is None or not self.example.captions:
             return line
@@ -89,7 +89,7 @@ class Pairing:
 
 
 def parse_captions(cell: Any) -> tuple[str, ...]:
-    """Return the non-empty captions in a cell, which may hold a list or a printed list."""
+    """Return the non-empty captions in a cell, which may be a list or a stringified list."""
     if isinstance(cell, str):
         text = cell.strip()
         if text[:1] == "[" and _STRING_LIST.fullmatch(text):
@@ -112,7 +112,7 @@ def _parse_string(literal: str) -> str:
 
 
 def choose_caption(count: int, key: str, seed: int) -> int:
-    """Return the index of the caption that video `key` uses in the epoch with this seed."""
+    """Select one of a video's captions by index, given the video's key and the epoch seed."""
     if count == 1:
         return 0
     checksum = zlib.crc32(key.encode("utf-8", "surrogatepass"))

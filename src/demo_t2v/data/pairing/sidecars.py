@@ -1,4 +1,4 @@
-"""Pair each clip with a caption file of its own."""
+"""Pair each clip with its sidecar caption file."""
 
 from __future__ import annotations
 
@@ -43,10 +43,10 @@ class SidecarFinder:
 
         The last two names result from hidden file extensions.
         """
-        found = {clip: self._find_next_to(clip) for clip in self._finder.clips}
+        found = {clip: self._find_adjacent_file(clip) for clip in self._finder.clips}
         return {clip: file for clip, file in found.items() if file}
 
-    def _find_next_to(self, clip: str) -> str | None:
+    def _find_adjacent_file(self, clip: str) -> str | None:
         stem = self._get_stem(clip)
         if stem in self._exact:
             return self._exact[stem]
@@ -57,7 +57,7 @@ class SidecarFinder:
         """Map every clip to its caption file, which may also be in another folder, or to None.
 
         A folder of images is one clip if it has a caption and its images have none. Uncaptioned
-        images that are named after a video are previews and are left out.
+        images that are named after a video are treated as previews and skipped.
         """
         finder, adjacent = self._finder, self.find_adjacent()
         clips = [*finder.clips, *finder.frame_folders]
@@ -70,8 +70,10 @@ class SidecarFinder:
             and self._get_name(clip) in videos
         }
         clips = [clip for clip in clips if clip not in previews]
-        found = {clip: file for clip in clips if (file := self._find_next_to(clip))}
-        found |= self._find_elsewhere([c for c in clips if c not in found], {*found.values()})
+        found = {clip: file for clip in clips if (file := self._find_adjacent_file(clip))}
+        found |= self._find_in_other_folders(
+            [c for c in clips if c not in found], {*found.values()}
+        )
         for folder in found.keys() & finder.frame_folders.keys():
             if is_image(read_text(finder.folder / found[folder]).strip()):
                 del found[folder]  # `images.txt` lists the files in `images/`
@@ -87,7 +89,9 @@ class SidecarFinder:
                 files[clip] = found.get(clip)
         return files
 
-    def _find_elsewhere(self, clips: Sequence[str], taken: Collection[str]) -> dict[str, str]:
+    def _find_in_other_folders(
+        self, clips: Sequence[str], taken: Collection[str]
+    ) -> dict[str, str]:
         """Find files in a parallel folder such as `captions/`, or in a clip's own folder."""
         free = [file for file in self._files if file not in taken]
         by_suffix: dict[str, list[str]] = {}
@@ -184,7 +188,7 @@ def pair_sidecars(
         if text.captions
     }
     if finder.is_restricted:
-        return Pairing.of(method, [*pairs.values()])
+        return Pairing.from_pairs(method, [*pairs.values()])
     if uncaptioned := list_uncaptioned(files, pairs):
         clip = Path(uncaptioned[0])
         fix = f"Add a text file next to each clip, such as {clip.stem}.txt for {clip.name}."
@@ -199,7 +203,7 @@ def pair_sidecars(
     used = {*pairs, *found.values()}
     unused = [f for f in finder.files if f not in used and posixpath.dirname(f) not in used]
     warn_about_unused_files(finder.folder, [finder.folder / file for file in unused])
-    return Pairing.of(method, [*pairs.values()])
+    return Pairing.from_pairs(method, [*pairs.values()])
 
 
 def _read_record(file: Path) -> Record:

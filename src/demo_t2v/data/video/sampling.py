@@ -34,8 +34,8 @@ class Sampling:
         resolution: Height and width of square clips in pixels.
         repeat_frames: Repeat frames if the video has fewer frames than a clip.
         size: Optional (height, width) that overrides `resolution`.
-        piece: Index of the segment to sample from a long video (see `pieces`). If None, the clip
-            can start anywhere.
+        piece: Index of the segment to sample from a long video (see `count_segments`). If None, the
+            clip can start anywhere.
 
     Raises:
         VideoError: If `frames`, `fps` or `resolution` is not positive.

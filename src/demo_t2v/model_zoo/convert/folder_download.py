@@ -31,8 +31,8 @@ def download_to(parent: Path, files: HubFiles) -> Iterator[Path]:
     repository is unreachable, the other one is still downloaded.
 
     Raises:
-        UserError: If another file is in the way, or if there is not enough disk space. Both are
-            checked before downloading.
+        UserError: If a different file exists at the destination, or if there is not enough disk
+            space. Both are checked before downloading.
         DownloadError: If a download fails.
     """
     folders = {
@@ -112,7 +112,7 @@ class _Download:
         return cls(repository, file, partial, size, size - downloaded)
 
     def check_destination(self) -> None:
-        """Raise UserError if the download would replace anything but a Git LFS pointer."""
+        """Raise UserError if the download would overwrite a file that is not a Git LFS pointer."""
         if self.partial is None or not os.path.lexists(self.file) or _is_lfs_pointer(self.file):
             return
         if self.file.is_file():

@@ -133,13 +133,13 @@ class CaptionWriter:
         setting = f" {self._choose(self._words.scenes[scene])}" if scene else ""
         if night:
             setting += f" {self._choose(self._words.night)}"
-        elif self._chance(0.08):
+        elif self._sample_bool(0.08):
             setting += f" {self._choose(self._words.day)}"
-        if setting and self._chance(0.12):
+        if setting and self._sample_bool(0.12):
             text = f"{setting.strip()}{self._choose((',', ''))} {subject}{action_text}"
         else:
             text = f"{subject}{action_text}{setting}"
-        if form == "ing" and self._chance(0.15):
+        if form == "ing" and self._sample_bool(0.15):
             text = f"{self._choose(self._words.openings)} {text}"
         return self._add_typo(text + self._write_style())
 
@@ -147,7 +147,7 @@ class CaptionWriter:
         """Write a motion prompt such as "a dog walks to the left", "it walks" or "walks"."""
         form = self._choose_form()
         subject, form = self._write_subject(figure, form)
-        if self._chance(0.4):
+        if self._sample_bool(0.4):
             subject, form = self._choose(("", "it")), "s"
         return f"{subject} {self._write_action(figure, act, form)}".strip()
 
@@ -160,7 +160,7 @@ class CaptionWriter:
     def _write_subject(self, figure: str, form: str) -> tuple[str, str]:
         """Return the subject with its article, and the verb form that agrees with it."""
         name = self._choose(self._words.figures[figure])
-        if self._chance(0.3):
+        if self._sample_bool(0.3):
             name = f"{self._choose(self._words.adjectives)} {name}"
         if form == "":
             return _pluralize(name), form
@@ -168,24 +168,24 @@ class CaptionWriter:
             return name, form
         article = "an" if name[0] in "aeio" or name.startswith(("ug", "un")) else "a"
         other = ("the", "", "one") if form == "ing" else ("the",)
-        article = self._choose(other) if self._chance(0.3) else article
+        article = self._choose(other) if self._sample_bool(0.3) else article
         return f"{article} {name}".strip(), form
 
     def _write_action(self, figure: str, act: ActionSegment, form: str) -> str:
         default_action = next(iter(CHARACTERS[figure].moves))
-        name = "move" if act.action == default_action and self._chance(0.15) else act.action
+        name = "move" if act.action == default_action and self._sample_bool(0.15) else act.action
         verb = self._choose(self._words.actions[name])
         text = _conjugate(verb, form)
         if act.direction:
             text += f" {self._choose(self._words.directions[act.direction])}"
         if act.speed:
             speed = self._choose(self._words.speeds[act.speed])
-            text = f"{speed} {text}" if self._chance(0.2) else f"{text} {speed}"
+            text = f"{speed} {text}" if self._sample_bool(0.2) else f"{text} {speed}"
         return text
 
     def _write_style(self) -> str:
         """Write a style suffix such as ", cinematic, 4k"."""
-        count = int(self._rng.integers(1, 4)) if self._rng and self._chance(0.3) else 0
+        count = int(self._rng.integers(1, 4)) if self._rng and self._sample_bool(0.3) else 0
         return "".join(f", {self._choose(self._words.styles)}" for _ in range(count))
 
     def _choose(self, wordings: Sequence[str]) -> str:
@@ -194,7 +194,7 @@ class CaptionWriter:
             return wordings[0]
         return wordings[int(self._rng.integers(len(wordings)))]
 
-    def _chance(self, probability: float) -> bool:
+    def _sample_bool(self, probability: float) -> bool:
         """Return True with the given probability, or always False if `rng` is None."""
         return self._rng is not None and self._rng.random() < probability
 

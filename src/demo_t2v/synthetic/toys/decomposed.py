@@ -73,7 +73,7 @@ def sample_decomposed_clip(
     character = names[rng.integers(len(names))]
     has_action = rng.random() >= P_NO_ACTION
     default_act = ActionSegment(next(iter(CHARACTERS[character].moves)))
-    acts = _sample_shown_acts(character, frames, rng) if has_action else (default_act,)
+    acts = _sample_visible_actions(character, frames, rng) if has_action else (default_act,)
 
     scene = named_scene = sample_scene(character, acts, rng)
     if rng.random() < P_OPEN_SCENE:
@@ -118,7 +118,7 @@ def sample_decomposed_clip(
     )
 
 
-def _sample_shown_acts(
+def _sample_visible_actions(
     character: str, frames: int, rng: np.random.Generator
 ) -> tuple[ActionSegment, ...]:
     """Sample a clip's actions, with more reversals and fewer static clips than usual."""

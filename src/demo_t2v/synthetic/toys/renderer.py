@@ -296,7 +296,7 @@ def compute_track(name: str, acts: Sequence[ActionSegment], frames: int = 16) ->
             pose = (
                 Pose(angle=move.tilt)
                 if has_sprites and act.action != "jump"
-                else _rigid_pose(act.action, steps)
+                else _compute_rigid_pose(act.action, steps)
             )
             phase = 0 if act.action in _AT_REST else move.pace * steps % count
             cell = get_loop_offsets()[name, move.loop] + phase
@@ -333,7 +333,7 @@ _GROWTH: Final = {"nearer": 1, "away": -1}
 """Size change per frame, as an exponent of 1.05."""
 
 
-def _rigid_pose(action: str, steps: int) -> Pose:
+def _compute_rigid_pose(action: str, steps: int) -> Pose:
     """Return an action's pose after `steps` frames at normal speed."""
     beat = np.pi * steps / 8
     match action:

@@ -149,7 +149,7 @@ def sample_action_segments(
     count = 1 + int(rng.choice(len(p_counts), p=p_counts)) if frames >= 8 else 1
     quarters = sorted(rng.choice([1, 2, 3], count - 1, replace=False, p=p_quarters))
     starts = [0, *(int(quarter) * frames // 4 for quarter in quarters)]
-    return tuple(_sample_act(character, start, start == starts[-1], rng) for start in starts)
+    return tuple(_sample_action(character, start, start == starts[-1], rng) for start in starts)
 
 
 def swap_subject(
@@ -168,7 +168,7 @@ def swap_subject(
     return figure, act
 
 
-def _sample_act(name: str, start: int, is_last: bool, rng: np.random.Generator) -> ActionSegment:
+def _sample_action(name: str, start: int, is_last: bool, rng: np.random.Generator) -> ActionSegment:
     """Sample an action that is not held out, with a bias toward the default action.
 
     Only the first action may start in the sky, and only the last may end in the sky or at a

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from demo_t2v.data.clips.video_clips import VideoClips
-from demo_t2v.data.clips.whole_clips import digest_clip
+from demo_t2v.data.clips.whole_clips import hash_clip
 from demo_t2v.data.video.paths import find_video
 from demo_t2v.training.data.chunks import CAPTIONS, PATHS, Chunks, SourceChunks
 
@@ -88,5 +88,5 @@ class VideoVersions:
 
     def _digest(self, video: str) -> str:
         if video not in self._digests:
-            self._digests[video] = digest_clip(find_video(self._folder, video))
+            self._digests[video] = hash_clip(find_video(self._folder, video))
         return self._digests[video]

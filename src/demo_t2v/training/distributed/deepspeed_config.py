@@ -79,7 +79,7 @@ def apply_deepspeed_config(config: C, world: int) -> C:
     zero = settings["zero_optimization"]
     if zero["stage"] == 0 and _get_offload_device(settings) != "none":
         log_once(f"{file}: offload_optimizer has no effect with ZeRO stage 0.")
-    if rank() == 0 and _wants_fp16(settings) and trains_on_cpu():
+    if rank() == 0 and _requests_fp16(settings) and trains_on_cpu():
         _log.warning("%s enables fp16, which requires a GPU. Training in float32 instead.", file)
     return merged
 
@@ -274,7 +274,7 @@ def _parse_precision(settings: dict[str, Any]) -> dict[str, str]:
     return {"mixed_precision": "no"} if set(enabled.values()) == {False} else {}
 
 
-def _wants_fp16(settings: dict[str, Any]) -> bool:
+def _requests_fp16(settings: dict[str, Any]) -> bool:
     return settings.get("fp16", {}).get("enabled") is True
 
 

@@ -1,7 +1,7 @@
 """Fit the stages of a recipe into a time budget.
 
 Speed is measured during training, not in advance. Whenever a stage would miss its time slot, its
-step count is planned again and the stage resumes from a checkpoint. The learning rate therefore
+step count is recomputed and the stage resumes from a checkpoint. The learning rate therefore
 finishes its decay on time even if the machine becomes faster or slower.
 """
 
@@ -64,10 +64,10 @@ def reschedule(
 
 
 class TimeBudget:
-    """Gives each stage its fraction of the remaining time and plans its steps.
+    """Divides the remaining time among the stages and plans their step counts.
 
     A plan is a list of config overrides. Plans are saved in `plan.json`, so a resumed run continues
-    its schedule and gets the fraction of `minutes` that its unfinished work accounts for.
+    its schedule with a share of `minutes` proportional to the remaining work.
 
     Args:
         recipe: The recipe to run.
@@ -85,13 +85,15 @@ class TimeBudget:
     ) -> None:
         self._recipe, self._clock, self.plans = recipe, clock, read_plans(recipe)
         stages = recipe.config.stages
-        self._weights = {item.name: recipe.weight(item) * self._unfinished(item) for item in stages}
+        self._weights = {
+            item.name: recipe.weight(item) * self._get_remaining_fraction(item) for item in stages
+        }
         fraction = sum(self._weights.values()) / sum(map(recipe.weight, stages))
         self._end = clock() + 60 * minutes * fraction - spent
         self._stage_end, self._slot, self._is_fixed = self._end, 0.0, False
         self._paces: deque[float] = deque(maxlen=8)
 
-    def _unfinished(self, stage: Stage) -> float:
+    def _get_remaining_fraction(self, stage: Stage) -> float:
         """Return the fraction of a stage that remains to be trained."""
         config = self._recipe.load_stage(stage, self.plans.get(stage.name, ()))
         if (config.log_dir / "final").exists():

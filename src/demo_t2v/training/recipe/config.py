@@ -1,4 +1,4 @@
-"""The schema of a recipe file, and the config of each stage that results from it."""
+"""The schema of a recipe file, and the construction of each stage's config."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class RecipeConfig(StrictConfig):
 
 @dataclass(frozen=True)
 class Recipe:
-    """A recipe with the output folder and overrides of one run."""
+    """A recipe together with the output folder and overrides for one run."""
 
     config: RecipeConfig
     folder: Path

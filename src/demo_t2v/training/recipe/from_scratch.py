@@ -107,7 +107,7 @@ def prepare_from_scratch(
         if (out / RECIPE_FILE).exists():
             _check_same_run(clips, out, fixed)
             return Recipe.read(out / RECIPE_FILE, others)
-        if _is_taken(out):
+        if _is_folder_in_use(out):
             raise ConfigError(
                 f"{out} is already used by another run or by other files. Choose another --name."
             )
@@ -115,8 +115,8 @@ def prepare_from_scratch(
     return Recipe.read(out / RECIPE_FILE)
 
 
-def _is_taken(out: Path) -> bool:
-    """Return True if `out` holds anything but the leftovers of an interrupted preparation."""
+def _is_folder_in_use(out: Path) -> bool:
+    """Return True if `out` has any files other than those of an interrupted preparation."""
     names = {path.name for path in out.glob("[!.]*")}
     is_decoded = (out / "clips" / "frames.bin").is_file()
     return out.with_suffix(".yaml").exists() or bool(
@@ -164,7 +164,7 @@ def _fingerprint(videos: VideoClips) -> list[int]:
 
 
 def _check_same_run(clips: Path, out: Path, overrides: Sequence[str]) -> None:
-    """Raise ConfigError if the run in `out` was prepared from other clips or settings."""
+    """Raise ConfigError if the run in `out` was prepared from different clips or settings."""
     source = read_json(out / RECIPE_FILE.with_name("source.json"))
     changed = [item for item in overrides if item not in source["overrides"]]
     if changed:
@@ -174,7 +174,7 @@ def _check_same_run(clips: Path, out: Path, overrides: Sequence[str]) -> None:
     elif source["clips"] != _fingerprint(
         _open_videos(_load_request(clips, out, source["overrides"]))
     ):
-        problem = f"was started with other videos or captions than {clips} contains"
+        problem = f"was started with different videos or captions from those in {clips}"
     else:
         return
     raise ConfigError(f"The run in {out} {problem}. Choose another --name or delete {out}.")
@@ -233,11 +233,11 @@ def _prepare(
 def _choose_clip_shape(
     request: DenoiserTrainConfig, videos: VideoClips, files: Sequence[VideoMetadata], minutes: float
 ) -> tuple[ModelSize, float]:
-    """Choose the model size and frame rate, without exceeding those of the typical video."""
+    """Choose the model size and frame rate, capped by the properties of a typical video."""
     moving = [file for file in files if file.rate and file.frames > 1]
     if not moving:
         raise ClipError(
-            f"{videos.folder} contains only still images, from which no motion can be learned. Add "
+            f"{videos.folder} contains only still images, so the model cannot learn motion. Add "
             "videos, or remove --from-scratch to train a LoRA on the images."
         )
     durations = [float(file.frames / file.rate) for file in moving]
@@ -298,7 +298,7 @@ def _use_pretrained_clip(configs: dict[str, dict[str, Any]], models: DenoiserTra
 def _use_pretrained_vae(
     configs: Mapping[str, dict[str, Any]], models: DenoiserTrainConfig, size: ModelSize
 ) -> None:
-    """Use `models.autoencoder`, with cached latents because it is too slow to run in every step."""
+    """Use a pretrained VAE and cache its latents, since encoding in every step is too slow."""
     check_model_component("autoencoder", models.autoencoder, "vae", AUTOENCODER)
     multiple = get_vae_scale_factor(models) * 2 ** (len(size.widths) - 1)
     if size.resolution % multiple:
@@ -360,7 +360,7 @@ def _report_plan(
 
 
 def _warn_about_data(clips: Path, segments: Sequence[Segment], minutes: float) -> None:
-    """Warn about data or a budget from which the model can learn little."""
+    """Warn if the dataset or the time budget is too small for the model to learn much."""
     videos = {segment.key for segment in segments if segment.length > 1}
     if not videos:
         raise ClipError(f"{clips}: None of the videos could be decoded.")

@@ -70,7 +70,7 @@ def run_recipe(
 
     Raises:
         ConfigError: If the arguments or a stage config are invalid.
-        Stopped: If training is interrupted or fails. Call this function again to resume.
+        CommandStopped: If training is interrupted or fails. Call this function again to resume.
     """
     minutes = minutes or recipe.config.minutes
     if world_size() > 1:

@@ -52,7 +52,7 @@ def count_core_minutes(minutes: float) -> float:
 
 
 def choose_size(core_minutes: float, seconds: float) -> ModelSize:
-    """Return the largest size that the compute budget and the footage allow."""
+    """Return the largest model size that the compute budget and the dataset size allow."""
     return [s for s in SIZES if s.min_core_minutes <= core_minutes and s.min_seconds <= seconds][-1]
 
 

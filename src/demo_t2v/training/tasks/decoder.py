@@ -101,7 +101,7 @@ class DecoderTask(SimpleTask):
         """Compute the reconstruction loss on a subset of frames, upweighting character pixels."""
         selected = slice(batch.first_frame, None, INTERVAL)
         denoised = (
-            self._denoised(batch)[:, :, selected].transpose(1, 2).flatten(0, 1)
+            self._noise_and_denoise(batch)[:, :, selected].transpose(1, 2).flatten(0, 1)
         )  # (B*f, C, h, w)
         latents = denoised / self.model.config.scaling_factor
         reconstruction = self.model.decode(latents.contiguous(memory_format=self.layout)).sample
@@ -117,7 +117,7 @@ class DecoderTask(SimpleTask):
         }
 
     @torch.no_grad()
-    def _denoised(self, batch: NoisyClips) -> Tensor:
+    def _noise_and_denoise(self, batch: NoisyClips) -> Tensor:
         """Add noise to the clips' latents and denoise them, returning (B, C, F, h, w)."""
         pipeline, first = self.pipeline, batch.first_step
         if pipeline.unet.device != batch.frames.device:  # the engine only moves the VAE

@@ -159,7 +159,7 @@ class DenoiserTask:
         """Collate the results of `_sample_noise` into a batch."""
         samples, noise, uniforms = zip(*draws, strict=True)
         latents, uniform = _stack(sample.latents for sample in samples), torch.stack(uniforms)
-        no_content, no_motion = self._dropped_prompts(uniform)
+        no_content, no_motion = self._sample_prompt_dropout(uniform)
         ids, content = torch.stack([s.tokens for s in samples]), _stack(s.content for s in samples)
         motion_ids = self._select_motion_ids(samples, uniform[:, 4] < self.config.p_motion_phrase)
         motion_on = uniform[:, 5] >= self.config.p_motion_off
@@ -270,7 +270,7 @@ class DenoiserTask:
         pixels = self.config.resolution // self.latent_shape[-1]
         return self.latent_shape[0], frames, *(side // pixels for side in sides)
 
-    def _dropped_prompts(self, uniform: Tensor) -> tuple[Tensor, Tensor]:
+    def _sample_prompt_dropout(self, uniform: Tensor) -> tuple[Tensor, Tensor]:
         """Return boolean masks (B,) of the samples whose content and motion prompts are dropped."""
         content, motion, both = self.config.drop_probabilities()
         # `p_zero` always uses the first random number, in both the current and the legacy scheme.
@@ -347,9 +347,7 @@ class DenoiserTask:
         return defaults | {"negative_prompt": self.negative_prompt}
 
     def describe_model(self) -> dict[str, Any]:
-        """Describe the pipeline apart from its trained weights, so that checkpoints can be used as
-        models.
-        """
+        """Return the metadata needed to rebuild the pipeline from a checkpoint."""
         config = self.config
         components = {name: ("clip", name) for name in ("tokenizer", "content_encoder")}
         components["vae"] = ("autoencoder", "vae")
