@@ -224,4 +224,4 @@ def test_planner_prefers_exact_plans_and_meets_the_vram_targets() -> None:
     assert plan(a14b, (81, 480, 832), 40) == "model offload"
     assert plan(a14b, (81, 480, 832), 24) == "group offload"
     assert plan(a14b, (81, 480, 832), 24, fp8=True) == "model offload, fp8 weights"
-    assert plan(a14b, (81, 480, 832), 64, device="cpu") == "all parts in memory, fp8 weights"
+    assert plan(a14b, (81, 480, 832), 64, device="cpu") == "all components in memory, fp8 weights"

@@ -244,8 +244,8 @@ def test_existing_output_folder_keeps_its_earlier_defaults(
         done = in_process.run(folder, *words, *options, "--json")
         assert json.loads(done.stdout)["skipped"] == 1
     assert (
-        "earlier was started with older defaults, so its flow shift and negative prompt"
-        in caplog.text
+        "earlier was created with the defaults of an older version, so its flow shift and "
+        "negative prompt" in caplog.text
     )
     assert_one_line(in_process.run(folder, *words, "--flow-shift", "8"), 2, *refused)
 

@@ -83,8 +83,15 @@ def test_generate_lists_every_option_in_exactly_one_group() -> None:
 
 def test_model_help_names_the_command_line_default() -> None:
     entry = option_groups("generate")["Common options"]["--model"]
-    assert "(default: tiny, or sprites for prompts that only sprites can show)" in entry
+    assert "(default: tiny, or sprites if only that model supports the prompt)" in entry
     assert InferenceConfig().model == "sprites"
+
+
+@pytest.mark.parametrize("name", ["info", "evaluate disentanglement", "evaluate protocol"])
+def test_model_help_omits_prompt_routing_where_there_is_none(name: str) -> None:
+    (entry,) = (rows["--model"] for rows in option_groups(name).values() if "--model" in rows)
+    assert "(default: tiny" in entry
+    assert "supports the prompt" not in entry
 
 
 def test_commands_with_few_options_have_one_group() -> None:

@@ -201,7 +201,7 @@ def test_ddim_ends_at_clean_latents(steps: int) -> None:
 @pytest.mark.parametrize(
     ("kind", "steps", "timesteps", "line"),
     [
-        (DDIMScheduler, 256, None, r"steps 256: .* for DDIM\. Use 250 or 333\.$"),
+        (DDIMScheduler, 256, None, r"DDIM cannot space 256 steps .* to 250 or 333\.$"),
         (DDIMScheduler, 2, [900, 5], "DDIMScheduler does not support custom `timesteps`"),
         (EulerDiscreteScheduler, 2, [5, 900], r"strictly decreasing .* but got \[5, 900\]"),
         (EulerDiscreteScheduler, 2, [1000, 1], "between 0 and 999"),

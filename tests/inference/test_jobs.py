@@ -100,7 +100,7 @@ def test_prompts_are_read(name: str, text: str, prompts: list[tuple[str, str]]) 
 @pytest.mark.parametrize(
     ("name", "content", "line"),
     [
-        ("a.csv", "", "is empty. It must have a `prompt` column"),
+        ("a.csv", "", "is empty. Expected a table with a `prompt` column"),
         ("a.csv", "name,size\n1,2\n", "has no `prompt` column. Found these columns: name, size"),
         ("a.csv", "id,prompt,seed\n1,a,-1\n", "column `seed` must be an integer from 0"),
         ("a.csv", f"id,prompt,seed\n1,a,{2**63}\n", "an integer from 0 to 2^63 - 1, but got '92"),

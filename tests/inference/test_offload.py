@@ -134,5 +134,5 @@ def test_max_memory_reports_the_chosen_plan(tiny_folder: Path, tmp_path: Path) -
     done = in_process.run(tmp_path, *words, "--json", "--max-memory", "64GB")
     assert done.returncode == 0, done.stderr
     assert len(messages(done.stderr)) == 1
-    assert "all parts in memory, 16 frames decoded at once" in done.stderr
+    assert "all components in memory, 16 frames decoded at once" in done.stderr
     assert len(json.loads(done.stdout)["videos"]) == 1

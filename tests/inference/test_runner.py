@@ -86,7 +86,7 @@ def test_progress_counts_requested_steps(
     ("scheduler", "settings", "line"),
     [
         ("ddim", {"height": 33, "width": 32}, "`height` must be a multiple of 16.* but got 33"),
-        ("ddim", {"num_inference_steps": 220}, "220: too far from a divisor of 1000"),
+        ("ddim", {"num_inference_steps": 220}, "cannot space 220 steps evenly over 1000"),
         ("lcm", {"num_inference_steps": 60}, "50"),
     ],
 )

@@ -265,7 +265,7 @@ def test_pickled_weights_load_in_python_but_not_in_the_cli(
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        ("--cache forecast --steps 3", "forecast cache needs 16 steps"),
+        ("--cache forecast --steps 3", "forecast cache needs at least 16 steps"),
         ("--cache deep --scheduler heun", "calls the model multiple times"),
         ("--cache deep --cache-interval 9", "`cache_interval` must be at most"),
         ("--height 40", "height"),

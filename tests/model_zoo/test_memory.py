@@ -298,7 +298,7 @@ def test_plan_depends_on_the_limit_and_the_video_count(tiny_folder: Path) -> Non
     config = model.complete(InferenceConfig(**given, device="cpu", decoder_bs=1, max_memory=10**9))
     plan, line = select_plan(model, config, 1)
     assert plan == Plan(1)
-    assert line.startswith("max_memory on cpu, float32: all parts in memory, 1 frame decoded")
+    assert line.startswith("max_memory on cpu, float32: all components in memory, 1 frame decoded")
     with pytest.raises(ModelError, match="64 videos of 2 frames at 512x512"):
         select_plan(model, config, 64)
 
@@ -327,7 +327,7 @@ def test_info_json_reports_components_and_plans(
 def test_info_prints_tables(tmp_path: Path) -> None:
     done = in_process.run(tmp_path, "info", "--model", "sprites", "--device", "cpu")
     assert done.returncode == 0, done.stderr
-    for text in ("DemoUNet", "5.19", "1 x 16 frames, 128x128", "all parts in memory", "yes"):
+    for text in ("DemoUNet", "5.19", "1 x 16 frames, 128x128", "all components in memory", "yes"):
         assert text in done.stdout
 
 

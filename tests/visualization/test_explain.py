@@ -113,8 +113,11 @@ def test_command_writes_a_png(workdir, words):
 @pytest.mark.parametrize(
     ("words", "line"),
     [
-        ("clip.mp4", "clip.mp4 is a video, so its prompt is required. Run `demo-t2v explain"),
-        ("model", "model is a video, so its prompt is required"),
+        (
+            "clip.mp4",
+            "clip.mp4 is a video, so you must also pass its prompt. Run `demo-t2v explain",
+        ),
+        ("model", "model is a video, so you must also pass its prompt"),
         ("model --prompt car", "The folder contains no images"),
         ("none.mp4 --prompt car", "Cannot read none.mp4"),
         ("broken.mp4 --prompt car", "broken.mp4: "),

@@ -592,7 +592,7 @@ def test_presets_and_advanced_settings(visitor):
     page.get_by_role("option", name="forecast").click()
     visitor.request(PROMPT)
     expect(visitor.status).to_contain_text(
-        "The forecast cache needs 16 steps with an interval of 2"
+        "The forecast cache needs at least 16 steps with an interval of 2"
     )
     interval.fill("half")
     visitor.request(PROMPT)

@@ -22,6 +22,8 @@ from demo_t2v.evaluation.benchmark_config import (
     split_overrides,
 )
 from demo_t2v.evaluation.errors import EvaluationError
+from demo_t2v.inference.default_model import FALLBACK_MODEL
+from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 
 _COMMAND: Final = "protocol"
 _OPTIONS: Final = schema_options(BenchmarkConfig)
@@ -49,6 +51,7 @@ class BenchmarkGroup(TyperGroup):
 @add_config_options(
     *(key for key in inference_options() if key.partition(".")[0] not in FIXED),
     more=_OPTIONS,
+    default_model=f"{DEFAULT_MODEL}, or {FALLBACK_MODEL} if the benchmark uses the sprite score",
 )
 def protocol(
     source: Annotated[
@@ -76,8 +79,7 @@ def protocol(
 ) -> None:
     """Run a benchmark: generate any missing videos, then compute the metrics.
 
-    `demo-t2v evaluate PROTOCOL` is a shorthand for this command. Interrupted runs resume. The
-    default model is tiny, or sprites for benchmarks that compute the sprite score.
+    `demo-t2v evaluate PROTOCOL` is a shorthand for this command. Interrupted runs resume.
     """
     file = find_benchmark_config(source)
     benchmark_overrides, generation = split_overrides(overrides or [])

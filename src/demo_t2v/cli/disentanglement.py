@@ -17,7 +17,9 @@ from demo_t2v.config.inference import IMPLIED_SETTINGS, inference_options, video
 from demo_t2v.core.atomic_io import atomic_write, check_writable
 from demo_t2v.evaluation.errors import prefix_errors
 from demo_t2v.inference.default_model import select_default_model
+from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.synthetic import DEFAULT_DATASET
 
 if TYPE_CHECKING:
     from demo_t2v.evaluation.synthetic.disentanglement import Distances, Variant
@@ -35,6 +37,7 @@ _HIDDEN_KEYS: Final = {"height", "width", "format", *_MOTION_KEYS, *IMPLIED_SETT
         for key, (_, option) in inference_options().items()
         if option.shapes_video and key not in _HIDDEN_KEYS
     ),
+    default_model=DEFAULT_MODEL,
     batch_size=4,
 )
 def disentanglement(
@@ -49,7 +52,7 @@ def disentanglement(
         typer.Option(
             metavar="KEY=VALUE ...",
             help="Also measure with these overrides, such as motion_strength=2 or "
-            "model=sprites-base. Repeatable.",
+            "model=NAME. Repeatable.",
         ),
     ] = None,
     out: Annotated[
@@ -66,7 +69,7 @@ def disentanglement(
     """Measure whether content is preserved when the motion changes, and vice versa.
 
     Generates a grid of contents and motions from the synthetic dataset that the model was trained
-    on. The default model is tiny.
+    on.
     """
     for flag, image in (("--grid", grid), ("--plot", plot)):
         if image is not None:
@@ -102,7 +105,11 @@ def disentanglement(
                 runner = Runner.load(model, resolved[name])
                 dataset = find_model_dataset(model.folder)
                 grids = measure_disentanglement(
-                    runner, contents, motions, bar.advance, dataset.name if dataset else "sprites"
+                    runner,
+                    contents,
+                    motions,
+                    bar.advance,
+                    dataset.name if dataset else DEFAULT_DATASET,
                 )
             settings = video_settings(runner.config) | {"seed": runner.config.seed}
             variants.append(Variant(name, model.name, model.fingerprint, settings, grids))
@@ -125,7 +132,8 @@ def _load_variant(variant: str, options: Mapping[str, Any]) -> InferenceConfig:
     for key in _MOTION_KEYS:
         if getattr(config, key) is not None:
             raise ConfigError(
-                f"--variant {variant}: The grid sets the motion prompts. Remove {key}."
+                f"--variant {variant}: This command chooses the motion prompts itself. Remove "
+                f"`{key}` from the variant."
             )
     return select_default_model(config)
 

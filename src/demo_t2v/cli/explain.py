@@ -96,7 +96,7 @@ def explain(
 def _choose_model_and_prompts(
     config: InferenceConfig, prompt: str, against: str | None, video: Path | None
 ) -> tuple[InferenceConfig, str, str | None]:
-    """Choose a built-in model and return the config, prompt and `against` adapted to it."""
+    """Choose a built-in model, and adapt the config and both prompts to that model."""
     motion = motion_text(config.motion, config.motion_prompt)
     model = (
         choose_base_model(config)
@@ -123,5 +123,5 @@ def _resolve_prompt(source: str, video: Path | None, prompt: str | None) -> str:
         return check_prompt(source)
     if prompt is None:
         command = f"demo-t2v explain {shlex.quote(source)} --prompt TEXT"
-        raise UserError(f"{source} is a video, so its prompt is required. Run `{command}`.")
+        raise UserError(f"{source} is a video, so you must also pass its prompt. Run `{command}`.")
     return check_prompt(prompt, "--prompt")

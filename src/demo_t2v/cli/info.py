@@ -15,6 +15,7 @@ from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.devices import get_name_and_memory, resolve_device
 from demo_t2v.inference.default_model import select_default_model
+from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 from demo_t2v.model_zoo.memory import (
     build_request,
     describe_networks,
@@ -30,6 +31,7 @@ from demo_t2v.model_zoo.resolve import resolve_for_config
 @add_config_options(
     *("model", "transformer", "transformer_2"),
     *("num_frames", "window_frames", "height", "width", "device", "dtype"),
+    default_model=DEFAULT_MODEL,
     batch_size=1,
 )
 def info(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
@@ -36,7 +37,7 @@ _MAX_UNGROUPED: Final = 12
 
 
 def add_config_options(
-    *keys: str, more: Schema | None = None, **defaults: Any
+    *keys: str, more: Schema | None = None, default_model: str | None = None, **defaults: Any
 ) -> Callable[[Command], Command]:
     """Return a decorator that replaces a command's `**options` with flags from the schema.
 
@@ -47,12 +48,17 @@ def add_config_options(
         *keys: Dotted keys of the options to add. If no options are named, all of them are added and
             the help lists the common ones first.
         more: Options from another schema, listed before the `InferenceConfig` options.
+        default_model: The default to show for `--model`, if the command does not choose a model for
+            each prompt as `generate` does.
         **defaults: Additional options to add, with defaults that override the schema's defaults.
     """
 
     def decorate(command: Command) -> Command:
         extra = dict(more or {})
         known = extra | inference_options() | extra  # `more` sets both the order and the values
+        if default_model:
+            field, option = known["model"]
+            known["model"] = field, replace(option, default=default_model)
         selected = {*extra, *keys, *defaults} or known.keys()
         sections: dict[str, str | None] = {}
         if len(selected) > _MAX_UNGROUPED:

@@ -45,7 +45,7 @@ _DTYPE_ALIASES: Final = {
     "bf16": "bfloat16",
 }
 """Aliases for dtype names, including those used in training configs."""
-_MODEL_DEFAULT: Final = "set by the model"
+_MODEL_DEFAULT: Final = "per model"
 TRANSFORMERS: Final = ("transformer", "transformer_2")
 """The transformer components, which are also the options that replace their weights."""
 IMPLIED_SETTINGS: Final[Mapping[str, Any]] = {
@@ -128,7 +128,7 @@ class InferDataset(StrictConfig):
     repeat_times: Annotated[
         int,
         Field(ge=1, le=MAX_VIDEOS),
-        Option("Number of videos per prompt.", "repeat", label="Videos", common=True),
+        Option("Videos per prompt.", "repeat", label="Videos", common=True),
     ] = 1
 
 
@@ -149,7 +149,7 @@ class InferenceConfig(StrictConfig):
         Option(
             "Built-in model, local folder or Hub repository.",
             metavar="NAME|FOLDER|HUB_ID",
-            default="tiny, or sprites for prompts that only sprites can show",
+            default="tiny, or sprites if only that model supports the prompt",
             common=True,
         ),
         Aliases("pretrained"),
@@ -174,20 +174,20 @@ class InferenceConfig(StrictConfig):
     motion_word: Annotated[
         Annotated[tuple[PathOrName, ...], BeforeValidator(as_list)] | None,
         Option(
-            "Learned motion token, used as `<name>` in motion prompts. Repeatable.",
+            "Motion token to load as `<name>`. Repeatable.",
             metavar="FILE|FOLDER|HUB_ID",
             shapes_video=True,
         ),
     ] = None
     out: Annotated[
         PathOrName,
-        Option("Output folder; a URL also works with Ray.", metavar="DIR|URL", common=True),
+        Option("Output folder, or a URL when using Ray.", metavar="DIR|URL", common=True),
     ] = "outputs"
     seed: Annotated[
         int,
         Field(ge=0, lt=2**63),
         BeforeValidator(resolve_seed),
-        Option("Random seed; -1 picks a new one.", shapes_video=True, common=True),
+        Option("Seed, or -1 for a random one.", shapes_video=True, common=True),
         Aliases("inference_seed"),
     ] = 0
     preset: Annotated[
@@ -201,9 +201,7 @@ class InferenceConfig(StrictConfig):
     ] = None
     scheduler: Annotated[
         SchedulerName | None,
-        Option(
-            "Diffusion scheduler, also called a sampler.", shapes_video=True, default=_MODEL_DEFAULT
-        ),
+        Option("Scheduler (sampler).", shapes_video=True, default=_MODEL_DEFAULT),
     ] = None
     flow_shift: Annotated[
         Annotated[float, Field(gt=0, allow_inf_nan=False)] | None,
@@ -263,7 +261,7 @@ class InferenceConfig(StrictConfig):
     ] = 0.0
     guidance_order: Annotated[
         Literal["content", "motion"],
-        Option("Which prompt to apply CFG to first when the two scales differ.", shapes_video=True),
+        Option("Prompt to guide first.", shapes_video=True),
     ] = "content"
     guidance_interval: Annotated[
         Interval | None,
@@ -298,7 +296,7 @@ class InferenceConfig(StrictConfig):
     negative_prompt: Annotated[
         Annotated[str, Field(max_length=MAX_PROMPT_LENGTH)] | None,
         Option(
-            "Negative prompt for both text encoders.",
+            "Negative prompt.",
             "negative",
             shapes_video=True,
             default=_MODEL_DEFAULT,
@@ -308,7 +306,7 @@ class InferenceConfig(StrictConfig):
         Annotated[str, Field(max_length=MAX_MOTION_PROMPT_LENGTH), BeforeValidator(motion_text)]
         | None,
         Option(
-            "Prompt or timeline for the motion encoder.",
+            "Motion prompt or timeline.",
             shapes_video=True,
             section="Motion",
             default="same as the prompt",
@@ -331,7 +329,7 @@ class InferenceConfig(StrictConfig):
     motion_crossfade: Annotated[
         float,
         Field(ge=0),
-        Option("Length in frames of the crossfade between motion prompts.", shapes_video=True),
+        Option("Timeline crossfade in frames.", shapes_video=True),
     ] = 0.0
     motion_strength: Annotated[
         float,
@@ -362,7 +360,7 @@ class InferenceConfig(StrictConfig):
     window_frames: Annotated[
         Annotated[int, Field(ge=1, le=256)] | None,
         Option(
-            "Number of frames denoised together in one sliding window.",
+            "Sliding window length in frames.",
             shapes_video=True,
             default=_MODEL_DEFAULT,
         ),
@@ -370,7 +368,7 @@ class InferenceConfig(StrictConfig):
     window_stride: Annotated[
         Annotated[int, Field(ge=1, le=256)] | None,
         Option(
-            "Offset in frames between consecutive windows.",
+            "Frames between windows.",
             shapes_video=True,
             default="half a window",
         ),
@@ -396,23 +394,19 @@ class InferenceConfig(StrictConfig):
     decode_chunk_size: Annotated[
         int,
         Field(ge=1),
-        Option("Number of frames the VAE decodes at once.", "decode-batch"),
+        Option("Frames decoded at a time.", "decode-batch"),
         Aliases("decoder_bs"),
     ] = 16
     cache: Annotated[
         CacheName | None,
         BeforeValidator(none_if_off),
-        Option(
-            "Method for reusing features across denoising steps.", shapes_video=True, default="off"
-        ),
+        Option("Reuse features across steps.", shapes_video=True, default="off"),
     ] = None
-    cache_interval: Annotated[
-        int, Field(ge=1), Option("With caching, recompute all features every N steps.")
-    ] = 2
+    cache_interval: Annotated[int, Field(ge=1), Option("Refresh the cache every N steps.")] = 2
     device: Annotated[
         str,
         AfterValidator(check_device),
-        Option("Device, such as cpu, cuda, cuda:1, mps or xpu.", metavar="NAME"),
+        Option("cpu, cuda, cuda:1, mps or xpu.", metavar="NAME"),
     ] = "auto"
     dtype: Annotated[
         Literal["auto", "float32", "bfloat16", "float16"],
@@ -435,9 +429,7 @@ class InferenceConfig(StrictConfig):
     ] = None
     compile: Annotated[
         bool,
-        Option(
-            "Apply torch.compile to the denoiser. The first step is slow, later steps are faster."
-        ),
+        Option("Use torch.compile; the first step is slower."),
     ] = False
     transformer: Annotated[
         PathOrName | None,
@@ -494,7 +486,7 @@ class InferenceConfig(StrictConfig):
     engine: Annotated[
         Literal["local", "ray"],
         Option(
-            "Run locally (also under torchrun and similar launchers) or on a Ray cluster.",
+            "Run locally or on Ray.",
             section="Distributed inference",
         ),
     ] = "local"

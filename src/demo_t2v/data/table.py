@@ -130,7 +130,9 @@ class Table:
     def select(self, record: Record) -> Row | None:
         """Select the requested columns, or return None if a required cell contains an error."""
         cells = _select_cells(record.values, record.indices)
-        errors = {index: error for index, cell in enumerate(cells) if (error := sheet_error(cell))}
+        errors = {
+            index: error for index, cell in enumerate(cells) if (error := get_sheet_error(cell))
+        }
         for index, error in errors.items():
             if self.columns[index].required:
                 warn_about_sheet_error(record.where, error)
@@ -196,7 +198,9 @@ class Table:
                     f"`{column.names[0]}`",
                 )
                 if not names:
-                    raise UserError(f"{self.name} is empty. It must have a {needed} column.")
+                    raise UserError(
+                        f"{self.name} is empty. Expected a table with a {needed} column."
+                    )
                 if not self.any_header:
                     raise UserError(
                         f"{self.name} has no {needed} column. Found these columns: {names:.100}"
@@ -220,7 +224,7 @@ class Table:
             yield Record(f"{self.name}, row {number}", values, number, header, indices[header])
 
     def _unwrap_records(self, rows: Iterator[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-        """Yield records, unwrapping an outer object that holds a list, columns or rows by ID."""
+        """Yield records, unwrapping any outer object that stores them by list, column or ID."""
         first = next(rows, {})
         found = _select_cells([*first.values()], self._find_columns(first))
         pairs = zip(self.columns, found, strict=True)
@@ -459,7 +463,7 @@ class Table:
         self._warn_about_comments([filled[index][0] for index in sorted(comments)])
 
 
-def sheet_error(cell: Any) -> str | None:
+def get_sheet_error(cell: Any) -> str | None:
     """Return the spreadsheet error in a cell, such as `#REF!`, or None if there is no error."""
     found = _SHEET_ERROR.fullmatch(cell) if isinstance(cell, str) else None
     return found[1] if found else None
@@ -575,7 +579,7 @@ def _split_with_literal_quotes(record: Sequence[str], delimiter: str) -> list[st
 
 
 def _has_unquoted_delimiter(record: Sequence[str], delimiter: str) -> bool:
-    """Detect a sentence split by an unquoted delimiter: only the last cell starts with a space."""
+    """Return True if an unquoted delimiter seems to have split a sentence into two cells."""
     line = record[0]
     if (
         len(record) > 1

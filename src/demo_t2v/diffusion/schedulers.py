@@ -115,7 +115,7 @@ _TRAILING_SCHEDULER_CLASSES: Final[dict[str, Any]] = {
 
 
 def make_scheduler(name: str, config: Mapping[str, Any]) -> SchedulerMixin:
-    """Create the scheduler called `name` with the noise process of another scheduler's config.
+    """Create the scheduler `name`, using the noise schedule from another scheduler's config.
 
     The new scheduler keeps the betas, `num_train_timesteps`, `prediction_type` and
     `timestep_spacing` from `config`, and never clips latents.
@@ -151,7 +151,7 @@ def disable_clipping_in_config(scheduler: Any) -> None:
 
 
 def make_flow_scheduler(name: str, own: Any, timestep_spacing: str | None = None) -> SchedulerMixin:
-    """Create the flow matching scheduler `name`, copying the shift from the scheduler `own`.
+    """Create the flow matching scheduler `name` with the same shift as the model's scheduler.
 
     `euler` and `heun` use trailing noise levels, unless `timestep_spacing` is "linspace".
     """
@@ -267,7 +267,7 @@ def set_timesteps(
 
 
 def _make_ddim_timesteps(steps: int, count: int) -> torch.Tensor:
-    """Return `steps` descending DDIM timesteps with stride `count // steps`, down to stride - 1.
+    """Return `steps` descending DDIM timesteps, `count // steps` apart, ending at stride - 1.
 
     DDIM in diffusers always steps by this stride. If the division has a remainder, the default
     trailing timesteps are more than one stride apart, which leaves residual noise.
@@ -278,8 +278,8 @@ def _make_ddim_timesteps(steps: int, count: int) -> torch.Tensor:
     stride = count // steps
     if stride * steps < 0.9 * count:
         raise ValueError(
-            f"Invalid num_inference_steps {steps}: too far from a divisor of {count} for DDIM. Use "
-            f"{count // (stride + 1)} or {count // stride}."
+            f"DDIM cannot space {steps} steps evenly over {count} training timesteps. Set "
+            f"`num_inference_steps` to {count // (stride + 1)} or {count // stride}."
         )
     return torch.arange(steps, 0, -1) * stride - 1
 

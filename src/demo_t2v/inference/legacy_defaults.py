@@ -50,7 +50,7 @@ def keep_timestep_spacing(complete: ResolvedConfig, folder: OutputFolder) -> Res
 def apply_legacy_defaults(
     complete: ResolvedConfig, model: ModelInfo, config: InferenceConfig
 ) -> ResolvedConfig:
-    """Return `complete` with the old defaults for the options that `config` leaves unset."""
+    """Apply the legacy defaults to the resolved config, for options that `config` leaves unset."""
     steps = 40 if model.index.get("boundary_ratio") else 50
     legacy = {
         "num_inference_steps": round(complete.num_inference_steps * steps / model.defaults.steps),
@@ -59,7 +59,7 @@ def apply_legacy_defaults(
     }
     changes = {key: value for key, value in legacy.items() if getattr(config, key) is None}
     log_once(
-        f"{config.out} was started with older defaults, so its flow shift and negative prompt are "
-        "kept. Use a new --out folder to get the official defaults."
+        f"{config.out} was created with the defaults of an older version, so its flow shift and "
+        "negative prompt are kept. Use a new --out folder to get the official defaults."
     )
     return complete.model_copy(update={**changes, FLOW_SHIFT: None})

@@ -411,7 +411,7 @@ class OutputFolder:
             return manifest.entry(file.name)
 
     def _get_hash_if_same_video(self, job: Job, file: Path, sha256: str) -> str:
-        """Return the hash of `file` if another process wrote it for the same job, or "" if not.
+        """Return the hash of `file` if another process wrote it for the same job, otherwise "".
 
         The record may appear shortly after the file. A killed process leaves no record, in which
         case the contents are compared.
@@ -429,12 +429,12 @@ class OutputFolder:
         return ""
 
     def _move(self, partial: Path, file: Path) -> None:
-        """Rename a complete video, replacing any existing file."""
+        """Move a finished video into place, replacing any existing file."""
         sync_all(partial)
         rename(partial, file, FRAME_PATTERN)
 
     def _move_to_new(self, partial: Path, file: Path) -> bool:
-        """Rename a complete video, or return False if the name is taken."""
+        """Move a finished video into place, or return False if the name is taken."""
         sync_all(partial)
         return rename_to_new(partial, file)
 

@@ -65,7 +65,7 @@ class Observer(Protocol):
 
 @dataclass(frozen=True)
 class Summary:
-    """The result of a command."""
+    """A summary of the videos that a command generated, skipped or failed to generate."""
 
     videos: Sequence[Mapping[str, Any]]
     """The `id`, `prompt`, `repeat`, `seed`, `file` and `seconds` of each generated video."""
@@ -79,7 +79,7 @@ class Summary:
 
 @dataclass(frozen=True)
 class Workload:
-    """The videos that one model generates for a command, and the processes that do the work."""
+    """Generates the videos that a command requests from one model, in one or more processes."""
 
     model: ModelInfo
     config: ResolvedConfig

@@ -308,7 +308,7 @@ def files_to_load(
 def drop_unlisted_folders(
     names: Iterable[str], index: Mapping[str, Any], without: Collection[str] = ()
 ) -> list[str]:
-    """Drop the files in folders that hold no component of `index`, or a component in `without`.
+    """Keep only files from the components that are listed in `index` and not in `without`.
 
     Repositories may also hold alternative transformers or the models of other pipelines.
     """

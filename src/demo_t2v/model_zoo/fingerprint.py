@@ -60,7 +60,7 @@ def _acquire_lock(folder: Path) -> AbstractContextManager[object]:
 
 
 def fingerprint(folder: Path, base: Path | None = None, replaced: Collection[str] = ()) -> str:
-    """Return the first 16 hex digits of a SHA-256 over a model's files.
+    """Return the first 16 hex digits of the SHA-256 hash of a model's files.
 
     For an adapted model, `base` is the folder of its base model. Hashes of large files are cached
     by path, size and modification time. A merged model in the cache reports the fingerprint of its

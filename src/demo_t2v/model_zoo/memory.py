@@ -64,7 +64,7 @@ class Plan:
     fp8: bool = False
 
     def __str__(self) -> str:
-        description = "all parts in memory"
+        description = "all components in memory"
         if self.offload != "none":
             description = f"{self.offload} offload"
         elif self.drop_text:

@@ -153,7 +153,7 @@ class ModelInfo:
 
     @property
     def side_step(self) -> int:
-        """The value, in pixels, by which the height and width must be divisible."""
+        """The number that the height and width in pixels must be divisible by."""
         return self.spec.size_multiple(self.denoiser, self.autoencoder)
 
     @property

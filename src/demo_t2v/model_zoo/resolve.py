@@ -58,7 +58,7 @@ def resolve(
 
     Args:
         name: A built-in name, a model folder, a Hub repository, a training checkpoint, or the
-            `log_dir` of a training run, which stands for the run's latest weights. For official
+            `log_dir` of a training run, which resolves to the run's latest weights. For official
             weights, also a folder of `.pth` files, the UNet file, or a comma-separated list of
             files (see `OfficialFiles.find`).
         to_train: Add what training needs: motion transformers, CLIP's image tower, and the merged
@@ -179,12 +179,12 @@ def resolve_training_output(path: Path, to_train: bool = False, base: Path | Non
     if not isinstance(found, Checkpoint):
         return found
     found.check_is_model()
-    with _explain_full_cache(str(path)):
+    with _convert_disk_full_error(str(path)):
         return get_cached_checkpoint(found, _resolve_source, to_train, base)
 
 
 def _resolve_source(name: str) -> Path:
-    """Resolve the name of a model that a training run started from, as that run did."""
+    """Resolve the name of a run's base model in the same way as during training."""
     path = Path(name)
     if path.is_dir() and not (is_official(name) or is_training_output(path)):
         return path  # may hold only some of a model's components
@@ -192,7 +192,7 @@ def _resolve_source(name: str) -> Path:
 
 
 @contextmanager
-def _explain_full_cache(name: str) -> Iterator[None]:
+def _convert_disk_full_error(name: str) -> Iterator[None]:
     """Raise ModelError if the disk fills up while the model `name` is written to the cache."""
     try:
         yield
@@ -224,7 +224,7 @@ def _convert_cached(name: str, to_train: bool) -> Path:
         [_CONVERSION_VERSION, states, "to train"] if to_train else [_CONVERSION_VERSION, states]
     )
     start_motion = to_train and files.motion_encoder is None
-    with _explain_full_cache(name):
+    with _convert_disk_full_error(name):
         return get_cached_folder(
             short_hash(json.dumps(source)),
             lambda folder: convert(files, folder, start_motion=start_motion, image_tower=to_train),

@@ -37,8 +37,8 @@ from demo_t2v.data.table import (
     Record,
     Table,
     TableColumn,
+    get_sheet_error,
     normalize_column_name,
-    sheet_error,
     warn_about_sheet_error,
 )
 
@@ -93,12 +93,12 @@ def pair_table(
     options: PairingOptions,
     probe: bool = False,
 ) -> Pairing | None:
-    """Pair each row with the file that it names, or return None if there is no path column."""
+    """Pair each row with the file it refers to, or return None if there is no path column."""
     records = iter(records)
     sample = [*islice(records, SAMPLE_ROWS)]
     if not sample[0].header:
         options = PairingOptions()
-    elif finder and _is_data(sample[0].header, finder):
+    elif finder and _is_data_row(sample[0].header, finder):
         numbers = tuple(str(index + 1) for index in range(len(sample[0].header)))
         sample.insert(0, Record(f"{table}, first row", sample[0].header, 0, ()))
         sample = [record._replace(header=numbers) for record in sample]
@@ -124,8 +124,8 @@ def pair_table(
     return Pairing(method, pairs, example)
 
 
-def _is_data(header: Sequence[str], finder: VideoFinder) -> bool:
-    """Return True if the supposed header is the first row of a table without a header."""
+def _is_data_row(header: Sequence[str], finder: VideoFinder) -> bool:
+    """Return True if the presumed header is actually the first data row."""
     if {*_normalize_header(header)} & {*PATH_COLUMNS, *CAPTION_COLUMNS}:
         return False
     return any(finder.search([str(cell).strip()]).files for cell in header)
@@ -152,7 +152,7 @@ class RowReader:
             )
 
     def describe(self) -> str:
-        """Name the caption column and its alternatives."""
+        """Describe the chosen caption column and its alternatives."""
         names = [self._caption] if self._caption else [*filter(None, self._parts)]
         others = format_names(self._alternatives)
         hint = f"; --caption-column selects {others} instead" if others else ""
@@ -170,7 +170,9 @@ class RowReader:
             cells = [*record.values, *padding]
             key, text = format_path(cells[path]), cells[caption]
             may_be_error = "#" in key or (isinstance(text, str) and len(text) < _MAX_ERROR_LENGTH)
-            if (may_be_error or "Err:" in key) and (error := sheet_error(key) or sheet_error(text)):
+            if (may_be_error or "Err:" in key) and (
+                error := get_sheet_error(key) or get_sheet_error(text)
+            ):
                 if warn:
                     warn_about_sheet_error(record.where, error)
                 continue
@@ -205,13 +207,13 @@ class RowReader:
 
 
 def _format_part(cell: Any) -> str:
-    return "" if sheet_error(cell) else next(iter(parse_captions(cell)), "")
+    return "" if get_sheet_error(cell) else next(iter(parse_captions(cell)), "")
 
 
 def _resolve(
     table: str, pairs: Iterable[Pair], path: PathColumn, finder: VideoFinder | None
 ) -> Iterable[Pair]:
-    """Replace keys that are not valid paths with the paths of the files that they name."""
+    """Replace keys that are not valid paths with the paths of the matching files."""
     lookup = path.match.lookup
     return pairs if lookup is None or finder is None else _look_up(table, pairs, lookup, finder)
 
