@@ -144,6 +144,17 @@ def test_generate_writes_audio_and_resumes(tmp_path: Path, model: Path) -> None:
     assert len((tmp_path / "outputs/manifest.jsonl").read_text().splitlines()) == 1
 
 
+def test_grid_keeps_the_audio_of_each_video(tmp_path: Path, model: Path) -> None:
+    command = ("grid", "--content", "a dog", "--motion", "0: sits; 9: runs", "--model", model)
+    done = in_process.run(tmp_path, *command, *SMALL, "--guidance", 1, "--out", "out")
+    assert done.returncode == 0, done.stderr
+    (video,) = tmp_path.glob("out/*dog*.mp4")
+    assert read_audio(video)[0].any()
+    assert (tmp_path / "out/grid.mp4").is_file()
+    evaluated = in_process.run(tmp_path, "evaluate", "videos", "out")
+    assert evaluated.returncode == 0, evaluated.stderr
+
+
 def test_format_without_audio_warns(
     tmp_path: Path, model: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -158,7 +169,7 @@ def test_web_ui_writes_audio_and_hides_motion_guidance(tmp_path: Path, runner: R
     base = InferenceConfig(model=runner.config.model)
     form = FormSpec.of(runner.pipeline, base)
     assert {"motion_guidance_scale", "guidance_interval"} <= {*form.hidden}
-    values = form.values(guidance_scale=5)
+    values = form.values(guidance_scale=5, motion_guidance_scale=3)
     request = form.read_form("decompose", "a dog", "0: sleeps; 9: barks", *values)
     request = replace(request, options={**request.options, **SETTINGS})
     generation = Generation(runner.pipeline, base, request, tmp_path, lambda _: None, lambda: False)
@@ -208,12 +219,13 @@ def test_duplicate_text_encoder_is_counted_once(model: Path, runner: Runner) -> 
         (("--frames", 120), "must be a multiple of 8 plus 1, such as 113 or 121"),
     ],
 )
-def test_invalid_option_is_rejected(
+def test_invalid_option_is_rejected_before_downloading_weights(
     tmp_path: Path, repository: type[FolderHub], words: tuple[object, ...], message: str
 ) -> None:
     with serve(repository) as address, hub_at(address, tmp_path):
         done = in_process.run(tmp_path, "generate", "a dog", "--model", "org/name", *words)
     assert_one_line(done, 2, message)
+    assert not downloaded_weights(repository)
 
 
 @pytest.mark.parametrize(

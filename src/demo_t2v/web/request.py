@@ -208,6 +208,8 @@ class FormSpec:
         if tab != "generate":
             values["repeat_times"] = 1
         optional = (*ADVANCED, *self.handles) if tab == "decompose" else ADVANCED
+        if BRANCH_GUIDANCE_FIELDS[0] in self.hidden:  # a hidden slider may hold a stale value
+            values |= dict.fromkeys(BRANCH_GUIDANCE_FIELDS, values["guidance_scale"])
         initial = {name: field.start for name, field in self.fields.items()}
         initial |= dict.fromkeys(BRANCH_GUIDANCE_FIELDS, values["guidance_scale"])
         options = {name: values[name] for name in SETTINGS} | {
