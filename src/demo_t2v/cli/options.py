@@ -128,7 +128,8 @@ def _make_parameter(
         metavar = "|".join(get_args(scalar))
     kind: Any = scalar if scalar in (bool, int, float) and metavar is None else str
     if get_origin(scalar) is tuple:
-        kind = list[float] if _unwrap_optional(get_args(scalar)[0]) is float else list[str]
+        element, *rest = get_args(scalar)  # a fixed-length tuple is an interval such as `0.5-1`
+        kind = list[float] if rest == [...] and _unwrap_optional(element) is float else list[str]
     shown = (option.default or field.get_default()) if default is None else default
     if isinstance(shown, tuple):  # an interval
         shown = "-".join(f"{bound:g}" for bound in shown)
