@@ -21,11 +21,11 @@ from resource import RUSAGE_SELF, getrusage
 import numpy as np
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import video_settings
+from demo_t2v.config.inference import get_video_settings
 from demo_t2v.inference.jobs import Job, make_jobs
-from demo_t2v.inference.outputs import OutputFolder, file_name
+from demo_t2v.inference.outputs import OutputFolder, make_file_name
 
-SETTINGS = video_settings(InferenceConfig(height=32, width=32, num_frames=2))
+SETTINGS = get_video_settings(InferenceConfig(height=32, width=32, num_frames=2))
 FRAMES = np.zeros((2, 32, 32, 3), np.uint8)
 NEW = Job("new", "a new frog", 0, 5)
 
@@ -38,7 +38,7 @@ def fill(path: Path, jobs: list[Job]) -> None:
     (path / entry["file"]).unlink()
     with (path / "manifest.jsonl").open("w", encoding="utf-8") as manifest:
         for job in jobs:
-            name = file_name(job, "mp4")
+            name = make_file_name(job, "mp4")
             (path / name).write_bytes(content)
             manifest.write(json.dumps({**entry, **job.entry, "file": name}) + "\n")
 

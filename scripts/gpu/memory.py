@@ -35,7 +35,7 @@ from demo_t2v.loaders import pipeline_folder
 from demo_t2v.model_zoo.memory import (
     RESERVE,
     Plan,
-    build_request,
+    build_batch_spec,
     describe_networks,
     estimate_peak_memory,
     iter_plans,
@@ -71,7 +71,7 @@ def count_videos(
         model.complete(requested_config),
         make_jobs([("1", "a dog runs")], 1, 0, requested_config),
     )
-    networks, request = describe_networks(model), build_request(model, config, 1)
+    networks, request = describe_networks(model), build_batch_spec(model, config, 1)
     plans: dict[Plan, list[str]] = {}
     for budget in budgets:
         config = config.model_copy(update={"max_memory": parse_size(budget)})

@@ -37,7 +37,7 @@ from transformers import (
     UMT5EncoderModel,
 )
 
-from demo_t2v.backbones.specs import spec_for_pipeline
+from demo_t2v.backbones.specs import get_spec_for_pipeline
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.convert.importer import modelscope_scheduler
 from demo_t2v.model_zoo.convert.key_maps import modelscope_autoencoder
@@ -167,7 +167,7 @@ def save(name: str, folder: Path) -> None:
     for part, component in pipeline.components.items():
         if isinstance(component, nn.Module):
             half = "F16" if name == "DEMO" else "BF16"
-            in_float32 = part in spec_for_pipeline(pipeline).float32_components
+            in_float32 = part in get_spec_for_pipeline(pipeline).float32_components
             _save(component, folder / part, "F32" if in_float32 else half)
         elif component is not None:
             component.save_pretrained(folder / part)

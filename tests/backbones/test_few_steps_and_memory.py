@@ -16,10 +16,10 @@ from demo_t2v.backbones.activations import BatchSpec, ComponentInfo
 from demo_t2v.core.messages import log_once
 from demo_t2v.diffusion.schedulers import make_flow_scheduler
 from demo_t2v.model_zoo.memory import (
-    build_request,
+    build_batch_spec,
     describe_networks,
     estimate_peak_memory,
-    fastest_plan,
+    find_fastest_plan,
     iter_plans,
 )
 from demo_t2v.model_zoo.offloading import enable_group_offload
@@ -172,7 +172,7 @@ def read_png(folder: Path) -> Any:
 def test_planner_reports_and_records_a_plan_that_changes_the_output(root: Path) -> None:
     size = {"height": 16, "width": 512, "num_inference_steps": 1}
     model, config = resolve(str(root / "wan")), load_runner(root / "wan", **size).config
-    networks, request = describe_networks(model), build_request(model, config, 1)
+    networks, request = describe_networks(model), build_batch_spec(model, config, 1)
     exact = estimate_peak_memory(networks, request, next(iter_plans(16, "cpu", networks)), "cpu")
     words = (*GENERATE, "--width", 512, "--steps", 1, "--device", "cpu", "--out", "planned")
     done = in_process.run(root, *words, f"max_memory={exact - 1}")
@@ -217,7 +217,9 @@ def test_planner_prefers_exact_plans_and_meets_the_vram_targets() -> None:
 
     def plan(networks: Any, size: tuple[int, int, int], gigabytes: int, **options: Any) -> str:
         request, device = BatchSpec(1, *size, predictions=2, item=2), options.pop("device", "cuda")
-        return str(fastest_plan(networks, request, 16, device, gigabytes * 10**9, **options)[0])
+        return str(
+            find_fastest_plan(networks, request, 16, device, gigabytes * 10**9, **options)[0]
+        )
 
     assert plan(small, (121, 704, 1280), 12) == "group offload, VAE tiling"
     assert plan(small, (121, 704, 1280), 24) == "model offload, VAE tiling"

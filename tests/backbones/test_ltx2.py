@@ -56,7 +56,7 @@ def make_pipelines(version: str, image: bool = False, local: bool = False) -> tu
     """Return the motion pipeline and the diffusers pipeline, which share their components."""
     parts = components(version, local)
     if image:
-        ours = LTX2MotionPipeline(**parts).for_pictures()
+        ours = LTX2MotionPipeline(**parts).as_image_to_video()
         return ours, diffusers.LTX2ImageToVideoPipeline(**parts)
     return LTX2MotionPipeline(**parts), diffusers.LTX2Pipeline(**parts)
 

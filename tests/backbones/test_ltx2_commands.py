@@ -19,7 +19,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.data.video import Audio, write_video
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.runner import Runner
-from demo_t2v.model_zoo.memory import read_networks
+from demo_t2v.model_zoo.memory import read_component_infos
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.motion_pipelines import LTX2MotionPipeline
 from demo_t2v.web.generation import Generation
@@ -206,7 +206,7 @@ def test_only_the_required_weights_are_downloaded(
 
 def test_duplicate_text_encoder_is_counted_once(model: Path, runner: Runner) -> None:
     expected = runner.pipeline.text_encoder.num_parameters()
-    assert read_networks(model)["text_encoder"].parameters == expected
+    assert read_component_infos(model)["text_encoder"].parameters == expected
 
 
 @pytest.mark.parametrize(

@@ -33,7 +33,12 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.data.clips.whole_clips import read_frames
 from demo_t2v.diffusion.guidance import NEGATIVES, PROMPTS, Condition, make_guidance
 from demo_t2v.inference.pipeline_calls import get_pipeline_arguments, prepare
-from demo_t2v.model_zoo.memory import BatchSpec, Plan, activation_bytes, read_networks
+from demo_t2v.model_zoo.memory import (
+    BatchSpec,
+    Plan,
+    estimate_activation_bytes,
+    read_component_infos,
+)
 from demo_t2v.model_zoo.model import DIFFUSERS_MODELS, get_model_info
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.motion_pipelines import LTXMotionPipeline, WanMotionPipeline
@@ -218,7 +223,9 @@ def test_timeline_weights_per_latent_frame(wan: WanMotionPipeline) -> None:
 
     def second(start: int, crossfade: float = 0.0) -> list[float]:
         timeline = [(0, "a"), (start, "b")]
-        ((texts, weights),) = wan.texts(call_arguments(""), timeline, crossfade)[PROMPTS]
+        ((texts, weights),) = wan.build_weighted_texts(call_arguments(""), timeline, crossfade)[
+            PROMPTS
+        ]
         assert texts == ["a", "b"]
         assert torch.allclose(weights.sum(1), torch.ones(5))
         return [round(value, 3) for value in weights[:, 1].tolist()]
@@ -260,7 +267,7 @@ def test_long_prompt_is_truncated_to_fit_the_motion_prompt(
     """Of the 16 tokens, 14 are available for text. The longest motion prompt needs 4."""
     long = "the car moves to the left " * 2
     arguments = call_arguments(f"{long}and rises", f"{long}the car falls")
-    texts = wan.texts(arguments, [(0, UP), (9, LEFT)])
+    texts = wan.build_weighted_texts(arguments, [(0, UP), (9, LEFT)])
     kept = "the car moves to the left the car moves to"
     assert texts[PROMPTS][0][0] == [f"{kept} {UP}", f"{kept} {LEFT}"]
     assert texts[Condition(content=True, motion=False)][0][0] == [kept]
@@ -425,12 +432,12 @@ def test_cli_generates_with_wan(folder: Path) -> None:
 
 def test_memory_estimate_works_without_vae_scale_factors(folder: Path) -> None:
     """The Wan 2.1 VAE config omits the scale factors."""
-    networks = read_networks(folder / "wan")
+    networks = read_component_infos(folder / "wan")
     request = BatchSpec(batch=1, frames=81, height=480, width=832, predictions=2, item=2)
     factors = ("scale_factor_spatial", "scale_factor_temporal")
     config = {key: value for key, value in networks["vae"].config.items() if key not in factors}
     without = networks | {"vae": replace(networks["vae"], config=config)}
-    assert activation_bytes(without, request, Plan(1)) == activation_bytes(
+    assert estimate_activation_bytes(without, request, Plan(1)) == estimate_activation_bytes(
         networks, request, Plan(1)
     )
 

@@ -97,7 +97,7 @@ def test_defaults_match_the_official_settings(
     assert config.num_inference_steps == steps
     assert (config.guidance_scale, published.defaults.guidance_2) == guidance
     assert config.flow_shift == shift
-    if published.kind == "LTXPipeline":
+    if published.pipeline_class_name == "LTXPipeline":
         assert config.negative_prompt.startswith("worst quality, ")
         return
     from_image = "boundary_ratio" not in published.index and published.needs_image

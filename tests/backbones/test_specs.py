@@ -11,9 +11,9 @@ from demo_t2v.backbones.specs import (
     SPECS,
     WAN,
     BackboneSpec,
-    frame_rate,
-    spec_for_networks,
-    spec_for_pipeline,
+    get_frame_rate,
+    get_spec_for_components,
+    get_spec_for_pipeline,
 )
 from demo_t2v.config import InferenceConfig
 from demo_t2v.loaders.model_folder import ModelError
@@ -42,10 +42,10 @@ def test_unknown_class_never_falls_back_to_another_backbone() -> None:
     for lookup in (
         lambda: ModelInfo(index, {}, {}).defaults,
         lambda: ModelInfo(index, {}, {}).frames_per_latent,
-        lambda: frame_rate(index),
-        lambda: spec_for_pipeline(SimpleNamespace(unet=None)),
+        lambda: get_frame_rate(index),
+        lambda: get_spec_for_pipeline(SimpleNamespace(unet=None)),
     ):
         with pytest.raises(ModelError, match="unsupported pipeline class"):
             lookup()
     with pytest.raises(ModelError, match="no supported denoiser among CogVideoX"):
-        spec_for_networks({"transformer": transformer})
+        get_spec_for_components({"transformer": transformer})

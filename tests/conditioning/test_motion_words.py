@@ -27,8 +27,8 @@ from demo_t2v.model_zoo.memory import Plan
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.training.config import MotionWordTrainConfig
-from demo_t2v.training.motion_words import MotionTokenTask, learn_motion_word
+from demo_t2v.training.config import MotionTokenTrainConfig
+from demo_t2v.training.motion_words import MotionTokenTask, learn_motion_token
 from helpers import in_process, program
 from helpers.numbered_videos import numbers, picture, write_numbered
 from helpers.pipelines import with_effective_motion
@@ -86,7 +86,7 @@ def test_motion_encoder_substitutes_the_learned_embeddings(
     file: Path, pipeline: DemoPipeline
 ) -> None:
     plain, _ = pipeline.encode_prompt("a car", "a fish falls in the snow", "snow")
-    pipeline.load_motion_word(file)
+    pipeline.load_motion_token(file)
     states, negatives = pipeline.encode_prompt("a car", "a fish <hop> in the snow", "snow")
     assert torch.equal(states.motion, plain.motion)
     assert torch.equal(states.content, plain.content)
@@ -104,8 +104,8 @@ def test_motion_encoder_substitutes_the_learned_embeddings(
 def test_tokens_work_in_lists_timelines_blends_and_long_prompts(
     file: Path, pipeline: DemoPipeline, caplog: pytest.LogCaptureFixture
 ) -> None:
-    pipeline.load_motion_word(file)
-    pipeline.load_motion_word(file, name="Drop_2")
+    pipeline.load_motion_token(file)
+    pipeline.load_motion_token(file, name="Drop_2")
     motions = ["a pear <hop>", "a car", [(0, "a pear <Drop_2>"), (2, "<hop><hop>")]]
     states, _ = pipeline.encode_prompt(["a", "b", "c"], motions, num_frames=4)
     alone = motion_of(pipeline, ["a pear falls", "a car", "falls falls"], ["a", "b", "c"])
@@ -123,7 +123,7 @@ def test_angle_brackets_are_plain_text_without_loaded_tokens(
     file: Path, pipeline: DemoPipeline
 ) -> None:
     before = motion_of(pipeline, "a <hop> car", "a <hop> car")
-    pipeline.load_motion_word(file)
+    pipeline.load_motion_token(file)
     other = motion_of(pipeline, None, "a <b> car")  # an ordinary prompt
     pipeline.unload_motion_tokens(["hop"])
     assert torch.equal(motion_of(pipeline, "a <hop> car", "a <hop> car"), before)
@@ -142,7 +142,7 @@ def test_angle_brackets_are_plain_text_without_loaded_tokens(
 def test_invalid_token_usage_is_rejected(
     file: Path, pipeline: DemoPipeline, content: str, motion: Any, line: str
 ) -> None:
-    pipeline.load_motion_word(file)
+    pipeline.load_motion_token(file)
     with pytest.raises(MotionTokenError, match=line):
         pipeline.encode_prompt(content, motion, num_frames=4)
 
@@ -180,7 +180,7 @@ def test_invalid_token_files_are_rejected(
             del part[key]
     save_file(tensors, file, metadata)
     with pytest.raises(MotionTokenError, match=rf"^{file}:? .*{line}.*\Z"):
-        pipeline.load_motion_word(file)
+        pipeline.load_motion_token(file)
     assert not pipeline.motion_words
 
 
@@ -188,7 +188,7 @@ def test_invalid_token_sources_are_rejected(file: Path, pipeline: DemoPipeline) 
     text, large = file.with_name("text.safetensors"), file.with_name("large")
     text.write_text("no tensors")
     large.write_bytes(bytes(MAX_BYTES + 1))
-    pipeline.load_motion_word(file)
+    pipeline.load_motion_token(file)
     for source, name, message in (
         ("nowhere", None, "No such motion token. Use a file, a folder that contains"),
         (text, None, NO_WORD),
@@ -197,15 +197,15 @@ def test_invalid_token_sources_are_rejected(file: Path, pipeline: DemoPipeline) 
         (file, "<b>", "Invalid motion token name"),
     ):
         with pytest.raises(MotionTokenError, match=message):
-            pipeline.load_motion_word(source, name)
+            pipeline.load_motion_token(source, name)
 
 
 def test_base_model_rejects_motion_tokens(file: Path, pipeline: DemoPipeline) -> None:
     unet = DemoUNet.from_config({**pipeline.unet.config, "motion": False})
     base = DemoPipeline(**pipeline.components | {"motion_encoder": None, "unet": unet})
     with pytest.raises(MotionTokenError, match="because this model has no motion branch"):
-        base.load_motion_word(file)
-    config = MotionWordTrainConfig(log_dir=Path("runs"), name="hop")
+        base.load_motion_token(file)
+    config = MotionTokenTrainConfig(log_dir=Path("runs"), name="hop")
     with pytest.raises(MotionTokenError, match="has no motion branch, so it cannot learn"):
         MotionTokenTask(config, base, torch.zeros(1, 4, 4, 4, 4))
 
@@ -231,7 +231,7 @@ def test_precomputed_embeddings_include_motion_tokens(file: Path, tiny_folder: P
     config = load(InferenceConfig, None, ["device=cpu", f"motion_word={file}"])
     jobs = make_jobs([("1", "a car", "a fish <hop>"), ("2", "a car", "a fish falls")], 1, 0)
     runner = Runner.load(resolve(str(tiny_folder)), config, Plan(4, drop_text=True), jobs)
-    word, plain = (runner.prompt_embeds[job.texts][0].motion for job in jobs)
+    word, plain = (runner.prompt_embeds[job.text_inputs][0].motion for job in jobs)
     assert torch.equal(word, plain)
 
 
@@ -265,7 +265,7 @@ def test_invalid_clips_are_rejected(tmp_path: Path) -> None:
 def test_training_lowers_the_loss_and_updates_only_the_token(
     pipeline: DemoPipeline, tmp_path: Path
 ) -> None:
-    config = MotionWordTrainConfig(log_dir=tmp_path, name="hop", content="a car", lr=0.1)
+    config = MotionTokenTrainConfig(log_dir=tmp_path, name="hop", content="a car", lr=0.1)
     rng = torch.Generator().manual_seed(0)
     task = MotionTokenTask(config, pipeline, torch.randn(2, 4, 4, 4, 4, generator=rng))
     before = {name: weight.clone() for name, weight in pipeline.unet.state_dict().items()}
@@ -286,7 +286,7 @@ def test_training_lowers_the_loss_and_updates_only_the_token(
 
 
 def test_samples_depend_only_on_their_indices(pipeline: DemoPipeline, tmp_path: Path) -> None:
-    config = MotionWordTrainConfig(log_dir=tmp_path, name="hop", batch_size=4)
+    config = MotionTokenTrainConfig(log_dir=tmp_path, name="hop", batch_size=4)
     task = MotionTokenTask(config, pipeline, torch.randn(4, 4, 4, 4, 4))
     whole, half = task.batch(range(4, 8)), task.batch(range(6, 8))
     assert torch.equal(whole.noise[2:], half.noise)
@@ -305,10 +305,10 @@ def test_samples_depend_only_on_their_indices(pipeline: DemoPipeline, tmp_path: 
 
 def test_an_interrupted_run_resumes(clip: Path, tiny_folder: Path, tmp_path: Path) -> None:
     steps = {"num_steps": 2, "log_interval": 1, "save_ckp_interval": 1}
-    config = MotionWordTrainConfig(log_dir=tmp_path / "runs", name="hop", **steps)
+    config = MotionTokenTrainConfig(log_dir=tmp_path / "runs", name="hop", **steps)
 
     def learn(out: str) -> Iterator[dict[str, float]]:
-        return learn_motion_word(config, resolve(str(tiny_folder)), [clip], tmp_path / out)
+        return learn_motion_token(config, resolve(str(tiny_folder)), [clip], tmp_path / out)
 
     assert len(list(learn("whole"))) == 2
     assert list((tmp_path / "runs").iterdir()) == []

@@ -11,7 +11,7 @@ from demo_t2v.evaluation.protocol import BenchmarkConfig
 from hypothesis import given
 from hypothesis import strategies as st
 
-from demo_t2v.config import ConfigError, InferenceConfig, StrictConfig, canonical_keys, load
+from demo_t2v.config import ConfigError, InferenceConfig, StrictConfig, canonicalize_keys, load
 from demo_t2v.config.inference import InferDataset, flag, inference_options
 from demo_t2v.core.errors import UserError
 from demo_t2v.training.config import AnyTrainConfig
@@ -428,7 +428,7 @@ def test_quoted_off_values_are_literal(tmp_path: Path) -> None:
 def test_flag_names_work_as_config_keys(tmp_path: Path) -> None:
     for key in inference_options():
         for name in (flag(key)[2:], flag(key)[2:].replace("-", "_")):
-            assert canonical_keys({name: 1}, InferenceConfig) == ({key: 1}, {key: name})
+            assert canonicalize_keys({name: 1}, InferenceConfig) == ({key: 1}, {key: name})
     text = "steps: 4\nframes: 8\nguidance: 5\nrepeat: 2\nprompts: a.csv\nprompt: a frog\n"
     config = load(InferenceConfig, write(tmp_path, text + "infer_dataset: {type: csv}\n"))
     assert (config.num_inference_steps, config.num_frames, config.guidance_scale) == (4, 8, 5)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from demo_t2v.config import ConfigError, InferenceConfig
-from demo_t2v.config.inference import PresetName, video_settings
+from demo_t2v.config.inference import PresetName, get_video_settings
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.inference.workload import Workload
 from demo_t2v.model_zoo.model import ModelInfo
@@ -94,7 +94,7 @@ def test_manifest_records_the_values_of_the_preset(tmp_path: Path, tiny_folder: 
 
 def test_default_guidance_interval_covers_all_noise_levels() -> None:
     """The intervals are stored as lists, which matches older manifests."""
-    settings = video_settings(InferenceConfig())
+    settings = get_video_settings(InferenceConfig())
     for key in ("content", "motion", "bypass"):
         assert settings[f"{key}_guidance_interval"] == [0.0, 1.0]
 

@@ -10,10 +10,10 @@ from diffusers import FirstBlockCacheConfig
 from torch import Tensor
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import video_settings
+from demo_t2v.config.inference import get_video_settings
 from demo_t2v.diffusion import caching
 from demo_t2v.diffusion.caching import CacheConfig, CacheName, CachingMixin, PassCache
-from demo_t2v.diffusion.guidance import ContentMotionGuidance, Scale
+from demo_t2v.diffusion.guidance import ContentMotionGuidance, GuidanceScale
 from demo_t2v.inference.runner import Runner
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
@@ -145,7 +145,7 @@ def test_turning_guidance_on_or_off_forces_a_full_step(
     pipeline: DemoPipeline, calls: list[str]
 ) -> None:
     """Guidance applies in the second and third steps, at noise levels 0.75 and 0.5."""
-    guider = ContentMotionGuidance(Scale(3.0, (0.4, 0.8)), Scale(3.0, (0.4, 0.8)))
+    guider = ContentMotionGuidance(GuidanceScale(3.0, (0.4, 0.8)), GuidanceScale(3.0, (0.4, 0.8)))
     latents_of(cached(pipeline, interval=4), guider=guider)
     assert calls == FULL + FULL + CACHED + FULL
 
@@ -176,9 +176,9 @@ def test_invalid_cache_configs_are_rejected() -> None:
 def test_inference_config_enables_the_cache(tiny_folder: Path) -> None:
     config = InferenceConfig(cache="deep", device="cpu")
     assert Runner.load(resolve(str(tiny_folder)), config).pipeline.is_cache_enabled
-    settings = video_settings(config)
+    settings = get_video_settings(config)
     assert (settings["cache"], settings["cache_interval"]) == ("deep", 2)
-    assert "cache_interval" not in video_settings(InferenceConfig())
+    assert "cache_interval" not in get_video_settings(InferenceConfig())
 
 
 def test_explain_has_no_cache_option(tmp_path: Path) -> None:

@@ -95,15 +95,18 @@ def test_grids_separate_working_motion_prompts_from_an_ignored_prompt(base):
         ("a frog on the grass", "a car falls in the sky"),
     ]
     assert tuple(grid.handle for grid in grids) == PROMPT_MODES
-    counts = [[each.right for each in grid.right.values()] for grid in grids]
+    counts = [[each.accuracies for each in grid.accuracies.values()] for grid in grids]
     assert counts == [[4, 2, 2], [4, 4, 4], [4, 4, 4]]
     one, two, _ = grids
     assert one.relative_to_product == two.relative_to_product == 1
     # Tracks are identical within a row and differ by tenths of the frame within a column.
-    assert two.tracks.same < 0.02 < 0.1 < two.tracks.other
-    assert two.colours.same < 0.1 < two.colours.other
-    assert one.tracks.other < 0.02
-    assert two.tracks.ratio == two.tracks.same / two.tracks.other
+    assert two.trajectory_distances.same < 0.02 < 0.1 < two.trajectory_distances.other
+    assert two.color_distances.same < 0.1 < two.color_distances.other
+    assert one.trajectory_distances.other < 0.02
+    assert (
+        two.trajectory_distances.ratio
+        == two.trajectory_distances.same / two.trajectory_distances.other
+    )
     drawn = list_colors(draw_grids([Variant("world", "world", "", {}, [one, two])]))
     assert {GREEN, YELLOW} <= drawn
     assert RED not in drawn
@@ -133,7 +136,7 @@ def test_toys_grid_uses_toys_prompts_and_classifier():
         ("a woman on the beach", "jumps"),
         ("a woman on the beach", "a dog jumps in the park"),
     ]
-    assert [grid.right["both"].right for grid in grids] == [2, 4, 4]
+    assert [grid.accuracies["both"].right for grid in grids] == [2, 4, 4]
     assert GREEN in list_colors(draw_grids([Variant("toys", "toys", "", {}, grids)]))
 
 

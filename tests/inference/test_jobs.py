@@ -462,7 +462,7 @@ def test_row_values_override_the_config() -> None:
     first, second = make_jobs(rows, 1, 0, config)
     assert read_motion(first.motion) == read_motion(motion)
     assert (first.negative_prompt, first.speed) == ("blur", "2px")
-    assert second.texts == ("a car", "grows", "snow", "2px")
+    assert second.text_inputs == ("a car", "grows", "snow", "2px")
 
 
 @pytest.mark.parametrize(

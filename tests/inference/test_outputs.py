@@ -22,7 +22,7 @@ from demo_t2v.data.video import VideoError, read_video
 from demo_t2v.inference.folders import open_folder
 from demo_t2v.inference.jobs import Job, make_jobs
 from demo_t2v.inference.manifest import MANIFEST, read_manifest
-from demo_t2v.inference.outputs import OutputFolder, file_name, slug
+from demo_t2v.inference.outputs import OutputFolder, make_file_name, slugify
 from demo_t2v.inference.storage import RemoteFolder
 from helpers.disks import use_poor_disk
 
@@ -41,16 +41,16 @@ def folder(tmp_path: Path) -> OutputFolder:
 
 
 def test_file_names_are_readable() -> None:
-    assert file_name(ROCKET, "mp4") == "7-a-rocket-moves-up-quickly-0.mp4"
-    assert file_name(ROCKET, "png") == "7-a-rocket-moves-up-quickly-0"
-    assert slug("Café à la crème", 60) == "cafe-a-la-creme"
-    assert re.fullmatch(r"[0-9a-f]{8}", slug("猫が走る", 60))
-    assert re.fullmatch(r"a-in-kyoto-[0-9a-f]{8}", slug("a 猫 in Kyoto", 60))
+    assert make_file_name(ROCKET, "mp4") == "7-a-rocket-moves-up-quickly-0.mp4"
+    assert make_file_name(ROCKET, "png") == "7-a-rocket-moves-up-quickly-0"
+    assert slugify("Café à la crème", 60) == "cafe-a-la-creme"
+    assert re.fullmatch(r"[0-9a-f]{8}", slugify("猫が走る", 60))
+    assert re.fullmatch(r"a-in-kyoto-[0-9a-f]{8}", slugify("a 猫 in Kyoto", 60))
 
 
 @given(text=st.text(), length=st.integers(20, 80))
 def test_slugs_are_safe(text: str, length: int) -> None:
-    made = slug(text, length)
+    made = slugify(text, length)
     assert re.fullmatch(r"[a-z0-9]+(-[a-z0-9]+)*", made)
     assert len(made) <= length
 
@@ -61,7 +61,7 @@ def test_different_letters_give_different_slugs(one: str, other: str) -> None:
         return text.replace("é", "e").split()
 
     if letters(one) != letters(other):
-        assert slug(one, 40) != slug(other, 40)
+        assert slugify(one, 40) != slugify(other, 40)
 
 
 def test_saved_video_is_finished(folder: OutputFolder) -> None:
@@ -153,7 +153,7 @@ def test_concurrent_commands_share_a_folder(
         made = folder.with_settings(dtype="float32").save(job, np.full_like(FRAMES, gray), 1.0)
         assert made["file"] == folder.file(job).name
         names.append(made["file"])
-    assert names[0] == names[1] == file_name(ROCKET, format)
+    assert names[0] == names[1] == make_file_name(ROCKET, format)
     assert len(set(names)) == 6
     for settings, job, _ in wanted:
         later = open_folder(location, "sprites", settings, "12ab")
@@ -282,7 +282,7 @@ def test_different_seed_gets_a_new_name(folder: OutputFolder) -> None:
     other = replace(ROCKET, seed=5)  # the per-video seed derived from 7
     assert asked.missing([other]) == [other]
     name = asked.save(other, FRAMES, 1.0)["file"]
-    assert name == file_name(ROCKET, "mp4").replace(".mp4", "-seed-7.mp4")
+    assert name == make_file_name(ROCKET, "mp4").replace(".mp4", "-seed-7.mp4")
     for known, job in ((folder, ROCKET), (asked, other)):
         assert replace(known).missing([job]) == []
 
@@ -410,7 +410,7 @@ def test_folder_at_a_url(tmp_path: Path, format: str) -> None:  # noqa: A002
     for job in (ROCKET, FISH):
         folder.save(job, FRAMES, 1.0)
     video = bucket / folder.file(ROCKET).name
-    assert folder.shown(folder.file(ROCKET)) == f"{url}/{video.name}"
+    assert folder.get_display_path(folder.file(ROCKET)) == f"{url}/{video.name}"
     assert {file.name for file in bucket.iterdir()} == {
         video.name,
         folder.file(FISH).name,

@@ -20,7 +20,7 @@ from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.diffusion.schedulers import make_scheduler
 from demo_t2v.inference.jobs import Failure, Job, PromptRow, Video, make_jobs, split_batches
 from demo_t2v.inference.prompt_embeds import encode_prompts
-from demo_t2v.inference.runner import CancelledError, Runner, Step, is_out_of_memory
+from demo_t2v.inference.runner import CancelledError, Runner, StepState, is_out_of_memory
 from demo_t2v.model_zoo.convert.importer import modelscope_scheduler
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
@@ -74,7 +74,7 @@ def test_progress_counts_requested_steps(
 ) -> None:
     config = CONFIG.model_copy(update={"num_inference_steps": 3})  # a stride of 333: four timesteps
     counted: list[int] = []
-    seen: list[Step] = []
+    seen: list[StepState] = []
     runner = Runner(changed(tiny_pipeline, scheduler=modelscope_scheduler()), config)
     runner.denoise(JOBS[:2], counted.append, seen.append)
     assert [(step.number, step.total) for step in seen] == [(n, 4) for n in range(1, 5)]
@@ -102,7 +102,7 @@ def test_step_callback_receives_latents_and_can_cancel(
     runner: Runner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runner.config = runner.config.model_copy(update={"num_inference_steps": 2})
-    seen: list[Step] = []
+    seen: list[StepState] = []
     together = list(runner.videos(JOBS[:2], on_step=seen.append))
     assert [(step.number, step.total) for step in seen] == [(1, 2), (2, 2)]
     assert {step.latents.shape for step in seen} == {step.clean.shape for step in seen}
@@ -111,7 +111,7 @@ def test_step_callback_receives_latents_and_can_cancel(
     assert np.abs(decoded[0] * 255 - together[0].frames).max() <= 1
     monkeypatch.setattr(runner.pipeline, "decode_latents", lambda *_: pytest.fail("decoded"))
 
-    def end(step: Step) -> None:
+    def end(step: StepState) -> None:
         raise CancelledError(step.number)
 
     with pytest.raises(CancelledError, match="1"):
@@ -158,13 +158,13 @@ def test_each_prompt_is_encoded_once_with_its_negative_prompt(
 
 def test_failed_prompt_does_not_affect_others(runner: Runner) -> None:
     runner.prompt_embeds = embeds = dict(runner.prompt_embeds)
-    del embeds[JOBS[1].texts]
-    states, negatives = embeds[JOBS[5].texts]
-    embeds[JOBS[5].texts] = (states.map(lambda t: t * float("nan")), negatives)
+    del embeds[JOBS[1].text_inputs]
+    states, negatives = embeds[JOBS[5].text_inputs]
+    embeds[JOBS[5].text_inputs] = (states.map(lambda t: t * float("nan")), negatives)
     videos, failures, steps = run_jobs(runner)
     assert [video.job.id for video in videos] == list("acdeg")
     assert [(failure.entry["id"], failure.entry["reason"]) for failure in failures] == [
-        ("b", str(JOBS[1].texts)),  # its embeddings are missing
+        ("b", str(JOBS[1].text_inputs)),  # its embeddings are missing
         ("f", "The model produced NaN or infinite values. Try --dtype float32."),
     ]
     assert steps == len(JOBS) - 1  # the steps of failed attempts do not count

@@ -10,7 +10,7 @@ import pytest
 from torch.distributed import PrefixStore, TCPStore
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.inference.backends.processes import Coordinator, Counts, LostProcessError
+from demo_t2v.inference.backends.processes import Coordinator, LostProcessError, ProgressCounts
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.outputs import OutputFolder
 
@@ -126,7 +126,7 @@ def test_each_job_runs_once_and_is_reported_to_rank_0(group: Group) -> None:
         *(lambda c=member: work(c) for member in group), lambda: first.wait(lambda: None)
     )
     assert ended == [None] * 4
-    assert first.counts() == Counts(steps=200, made=45, failed=5)
+    assert first.counts() == ProgressCounts(steps=200, made=45, failed=5)
     made = sorted(entry["number"] for entry in first.records("made"))
     assert made == [number for number in range(50) if number % 10]
     assert {entry["number"] for entry in first.records("failed")} == {0, 10, 20, 30, 40}

@@ -128,7 +128,7 @@ def test_stored_null_states_match_the_weights(
 def load(pipeline: DemoPipeline, file: Path) -> None:
     """Load a LoRA or motion token and unload it again."""
     if file.name.endswith("token"):
-        pipeline.load_motion_word(file)
+        pipeline.load_motion_token(file)
         pipeline.unload_motion_tokens()
     else:
         pipeline.load_lora_weights(file)

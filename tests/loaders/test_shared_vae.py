@@ -9,7 +9,7 @@ from diffusers import AutoencoderKL, DiffusionPipeline
 
 from demo_t2v.loaders.model_folder import BUILT_IN, component_folder, has_weights, load_network
 from demo_t2v.model_zoo.fingerprint import fingerprint
-from demo_t2v.model_zoo.memory import read_networks
+from demo_t2v.model_zoo.memory import read_component_infos
 from demo_t2v.model_zoo.resolve import load_pipeline, resolve
 from demo_t2v.model_zoo.server_folder import write_server_folder
 from demo_t2v.pipeline import DemoPipeline
@@ -35,7 +35,7 @@ def test_vae_weights_are_stored_once() -> None:
 def test_stored_hashes_and_sizes_are_unchanged(released: Path) -> None:
     assert resolve("sprites-base").fingerprint == fingerprint(released) == "d67b9124abb4df91"
     assert hash_model_folder(component_folder(BASE, "vae")) == hash_model_folder(released / "vae")
-    assert read_networks(BASE) == read_networks(released)
+    assert read_component_infos(BASE) == read_component_infos(released)
 
 
 def generate(pipeline: DemoPipeline) -> torch.Tensor:

@@ -28,14 +28,14 @@ from demo_t2v.model_zoo.memory import (
     BatchSpec,
     ComponentInfo,
     Plan,
-    activation_bytes,
-    build_request,
+    build_batch_spec,
+    estimate_activation_bytes,
     estimate_peak_memory,
-    fastest_plan,
+    find_fastest_plan,
     format_size,
     iter_plans,
-    limit_to_device,
-    read_networks,
+    limit_memory_to_device,
+    read_component_infos,
     select_plan,
 )
 from demo_t2v.model_zoo.resolve import resolve
@@ -108,7 +108,7 @@ def test_unet_estimate_bounds_actual_memory(
 ) -> None:
     parts, pixels = networks_of(unet=config), factor(SPRITES_VAE)
     request = BatchSpec(batch, frames, height * pixels, width * pixels, predictions=2, item=4)
-    estimate = activation_bytes(parts, request, Plan(1))["unet"]
+    estimate = estimate_activation_bytes(parts, request, Plan(1))["unet"]
     with torch.device("meta"):
         unet = DemoUNet.from_config(config).eval()
         with live_bytes() as counted:
@@ -134,7 +134,7 @@ def test_vae_estimate_bounds_actual_memory(
             frames = torch.empty(1, vae.config.latent_channels, *size)
             for part in frames.split(chunk, dim=2):  # as the runner does
                 pipeline.decode_latents(part)
-    estimate = activation_bytes(parts, request, Plan(chunk))["vae"]
+    estimate = estimate_activation_bytes(parts, request, Plan(chunk))["vae"]
     finished = batch * 4 * 64 * 128 * 3
     assert within(estimate, counted.peak + finished)
 
@@ -147,7 +147,7 @@ def test_text_encoder_estimate_bounds_actual_memory() -> None:
         with live_bytes() as counted:
             encode_penultimate_hidden_states(encoder, ids)
     request = BatchSpec(4, 4, 32, 32, predictions=2, item=4)
-    estimate = activation_bytes(networks_of(), request, Plan(1))["content_encoder"]
+    estimate = estimate_activation_bytes(networks_of(), request, Plan(1))["content_encoder"]
     assert within(estimate, counted.peak)
 
 
@@ -155,14 +155,14 @@ def test_parameters_are_summed_across_shards(tiny_folder: Path, tmp_path: Path) 
     folder = shutil.copytree(tiny_folder, tmp_path / "model")
     (folder / "unet" / "diffusion_pytorch_model.safetensors").unlink()
     with pytest.raises(ModelError, match=r"unet has no \*\.safetensors"):
-        read_networks(folder)
+        read_component_infos(folder)
     save_file({"a": torch.zeros(3, 5), "b": torch.zeros(2)}, folder / "unet" / "x-1.safetensors")
     save_file({"c": torch.zeros(4, 6)}, folder / "unet" / "x-2.safetensors", {"format": "pt"})
-    part = read_networks(folder)["unet"]
+    part = read_component_infos(folder)["unet"]
     assert (part.parameters, part.largest) == (3 * 5 + 2 + 4 * 6, 4 * 6)
     (folder / "unet" / "x-2.safetensors").write_bytes(b"\x08\0\0\0\0\0\0\0no json!")
     with pytest.raises(ModelError, match="is not a valid safetensors file"):
-        read_networks(folder)
+        read_component_infos(folder)
 
 
 REQUEST = BatchSpec(batch=1, frames=16, height=256, width=256, predictions=2, item=2)
@@ -178,7 +178,7 @@ def published() -> dict[str, ComponentInfo]:
 def test_long_video_needs_little_more_memory_than_one_window(
     published: dict[str, ComponentInfo],
 ) -> None:
-    window, sprites = replace(REQUEST, window=16), read_networks(BUILT_IN["sprites"])
+    window, sprites = replace(REQUEST, window=16), read_component_infos(BUILT_IN["sprites"])
     for networks, device in product((published, sprites), ("cpu", "cuda")):
         for plan in iter_plans(16, device):
             long = estimate_peak_memory(networks, replace(window, frames=256), plan, device)
@@ -200,9 +200,9 @@ def test_feature_cache_estimate_is_exact(
     features = [each for one in made[0]._passes.values() for _, each in one._history]
     config = InferenceConfig(cache=name, device="cpu", **options)
     model = resolve(str(tiny_folder))
-    request = build_request(model, model.complete(config), 1)
+    request = build_batch_spec(model, model.complete(config), 1)
     with_cache, without = (
-        activation_bytes(read_networks(tiny_folder), each, Plan(1))["unet"]
+        estimate_activation_bytes(read_component_infos(tiny_folder), each, Plan(1))["unet"]
         for each in (request, replace(request, cached=0))
     )
     assert sum(each.nbytes for each in features) == with_cache - without
@@ -217,10 +217,10 @@ def test_the_fastest_plan_that_fits_is_chosen(published: dict[str, ComponentInfo
         assert peaks[-1] < peaks[0]
         for need in peaks:
             fastest = order[peaks.index(need)]
-            assert fastest_plan(published, REQUEST, 16, device, need) == (fastest, need)
+            assert find_fastest_plan(published, REQUEST, 16, device, need) == (fastest, need)
     assert [plan.offload for plan in order[-2:]] == ["model", "sequential"]
     with pytest.raises(ModelError, match=r"^`max_memory` is 96MiB, but .* at least.*\Z"):
-        fastest_plan(published, REQUEST, 16, "cuda", 100_000_000)
+        find_fastest_plan(published, REQUEST, 16, "cuda", 100_000_000)
 
 
 def test_plans_never_exceed_the_requested_chunk_size() -> None:
@@ -335,7 +335,7 @@ def test_low_device_memory_sets_max_memory(place: Path, monkeypatch: pytest.Monk
     """The limit is not set if the user controls memory use or if no plan fits."""
     model = resolve(str(place / "model"))
     config = model.complete(InferenceConfig(device="cpu"))
-    networks, request = read_networks(model.folder), build_request(model, config, 3)
+    networks, request = read_component_infos(model.folder), build_batch_spec(model, config, 3)
     whole, *_, least = (
         estimate_peak_memory(networks, request, plan, "cpu") for plan in iter_plans(16, "cpu")
     )
@@ -343,12 +343,12 @@ def test_low_device_memory_sets_max_memory(place: Path, monkeypatch: pytest.Monk
         monkeypatch.setattr(
             memory_plans, "get_name_and_memory", lambda _, size=memory: ("CPU", size)
         )
-        assert limit_to_device(model, config, 3).max_memory == limit
+        assert limit_memory_to_device(model, config, 3).max_memory == limit
     monkeypatch.setattr(memory_plans, "get_name_and_memory", lambda _: ("CPU", whole))
-    assert limit_to_device(model, config, 9).max_memory == whole  # several batches overlap
+    assert limit_memory_to_device(model, config, 9).max_memory == whole  # several batches overlap
     for own in ({"lora": "adapter"}, {"max_memory": 1}, {"offload": "model"}, {"compile": True}):
         chosen = config.model_copy(update=own)
-        assert limit_to_device(model, chosen, 3) == chosen
+        assert limit_memory_to_device(model, chosen, 3) == chosen
     monkeypatch.setattr(memory_plans, "get_name_and_memory", lambda _: ("CPU", least))
     words = ("--prompts", "three.csv", "--model", "model", "--steps", 1, "--device", "cpu")
     done = in_process.run(place, "generate", *words)

@@ -34,7 +34,7 @@ def test_embeddings_are_the_normalized_penultimate_hidden_states(
     condition: TextConditioner,
 ) -> None:
     """Compare with running all layers but the last manually, followed by the final norm."""
-    encoder, ids = condition.content_encoder, condition.tokens(CAPTIONS)
+    encoder, ids = condition.content_encoder, condition.tokenize(CAPTIONS)
     causal = torch.full((LENGTH, LENGTH), float("-inf")).triu(1)[None, None]
     hidden = encoder.embeddings(input_ids=ids)
     for layer in encoder.encoder.layers[:-1]:
@@ -52,7 +52,7 @@ def test_embeddings_are_the_normalized_penultimate_hidden_states(
 def test_short_prompt_is_padded(
     condition: TextConditioner, caplog: pytest.LogCaptureFixture
 ) -> None:
-    ids = condition.tokens(["a car", ""])
+    ids = condition.tokenize(["a car", ""])
     start, end = condition.tokenizer.bos_token_id, condition.tokenizer.eos_token_id
     assert ids.shape == (2, LENGTH)
     assert ids[1].tolist() == [start] + [end] * (LENGTH - 1)
@@ -68,10 +68,10 @@ def test_long_prompt_is_truncated_with_a_warning(
     words = ["moves", "slowly", "a"] * 5
     fits, long = " ".join(words[:14]), " ".join([*words[:14], "slowly", "grows"])
     with caplog.at_level(logging.WARNING):
-        whole, cut, again = condition.tokens([fits, long, long])
+        whole, cut, again = condition.tokenize([fits, long, long])
     assert torch.equal(whole, cut)
     assert torch.equal(whole, again)
-    assert int(condition.eot_index(cut[None])) == LENGTH - 1
+    assert int(condition.find_eot_index(cut[None])) == LENGTH - 1
     assert len(caplog.records) == 1
     assert caplog.messages[0].endswith("longer than 14 tokens. Dropped text: 'slowly grows'")
 
@@ -92,7 +92,7 @@ def test_maximum_length_prompt_with_a_motion_token_is_not_truncated(
 def test_eot_index_is_the_first_end_of_text(condition: TextConditioner) -> None:
     end = condition.tokenizer.eos_token_id
     ids = torch.tensor([[1, end, end, end], [1, 2, 3, end], [1, 2, end, 4]])
-    assert condition.eot_index(ids).tolist() == [1, 3, 2]
+    assert condition.find_eot_index(ids).tolist() == [1, 3, 2]
 
 
 def test_trained_tokenizer_follows_clip_conventions(tokenizer: CLIPTokenizer) -> None:

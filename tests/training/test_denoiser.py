@@ -45,7 +45,7 @@ def test_content_embeddings_match_the_prompt_or_the_unconditional_prompt(
     assert (batch.content is not None) is cached
     expected = task.condition.encode_ids(batch.content_ids).content
     tolerance = 2e-3 if cached else 1e-6  # cached states are in half precision
-    assert torch.allclose(task.content_states(batch), expected, atol=tolerance)
+    assert torch.allclose(task.encode_content(batch), expected, atol=tolerance)
 
 
 def test_dropped_prompts_become_the_unconditional_prompt(stages: Path) -> None:

@@ -232,7 +232,7 @@ def test_separate_captions_are_used_for_a_fraction_of_the_samples(
         config = find_models(load(AnyTrainConfig, None, [f"p_separate_prompts={fraction}"], keys))
         prepare(config)
         task = make_task(config)
-        batch, tokens = task.batch(range(count)), task.condition.tokens
+        batch, tokens = task.batch(range(count)), task.condition.tokenize
         allowed = {False: [[" ".join(row)] * 2 for row in ROWS], True: ROWS}
         found = {
             next(key for key in allowed if any(pair.equal(tokens(row)) for row in allowed[key]))
@@ -240,7 +240,7 @@ def test_separate_captions_are_used_for_a_fraction_of_the_samples(
         }
         assert found == expected
         states = task.condition.states(batch.content_ids).content
-        torch.testing.assert_close(task.content_states(batch), states, atol=1e-2, rtol=1e-2)
+        torch.testing.assert_close(task.encode_content(batch), states, atol=1e-2, rtol=1e-2)
 
 
 @pytest.mark.parametrize("stage", [stages.AUTOENCODER, stages.CLIP], ids=["vae", "clip"])

@@ -103,9 +103,9 @@ def test_clip_stage_rejects_an_incomplete_tokenizer(base: Path) -> None:
 def test_preprocessing_round_trips_and_warns_if_missing(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    ImagePreprocessing.plain(48).save(tmp_path)
-    assert ImagePreprocessing.read(tmp_path, 32) == ImagePreprocessing.plain(48)
+    ImagePreprocessing.from_resolution(48).save(tmp_path)
+    assert ImagePreprocessing.read(tmp_path, 32) == ImagePreprocessing.from_resolution(48)
     assert caplog.messages == []
     (tmp_path / "preprocessor_config.json").unlink()
-    assert ImagePreprocessing.read(tmp_path, 32) == ImagePreprocessing.plain(32)
+    assert ImagePreprocessing.read(tmp_path, 32) == ImagePreprocessing.from_resolution(32)
     assert "preprocessor_config.json is missing. Images will be resized to 32" in caplog.messages[0]

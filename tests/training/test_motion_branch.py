@@ -53,7 +53,7 @@ def test_p_motion_off_changes_only_which_samples_use_the_branch(stages: Path) ->
 def test_skipped_samples_match_motion_strength_zero(stages: Path) -> None:
     task = demo_task(stages, "p_motion_off=0.5")
     batch = task.batch(range(8))
-    states = task.text_states(batch, batch.motion_ids)
+    states = task.encode_text(batch, batch.motion_ids)
     inputs = batch.noise, batch.timesteps, states.content, states.motion
     with torch.no_grad():
         mixed, off, on = (
@@ -115,7 +115,7 @@ def test_motion_phrases_work_with_mixed_datasets(
             phrase = (
                 clip.motions[0][1] if dataset.type == "toys" else parse_motion_phrase(clip.caption)
             )
-            expected[clip.caption] = task.condition.tokens([phrase])[0]
+            expected[clip.caption] = task.condition.tokenize([phrase])[0]
     batch = task.batch(range(6))
     captions = [task.samples.sample(number).caption for number in range(6)]
     assert set(captions) == expected.keys()

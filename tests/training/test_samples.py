@@ -118,7 +118,7 @@ def test_preprocessor_sizes_from_all_transformers_versions_are_read(
     file = tmp_path / "preprocessor_config.json"
     for crop in ({}, {"crop_size": None}, {"crop_size": size}):
         file.write_text(json.dumps(saved | crop))
-        assert ImagePreprocessing.read(tmp_path, 32) == ImagePreprocessing.plain(48)
+        assert ImagePreprocessing.read(tmp_path, 32) == ImagePreprocessing.from_resolution(48)
     file.write_text(json.dumps(saved | {"size": {"height": 48, "width": 64}}))
     with pytest.raises(
         UserError, match=r"preprocessor_config\.json: The image size must be square"
@@ -329,7 +329,7 @@ def test_encode_in_step_matches_encoding_in_the_loader(
     assert actual.latents.numel() == 0
     assert actual.frames.dtype == torch.uint8
     assert actual.frames.shape == (3, frames, 32, 32, 3)
-    latents = ours.with_latents(actual).latents
+    latents = ours.encode_batch_frames(actual).latents
     torch.testing.assert_close(latents, known.latents, atol=2e-3, rtol=2e-3)
     for name in ("noise", "timesteps", "content_ids", "motion_ids", "has_motion_prompt"):
         assert torch.equal(getattr(actual, name), getattr(known, name)), name
@@ -344,13 +344,13 @@ def test_encode_in_step_uses_float32_in_a_bf16_run(stages: Path) -> None:
     words = ["latents=null", "encode_in_step=true", "num_workers=2", "num_steps=1"]
     config = load(stages, DENOISER, "in-step", *words, "mixed_precision=bf16")
     task = prepared_task(config)
-    encode, seen = task.with_latents, []
+    encode, seen = task.encode_batch_frames, []
 
     def watched(batch: Any) -> Any:
         seen.append((batch, encode(batch)))
         return seen[-1][1]
 
-    task.with_latents = watched
+    task.encode_batch_frames = watched
     assert len(list(train(task, config))) == 1
     (batch, encoded), *_ = seen
     assert torch.equal(encoded.latents, encode(batch).latents)

@@ -101,7 +101,7 @@ def test_vae_improves_within_twelve_steps(tmp_path: Path) -> None:
 def test_image_encoder_trains_against_a_frozen_text_encoder(stages: Path) -> None:
     sizes = {"model": {"vision_config": CLIP["model"]["vision_config"]}, "lr": 1e-2}
     config = load(stages, CLIP | sizes, "image", f"text={stages}/clip/final", "num_steps=12")
-    ids = learn(config).tokens(["a car falls"])
+    ids = learn(config).tokenize(["a car falls"])
     final = config.log_dir / "final"
     assert_same_weights(final / "content_encoder", stages / "clip/final/content_encoder")
     model = CLIPModel.from_pretrained(final / "clip")
@@ -119,9 +119,9 @@ def test_motion_encoder_learns_to_predict_clips(stages: Path) -> None:
     ids, pixels = task.batch(range(3))
     for number, clip_pixels in enumerate(pixels):
         clip = sample_sprite_clip(np.random.default_rng([config.seed, number]), 8, 4)
-        tokens = task.condition.tokens([clip.caption])[0]
+        tokens = task.condition.tokenize([clip.caption])[0]
         assert torch.equal(tokens[: ids.shape[1]], ids[number])  # shared padding is trimmed
-        assert int(task.condition.eot_index(tokens[None])) < ids.shape[1]
+        assert int(task.condition.find_eot_index(tokens[None])) < ids.shape[1]
         expected = torch.from_numpy(clip.frames).permute(0, 3, 1, 2).float() / 127.5 - 1
         assert torch.equal(clip_pixels.view(4, 3, 8, 8), expected)
     start = f"base={stages}/base/final", f"pretrained_motion_encoder={config.log_dir}/final"

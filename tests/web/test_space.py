@@ -76,7 +76,7 @@ def test_built_in_models_request_little_gpu_time():
 
 def test_gpu_time_grows_with_the_request(monkeypatch):
     official = ComponentInfo("unet", "DemoUNet", 1_684_862_980, 0, {})
-    monkeypatch.setattr(zero_gpu, "read_networks", lambda _: {"unet": official})
+    monkeypatch.setattr(zero_gpu, "read_component_infos", lambda _: {"unet": official})
     model = resolve("sprites")
     seconds = zero_gpu.estimate_gpu_seconds(model, REQUEST)
     assert 15 < seconds < 60  # ZeroGPU's default

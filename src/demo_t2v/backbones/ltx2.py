@@ -349,7 +349,9 @@ def _add_timeline_support(call: Callable[..., Any]) -> Callable[..., Any]:
             if (latents := kwargs["latents"]) is not None and latents.ndim == 5:
                 kwargs["num_frames"] = (latents.shape[2] - 1) * self.frames_per_latent + 1
             kwargs["num_frames"] = kwargs["num_frames"] or _DEFAULT_FRAMES
-            texts = self.texts(kwargs, motion_prompt, motion_crossfade, kwargs["frame_rate"])
+            texts = self.build_weighted_texts(
+                kwargs, motion_prompt, motion_crossfade, kwargs["frame_rate"]
+            )
             videos = [_merge_repeated_texts(*video) for video in texts[PROMPTS]]
             kwargs["prompt"] = [video_texts[0] for video_texts, _ in videos]
             if any(

@@ -22,7 +22,7 @@ from diffusers.callbacks import MultiPipelineCallbacks, PipelineCallback
 from torch import Tensor
 
 from demo_t2v.backbones.guided_transformer import GuidedTransformer, TextInputs
-from demo_t2v.backbones.specs import frame_rate
+from demo_t2v.backbones.specs import get_frame_rate
 from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.conditioning.motion_text import MotionPrompts, as_motion_prompts
 from demo_t2v.conditioning.pipeline_inputs import (
@@ -41,7 +41,7 @@ from demo_t2v.diffusion.guidance import (
     ContentMotionGuidance,
     make_guidance,
 )
-from demo_t2v.diffusion.schedulers import flow_shift_option
+from demo_t2v.diffusion.schedulers import get_flow_shift_key
 from demo_t2v.loaders.pipeline_folder import DownloadMixin
 from demo_t2v.models.text import warn_truncated
 
@@ -119,7 +119,7 @@ class MotionPromptMixin(DownloadMixin):
         """Return any extra call arguments that the CLI and web UI derive from their settings."""
         return {}
 
-    def for_pictures(self) -> Any:
+    def as_image_to_video(self) -> Any:
         """Return an image-to-video pipeline that shares this pipeline's components."""
         if self.image_to_video_class is None:
             return self
@@ -171,7 +171,7 @@ class MotionPromptMixin(DownloadMixin):
             raise ValueError(
                 f"`flow_shift` must be finite and greater than 0, but got {flow_shift}."
             )
-        return self.override_scheduler_config(**{flow_shift_option(self.scheduler): flow_shift})
+        return self.override_scheduler_config(**{get_flow_shift_key(self.scheduler): flow_shift})
 
     def _restore_transformers(self) -> None:
         vars(self).update(self.transformers)
@@ -190,7 +190,7 @@ class MotionPromptMixin(DownloadMixin):
         # The weights are written before the index.
         make_readable(file.parent.glob("*/*.safetensors"))
 
-    def texts(
+    def build_weighted_texts(
         self,
         given: Mapping[str, Any],
         motion_prompt: MotionPrompts | None,
@@ -337,12 +337,12 @@ def add_motion_prompt_support(call: Callable[..., Any]) -> Callable[..., Any]:
         check_arguments(options, full_signature)
         bound = signature.bind(self, *args, **options)
         kwargs = bound.arguments
-        fps = fps or kwargs.get("frame_rate") or frame_rate(self.index)
+        fps = fps or kwargs.get("frame_rate") or get_frame_rate(self.index)
         if "frame_rate" in signature.parameters:  # LTX-Video
             kwargs["frame_rate"] = fps
         if motion_prompt is None:
             separates = (content_guidance_scale, motion_guidance_scale) != (None, None)
-            if separates or (guider is not None and guider.separates):
+            if separates or (guider is not None and guider.has_separate_scales):
                 raise ValueError("Separate content and motion guidance requires a `motion_prompt`.")
             if guider is not None and guider == make_guidance(guider.content.value):
                 kwargs["guidance_scale"], guider = guider.content.value, None
@@ -364,7 +364,7 @@ def add_motion_prompt_support(call: Callable[..., Any]) -> Callable[..., Any]:
         length, copies = kwargs["max_sequence_length"], kwargs["num_videos_per_prompt"]
         inputs = {
             condition: self.encode_weighted_texts(videos, length, copies)
-            for condition, videos in self.texts(
+            for condition, videos in self.build_weighted_texts(
                 kwargs, motion_prompt, motion_crossfade, fps
             ).items()
             if condition in (*first.conditions, *second.conditions)

@@ -19,8 +19,8 @@ from typing import Any, Final, get_args
 from demo_t2v.backbones import activations
 from demo_t2v.backbones.activations import BatchSpec, ComponentInfos
 from demo_t2v.config.inference import TRANSFORMERS, SchedulerName
-from demo_t2v.diffusion.guidance import ALL_NOISE_LEVELS, Interval, Scale
-from demo_t2v.loaders.model_folder import ModelError, class_name
+from demo_t2v.diffusion.guidance import ALL_NOISE_LEVELS, GuidanceScale, Interval
+from demo_t2v.loaders.model_folder import ModelError, get_pipeline_class_name
 
 Config = Mapping[str, Any]
 """The contents of `model_index.json` or of a component's `config.json`."""
@@ -173,7 +173,7 @@ def _demo_defaults(index: Config, unet: Config, vae: Config, _scheduler: Config)
     return ModelDefaults(
         steps=int(index["num_inference_steps"]),
         guidance=float(index["guidance_scale"]),
-        guidance_interval=Scale(1.0, (float(low), float(high))).interval,
+        guidance_interval=GuidanceScale(1.0, (float(low), float(high))).interval,
         negative_prompt=negative_prompt,
         frames=int(unet["sample_frames"]),
         side=int(unet["sample_size"]) * 2 ** (len(vae["block_out_channels"]) - 1),
@@ -320,7 +320,7 @@ LTX: Final = BackboneSpec(
     networks=("text_encoder", "transformer", "vae"),
     float32_components=("vae",),
     defaults=lambda index, *_configs: replace(
-        _LTX_CALL_DEFAULTS, negative_prompt=_LTX_NEGATIVE_PROMPT, fps=frame_rate(index)
+        _LTX_CALL_DEFAULTS, negative_prompt=_LTX_NEGATIVE_PROMPT, fps=get_frame_rate(index)
     ),
     call_defaults=_LTX_CALL_DEFAULTS,
     fps=lambda _index: 25,
@@ -375,7 +375,7 @@ def get_spec(index: Config, name: object = "The model") -> BackboneSpec:
     Raises:
         ModelError: If the class is not supported. The message refers to the model as `name`.
     """
-    kind = class_name(index)
+    kind = get_pipeline_class_name(index)
     for spec in SPECS.values():
         if kind in (spec.pipeline_class, *spec.other_classes):
             return spec
@@ -387,14 +387,14 @@ def get_spec(index: Config, name: object = "The model") -> BackboneSpec:
     raise ModelError(f"{name} has the unsupported pipeline class {kind}. {hint}")
 
 
-def spec_for_pipeline(pipeline: Any) -> BackboneSpec:
+def get_spec_for_pipeline(pipeline: Any) -> BackboneSpec:
     """Return the spec of a loaded pipeline, or raise ModelError if its class is not supported."""
     if hasattr(pipeline, "content_encoder"):  # DemoPipeline or a subclass
         return DEMO
     return get_spec({"_class_name": getattr(pipeline, "diffusers_class", type(pipeline).__name__)})
 
 
-def spec_for_networks(networks: ComponentInfos) -> BackboneSpec:
+def get_spec_for_components(networks: ComponentInfos) -> BackboneSpec:
     """Return the first spec whose denoiser class is among `networks`.
 
     Raises:
@@ -407,12 +407,12 @@ def spec_for_networks(networks: ComponentInfos) -> BackboneSpec:
     raise ModelError(f"Cannot estimate memory: no supported denoiser among {', '.join(kinds)}.")
 
 
-def diffusers_defaults(index: Config, transformer: Config | None = None) -> ModelDefaults:
+def get_diffusers_defaults(index: Config, transformer: Config | None = None) -> ModelDefaults:
     """Return the official settings of a diffusers model, given its (first) transformer's config."""
     return get_spec(index).defaults(index, transformer or {}, {}, {})
 
 
-def frame_rate(index: Config) -> int:
+def get_frame_rate(index: Config) -> int:
     """Return the frame rate that a model was trained at."""
     return get_spec(index).fps(index)
 

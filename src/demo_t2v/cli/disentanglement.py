@@ -13,7 +13,7 @@ from rich.table import Table
 from demo_t2v.cli.options import add_config_options, check_png_path, collect_explicit_options
 from demo_t2v.cli.terminal import print_tables, progress
 from demo_t2v.config import ConfigError, InferenceConfig, load
-from demo_t2v.config.inference import IMPLIED_SETTINGS, inference_options, video_settings
+from demo_t2v.config.inference import IMPLIED_SETTINGS, get_video_settings, inference_options
 from demo_t2v.core.atomic_io import atomic_write, check_writable
 from demo_t2v.evaluation.errors import prefix_errors
 from demo_t2v.inference.default_model import select_default_model
@@ -111,7 +111,7 @@ def disentanglement(
                     bar.advance,
                     dataset.name if dataset else DEFAULT_DATASET,
                 )
-            settings = video_settings(runner.config) | {"seed": runner.config.seed}
+            settings = get_video_settings(runner.config) | {"seed": runner.config.seed}
             variants.append(Variant(name, model.name, model.fingerprint, settings, grids))
             if out is not None:  # save now in case a later variant fails
                 save_variants(variants, out)
@@ -141,16 +141,18 @@ def _load_variant(variant: str, options: Mapping[str, Any]) -> InferenceConfig:
 def _make_table(variant: Variant) -> Table:
     grids = variant.grids
     table = Table("", *(grid.handle for grid in grids), title=variant.name)
-    for name in grids[0].right:
-        table.add_row(f"{name} correct", *(str(grid.right[name]) for grid in grids))
+    for name in grids[0].accuracies:
+        table.add_row(f"{name} correct", *(str(grid.accuracies[name]) for grid in grids))
     table.add_row(
         "both / (content x motion)", *(_format_number(g.relative_to_product) for g in grids)
     )
     table.add_row(
-        "color distance: same / other content", *(_format_ratio(grid.colours) for grid in grids)
+        "color distance: same / other content",
+        *(_format_ratio(grid.color_distances) for grid in grids),
     )
     table.add_row(
-        "track distance: same / other motion", *(_format_ratio(grid.tracks) for grid in grids)
+        "track distance: same / other motion",
+        *(_format_ratio(grid.trajectory_distances) for grid in grids),
     )
     return table
 

@@ -16,7 +16,7 @@ from demo_t2v.config.inference import IMPLIED_SETTINGS, inference_options
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import log_once
-from demo_t2v.inference.built_in_limits import express_speed_in_words, warn_about_size
+from demo_t2v.inference.built_in_limits import convert_speed_to_adverb, warn_about_size
 from demo_t2v.inference.default_model import (
     choose_base_model,
     choose_model,
@@ -69,7 +69,7 @@ def explain(
     model = resolve(requested.model, demo_only=True)
     config = model.complete(requested)
     jobs = make_jobs([("1", text)], 1, config.seed, config)
-    job = express_speed_in_words(jobs, model, config)[0].effective
+    job = convert_speed_to_adverb(jobs, model, config)[0].effective
     check_speed([job], model)
 
     from demo_t2v.inference.runner import Runner

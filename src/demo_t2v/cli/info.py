@@ -17,7 +17,7 @@ from demo_t2v.core.devices import get_name_and_memory, resolve_device
 from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 from demo_t2v.model_zoo.memory import (
-    build_request,
+    build_batch_spec,
     describe_networks,
     estimate_peak_memory,
     format_size,
@@ -57,7 +57,7 @@ def _build_report(model: ModelInfo, config: InferenceConfig) -> dict[str, Any]:
     """Build a JSON-serializable report. Sizes are in bytes."""
     vocabulary = Vocabulary.read(model.components)
     networks = describe_networks(model)
-    request = build_request(model, model.complete(config), config.batch_size)
+    request = build_batch_spec(model, model.complete(config), config.batch_size)
     device, dtype = resolve_device(config.device, config.dtype)
     name, memory = get_name_and_memory(device)
     peaks = [

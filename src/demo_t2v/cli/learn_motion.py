@@ -26,7 +26,7 @@ from demo_t2v.model_zoo.fingerprint import get_cache_root
 from demo_t2v.model_zoo.resolve import resolve
 
 if TYPE_CHECKING:
-    from demo_t2v.training.config import MotionWordTrainConfig
+    from demo_t2v.training.config import MotionTokenTrainConfig
 
 
 @add_config_options("model", "seed")
@@ -67,7 +67,7 @@ def learn_motion(
     Only the token's embeddings are trained. Run the same command to resume an interrupted run.
     """
     with reserve_stdout() as report:
-        from demo_t2v.training.config import MotionWordTrainConfig
+        from demo_t2v.training.config import MotionTokenTrainConfig
         from demo_t2v.training.motion_clips import resolve_motion_clips
 
         check_name(name)
@@ -76,15 +76,15 @@ def learn_motion(
         settings = drop_none(num_steps=steps, num_vectors=vectors, lr=lr)
         settings |= {"name": name, "content": content, "seed": base.seed}
         settings["log_dir"] = get_cache_root() / "motion-words"
-        config: MotionWordTrainConfig = load(MotionWordTrainConfig, None, (), settings)
+        config: MotionTokenTrainConfig = load(MotionTokenTrainConfig, None, (), settings)
         if "model" not in base.model_fields_set:
             base, config = _choose_model_and_content(base, config, clips)
         model = resolve(base.model, demo_only=True)
-        from demo_t2v.training.motion_words import learn_motion_word
+        from demo_t2v.training.motion_words import learn_motion_token
 
         file, losses = out or Path(f"{name}.safetensors"), list[float]()
         with progress("steps", config.num_steps) as bar:
-            for line in learn_motion_word(config, model, clips, file, overwrite):
+            for line in learn_motion_token(config, model, clips, file, overwrite):
                 losses.append(line.get("loss", math.nan))  # absent if all steps were skipped
                 bar.update(int(line["step"]), f"loss {losses[-1]:.3f}")
         for first in losses[:1]:
@@ -93,8 +93,8 @@ def learn_motion(
 
 
 def _choose_model_and_content(
-    base: InferenceConfig, config: MotionWordTrainConfig, clips: list[Path]
-) -> tuple[InferenceConfig, MotionWordTrainConfig]:
+    base: InferenceConfig, config: MotionTokenTrainConfig, clips: list[Path]
+) -> tuple[InferenceConfig, MotionTokenTrainConfig]:
     """Choose a built-in model from the content prompt, or use the one that generated the clips."""
     from demo_t2v.training.motion_words import has_interrupted_run  # imports torch
 

@@ -99,7 +99,7 @@ def _generate(
         loaded.clear()  # the pipeline was interrupted mid-step
         raise
     for job in () if work.missing else work.jobs:
-        typer.echo(work.folder.shown(work.folder.file(job)))
+        typer.echo(work.folder.get_display_path(work.folder.file(job)))
 
 
 def _split_prompt_and_options(line: str) -> tuple[str, list[str]]:

@@ -18,9 +18,9 @@ from demo_t2v.cli.terminal import ProgressBar, progress
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.devices import get_peak_memory, resolve_device
 from demo_t2v.core.errors import CommandStopped
-from demo_t2v.inference.backends.processes import Counts
+from demo_t2v.inference.backends.processes import ProgressCounts
 from demo_t2v.inference.jobs import (
-    describe,
+    describe_job,
 )
 from demo_t2v.inference.workload import Observer, Summary, Workload
 from demo_t2v.model_zoo.memory import format_size
@@ -96,7 +96,7 @@ class _ProgressObserver:
     def message(self, line: str) -> None:
         self.bar.print_line(line)
 
-    def progress(self, counts: Counts) -> None:
+    def progress(self, counts: ProgressCounts) -> None:
         now = time.monotonic()
         rate = 60 * counts.steps / self.steps / (now - self.began)
         note = f"{counts.made} of {self.videos}, {rate:.1f} per minute"
@@ -119,7 +119,7 @@ class _ProgressObserver:
         if self.as_json:
             _emit_event("failed", failure)
         else:
-            self.bar.print_line(f"{describe(failure)}: {failure['reason']}")
+            self.bar.print_line(f"{describe_job(failure)}: {failure['reason']}")
 
 
 def _emit_event(name: str, fields: Mapping[str, Any]) -> None:

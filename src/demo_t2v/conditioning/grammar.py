@@ -55,7 +55,7 @@ class Grammar:
         )
         return replace(motion, action=action, direction=motion.direction * keeps_direction)
 
-    def can_show(self, character: str, motions: Sequence[Motion]) -> bool:
+    def supports_motions(self, character: str, motions: Sequence[Motion]) -> bool:
         """Return True if the character can perform every motion in the requested direction.
 
         Locomotion actions are interchangeable, so "a car runs to the left" is supported.
@@ -67,7 +67,7 @@ class Grammar:
                 return False
         return True
 
-    def can_sequence(self, motions: Sequence[Motion]) -> bool:
+    def supports_sequence(self, motions: Sequence[Motion]) -> bool:
         """Return True if the model was trained on timelines with the motions in this order."""
         return not any(motion.action in self.first_only for motion in motions[1:]) and not any(
             motion.action in self.last_only for motion in motions[:-1]

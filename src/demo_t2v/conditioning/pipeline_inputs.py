@@ -9,7 +9,7 @@ from typing import Any
 
 from demo_t2v.conditioning.motion_text import MotionPrompts, split_motion_prompts
 from demo_t2v.core.messages import suggest_name
-from demo_t2v.models.text import TextStates
+from demo_t2v.models.text import TextEmbeddings
 
 
 def as_list(prompt: str | Sequence[str]) -> list[str]:
@@ -77,7 +77,7 @@ def check_generator(generator: Any, num_videos: int) -> None:
     check_length(num_videos, "generator", generator, "videos")
 
 
-def check_embeds(name: str, states: TextStates | None, num_frames: int) -> None:
+def check_embeds(name: str, states: TextEmbeddings | None, num_frames: int) -> None:
     """Raise ValueError if per-frame embeddings were encoded for a different number of frames."""
     encoded = (
         states.eot_index.shape[1] if states is not None and states.is_per_frame else num_frames
@@ -93,8 +93,8 @@ def count_prompts(
     prompt: str | Sequence[str] | None,
     motion_prompt: MotionPrompts | None,
     negative_prompt: str | Sequence[str] | None,
-    prompt_embeds: TextStates | None,
-    negative_prompt_embeds: TextStates | None,
+    prompt_embeds: TextEmbeddings | None,
+    negative_prompt_embeds: TextEmbeddings | None,
     guided: bool,
 ) -> int:
     """Validate the text prompts or prompt embeddings and return the number of prompts.

@@ -131,6 +131,6 @@ class PromptRewriter:
     ) -> str:
         nearest = [self.grammar.nearest_motion(character, motion) for motion in motions]
         nearest = nearest[: self.grammar.max_actions]
-        if not self.grammar.can_sequence(nearest):
+        if not self.grammar.supports_sequence(nearest):
             nearest = nearest[:1]
         return self.grammar.write_caption(character, nearest, scene, night)

@@ -19,7 +19,7 @@ from demo_t2v.conditioning.blend import Blend, MotionPromptError, parse_blend
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from demo_t2v.models.text import TextConditioner, TextStates
+    from demo_t2v.models.text import TextConditioner, TextEmbeddings
 
 
 @dataclass(frozen=True)
@@ -145,12 +145,12 @@ def as_blend(prompt: str | Blend) -> Blend:
 
 
 def encode_timelines(
-    states: TextStates,
+    states: TextEmbeddings,
     prompts: Sequence[MotionPrompt],
     encode: TextConditioner,
     num_frames: int,
     crossfade: float = 0.0,
-) -> TextStates:
+) -> TextEmbeddings:
     """Encode B blends or timelines and use the result as the motion embeddings of `states`.
 
     Strings are encoded literally, without parsing blends. The embeddings are summed with the
@@ -174,7 +174,7 @@ def encode_timelines(
             "plain prompt."
         )
     ids = encode.tokenize_motion(texts)
-    encoded, text_ends = encode.encode_motion_ids(ids), encode.eot_index(ids)
+    encoded, text_ends = encode.encode_motion_ids(ids), encode.find_eot_index(ids)
     motions, ends = [], []
     for item_texts, weights in weighted:
         rows = torch.tensor([texts.index(text) for text in item_texts])

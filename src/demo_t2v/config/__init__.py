@@ -3,7 +3,7 @@
 from demo_t2v.config.field_types import ConfigError
 from demo_t2v.config.inference import InferDataset, InferenceConfig, SchedulerName
 from demo_t2v.config.loader import load, read_json
-from demo_t2v.config.schema import Aliases, Option, StrictConfig, canonical_keys
+from demo_t2v.config.schema import Aliases, Option, StrictConfig, canonicalize_keys
 from demo_t2v.config.values import parse_size
 
 __all__ = [
@@ -14,7 +14,7 @@ __all__ = [
     "Option",
     "SchedulerName",
     "StrictConfig",
-    "canonical_keys",
+    "canonicalize_keys",
     "load",
     "parse_size",
     "read_json",

@@ -585,7 +585,7 @@ def label(key: str) -> str:
     return option.label or flag(key).removeprefix("--").replace("-", " ").capitalize()
 
 
-def video_settings(config: InferenceConfig) -> dict[str, Any]:
+def get_video_settings(config: InferenceConfig) -> dict[str, Any]:
     """Return the options that affect a video's content, as JSON values for the manifest.
 
     Content and motion guidance intervals that are None fall back to `guidance_interval`. The

@@ -86,7 +86,7 @@ class StrictConfig(BaseModel):
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
         """Return a copy with `update` applied. Aliases are accepted; values are not validated."""
-        changes = canonical_keys(update, type(self))[0] if update else None
+        changes = canonicalize_keys(update, type(self))[0] if update else None
         return super().model_copy(update=changes, deep=deep)
 
     @model_validator(mode="before")
@@ -94,7 +94,7 @@ class StrictConfig(BaseModel):
     def _normalize_input(cls, data: Any) -> Any:
         if not isinstance(data, dict):
             return data
-        tree = expand_dotted_keys(canonical_keys(data, cls)[0])
+        tree = expand_dotted_keys(canonicalize_keys(data, cls)[0])
         for key in tree.keys() & cls.model_fields.keys():
             value, annotation = str(tree[key]), cls.model_fields[key].annotation
             if value.lower() in get_literal_choices(annotation):  # choices are case-insensitive
@@ -104,7 +104,7 @@ class StrictConfig(BaseModel):
         return tree
 
 
-def canonical_keys(
+def canonicalize_keys(
     tree: Mapping[str, Any], kind: Any, source: str = ""
 ) -> tuple[dict[str, Any], dict[str, str]]:
     """Replace top-level aliases and flag names in `tree` with field names.

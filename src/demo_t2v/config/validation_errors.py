@@ -33,7 +33,7 @@ def find_error_key(problem: ErrorDetails, tree: Any) -> str:
     return ".".join(keys)
 
 
-def describe(problem: ErrorDetails, key: str, kind: Any) -> str:
+def format_validation_error(problem: ErrorDetails, key: str, kind: Any) -> str:
     """Format a validation error as `key: message (got value)`."""
     message, value = problem["msg"].removeprefix("Value error, "), problem["input"]
     message = message.replace("a valid tuple", "a list such as [a, b]")

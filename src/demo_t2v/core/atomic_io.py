@@ -163,7 +163,7 @@ def atomic_write(path: Path, *, new_folder: bool = False, replaced: str = "") ->
         if new_folder:
             partial.mkdir()
         yield partial
-        sync_all(partial)
+        sync_tree(partial)
         rename(partial, path, replaced)
 
 
@@ -286,7 +286,7 @@ def _create_exclusive(file: Path, content: bytes) -> None:
         stream.write(content)
 
 
-def sync_all(path: Path) -> None:
+def sync_tree(path: Path) -> None:
     """Apply default permissions to a new file or folder tree and flush it to disk."""
     paths = (*path.rglob("*"), path)
     make_readable(paths)

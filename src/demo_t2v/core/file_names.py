@@ -7,7 +7,7 @@ import re
 import unicodedata
 
 
-def slug(text: str, length: int) -> str:
+def slugify(text: str, length: int) -> str:
     """Convert `text` to a non-empty slug of at most `length` characters (a-z, 0-9 and dashes).
 
     If any letters are dropped or truncated, an 8-digit hash is appended to keep different texts

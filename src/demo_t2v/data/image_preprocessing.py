@@ -44,14 +44,14 @@ class ImagePreprocessing:
                 file,
                 side,
             )
-            return cls.plain(side)
+            return cls.from_resolution(side)
         saved = json.loads(file.read_text(encoding="utf-8"))
         size = _parse_size(saved.get("size", side), file)
         crop_size = _parse_size(saved["crop_size"], file) if saved.get("crop_size") else size
         return cls(size, crop_size, tuple(saved["image_mean"]), tuple(saved["image_std"]))
 
     @classmethod
-    def plain(cls, side: int) -> ImagePreprocessing:
+    def from_resolution(cls, side: int) -> ImagePreprocessing:
         """Create a transform that resizes to `side` pixels and scales values to [-1, 1]."""
         return cls(side, side, (0.5,) * 3, (0.5,) * 3)
 

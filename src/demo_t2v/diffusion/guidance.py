@@ -40,7 +40,7 @@ def classifier_free_guidance(denoise: Denoiser, scale: float) -> Denoiser:
 
 
 @dataclass(frozen=True)
-class Scale:
+class GuidanceScale:
     """A guidance scale that applies within an interval of noise levels (arXiv 2404.07724).
 
     Args:
@@ -75,7 +75,7 @@ class Scale:
     at = value_at  # the name up to version 0.5
 
 
-_UNIT_SCALE: Final = Scale(1.0)
+_UNIT_SCALE: Final = GuidanceScale(1.0)
 
 
 class Condition(NamedTuple):
@@ -115,9 +115,9 @@ class ContentMotionGuidance:
             two prompts in the formula.
     """
 
-    content: Scale = _UNIT_SCALE
-    motion: Scale = _UNIT_SCALE
-    bypass: Scale = Scale(0.0)
+    content: GuidanceScale = _UNIT_SCALE
+    motion: GuidanceScale = _UNIT_SCALE
+    bypass: GuidanceScale = GuidanceScale(0.0)
     first: GuidanceOrder = "content"
 
     @property
@@ -126,7 +126,7 @@ class ContentMotionGuidance:
         return not (self.content.value == self.motion.value == 1)
 
     @property
-    def separates(self) -> bool:
+    def has_separate_scales(self) -> bool:
         """True if the content and motion scales differ or bypass guidance is enabled.
 
         Either setting requires a model with a motion branch.
@@ -206,14 +206,14 @@ def make_guidance(
     `guidance_scale` below 1 is treated as 1, which disables guidance.
 
     Raises:
-        ValueError: If a scale or interval is invalid (see `Scale`).
+        ValueError: If a scale or interval is invalid (see `GuidanceScale`).
     """
-    shared_scale = max(Scale(guidance_scale).value, 1.0)
+    shared_scale = max(GuidanceScale(guidance_scale).value, 1.0)
     content = shared_scale if content_guidance_scale is None else content_guidance_scale
     motion = shared_scale if motion_guidance_scale is None else motion_guidance_scale
     return ContentMotionGuidance(
-        Scale(content, content_guidance_interval or guidance_interval),
-        Scale(motion, motion_guidance_interval or guidance_interval),
-        Scale(bypass_guidance_scale, bypass_guidance_interval),
+        GuidanceScale(content, content_guidance_interval or guidance_interval),
+        GuidanceScale(motion, motion_guidance_interval or guidance_interval),
+        GuidanceScale(bypass_guidance_scale, bypass_guidance_interval),
         guidance_order,
     )

@@ -13,7 +13,7 @@ from torch import Tensor
 from demo_t2v.diffusion.caching import StepCache
 from demo_t2v.diffusion.guidance import PROMPTS, Condition, ContentMotionGuidance
 from demo_t2v.diffusion.windows import average_windows
-from demo_t2v.models.text import TextStates
+from demo_t2v.models.text import TextEmbeddings
 from demo_t2v.models.unet import DemoUNet
 
 
@@ -23,8 +23,8 @@ class GuidedDenoiser:
 
     unet: DemoUNet
     num_train_timesteps: int
-    prompt_embeds: TextStates
-    negative_prompt_embeds: TextStates | None
+    prompt_embeds: TextEmbeddings
+    negative_prompt_embeds: TextEmbeddings | None
     guider: ContentMotionGuidance
     motion_strength: float = 1.0
     attention: list[Tensor] | None = None
@@ -73,7 +73,7 @@ class GuidedDenoiser:
         motion_strength: float,
     ) -> list[Tensor]:
         """Run the UNet once, with the conditions stacked along the batch dimension."""
-        states = reduce(TextStates.join, map(self._select_embeddings, conditions))
+        states = reduce(TextEmbeddings.join, map(self._select_embeddings, conditions))
         attention = self.attention if motion_strength else None
         output = self.unet(
             torch.cat([latents] * len(conditions)).to(self.dtype),
@@ -89,7 +89,7 @@ class GuidedDenoiser:
             attention.append(maps[conditions.index(PROMPTS)].cpu())
         return list(output.sample.float().chunk(len(conditions)))
 
-    def _select_embeddings(self, condition: Condition) -> TextStates:
+    def _select_embeddings(self, condition: Condition) -> TextEmbeddings:
         """Select the positive or negative embeddings for each encoder."""
         content = self.prompt_embeds if condition.content else self.negative_prompt_embeds
         motion = self.prompt_embeds if condition.motion else self.negative_prompt_embeds

@@ -158,7 +158,7 @@ def make_flow_scheduler(name: str, own: Any, timestep_spacing: str | None = None
     scheduler_class = _FLOW_SCHEDULER_CLASSES[name]
     if timestep_spacing != "linspace":
         scheduler_class = _TRAILING_SCHEDULER_CLASSES.get(name, scheduler_class)
-    shift = own.config[flow_shift_option(own)]
+    shift = own.config[get_flow_shift_key(own)]
     options = {
         "num_train_timesteps": own.config.num_train_timesteps,
         "prediction_type": "flow_prediction",
@@ -173,7 +173,7 @@ def make_flow_scheduler(name: str, own: Any, timestep_spacing: str | None = None
     return scheduler
 
 
-def flow_shift_option(scheduler: Any) -> str:
+def get_flow_shift_key(scheduler: Any) -> str:
     """Return the name of the config option that holds the scheduler's flow matching shift.
 
     Raises:

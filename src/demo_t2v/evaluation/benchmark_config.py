@@ -9,7 +9,14 @@ from typing import Annotated, Any, Final
 
 from pydantic import AfterValidator, BeforeValidator, Field
 
-from demo_t2v.config import ConfigError, InferenceConfig, Option, StrictConfig, canonical_keys, load
+from demo_t2v.config import (
+    ConfigError,
+    InferenceConfig,
+    Option,
+    StrictConfig,
+    canonicalize_keys,
+    load,
+)
 from demo_t2v.config.field_types import OptionalPath, PathOrName, none_if_off
 from demo_t2v.evaluation.errors import EvaluationError
 
@@ -179,7 +186,7 @@ def split_overrides(overrides: Iterable[str]) -> tuple[list[str], list[str]]:
     generation: list[str] = []
     for override in overrides:
         key = override.partition("=")[0].strip().partition(".")[0]
-        (name, *_), _ = canonical_keys({key: [None, None]}, InferenceConfig)
+        (name, *_), _ = canonicalize_keys({key: [None, None]}, InferenceConfig)
         if name not in InferenceConfig.model_fields or key in BenchmarkConfig.model_fields:
             benchmark.append(override)
         elif name in FIXED:

@@ -13,7 +13,7 @@ import numpy as np
 
 from demo_t2v.conditioning.motion_text import log_once
 from demo_t2v.config import InferenceConfig, load
-from demo_t2v.config.inference import video_settings
+from demo_t2v.config.inference import get_video_settings
 from demo_t2v.core.devices import free_memory
 from demo_t2v.data.video import Sampling
 from demo_t2v.evaluation.all_metrics import make_metrics
@@ -28,7 +28,7 @@ from demo_t2v.evaluation.videos import VideoSource, list_videos
 from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.inference.jobs import PromptRow, make_jobs
 from demo_t2v.inference.manifest import read_manifest
-from demo_t2v.inference.outputs import slug
+from demo_t2v.inference.outputs import slugify
 from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.inference.workload import Workload
 from demo_t2v.model_zoo.resolve import resolve_for_config
@@ -78,7 +78,7 @@ class BenchmarkRun:
         model = resolve_for_config(config)
         defaults: InferenceConfig = load(InferenceConfig, None, (), fixed)
         subject = _format_subject(*map(model.complete, (config, defaults)))
-        videos = folder / f"{slug(subject, _NAME_LENGTH)}-{model.fingerprint[:8]}"
+        videos = folder / f"{slugify(subject, _NAME_LENGTH)}-{model.fingerprint[:8]}"
         config = config.model_copy(update={"out": str(videos)})
         rows = prompts if model.has_motion else [row.without_motion for row in prompts]
         if rows != prompts:
@@ -100,7 +100,7 @@ class BenchmarkRun:
         changes = ", ".join(f"{key}={value}" for key, value in self.changes.items())
         difference = changes or _describe_conflict(results, file)
         while difference:
-            file = file.with_name(f"{file.stem}-{slug(difference, _NAME_LENGTH)}.json")
+            file = file.with_name(f"{file.stem}-{slugify(difference, _NAME_LENGTH)}.json")
             difference = _describe_conflict(results, file)
         save_results(results, file)
         return file
@@ -227,7 +227,7 @@ def read_benchmark_prompts(protocol: BenchmarkConfig) -> Sequence[PromptRow]:
 
 def _format_subject(config: InferenceConfig, default: InferenceConfig) -> str:
     """Format the model name and the generation options that differ from `default`."""
-    actual, expected = video_settings(config), video_settings(default)
+    actual, expected = get_video_settings(config), get_video_settings(default)
     changed = [f"{key}={value}" for key, value in actual.items() if value != expected.get(key)]
     return ", ".join([config.model, *changed])
 

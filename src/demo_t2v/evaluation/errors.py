@@ -23,7 +23,7 @@ class MissingWeightsError(EvaluationError):
 
 
 @contextmanager
-def reading(path: Path) -> Iterator[None]:
+def convert_read_errors(path: Path) -> Iterator[None]:
     """Convert any OSError in the block to an EvaluationError that names `path`."""
     try:
         yield

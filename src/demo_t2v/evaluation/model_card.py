@@ -22,9 +22,9 @@ from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.score import PAIRS, Report, compute_accuracies, read_report
 from demo_t2v.evaluation.templates import render
 from demo_t2v.inference.manifest import get_record_settings, read_manifest
-from demo_t2v.loaders.model_folder import network_files
+from demo_t2v.loaders.model_folder import list_component_weight_files
 from demo_t2v.model_zoo.fingerprint import fingerprint
-from demo_t2v.model_zoo.memory import read_networks
+from demo_t2v.model_zoo.memory import read_component_infos
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.model_zoo.resolve import HUB_ID
 from demo_t2v.synthetic import DEFAULT_DATASET
@@ -85,7 +85,7 @@ def write_card(folder: Path, info: CardInfo, overwrite: bool = False) -> list[Pa
     _validate_card_info(info)
     report = read_report(info.scores) if info.scores else None
     samples = _find_samples(folder, info.samples) if info.samples else []
-    networks = read_networks(folder)
+    networks = read_component_infos(folder)
     recipe = load(AnyTrainConfig, info.recipe) if info.recipe else None
     dataset = find_model_dataset(folder) if report else None
     text = render(
@@ -97,7 +97,7 @@ def write_card(folder: Path, info: CardInfo, overwrite: bool = False) -> list[Pa
         defaults=model.defaults,
         networks=networks,
         sizes={
-            name: sum(file.stat().st_size for file in network_files(folder / name))
+            name: sum(file.stat().st_size for file in list_component_weight_files(folder / name))
             for name in networks
         },
         samples=samples,

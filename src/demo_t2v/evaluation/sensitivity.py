@@ -27,8 +27,8 @@ from demo_t2v.evaluation.word_lists import WordLists
 from demo_t2v.loaders.model_folder import (
     TEXT_ENCODER,
     component_folder,
+    list_component_weight_files,
     load_network,
-    network_files,
 )
 from demo_t2v.model_zoo.memory import DENOISING_COMPONENTS
 from demo_t2v.model_zoo.resolve import resolve, resolve_component
@@ -62,7 +62,7 @@ class TextEncoders:
         silence_library_logs()
         encoder: CLIPTextModel = load_network(CLIPTextModel, folder, dtype=torch.float32)
         tokenizer = load_tokenizer(component_folder(folder, "tokenizer"))
-        weights = " ".join(digest(file)[:16] for file in network_files(folder))
+        weights = " ".join(digest(file)[:16] for file in list_component_weight_files(folder))
         return cls(name, weights, TextConditioner(tokenizer, encoder, None))
 
     @torch.no_grad()

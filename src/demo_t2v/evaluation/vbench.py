@@ -22,7 +22,7 @@ from pydantic import TypeAdapter
 
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.messages import quoted
-from demo_t2v.evaluation.errors import EvaluationError, reading
+from demo_t2v.evaluation.errors import EvaluationError, convert_read_errors
 from demo_t2v.evaluation.results import read_json, write_json
 from demo_t2v.evaluation.templates import render
 from demo_t2v.evaluation.videos import VideoSource, check_frames
@@ -207,7 +207,7 @@ def _read_manifest_entries(folder: Path) -> list[tuple[int, dict[str, Any]]]:
     Raises EvaluationError if the videos cannot be evaluated as the output of a single model.
     """
     manifest = folder / MANIFEST
-    with reading(manifest):
+    with convert_read_errors(manifest):
         entries = list(read_manifest(folder).values())
     if not entries:
         raise EvaluationError(

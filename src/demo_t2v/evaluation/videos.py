@@ -21,7 +21,7 @@ from demo_t2v.data.folder import (
     warn_about_unused_files,
 )
 from demo_t2v.data.video import Sampling, VideoError
-from demo_t2v.evaluation.errors import EvaluationError, reading
+from demo_t2v.evaluation.errors import EvaluationError, convert_read_errors
 from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.inference.grid import is_sheet
 from demo_t2v.inference.manifest import get_record_settings, read_manifest
@@ -123,7 +123,7 @@ def list_videos(folder: Path, prompts: Mapping[str, str] | None = None) -> list[
     Raises:
         EvaluationError: If the folder is unreadable or contains no videos.
     """
-    with reading(folder):
+    with convert_read_errors(folder):
         return _scan_folder(folder, prompts or {})
 
 

@@ -50,7 +50,7 @@ def warn_about_size(model: ModelInfo, config: ResolvedConfig) -> None:
         log_once(f"{name} was trained on {frames} frames. Shorter videos may end mid-motion.")
 
 
-def express_speed_in_words(
+def convert_speed_to_adverb(
     jobs: Sequence[Job], model: ModelInfo, config: ResolvedConfig
 ) -> Sequence[Job]:
     """Turn `speed` into "slowly" or "quickly" for built-in models without a speed calibration.

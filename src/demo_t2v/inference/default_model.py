@@ -43,7 +43,7 @@ class ModelChoice:
 
 
 @dataclass(frozen=True)
-class Substitute:
+class SubstitutePrompts:
     """The prompts to use instead of the prompts that the user entered."""
 
     prompt: str
@@ -84,16 +84,18 @@ def choose_model(
     if subject is None or subject not in second.characters:
         return ModelChoice(DEFAULT_MODEL)
     if subject not in default.characters:
-        return _use_second_model(f"has no {subject}")
+        return _needs_fallback_model(f"has no {subject}")
 
     wanted = [each for part in segments or [content] for each in part.motions]
-    if second.can_show(subject, wanted):
+    if second.supports_motions(subject, wanted):
         timelines = [timeline for timeline in motions if isinstance(timeline, Timeline)]
-        in_order = all(default.can_sequence(_extract_motions(timeline)) for timeline in timelines)
-        if not default.can_show(subject, wanted) or not in_order:
-            return _use_second_model(f"cannot show this motion for the {subject}")
+        in_order = all(
+            default.supports_sequence(_extract_motions(timeline)) for timeline in timelines
+        )
+        if not default.supports_motions(subject, wanted) or not in_order:
+            return _needs_fallback_model(f"cannot show this motion for the {subject}")
         if config.speed is not None and config.speed not in NAMED_SPEEDS:
-            return _use_second_model("has no speed calibration")
+            return _needs_fallback_model("has no speed calibration")
     return ModelChoice(DEFAULT_MODEL)
 
 
@@ -127,7 +129,7 @@ def choose_base_model(config: InferenceConfig) -> ModelChoice | None:
 
 def substitute_prompt(
     model: str, prompt: str, motion: str | None = None, config: InferenceConfig | None = None
-) -> Substitute:
+) -> SubstitutePrompts:
     """Find the closest prompts that a built-in model was trained on.
 
     Args:
@@ -143,17 +145,17 @@ def substitute_prompt(
     config = config or InferenceConfig()
     parsed = None if motion is None else _read_motion(motion, prompt, config)
     if model not in BUILT_IN or config.lora is not None or (motion and parsed is None):
-        return Substitute(prompt, motion)
+        return SubstitutePrompts(prompt, motion)
     result = _get_rewriter(model).rewrite(prompt, parsed)
     if not result.changed:
-        return Substitute(prompt, motion)
+        return SubstitutePrompts(prompt, motion)
     changes = [
         f"{label}{_quote_truncated(new)} instead of {_quote_truncated(old)}"
         for label, old, new in (("", prompt, result.prompt), ("the motion ", motion, result.motion))
         if old and new and old != new
     ]
     message = " ".join([f"Generating {', and '.join(changes)}.", *result.reasons])
-    return Substitute(result.prompt, result.motion, message)
+    return SubstitutePrompts(result.prompt, result.motion, message)
 
 
 def get_built_in_model_option(name: str) -> str:
@@ -169,7 +171,7 @@ def select_default_model(config: InferenceConfig, jobs: Sequence[Job] = ()) -> I
     return config.model_copy(update={"model": get_built_in_model_option(choice.name)})
 
 
-def _use_second_model(limitation: str) -> ModelChoice:
+def _needs_fallback_model(limitation: str) -> ModelChoice:
     return ModelChoice(
         FALLBACK_MODEL, f"Using {FALLBACK_MODEL} because {DEFAULT_MODEL} {limitation}."
     )

@@ -88,7 +88,7 @@ class Job:
         return replace(self, prompt=prompt, motion=motion, substitute=None, substitute_motion=None)
 
     @property
-    def texts(self) -> Texts:
+    def text_inputs(self) -> Texts:
         """The fields that determine the input of the text encoders."""
         job = self.effective
         return job.prompt, job.motion, job.negative_prompt, job.speed
@@ -127,7 +127,7 @@ class Failure:
         return {**self.job.entry, "reason": reason}
 
 
-def describe(job: Mapping[str, Any]) -> str:
+def describe_job(job: Mapping[str, Any]) -> str:
     """Format a job's ID, repeat index and truncated prompt for use in a message."""
     return f"id {quoted(job['id'])}, repeat {job['repeat']} ({quoted(job['prompt'][:60])})"
 

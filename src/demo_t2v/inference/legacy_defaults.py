@@ -7,7 +7,7 @@ Before the `timestep_spacing` option existed, `euler` and `heun` used linspace n
 
 from __future__ import annotations
 
-from demo_t2v.backbones.specs import diffusers_defaults
+from demo_t2v.backbones.specs import get_diffusers_defaults
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.messages import log_once
@@ -54,7 +54,7 @@ def apply_legacy_defaults(
     steps = 40 if model.index.get("boundary_ratio") else 50
     legacy = {
         "num_inference_steps": round(complete.num_inference_steps * steps / model.defaults.steps),
-        "guidance_scale": diffusers_defaults(model.index).guidance,
+        "guidance_scale": get_diffusers_defaults(model.index).guidance,
         "negative_prompt": "",
     }
     changes = {key: value for key, value in legacy.items() if getattr(config, key) is None}

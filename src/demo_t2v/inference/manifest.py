@@ -15,8 +15,8 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
-from demo_t2v.config import InferenceConfig, canonical_keys
-from demo_t2v.config.inference import IMPLIED_SETTINGS, video_settings
+from demo_t2v.config import InferenceConfig, canonicalize_keys
+from demo_t2v.config.inference import IMPLIED_SETTINGS, get_video_settings
 
 MANIFEST: Final = "manifest.jsonl"
 _FILE: Final = re.compile(rb'"file": ?"([^"\\]+)"')  # quotes inside strings are escaped
@@ -97,5 +97,5 @@ def get_record_settings(entry: Mapping[str, Any]) -> Mapping[str, Any]:
 
 @lru_cache(maxsize=32)  # all videos of a run share their settings
 def _canonicalize_settings(settings: str) -> Mapping[str, Any]:
-    defaults = {**IMPLIED_SETTINGS, **video_settings(InferenceConfig())}
-    return defaults | canonical_keys(json.loads(settings), InferenceConfig)[0]
+    defaults = {**IMPLIED_SETTINGS, **get_video_settings(InferenceConfig())}
+    return defaults | canonicalize_keys(json.loads(settings), InferenceConfig)[0]

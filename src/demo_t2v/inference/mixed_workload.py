@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.inference.backends.processes import Coordinator, Counts
+from demo_t2v.inference.backends.processes import Coordinator, ProgressCounts
 from demo_t2v.inference.jobs import Job, Outcome
 from demo_t2v.inference.workload import Observer, Workload
 
@@ -70,7 +70,7 @@ class MixedWorkload(Workload):
 
     def run(self, observer: Observer) -> None:
         """Generate the missing videos of each model in turn."""
-        finished = Counts(0, 0, 0)
+        finished = ProgressCounts(0, 0, 0)
         try:
             for part in self.parts:
                 scale = self.config.num_inference_steps / part.config.num_inference_steps
@@ -95,18 +95,18 @@ class _CumulativeObserver:
     """An observer that reports the combined progress of the current and all finished parts."""
 
     observer: Observer
-    finished: Counts
+    finished: ProgressCounts
     step_scale: float
     """Ratio of the first part's step count, which the progress bar uses, to this part's count."""
 
-    def accumulate(self, counts: Counts) -> Counts:
-        return Counts(
+    def accumulate(self, counts: ProgressCounts) -> ProgressCounts:
+        return ProgressCounts(
             self.finished.steps + round(counts.steps * self.step_scale),
             self.finished.made + counts.made,
             self.finished.failed + counts.failed,
         )
 
-    def progress(self, counts: Counts) -> None:
+    def progress(self, counts: ProgressCounts) -> None:
         self.observer.progress(self.accumulate(counts))
 
     def message(self, line: str) -> None:

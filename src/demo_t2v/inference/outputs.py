@@ -39,13 +39,13 @@ from demo_t2v.core.atomic_io import (
     remove_stale_temp_files,
     rename,
     rename_to_new,
-    sync_all,
+    sync_tree,
     temporary_path,
     unique_suffix,
 )
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.file_names import short_hash
-from demo_t2v.core.file_names import slug as slug
+from demo_t2v.core.file_names import slugify as slugify
 from demo_t2v.core.messages import quoted
 from demo_t2v.inference.jobs import Job, motion_text
 from demo_t2v.inference.manifest import (
@@ -66,7 +66,7 @@ _SLUG_LENGTH: Final = 60
 _log = logging.getLogger(__name__)
 
 
-def file_name(job: Job, format: str) -> str:  # noqa: A002
+def make_file_name(job: Job, format: str) -> str:  # noqa: A002
     """Return a file name for the job that is valid on every file system.
 
     For the png format, this is the name of a folder of frames.
@@ -75,7 +75,7 @@ def file_name(job: Job, format: str) -> str:  # noqa: A002
 
 
 def _make_stem(job: Job) -> str:
-    return f"{slug(job.id, _ID_LENGTH)}-{slug(job.prompt, _SLUG_LENGTH)}-{job.repeat}"
+    return f"{slugify(job.id, _ID_LENGTH)}-{slugify(job.prompt, _SLUG_LENGTH)}-{job.repeat}"
 
 
 def _get_extension(format: str) -> str:  # noqa: A002
@@ -109,7 +109,7 @@ class OutputFolder:
 
     def file(self, job: Job) -> Path:
         """Return the path of the job's video."""
-        return self.path / (self.names.get(job) or file_name(job, self.settings["format"]))
+        return self.path / (self.names.get(job) or make_file_name(job, self.settings["format"]))
 
     def entries(self) -> Iterable[Mapping[str, Any]]:
         """Return the latest manifest record for each file."""
@@ -175,7 +175,7 @@ class OutputFolder:
                 "%s lists %d of these videos under different row numbers, so they will be "
                 "generated again with new seeds. Add an `id` column to the prompt file to keep "
                 "names and seeds stable when rows move.",
-                self.shown(self.path / MANIFEST),
+                self.get_display_path(self.path / MANIFEST),
                 len(moved),
             )
 
@@ -240,7 +240,7 @@ class OutputFolder:
 
     def _set_name(self, job: Job, name: str) -> None:
         self.names.pop(job, None)
-        if name != file_name(job, self.settings["format"]):
+        if name != make_file_name(job, self.settings["format"]):
             self.names[job] = name
 
     def _is_finished(self, job: Job, file: Path, entry: Mapping[str, Any] | None) -> bool:
@@ -249,7 +249,7 @@ class OutputFolder:
         if difference := self._find_mismatch(job, entry):
             key, made, value = difference
             raise UserError(
-                f"{self.shown(file)} already exists and was generated with {key} "
+                f"{self.get_display_path(file)} already exists and was generated with {key} "
                 f"{quoted(made):.60}, not {quoted(value):.60}. "
                 "Pass --overwrite or a different --out."
             )
@@ -277,7 +277,7 @@ class OutputFolder:
                     return key, made.get(key), value
         return None
 
-    def shown(self, file: Path) -> str:
+    def get_display_path(self, file: Path) -> str:
         """Return the location of a video as it is reported to the user."""
         return str(file)
 
@@ -367,7 +367,9 @@ class OutputFolder:
                 write_video(frames, partial, self.settings["fps"], self.settings["format"], audio)
                 file, sha256 = self._finalize_video(job, partial)
         except OSError as error:  # report the final location, not the temporary file
-            raise OSError(error.errno, error.strerror or str(error), self.shown(file)) from error
+            raise OSError(
+                error.errno, error.strerror or str(error), self.get_display_path(file)
+            ) from error
         settings = dict(self.settings)
         return {
             **job.entry,
@@ -430,12 +432,12 @@ class OutputFolder:
 
     def _move(self, partial: Path, file: Path) -> None:
         """Move a finished video into place, replacing any existing file."""
-        sync_all(partial)
+        sync_tree(partial)
         rename(partial, file, FRAME_PATTERN)
 
     def _move_to_new(self, partial: Path, file: Path) -> bool:
         """Move a finished video into place, or return False if the name is taken."""
-        sync_all(partial)
+        sync_tree(partial)
         return rename_to_new(partial, file)
 
     def record(self, entry: Mapping[str, Any]) -> None:

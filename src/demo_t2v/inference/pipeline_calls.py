@@ -12,7 +12,7 @@ from diffusers import FlowMatchEulerDiscreteScheduler
 from einops import rearrange
 from numpy.typing import NDArray
 
-from demo_t2v.backbones.specs import spec_for_pipeline
+from demo_t2v.backbones.specs import get_spec_for_pipeline
 from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig
@@ -32,11 +32,11 @@ _MAX_DISTILLED_STEPS: Final = 8
 def prepare(pipeline: Any, config: ResolvedConfig) -> None:
     """Apply the options shared by all videos in a run. Raises UserError for invalid options."""
     set_sampler(pipeline, config)
-    if spec_for_pipeline(pipeline).has_motion_encoder:
+    if get_spec_for_pipeline(pipeline).has_motion_encoder:
         networks = [pipeline.unet]
         if pipeline.content_encoder is not None:
             for source in config.motion_word or ():
-                pipeline.load_motion_word(source)
+                pipeline.load_motion_token(source)
     else:
         networks = [*pipeline.transformers.values()]
     if config.compile:
@@ -48,7 +48,7 @@ def prepare(pipeline: Any, config: ResolvedConfig) -> None:
 
 def set_sampler(pipeline: Any, config: InferenceConfig) -> None:
     """Set the configured scheduler and cache. By default, the model's scheduler is kept."""
-    if spec_for_pipeline(pipeline).flow_matching:  # `ModelInfo.complete` has rejected any cache
+    if get_spec_for_pipeline(pipeline).flow_matching:  # `ModelInfo.complete` has rejected any cache
         if config.scheduler is not None:
             pipeline.scheduler = make_flow_scheduler(
                 config.scheduler, pipeline.scheduler, config.timestep_spacing
@@ -64,8 +64,8 @@ def set_sampler(pipeline: Any, config: InferenceConfig) -> None:
 
 def check_steps(pipeline: Any, config: ResolvedConfig) -> None:
     """Raise ConfigError if the scheduler or cache does not support the number of steps."""
-    if spec_for_pipeline(pipeline).flow_matching:
-        if config.loras and "scheduler" not in spec_for_pipeline(pipeline).unsupported_options:
+    if get_spec_for_pipeline(pipeline).flow_matching:
+        if config.loras and "scheduler" not in get_spec_for_pipeline(pipeline).unsupported_options:
             _warn_about_lora_schedule(pipeline, config)
         return
     try:
@@ -97,15 +97,17 @@ def _warn_about_lora_schedule(pipeline: Any, config: ResolvedConfig) -> None:
 
 def check_prompts(pipeline: Any, jobs: Iterable[Job], config: ResolvedConfig) -> None:
     """Raise MotionPromptError if a motion prompt is too long for a diffusers model."""
-    if spec_for_pipeline(pipeline).has_motion_encoder:
+    if get_spec_for_pipeline(pipeline).has_motion_encoder:
         return
     parameters = inspect.signature(pipeline.__call__).parameters
     defaults = {"max_sequence_length": parameters["max_sequence_length"].default}
-    for job in {job.texts: job for job in jobs}.values():
+    for job in {job.text_inputs: job for job in jobs}.values():
         arguments = defaults | get_prompt_arguments([job], config, {}, None)
         arguments["num_frames"] = config.num_frames
         try:
-            pipeline.texts(arguments, arguments["motion_prompt"], config.motion_crossfade)
+            pipeline.build_weighted_texts(
+                arguments, arguments["motion_prompt"], config.motion_crossfade
+            )
         except MotionPromptError as error:
             source = f"id {quoted(job.id)}: " if job.motion else ""
             raise type(error)(f"{source}{error}") from None
@@ -118,7 +120,7 @@ def get_callback_tensor_names(pipeline: Any) -> list[str]:
 
 def get_pipeline_arguments(pipeline: Any, config: ResolvedConfig) -> dict[str, Any]:
     """Return the call arguments that are specific to this type of pipeline."""
-    if spec_for_pipeline(pipeline).decodes_in_chunks:
+    if get_spec_for_pipeline(pipeline).decodes_in_chunks:
         return {
             "window_frames": config.window_frames,
             "window_stride": config.window_stride,
@@ -138,7 +140,7 @@ def get_pipeline_arguments(pipeline: Any, config: ResolvedConfig) -> dict[str, A
 
 def get_audio(pipeline: Any, output: Any) -> list[Audio]:
     """Return the audio track of each video in a pipeline output, if the model generates audio."""
-    if not spec_for_pipeline(pipeline).has_audio:
+    if not get_spec_for_pipeline(pipeline).has_audio:
         return []
     sample_rate = pipeline.vocoder.config.output_sampling_rate
     return [Audio(samples, sample_rate) for samples in output.audio.float().cpu().numpy()]
@@ -149,7 +151,7 @@ def decode(pipeline: Any, output: Any, chunk: int) -> Iterator[NDArray[np.float3
 
     DEMO latents are decoded `chunk` frames at a time. Other pipelines return decoded frames.
     """
-    if not spec_for_pipeline(pipeline).decodes_in_chunks:
+    if not get_spec_for_pipeline(pipeline).decodes_in_chunks:
         for video in output:
             yield from video
         return

@@ -19,20 +19,20 @@ from demo_t2v.inference.jobs import Job, Texts, motion_text, split_batches
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from demo_t2v.models.text import TextStates
+    from demo_t2v.models.text import TextEmbeddings
     from demo_t2v.pipeline import DemoPipeline
 
-PromptEmbeds = tuple["TextStates", "TextStates | None"]
+PromptEmbeds = tuple["TextEmbeddings", "TextEmbeddings | None"]
 """A prompt's `prompt_embeds` and `negative_prompt_embeds`, one row each."""
 
 
 def encode_prompts(
     pipeline: DemoPipeline, jobs: Iterable[Job], config: ResolvedConfig
 ) -> dict[Texts, PromptEmbeds]:
-    """Encode the prompts of all jobs and return CPU embeddings keyed by `Job.texts`."""
+    """Encode the prompts of all jobs and return CPU embeddings keyed by `Job.text_inputs`."""
     guided = make_guidance(**config.guidance).uses_negative
     embeds: dict[Texts, PromptEmbeds] = {}
-    distinct = list({job.texts: job for job in jobs}.values())
+    distinct = list({job.text_inputs: job for job in jobs}.values())
     for batch in split_batches(distinct, config.batch_size):
         arguments = get_prompt_arguments(batch, config, {}, pipeline.speed_calibration)
         if not guided:
@@ -40,7 +40,7 @@ def encode_prompts(
         states, negatives = pipeline.encode_prompt(**arguments, num_frames=config.num_frames)
         for row, job in enumerate(batch):
             select = partial(_copy_row_to_cpu, row)
-            embeds[job.texts] = states.map(select), negatives and negatives.map(select)
+            embeds[job.text_inputs] = states.map(select), negatives and negatives.map(select)
     return embeds
 
 
@@ -52,7 +52,7 @@ def get_prompt_arguments(
 ) -> dict[str, Any]:
     """Return the pipeline's prompt arguments for `jobs`, preferring precomputed `embeds`."""
     if embeds:
-        positive, negative = zip(*(embeds[job.texts] for job in jobs), strict=True)
+        positive, negative = zip(*(embeds[job.text_inputs] for job in jobs), strict=True)
         join = type(positive[0]).join
         negatives = [states for states in negative if states is not None]
         return {
@@ -84,7 +84,7 @@ def check_motion(
     """Raise UserError if the model cannot use a job's motion prompt, motion token or speed."""
     latents = (config.num_frames - 1) // frames_per_latent + 1
     words = _read_token_names(config.motion_word or ())
-    for job in {job.texts: job for job in jobs}.values():
+    for job in {job.text_inputs: job for job in jobs}.values():
         try:
             motion = _build_motion_prompt(job, config, calibration)
             check_motion_tokens([job.prompt], [] if motion is None else [motion], words)

@@ -17,7 +17,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.core.launch import rank
 from demo_t2v.inference.default_model import (
     ModelChoice,
-    Substitute,
+    SubstitutePrompts,
     choose_base_model,
     choose_model,
     get_built_in_model_option,
@@ -106,7 +106,7 @@ def route_jobs(
         return choose_model(prompt, [*shared_motions[prompt]] if share_model else motion, config)
 
     @cache
-    def substitute(model: str, prompt: str, motion: str | None) -> Substitute:
+    def substitute(model: str, prompt: str, motion: str | None) -> SubstitutePrompts:
         return substitute_prompt(model, prompt, motion, config)
 
     routes = []
@@ -115,7 +115,9 @@ def route_jobs(
         model = base or (_get_recorded_model(record) if record else choose(job.prompt, job.motion))
         if record and not overwrite:
             prompt, motion = record.get("substitute"), record.get("substitute_motion")
-            new = Substitute(str(prompt or job.prompt), str(motion) if motion else job.motion)
+            new = SubstitutePrompts(
+                str(prompt or job.prompt), str(motion) if motion else job.motion
+            )
         else:
             new = substitute(model.name, job.prompt, job.motion)
         routes.append(Route(job.with_substitute(new.prompt, new.motion), model, new.message))

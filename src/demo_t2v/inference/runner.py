@@ -72,7 +72,7 @@ _NON_FINITE_MESSAGE: Final = "The model produced NaN or infinite values. Try --d
 
 
 @dataclass(frozen=True)
-class Step:
+class StepState:
     """The state of a batch after one denoising step."""
 
     number: int
@@ -85,7 +85,7 @@ class Step:
     """The clean latents predicted in this step, of shape (B, C, F, h, w)."""
 
 
-OnStep = Callable[[Step], None]
+OnStep = Callable[[StepState], None]
 """Called after each step of a batch. It can raise CancelledError to stop the run."""
 OnProgress = Callable[[int], None]
 """Called with the number of requested steps completed, summed over the videos in the batch.
@@ -120,7 +120,7 @@ class Runner:
     config: ResolvedConfig
     """The generation settings. Unset options are filled in with the model's defaults."""
     prompt_embeds: Mapping[Texts, PromptEmbeds] = field(default_factory=dict)
-    """Precomputed embeddings keyed by `Job.texts`, for a pipeline without text encoders."""
+    """Precomputed embeddings keyed by `Job.text_inputs`, for a pipeline without text encoders."""
     max_pending: int = MAX_PENDING_BATCHES
     """Maximum number of batches waiting to be decoded. If 0, decoding and denoising alternate."""
     lockstep: bool = False
@@ -290,7 +290,7 @@ class Runner:
                 on_progress(new)
             if on_step:
                 latents = tensors["latents"]
-                on_step(Step(step + 1, total, latents, tensors.get("clean", latents)))
+                on_step(StepState(step + 1, total, latents, tensors.get("clean", latents)))
             return tensors
 
         try:
@@ -302,7 +302,9 @@ class Runner:
                 local = [
                     replace(job, image=self.pictures.get(str(job.image), job.image)) for job in jobs
                 ]
-                call = partial(call.for_pictures(), image=load_input_images(local, height, width))
+                call = partial(
+                    call.as_image_to_video(), image=load_input_images(local, height, width)
+                )
             output = call(
                 **get_prompt_arguments(
                     [job.effective for job in jobs],

@@ -69,7 +69,7 @@ class RemoteFolder(OutputFolder):
             local=local,
         )
 
-    def shown(self, file: Path) -> str:
+    def get_display_path(self, file: Path) -> str:
         return f"{self.url}/{file.name}"
 
     def _fetch_manifest(self) -> None:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 from demo_t2v.conditioning.speed import FILE as SPEED_FILE
 from demo_t2v.config import ConfigError, InferenceConfig
-from demo_t2v.config.inference import ResolvedConfig, flag, video_settings
+from demo_t2v.config.inference import ResolvedConfig, flag, get_video_settings
 from demo_t2v.core.atomic_io import digest
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.launch import is_launched, world_size
@@ -24,14 +24,14 @@ from demo_t2v.core.messages import log_once, quoted
 from demo_t2v.data.video.audio import AUDIO_CODECS
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.inference import legacy_defaults
-from demo_t2v.inference.backends.processes import Coordinator, Counts
-from demo_t2v.inference.built_in_limits import express_speed_in_words, warn_about_size
+from demo_t2v.inference.backends.processes import Coordinator, ProgressCounts
+from demo_t2v.inference.built_in_limits import convert_speed_to_adverb, warn_about_size
 from demo_t2v.inference.folders import open_folder
-from demo_t2v.inference.jobs import Failure, Job, Outcome, Video, batch_by_size, describe
+from demo_t2v.inference.jobs import Failure, Job, Outcome, Video, batch_by_size, describe_job
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.prompt_embeds import check_motion
 from demo_t2v.model_zoo.fingerprint import hash_file
-from demo_t2v.model_zoo.memory import Plan, get_plan_settings, limit_to_device, select_plan
+from demo_t2v.model_zoo.memory import Plan, get_plan_settings, limit_memory_to_device, select_plan
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.model_zoo.resolve import resolve_for_config
 
@@ -53,7 +53,7 @@ class Observer(Protocol):
     def message(self, line: str) -> None:
         """Show a message to the user. Called on rank 0 only."""
 
-    def progress(self, counts: Counts) -> None:
+    def progress(self, counts: ProgressCounts) -> None:
         """Report the total progress of all processes. Called on rank 0 only."""
 
     def made(self, entry: Mapping[str, Any]) -> None:
@@ -127,7 +127,7 @@ class Workload:
             from demo_t2v.inference.input_images import attach_image_metadata
 
             jobs = attach_image_metadata(jobs, model, config, complete)
-        jobs = express_speed_in_words(jobs, model, complete)
+        jobs = convert_speed_to_adverb(jobs, model, complete)
         effective = [job.effective for job in jobs]
         check_motion(effective, complete, model.speed_calibration, model.frames_per_latent)
         check_speed(jobs, model)
@@ -137,7 +137,7 @@ class Workload:
                 f"{config.model} has no motion branch and cannot use motion prompts. Remove them "
                 "or use a DEMO model."
             )
-        separates = make_guidance(**complete.guidance).separates
+        separates = make_guidance(**complete.guidance).has_separate_scales
         if separates and not has_motion_prompts and not model.spec.has_motion_encoder:
             raise ConfigError(
                 f"With {config.model}, --content-guidance and --motion-guidance require a motion "
@@ -222,14 +222,14 @@ class Workload:
         made = sorted(self.records("made"), key=lambda entry: order[entry["file"]])
         videos = [
             {key: entry[key] for key in ("id", "prompt", "repeat", "seed")}
-            | {"file": self.folder.shown(self.folder.path / entry["file"])}
+            | {"file": self.folder.get_display_path(self.folder.path / entry["file"])}
             | {"seconds": entry["seconds"]}
             for entry in made
         ]
         missing = len(self.missing)
         lost, failures, problem = missing - len(videos), self.records("failed"), ""
         if failures:
-            first = describe(failures[0])
+            first = describe_job(failures[0])
             problem = f"{len(failures)} of {missing} videos failed. The first failure was {first}."
         elif lost:
             problem = (
@@ -250,7 +250,7 @@ class Workload:
 
     def _plan(self, observer: Observer) -> tuple[ResolvedConfig, Plan]:
         """Select and report the memory plan, and return it with the config that it applies to."""
-        config = limit_to_device(self.model, self.config, len(self.missing))
+        config = limit_memory_to_device(self.model, self.config, len(self.missing))
         plan, line = select_plan(self.model, config, len(self.missing))
         if self.coordinator.is_main:
             for text in filter(None, (line, _cpu_fallback_warning(self.config))):
@@ -313,7 +313,7 @@ class Workload:
 
 def _build_manifest_settings(config: InferenceConfig, model: ModelInfo) -> dict[str, Any]:
     """Return the manifest settings. Raises UserError if a LoRA or motion token is not found."""
-    settings = video_settings(config)
+    settings = get_video_settings(config)
     # The model's fingerprint does not cover the speed calibration.
     if config.speed is not None and model.speed_calibration is not None:
         settings["speed_calibration"] = digest(model.components / SPEED_FILE)[:16]

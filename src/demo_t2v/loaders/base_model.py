@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from demo_t2v.conditioning.motion_words import WEIGHT_NAME as TOKEN_WEIGHT_NAME
 from demo_t2v.core.weight_files import read_safetensors_header
-from demo_t2v.loaders.model_folder import BUILT_IN, WEIGHT_NAME, network_files
+from demo_t2v.loaders.model_folder import BUILT_IN, WEIGHT_NAME, list_component_weight_files
 
 METADATA_KEY: Final = "demo_t2v_base_model"
 CUSTOM: Final = "custom"
@@ -171,7 +171,7 @@ def _read_layer_shapes(model: str) -> dict[str, list[int]]:
     """Return a built-in model's weight shapes, keyed by kohya-style layer names."""
     shapes = {}
     for component in ("unet", "content_encoder", "motion_encoder"):
-        for file in network_files(BUILT_IN[model.removesuffix("-fast")] / component):
+        for file in list_component_weight_files(BUILT_IN[model.removesuffix("-fast")] / component):
             for key, entry in read_safetensors_header(file)[0].items():
                 if key.endswith(".weight"):
                     layer = key.removeprefix("text_model.").removesuffix(".weight")

@@ -115,7 +115,7 @@ def base_folder(folder: Path, index: Mapping[str, Any]) -> Path | None:
     return base
 
 
-def adapted_defaults(folder: Path, index: Mapping[str, Any]) -> dict[str, Any]:
+def read_adapted_defaults(folder: Path, index: Mapping[str, Any]) -> dict[str, Any]:
     """Return an adapted model's default call arguments, or raise ModelError if any are missing."""
     if missing := [key for key in DEFAULT_KEYS if key not in index]:
         raise ModelError(
@@ -124,7 +124,7 @@ def adapted_defaults(folder: Path, index: Mapping[str, Any]) -> dict[str, Any]:
     return {key: index[key] for key in DEFAULT_KEYS}
 
 
-def class_name(index: Mapping[str, Any]) -> str:
+def get_pipeline_class_name(index: Mapping[str, Any]) -> str:
     """Return the pipeline class in an index, where it is stored as a string or as [file, class].
 
     Motion pipelines, as listed in server exports, map to their parent class: `WanMotionPipeline`
@@ -139,7 +139,7 @@ def check_files(folder: Path, index: Mapping[str, Any], without: Collection[str]
 
     Without its files, transformers builds an empty tokenizer that encodes all prompts identically.
     """
-    for name, _, kind in components(index):
+    for name, _, kind in iter_components(index):
         if name in without:
             continue
         if not (folder / name).is_dir():
@@ -241,7 +241,7 @@ def _find_sole_variant(networks: Iterable[_Weights]) -> str | None:
     return min(filter(None, variants), default=None)
 
 
-def network_files(folder: Path) -> list[Path]:
+def list_component_weight_files(folder: Path) -> list[Path]:
     """Return the weight file or shards that `load_network` reads."""
     return weight_files(folder, _find_sole_variant([_group_weights(folder.glob("*"))]))
 
@@ -264,7 +264,9 @@ def has_weights(folder: Path, without: Collection[str] = ()) -> bool:
     Components listed in `without` are not checked.
     """
     if not (folder / "model_index.json").is_file():
-        return (folder / "config.json").is_file() and _has_all_shards(network_files(folder))
+        return (folder / "config.json").is_file() and _has_all_shards(
+            list_component_weight_files(folder)
+        )
     variant = infer_variant(folder)
     try:
         index = json.loads((folder / "model_index.json").read_text(encoding="utf-8"))
@@ -312,7 +314,7 @@ def drop_unlisted_folders(
 
     Repositories may also hold alternative transformers or the models of other pipelines.
     """
-    folders = {name for name, _, _ in components(index)} - {*without}
+    folders = {name for name, _, _ in iter_components(index)} - {*without}
     return [name for name in names if "/" not in name or name.partition("/")[0] in folders]
 
 
@@ -356,7 +358,7 @@ def first_line(error: Exception) -> str:
     return (str(error).strip().splitlines() or [type(error).__name__])[0]
 
 
-def components(index: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
+def iter_components(index: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
     """Yield the name, module and class of each non-null component in an index.
 
     Lists of numbers, such as `guidance_interval`, are skipped.

@@ -126,10 +126,10 @@ def find_motion_token_file(source: str | Path, weight_name: str = WEIGHT_NAME) -
 
 def null_state(encode: TextConditioner) -> Tensor:
     """Return the motion encoder's [eot] hidden state (D,) for the empty prompt."""
-    ids = encode.tokens([""])
+    ids = encode.tokenize([""])
     with torch.no_grad():
         states = encode.encode_motion_ids(ids)
-    return states[0, encode.eot_index(ids)[0]].float().cpu()
+    return states[0, encode.find_eot_index(ids)[0]].float().cpu()
 
 
 def check_model(

@@ -21,7 +21,7 @@ class MotionTokenMixin:
     motion_words: dict[str, Tensor]
     """The embeddings (K, D) of each loaded token, by name."""
 
-    def load_motion_word(
+    def load_motion_token(
         self, source: str | Path, name: str | None = None, weight_name: str = WEIGHT_NAME
     ) -> None:
         """Load a learned motion token for use as `<name>` in motion prompts.

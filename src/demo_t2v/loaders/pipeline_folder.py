@@ -28,19 +28,19 @@ from demo_t2v.loaders.model_folder import (
     MODEL_FILES,
     OLD_DIFFUSERS,
     ModelError,
-    adapted_defaults,
     base_folder,
     built_in_folder,
     check_downloads,
     check_files,
     check_missing,
-    components,
     drop_unlisted_folders,
     files_to_load,
     first_line,
     has_weights,
     infer_variant,
+    iter_components,
     load_network,
+    read_adapted_defaults,
     weight_files,
     weights_folder,
 )
@@ -205,7 +205,7 @@ class FolderMixin(DownloadMixin):
         )
         if isinstance(index.get("_class_name"), list):
             index["_class_name"] = index["_class_name"][-1]
-        for name, _, kind in components(index):
+        for name, _, kind in iter_components(index):
             if kind in CUSTOM_CLASSES:
                 index[name] = [CUSTOM_CLASSES[kind], kind]
         return index
@@ -229,7 +229,7 @@ def write_imports(folder: Path) -> None:
     """
     file = folder / "model_index.json"
     index = json.loads(file.read_text(encoding="utf-8"))
-    custom = [(name, kind) for name, _, kind in components(index) if kind in CUSTOM_CLASSES]
+    custom = [(name, kind) for name, _, kind in iter_components(index) if kind in CUSTOM_CLASSES]
     for name, kind in custom:
         write_import(folder / name / f"demo_{name}.py", CUSTOM_CLASSES[kind], kind)
         index[name] = [f"demo_{name}", kind]
@@ -264,7 +264,7 @@ def _apply_adapted_model(
     pipeline: Any, folder: Path, index: Mapping[str, Any], given: Set[str]
 ) -> None:
     """Apply an adapted model's LoRA, scheduler and defaults, except for the `given` arguments."""
-    defaults = adapted_defaults(folder, index)
+    defaults = read_adapted_defaults(folder, index)
     try:
         scheduler = DDIMScheduler.from_pretrained(folder / "scheduler")
     except (OSError, ValueError) as error:

@@ -23,7 +23,7 @@ from demo_t2v.core.extras import install_command
 from demo_t2v.core.messages import log_once
 from demo_t2v.loaders.file_sources import find_file
 from demo_t2v.loaders.lora import require_peft
-from demo_t2v.loaders.model_folder import ModelError, components
+from demo_t2v.loaders.model_folder import ModelError, iter_components
 from demo_t2v.loaders.single_file import SingleFile, inspect_single_file, load_single_file
 from demo_t2v.loaders.transformer_lora import TRANSFORMER, add_lora, read_transformer_lora
 from demo_t2v.model_zoo.model import ModelInfo
@@ -123,7 +123,7 @@ def _check_gguf_support(config: InferenceConfig) -> None:
 def _build_empty_networks(model: ModelInfo) -> dict[str, Any]:
     """Build the components that accept LoRAs on the meta device."""
     networks = {}
-    for name, library, kind in components(model.index):
+    for name, library, kind in iter_components(model.index):
         if name not in model.spec.networks or library == "transformers":
             continue
         module = library if library == "diffusers" else f"diffusers.pipelines.{library}"

@@ -19,7 +19,7 @@ from demo_t2v.loaders.model_folder import (
     MODEL_FILES,
     ModelError,
     component_folder,
-    network_files,
+    list_component_weight_files,
     weights_folder,
 )
 
@@ -91,7 +91,11 @@ def fingerprint_weights(path: Path, components: Sequence[str]) -> str:
     """
     if path.is_file():
         return short_hash(_hash_files([path]))
-    files = [file for name in components for file in network_files(component_folder(path, name))]
+    files = [
+        file
+        for name in components
+        for file in list_component_weight_files(component_folder(path, name))
+    ]
     return _read_stored_fingerprint(path) or short_hash(_hash_files(files))
 
 

@@ -23,13 +23,13 @@ from demo_t2v.backbones.activations import TEXT_ENCODER
 from demo_t2v.backbones.activations import BatchSpec as BatchSpec
 from demo_t2v.backbones.activations import ComponentInfo as ComponentInfo
 from demo_t2v.backbones.activations import ComponentInfos as ComponentInfos
-from demo_t2v.backbones.specs import SPECS, spec_for_networks
+from demo_t2v.backbones.specs import SPECS, get_spec_for_components
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import CHOSEN_BY_PLANNER, TRANSFORMERS, ResolvedConfig
 from demo_t2v.config.inference import Offload as Offload
 from demo_t2v.core.devices import SHARED_MEMORY, get_name_and_memory, resolve_device
 from demo_t2v.diffusion.guidance import make_guidance
-from demo_t2v.loaders.model_folder import ModelError, components, infer_variant, weight_files
+from demo_t2v.loaders.model_folder import ModelError, infer_variant, iter_components, weight_files
 from demo_t2v.model_zoo.model import ModelInfo
 
 NETWORKS: Final = tuple(dict.fromkeys(name for spec in SPECS.values() for name in spec.networks))
@@ -80,14 +80,14 @@ class Plan:
         return replace(self, vae_tiling=self.vae_tiling or vae_tiling, fp8=self.fp8 or fp8)
 
 
-def read_networks(folder: Path) -> dict[str, ComponentInfo]:
+def read_component_infos(folder: Path) -> dict[str, ComponentInfo]:
     """Describe the components of the model in `folder` from file headers, or raise ModelError."""
     return describe_networks(ModelInfo.read(str(folder), folder))
 
 
 def describe_networks(model: ModelInfo) -> dict[str, ComponentInfo]:
     """Describe a model's components, including its LoRAs and transformer files."""
-    kinds = {name: kind for name, _, kind in components(model.index)}
+    kinds = {name: kind for name, _, kind in iter_components(model.index)}
     names = [name for name in model.spec.networks if name in kinds]
     return {name: _describe_network(model, name, kinds[name]) for name in names}
 
@@ -104,7 +104,7 @@ def iter_plans(
     """
     kind = device.partition(":")[0]
     chunks = [decode_chunk_size, *(size for size in (4, 1) if size < decode_chunk_size)]
-    if networks is None or spec_for_networks(networks).decodes_in_chunks:
+    if networks is None or get_spec_for_components(networks).decodes_in_chunks:
         yield from map(Plan, chunks)
         yield Plan(chunks[-1], drop_text=True)
         if kind not in SHARED_MEMORY:
@@ -153,10 +153,10 @@ def estimate_peak_memory(
 ) -> int:
     """Estimate the peak memory of a run in bytes: VRAM on a GPU, process memory on the CPU."""
     kind = "cpu" if device == "cpu" else "gpu"
-    active = activation_bytes(networks, request, plan)
+    active = estimate_activation_bytes(networks, request, plan)
     needs, weights = dict[str, float](), dict[str, int]()
     for name, network in networks.items():
-        in_float32 = name in spec_for_networks(networks).float32_components
+        in_float32 = name in get_spec_for_components(networks).float32_components
         item = ITEM_BYTES["float32"] if in_float32 else request.item
         weights[name] = _estimate_device_weights(network, item, plan)
         needs[name] = active[name] * OVERHEAD[kind]
@@ -171,7 +171,7 @@ def estimate_peak_memory(
     return int(max(peaks)) + RESERVE[kind]
 
 
-def fastest_plan(
+def find_fastest_plan(
     networks: ComponentInfos,
     request: BatchSpec,
     decode_chunk_size: int,
@@ -216,8 +216,8 @@ def select_plan(model: ModelInfo, config: ResolvedConfig, videos: int) -> tuple[
             "`max_memory` selects the offloading strategy automatically. Remove `offload`."
         )
     device, dtype = resolve_device(config.device, config.dtype)
-    networks, request = describe_networks(model), build_request(model, config, videos)
-    plan, need = fastest_plan(
+    networks, request = describe_networks(model), build_batch_spec(model, config, videos)
+    plan, need = find_fastest_plan(
         networks, request, config.decode_chunk_size, device, config.max_memory, **requested
     )
     line = f"{plan}: about {format_size(need)} of {format_size(config.max_memory)}"
@@ -233,7 +233,7 @@ def get_plan_settings(plan: Plan, config: InferenceConfig) -> dict[str, str]:
     return dict.fromkeys(added, CHOSEN_BY_PLANNER)
 
 
-def limit_to_device(model: ModelInfo, config: ResolvedConfig, videos: int) -> ResolvedConfig:
+def limit_memory_to_device(model: ModelInfo, config: ResolvedConfig, videos: int) -> ResolvedConfig:
     """Set `max_memory` to the device's capacity if the default plan would run out of memory.
 
     The config is returned unchanged if it already controls memory use or if no plan fits.
@@ -243,7 +243,7 @@ def limit_to_device(model: ModelInfo, config: ResolvedConfig, videos: int) -> Re
     if config.offload != "none" or config.compile or has_demo_lora or is_set:
         return config
     device, _ = resolve_device(config.device, config.dtype)
-    networks, request = describe_networks(model), build_request(model, config, videos)
+    networks, request = describe_networks(model), build_batch_spec(model, config, videos)
     candidates = [
         plan.enable(config.vae_tiling, config.fp8)
         for plan in iter_plans(config.decode_chunk_size, device, networks)
@@ -254,7 +254,7 @@ def limit_to_device(model: ModelInfo, config: ResolvedConfig, videos: int) -> Re
     memory, overlap = get_name_and_memory(device)[1], 0.0
     if model.spec.decodes_in_chunks and videos > request.batch:
         # Without a limit, a batch is decoded while the next one is denoised.
-        active = activation_bytes(networks, request, candidates[0])
+        active = estimate_activation_bytes(networks, request, candidates[0])
         overhead = OVERHEAD["cpu" if device == "cpu" else "gpu"]
         overlap = min(active[name] for name in DENOISING_COMPONENTS) * overhead
     if needs[0] + overlap <= memory or min(needs) > memory:
@@ -262,7 +262,7 @@ def limit_to_device(model: ModelInfo, config: ResolvedConfig, videos: int) -> Re
     return config.model_copy(update={"max_memory": memory})
 
 
-def build_request(model: ModelInfo, config: ResolvedConfig, videos: int) -> BatchSpec:
+def build_batch_spec(model: ModelInfo, config: ResolvedConfig, videos: int) -> BatchSpec:
     """Return the `BatchSpec` for one batch of videos."""
     from demo_t2v.diffusion.windows import split_windows  # imports torch
 
@@ -281,10 +281,14 @@ def build_request(model: ModelInfo, config: ResolvedConfig, videos: int) -> Batc
     )
 
 
-def activation_bytes(networks: ComponentInfos, request: BatchSpec, plan: Plan) -> dict[str, int]:
+def estimate_activation_bytes(
+    networks: ComponentInfos, request: BatchSpec, plan: Plan
+) -> dict[str, int]:
     """Estimate the activation bytes of each component."""
     request = replace(request, vae_tiling=plan.vae_tiling)
-    return spec_for_networks(networks).activation_bytes(networks, request, plan.decode_chunk_size)
+    return get_spec_for_components(networks).activation_bytes(
+        networks, request, plan.decode_chunk_size
+    )
 
 
 def format_size(size: int) -> str:

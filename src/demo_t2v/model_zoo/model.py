@@ -11,10 +11,10 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, Self
 
-from demo_t2v.backbones.specs import DEMO, SPECS, BackboneSpec, get_spec, spec_for_pipeline
+from demo_t2v.backbones.specs import DEMO, SPECS, BackboneSpec, get_spec, get_spec_for_pipeline
 from demo_t2v.backbones.specs import DIFFUSERS_MODELS as DIFFUSERS_MODELS
 from demo_t2v.backbones.specs import ModelDefaults as ModelDefaults
-from demo_t2v.backbones.specs import diffusers_defaults as diffusers_defaults
+from demo_t2v.backbones.specs import get_diffusers_defaults as get_diffusers_defaults
 from demo_t2v.conditioning.speed import SpeedCalibration
 from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.config.inference import (
@@ -34,10 +34,10 @@ from demo_t2v.diffusion.guidance import (
 )
 from demo_t2v.loaders.model_folder import (
     ModelError,
-    adapted_defaults,
     base_folder,
-    class_name,
-    components,
+    get_pipeline_class_name,
+    iter_components,
+    read_adapted_defaults,
 )
 from demo_t2v.model_zoo.fingerprint import fingerprint
 from demo_t2v.model_zoo.readers import read_json_object
@@ -84,7 +84,7 @@ class ModelInfo:
         index = read_json_object(folder / "model_index.json")
         check_pipeline_class(name, index, demo_only)
         if base := base_folder(folder, index):
-            defaults = adapted_defaults(folder, index)
+            defaults = read_adapted_defaults(folder, index)
             index = read_json_object(base / "model_index.json") | defaults
         spec = get_spec(index, name)
         unet, vae = (
@@ -113,7 +113,7 @@ class ModelInfo:
     @property
     def transformers(self) -> list[str]:
         """The names of the transformer components. Wan 2.2 A14B has two."""
-        return [name for name, _, _ in components(self.index) if name in TRANSFORMERS]
+        return [name for name, _, _ in iter_components(self.index) if name in TRANSFORMERS]
 
     @property
     def components(self) -> Path:
@@ -121,9 +121,9 @@ class ModelInfo:
         return self.base or self.folder
 
     @property
-    def kind(self) -> str:
+    def pipeline_class_name(self) -> str:
         """The name of the pipeline class."""
-        return class_name(self.index)
+        return get_pipeline_class_name(self.index)
 
     @property
     def spec(self) -> BackboneSpec:
@@ -291,7 +291,7 @@ class ModelInfo:
                 f"`window_stride` must not exceed the window size of {window} frames, but got "
                 f"{config.window_stride}."
             )
-        if make_guidance(**config.guidance).separates and not self.has_motion:
+        if make_guidance(**config.guidance).has_separate_scales and not self.has_motion:
             raise ConfigError(NO_MOTION_BRANCH)
 
     def load(
@@ -333,7 +333,13 @@ class ModelInfo:
         pipeline: DemoPipeline
         if self.is_demo:
             pipeline = load_folder(
-                self.folder, self.base, self.kind, device, precision, offload, without
+                self.folder,
+                self.base,
+                self.pipeline_class_name,
+                device,
+                precision,
+                offload,
+                without,
             )
         else:
             pipeline = load_backbone(self, device, precision, offload, without, vae_tiling, fp8)
@@ -344,7 +350,7 @@ class ModelInfo:
 
 def get_model_info(pipeline: Any) -> ModelInfo:
     """Return the `ModelInfo` of a loaded pipeline."""
-    if spec_for_pipeline(pipeline) is DEMO:
+    if get_spec_for_pipeline(pipeline) is DEMO:
         index = {**pipeline.config, "_class_name": DEMO.pipeline_class}
         return ModelInfo(index, pipeline.unet.config, pipeline.vae.config)
     (denoiser, *_) = pipeline.transformers.values()

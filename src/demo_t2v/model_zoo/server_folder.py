@@ -22,9 +22,9 @@ from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.loaders.model_folder import (
     EXTRA_FILES,
     base_folder,
-    class_name,
-    components,
+    get_pipeline_class_name,
     infer_variant,
+    iter_components,
     weight_files,
 )
 from demo_t2v.loaders.pipeline_folder import write_import, write_imports
@@ -53,7 +53,7 @@ def write_server_folder(model: Path, folder: Path) -> None:
     variant = infer_variant(model)
     copied = 0
     with atomic_write(folder, new_folder=True) as partial:
-        for name, _, _ in components(index):
+        for name, _, _ in iter_components(index):
             (partial / name).mkdir()
             copied += _write_component(model / name, partial / name, variant)
         for name in ("model_index.json", *EXTRA_FILES):
@@ -62,7 +62,7 @@ def write_server_folder(model: Path, folder: Path) -> None:
         if base_folder(model, index):
             silence_library_logs()
             DemoPipeline.from_pretrained(model, dtype=torch.float32).save_pretrained(partial)
-        _write_pipeline_class(partial, class_name(index))
+        _write_pipeline_class(partial, get_pipeline_class_name(index))
     if copied:
         _log.warning(
             "%s: Copied %.1f MB of weights because hard links to %s could not be created.",

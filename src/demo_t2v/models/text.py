@@ -18,7 +18,7 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
-class TextStates:
+class TextEmbeddings:
     """Text embeddings for a batch of B prompts, used to condition the UNet."""
 
     content: Tensor
@@ -30,10 +30,10 @@ class TextStates:
     eot_index: Tensor
     """Index of the end-of-text token in the motion prompt, of shape (B,) or (B, F)."""
 
-    def map(self, change: Callable[[Tensor], Tensor]) -> TextStates:
+    def map(self, change: Callable[[Tensor], Tensor]) -> TextEmbeddings:
         """Apply `change` to each tensor, for example to slice the batch."""
         motion = None if self.motion is None else change(self.motion)
-        return TextStates(change(self.content), motion, change(self.eot_index))
+        return TextEmbeddings(change(self.content), motion, change(self.eot_index))
 
     @property
     def is_per_frame(self) -> bool:
@@ -54,23 +54,23 @@ class TextStates:
             motion, ends = motion[:, middle], ends[:, middle]
         return motion[torch.arange(len(ends), device=ends.device), ends]
 
-    def select_frames(self, window: slice) -> TextStates:
+    def select_frames(self, window: slice) -> TextEmbeddings:
         """Select a range of frames. Embeddings shared by all frames are returned unchanged."""
         if not self.is_per_frame:
             return self
         assert self.motion is not None
-        return TextStates(self.content, self.motion[:, window], self.eot_index[:, window])
+        return TextEmbeddings(self.content, self.motion[:, window], self.eot_index[:, window])
 
-    def repeat(self, count: int) -> TextStates:
+    def repeat(self, count: int) -> TextEmbeddings:
         """Repeat each batch element `count` times, keeping its copies adjacent."""
         return self.map(lambda tensor: tensor.repeat_interleave(count, dim=0))
 
-    def join(self, other: TextStates) -> TextStates:
+    def join(self, other: TextEmbeddings) -> TextEmbeddings:
         """Concatenate with `other` along the batch dimension."""
         motion = None
         if self.motion is not None and other.motion is not None:
             motion = torch.cat(_broadcast_frames(self.motion, other.motion, 3))
-        return TextStates(
+        return TextEmbeddings(
             content=torch.cat([self.content, other.content]),
             motion=motion,
             eot_index=torch.cat(_broadcast_frames(self.eot_index, other.eot_index, 1)),
@@ -151,7 +151,7 @@ class TextConditioner:
         """Maximum prompt length in tokens, excluding the start and end tokens."""
         return int(self.content_encoder.config.max_position_embeddings) - 2
 
-    def tokens(self, prompts: Sequence[str]) -> Tensor:
+    def tokenize(self, prompts: Sequence[str]) -> Tensor:
         """Tokenize prompts into padded IDs (B, L), with a warning for each truncated prompt."""
         length = self.max_tokens
         for prompt in dict.fromkeys(prompts):
@@ -167,13 +167,13 @@ class TextConditioner:
         The n-th learned embedding is assigned the ID V + n, where V is the vocabulary size.
         """
         if not self.motion_words:
-            return self.tokens(prompts)
+            return self.tokenize(prompts)
         start, words = self.content_encoder.config.vocab_size, dict[str, list[int]]()
         for name, vectors in self.motion_words.items():
             words[f"<{name}>"] = list(range(start, start + len(vectors)))
             start += len(vectors)
         word = re.compile(f"({'|'.join(map(re.escape, words))})")
-        ids = self.tokens(["" if word.search(prompt) else prompt for prompt in prompts])
+        ids = self.tokenize(["" if word.search(prompt) else prompt for prompt in prompts])
         for row, prompt in enumerate(prompts):
             if word.search(prompt):
                 ids[row] = self._tokenize_segments(prompt, word.split(prompt), words)
@@ -221,21 +221,23 @@ class TextConditioner:
         finally:
             hook.remove()
 
-    def eot_index(self, ids: Tensor) -> Tensor:
+    def find_eot_index(self, ids: Tensor) -> Tensor:
         """Return the index (B,) of the first end-of-text token in each row of `ids` (B, L)."""
         ends: Tensor = ids == self.tokenizer.eos_token_id
         return ends.int().argmax(dim=-1)
 
-    def __call__(self, content: Sequence[str], motion: Sequence[str] | None = None) -> TextStates:
+    def __call__(
+        self, content: Sequence[str], motion: Sequence[str] | None = None
+    ) -> TextEmbeddings:
         """Encode content and motion prompts. `motion` defaults to the content prompts."""
-        content_ids = self.tokens(content)
+        content_ids = self.tokenize(content)
         if motion is None and not self.motion_words:
             return self.encode_ids(content_ids)
         return self.encode_ids(
             content_ids, self.tokenize_motion(content if motion is None else motion)
         )
 
-    def encode_ids(self, content_ids: Tensor, motion_ids: Tensor | None = None) -> TextStates:
+    def encode_ids(self, content_ids: Tensor, motion_ids: Tensor | None = None) -> TextEmbeddings:
         """Encode token IDs (B, L). `motion_ids` defaults to `content_ids`."""
         device = self.device or self.content_encoder.device
         content_ids = content_ids.to(device)
@@ -243,8 +245,8 @@ class TextConditioner:
         content, motion = encode_penultimate_hidden_states(self.content_encoder, content_ids), None
         if self.motion_encoder is not None:
             motion = self.encode_motion_ids(motion_ids)
-        return TextStates(
+        return TextEmbeddings(
             content=content,
             motion=motion,
-            eot_index=self.eot_index(motion_ids),
+            eot_index=self.find_eot_index(motion_ids),
         )

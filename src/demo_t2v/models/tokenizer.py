@@ -34,7 +34,7 @@ class OpenCLIPTokenizer(CLIPTokenizer, PreTrainedTokenizerFast):
         **kwargs: Any,
     ) -> None:
         super().__init__(vocab, merges, unk_token, bos_token, eos_token, pad_token, **kwargs)
-        self.backend_tokenizer.normalizer = None  # `clean` handles normalization
+        self.backend_tokenizer.normalizer = None  # `clean_text` handles normalization
         self.backend_tokenizer.pre_tokenizer = pre_tokenizers.Sequence([
             pre_tokenizers.Split(Regex(_WORDS), behavior="removed", invert=True),
             pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False),
@@ -42,17 +42,17 @@ class OpenCLIPTokenizer(CLIPTokenizer, PreTrainedTokenizerFast):
 
     def _encode_plus(self, text: Any, *args: Any, **kwargs: Any) -> BatchEncoding:
         """Clean the text before encoding. All public encoding methods go through this method."""
-        cleaned = clean(text) if isinstance(text, str) else [clean(line) for line in text]
+        cleaned = clean_text(text) if isinstance(text, str) else [clean_text(line) for line in text]
         return super()._encode_plus(cleaned, *args, **kwargs)
 
 
-def clean(text: str) -> str:
+def clean_text(text: str) -> str:
     """Clean text as OpenCLIP does: fix mojibake, unescape HTML twice and convert to lowercase."""
     repaired: str = ftfy.fix_text(text)
     return " ".join(unescape(unescape(repaired)).split()).lower()
 
 
-def clip_vocabulary(merges: list[tuple[str, ...]], start: str, end: str) -> dict[str, int]:
+def build_clip_vocabulary(merges: list[tuple[str, ...]], start: str, end: str) -> dict[str, int]:
     """Build a vocabulary in CLIP's order: bytes, word-final bytes, merges, start and end tokens.
 
     Every byte has both a word-internal and a word-final token, so any text can be encoded.

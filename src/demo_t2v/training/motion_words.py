@@ -34,7 +34,7 @@ from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.models.autoencoder import encode_clips
 from demo_t2v.models.text import TextConditioner
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.training.config import MotionWordTrainConfig
+from demo_t2v.training.config import MotionTokenTrainConfig
 from demo_t2v.training.data.samples import sample_seed
 from demo_t2v.training.task import SimpleTask
 from demo_t2v.training.trainer import train
@@ -59,7 +59,7 @@ class MotionTokenTask(SimpleTask):
     """
 
     def __init__(
-        self, config: MotionWordTrainConfig, pipeline: DemoPipeline, clips: Tensor
+        self, config: MotionTokenTrainConfig, pipeline: DemoPipeline, clips: Tensor
     ) -> None:
         encoder = pipeline.motion_encoder
         if encoder is None or not pipeline.unet.config.motion:
@@ -126,7 +126,7 @@ class MotionTokenTask(SimpleTask):
         word.save(folder / WEIGHT_NAME)
 
 
-def _init_embeddings(pipeline: DemoPipeline, config: MotionWordTrainConfig) -> Tensor:
+def _init_embeddings(pipeline: DemoPipeline, config: MotionTokenTrainConfig) -> Tensor:
     """Initialize embeddings (K, D) from the content prompt, padding with the mean embedding.
 
     The motion encoder thus starts from in-distribution text that describes no motion.
@@ -137,8 +137,8 @@ def _init_embeddings(pipeline: DemoPipeline, config: MotionWordTrainConfig) -> T
     return torch.cat([embeddings[ids], mean])[: config.num_vectors].clone()
 
 
-def learn_motion_word(
-    config: MotionWordTrainConfig,
+def learn_motion_token(
+    config: MotionTokenTrainConfig,
     model: ModelInfo,
     sources: Sequence[Path],
     out: Path,
@@ -194,9 +194,9 @@ def learn_motion_word(
 
 
 def has_interrupted_run(
-    config: MotionWordTrainConfig, model: ModelInfo, sources: Sequence[Path]
+    config: MotionTokenTrainConfig, model: ModelInfo, sources: Sequence[Path]
 ) -> bool:
-    """Return True if `learn_motion_word` would resume an earlier run with these arguments."""
+    """Return True if `learn_motion_token` would resume an earlier run with these arguments."""
     if not 1 <= len(sources) <= MAX_CLIPS or not any(config.log_dir.glob("*")):
         return False
     frames, side = model.defaults.frames, model.defaults.side
@@ -205,7 +205,7 @@ def has_interrupted_run(
 
 
 def _compute_run_name(
-    config: MotionWordTrainConfig, model: ModelInfo, clips: Sequence[NDArray[np.uint8]]
+    config: MotionTokenTrainConfig, model: ModelInfo, clips: Sequence[NDArray[np.uint8]]
 ) -> str:
     """Name a run by hashing the settings, the model and the clips."""
     # Omit an empty `optimizer_args`, so that runs from before that key existed keep their names.

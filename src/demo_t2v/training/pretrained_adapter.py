@@ -19,7 +19,7 @@ from demo_t2v.models.unet import DemoUNet
 from demo_t2v.training.config import Lora
 
 
-def add_adapter(unet: DemoUNet, motion_encoder: CLIPTextModel | None, lora: Lora) -> None:
+def add_trainable_lora(unet: DemoUNet, motion_encoder: CLIPTextModel | None, lora: Lora) -> None:
     """Add the configured LoRA and load the weights from `lora.pretrained`, if set."""
     add_lora(unet, motion_encoder, lora.target, lora.rank, lora.alpha)
     if lora.pretrained is not None:

@@ -19,7 +19,7 @@ from safetensors.torch import load_file
 
 from demo_t2v.core.atomic_io import atomic_write, make_folder
 from demo_t2v.core.devices import free_memory, process_device, trains_on_cpu
-from demo_t2v.core.file_names import slug
+from demo_t2v.core.file_names import slugify
 from demo_t2v.core.launch import world_size
 from demo_t2v.data.video.writing import write_video
 from demo_t2v.losses.optical_flow import lucas_kanade, video_flow
@@ -158,7 +158,7 @@ class PreviewGenerator:
         folder = self._config.log_dir / "samples"
         make_folder(folder)
         with atomic_write(
-            folder / f"{step:08}-{slug(prompt, _MAX_SLUG_LENGTH)}-{variant}.mp4"
+            folder / f"{step:08}-{slugify(prompt, _MAX_SLUG_LENGTH)}-{variant}.mp4"
         ) as partial:
             write_video(preview.frames, partial, PREVIEW_FPS, "mp4")
 

@@ -24,7 +24,7 @@ from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import (
     make_folder,
     rename,
-    sync_all,
+    sync_tree,
     temporary_path,
 )
 from demo_t2v.core.devices import get_peak_memory
@@ -280,7 +280,7 @@ def _export(task: Task, final: Path) -> None:
         old, new = final / WEIGHT_NAME, partial / WEIGHT_NAME
         if old.is_file() and new.is_file() and has_same_weights(old, new):
             new.unlink()
-        sync_all(partial)
+        sync_tree(partial)
         rename(partial, final)
 
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from demo_t2v.conditioning.vocabulary import Vocabulary, tokenize
 from demo_t2v.config import InferenceConfig
-from demo_t2v.inference.outputs import slug
+from demo_t2v.inference.outputs import slugify
 from demo_t2v.loaders.model_folder import BUILT_IN, built_in_folder
 from demo_t2v.web.request import FormSpec, GenerationRequest, Tab
 
@@ -51,7 +51,7 @@ class Example:
     @property
     def file(self) -> Path:
         """The path of the video file."""
-        return self.folder / f"{slug(self.name, 60)}.mp4"
+        return self.folder / f"{slugify(self.name, 60)}.mp4"
 
     @property
     def tab(self) -> Tab:

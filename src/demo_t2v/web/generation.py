@@ -21,9 +21,9 @@ from demo_t2v.diffusion.guidance import ContentMotionGuidance
 from demo_t2v.diffusion.windows import average_windows, split_windows
 from demo_t2v.inference.grid import Grid
 from demo_t2v.inference.jobs import Job, Video, make_jobs, split_batches
-from demo_t2v.inference.outputs import OutputFolder, file_name
+from demo_t2v.inference.outputs import OutputFolder, make_file_name
 from demo_t2v.inference.pipeline_calls import get_callback_tensor_names, set_sampler
-from demo_t2v.inference.runner import CancelledError, Runner, Step
+from demo_t2v.inference.runner import CancelledError, Runner, StepState
 from demo_t2v.model_zoo.model import get_model_info
 from demo_t2v.visualization.frame_overlays import draw_attention, draw_flow, gif_data_uri
 from demo_t2v.visualization.video_grid import write_grid_video
@@ -118,7 +118,7 @@ class Generation:
         runner = Runner(self.pipeline, config, max_pending=0)
         return runner.videos(jobs, on_step=partial(self._after_step, batch, batches))
 
-    def _after_step(self, batch: int, batches: int, step: Step) -> None:
+    def _after_step(self, batch: int, batches: int, step: StepState) -> None:
         self._check_cancelled()
         if self.request.tab == "attention" and step.number in select_attention_steps(step.total):
             self.attention.append(self._compute_motion_attention(step))
@@ -134,7 +134,7 @@ class Generation:
         self.on_update(StepUpdate(done, step.total * batches, previews))
 
     @torch.no_grad()
-    def _compute_motion_attention(self, step: Step) -> NDArray[np.float32]:
+    def _compute_motion_attention(self, step: StepState) -> NDArray[np.float32]:
         """Compute the next step's motion attention (F, h, w) in an extra forward pass without CFG.
 
         Passing `output_attention` to the pipeline instead would change the video through rounding
@@ -158,7 +158,7 @@ class Generation:
         attention: NDArray[np.float32] = average_windows(maps, windows, dim=1)[0].numpy()
         return attention
 
-    def _decode_previews(self, step: Step) -> tuple[str, ...]:
+    def _decode_previews(self, step: StepState) -> tuple[str, ...]:
         """Decode a few frames of each video from the predicted clean latents."""
         stride = -(-self.request.options["num_frames"] // _PREVIEW_FRAMES)
         videos = self.pipeline.decode_latents(
@@ -170,7 +170,7 @@ class Generation:
     def _write_video_files(self, number: int, video: Video) -> VideoFiles:
         self._check_cancelled()
         job = Job("demo", self.request.prompt, number, self.request.seed)
-        mp4, gif = (self.folder / file_name(job, extension) for extension in ("mp4", "gif"))
+        mp4, gif = (self.folder / make_file_name(job, extension) for extension in ("mp4", "gif"))
         write_video(video.frames, mp4, self.config.fps, "mp4", video.audio)
         write_video(video.frames, gif, self.config.fps, "gif")
         return VideoFiles(mp4, gif)

@@ -8,7 +8,7 @@ from typing import Final
 from demo_t2v.config import InferenceConfig
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.loaders.model_folder import BUILT_IN
-from demo_t2v.model_zoo.memory import read_networks
+from demo_t2v.model_zoo.memory import read_component_infos
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.web.request import GenerationRequest
 
@@ -34,7 +34,7 @@ def estimate_gpu_seconds(model: ModelInfo, request: GenerationRequest) -> int:
     if request.model:
         model = ModelInfo.read(request.model, BUILT_IN[request.model])
     config = model.complete(request.config(InferenceConfig(), 1.0))
-    denoiser = read_networks(model.folder)[model.spec.denoiser]
+    denoiser = read_component_infos(model.folder)[model.spec.denoiser]
     pixels = config.num_frames * config.height * config.width
     predictions = make_guidance(**config.guidance).max_predictions
     step = _STEP_SECONDS + denoiser.parameters * pixels * predictions / _THROUGHPUT

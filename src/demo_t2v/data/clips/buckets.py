@@ -17,7 +17,7 @@ from typing import NamedTuple
 from demo_t2v.data.clips.whole_clips import probe_frame_folder
 from demo_t2v.data.folder import get_media_type
 from demo_t2v.data.video.images import read_image_aspect
-from demo_t2v.data.video.reading import measure_length, probe_video
+from demo_t2v.data.video.reading import probe_video, probe_video_length
 from demo_t2v.data.video.sampling import Sampling
 from demo_t2v.data.video.sampling import Shape as Shape
 
@@ -68,7 +68,7 @@ class Buckets:
             return VideoMetadata(read_image_aspect(file) if self.multiple else 1.0, 1, Fraction(0))
         if self.has_variable_shape or with_aspect:
             return VideoMetadata(*probe_video(file, self.sampling))
-        return VideoMetadata(1.0, *measure_length(file, self.sampling))
+        return VideoMetadata(1.0, *probe_video_length(file, self.sampling))
 
     def select_shape(self, file: VideoMetadata) -> Shape:
         """Return the clip shape for a file with the given metadata."""

@@ -10,8 +10,8 @@ if TYPE_CHECKING:
     from demo_t2v.data.errors import VideoError as VideoError
     from demo_t2v.data.video.audio import Audio as Audio
     from demo_t2v.data.video.reading import decode_frames as decode_frames
-    from demo_t2v.data.video.reading import measure_length as measure_length
     from demo_t2v.data.video.reading import probe_video as probe_video
+    from demo_t2v.data.video.reading import probe_video_length as probe_video_length
     from demo_t2v.data.video.reading import read_video as read_video
     from demo_t2v.data.video.reading import sample_clip as sample_clip
     from demo_t2v.data.video.reading import sample_video as sample_video
@@ -30,7 +30,7 @@ __getattr__ = lazy_exports(
         "demo_t2v.data.video.reading": (
             "decode_frames",
             "probe_video",
-            "measure_length",
+            "probe_video_length",
             "read_video",
             "sample_clip",
             "sample_video",

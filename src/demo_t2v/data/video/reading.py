@@ -124,7 +124,7 @@ def sample_clip(
         return frames, sampling.clip_rate(total, rate)
 
 
-def measure_length(source: Path, sampling: Sampling) -> tuple[int, Fraction]:
+def probe_video_length(source: Path, sampling: Sampling) -> tuple[int, Fraction]:
     """Return a video's frame count and rate without decoding. See `probe_video` for errors."""
     with convert_ffmpeg_errors(), closing(_open_reader(source)) as video:
         return _get_frame_count_and_rate(video, sampling)

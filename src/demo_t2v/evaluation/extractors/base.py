@@ -26,7 +26,12 @@ from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.data.clips.whole_clips import Frames, evenly_spaced_indices
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, prefix_errors
 from demo_t2v.evaluation.videos import VideoClip
-from demo_t2v.loaders.model_folder import ModelError, first_line, load_network, network_files
+from demo_t2v.loaders.model_folder import (
+    ModelError,
+    first_line,
+    list_component_weight_files,
+    load_network,
+)
 from demo_t2v.model_zoo.readers import read_json_object
 from demo_t2v.model_zoo.resolve import HUB_ID, resolve_component
 
@@ -174,7 +179,9 @@ class ImageFeatureExtractor(VideoFeatureExtractor):
         self.model.to(process_device())
         is_repository = HUB_ID.fullmatch(source) and not Path(source).exists()
         self.name = source if is_repository else self.folder.resolve().name
-        self._hashes = {file.name: digest(file) for file in network_files(self.folder)}
+        self._hashes = {
+            file.name: digest(file) for file in list_component_weight_files(self.folder)
+        }
         self.sha256 = " ".join(self._hashes.values())
         self.preprocessing = json.loads(self._processor.to_json_string())
         super().__init__(feature_cache)

@@ -12,7 +12,7 @@ from demo_t2v.core.atomic_io import digest
 from demo_t2v.core.devices import process_device
 from demo_t2v.core.weight_files import find_weight_file
 from demo_t2v.data.clips.whole_clips import Frames
-from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, reading
+from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, convert_read_errors
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
 
 FILE: Final = "i3d_torchscript.pt"
@@ -47,7 +47,7 @@ class I3D(VideoFeatureExtractor):
             raise MissingWeightsError(f"Requires --i3d with {WEIGHTS}.")
         self._file = file = find_weight_file(source, FILE, "TorchScript file", EvaluationError)
         self._device = process_device()
-        with reading(file):
+        with convert_read_errors(file):
             self.sha256 = digest(file)
             try:
                 network = torch.jit.load(file, map_location=self._device)  # type: ignore[no-untyped-call]

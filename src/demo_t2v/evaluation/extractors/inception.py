@@ -15,7 +15,7 @@ from demo_t2v.core.atomic_io import digest
 from demo_t2v.core.devices import process_device
 from demo_t2v.core.extras import install_command
 from demo_t2v.data.clips.whole_clips import Frames
-from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, reading
+from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, convert_read_errors
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
 
 WEIGHTS: Final = (
@@ -108,7 +108,7 @@ def _check_weights(file: Path) -> None:
     torch-fidelity unpickles the file, which would execute any code in it. We do not use mmap
     because files saved by torch < 1.6 do not support it.
     """
-    with reading(file):
+    with convert_read_errors(file):
         try:
             state = torch.load(file, map_location="cpu", weights_only=True)
         except (RuntimeError, pickle.UnpicklingError, EOFError, ValueError):

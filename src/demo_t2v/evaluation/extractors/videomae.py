@@ -15,7 +15,7 @@ from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
-from demo_t2v.loaders.model_folder import ModelError, load_network, network_files
+from demo_t2v.loaders.model_folder import ModelError, list_component_weight_files, load_network
 from demo_t2v.model_zoo.readers import read_json_object
 from demo_t2v.model_zoo.resolve import resolve_component
 
@@ -56,7 +56,7 @@ class VideoMAE(VideoFeatureExtractor):
         self._network = _load_model(folder).to(self._device).eval()
         self._size = self._network.config.image_size
         self._normalization = _read_normalization(folder / "preprocessor_config.json")
-        self.sha256 = " ".join(digest(file) for file in network_files(folder))
+        self.sha256 = " ".join(digest(file) for file in list_component_weight_files(folder))
         resize = f"{self._size}x{self._size}, bilinear, without antialiasing"
         self.preprocessing = {"resize": resize, **self._normalization}
         super().__init__(feature_cache)

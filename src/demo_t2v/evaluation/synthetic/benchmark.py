@@ -13,7 +13,7 @@ from functools import partial
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import video_settings
+from demo_t2v.config.inference import get_video_settings
 from demo_t2v.core.messages import log_once
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import prefix_errors
@@ -98,7 +98,7 @@ def evaluate(
             VideoSource(video.job.id, video.frames, video.job.prompt, fps=runner.config.fps)
             for video in runner.videos(jobs)
         )
-        settings = {"model_hash": info.fingerprint, **video_settings(runner.config)}
+        settings = {"model_hash": info.fingerprint, **get_video_settings(runner.config)}
         results = score(videos, subject=info.name, settings=settings)
         subjects.append(SourceScores.from_results(role, prompts, results))
     num_frames, size = configs["model"].num_frames, configs["model"].height

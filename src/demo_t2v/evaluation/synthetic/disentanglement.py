@@ -122,7 +122,7 @@ class ContentMotionGrid:
         return [cell for row in self.rows for cell in row]
 
     @property
-    def right(self) -> dict[str, Proportion]:
+    def accuracies(self) -> dict[str, Proportion]:
         """Proportions of videos with the correct content, the correct motion, and both.
 
         The intervals are clustered by content, because videos with the same content share their
@@ -142,11 +142,11 @@ class ContentMotionGrid:
 
         The ratio is 1 if content and motion errors are independent.
         """
-        content, motion, both = (values.right / values.count for values in self.right.values())
+        content, motion, both = (values.right / values.count for values in self.accuracies.values())
         return both / (content * motion) if content and motion else None
 
     @property
-    def colours(self) -> DistanceSummary:
+    def color_distances(self) -> DistanceSummary:
         """Color distances between videos with the same content and with different content."""
         columns = list(zip(*self.rows, strict=True))
         return _compare_distances(
@@ -154,7 +154,7 @@ class ContentMotionGrid:
         )
 
     @property
-    def tracks(self) -> DistanceSummary:
+    def trajectory_distances(self) -> DistanceSummary:
         """Trajectory distances between videos with the same motion and with different motions."""
         columns = list(zip(*self.rows, strict=True))
         return _compare_distances(
@@ -164,10 +164,10 @@ class ContentMotionGrid:
     def as_json(self) -> dict[str, Any]:
         return {
             "handle": self.handle,
-            "right": {name: values.as_json() for name, values in self.right.items()},
+            "right": {name: values.as_json() for name, values in self.accuracies.items()},
             "both relative to the product": self.relative_to_product,
-            "colour distance": asdict(self.colours),
-            "track distance": asdict(self.tracks),
+            "colour distance": asdict(self.color_distances),
+            "track distance": asdict(self.trajectory_distances),
             "cells": [
                 {key: getattr(cell, key) for key in _ATTRIBUTES}
                 | {f"seen_{key}": getattr(cell.seen, key) for key in _ATTRIBUTES}
@@ -265,7 +265,7 @@ def plot_accuracy(variants: Sequence[Variant]) -> Image.Image:
     """Plot the joint accuracy, with one group per variant and one bar per mode."""
     rows = zip_longest(*(variant.grids for variant in variants))
     series = {
-        mode: [None if grid is None else grid.right["both"].to_estimate() for grid in grids]
+        mode: [None if grid is None else grid.accuracies["both"].to_estimate() for grid in grids]
         for mode, grids in zip(PROMPT_MODES, rows, strict=False)
     }
     names = [variant.name.replace("_", " ") for variant in variants]  # allow line breaks

@@ -58,7 +58,7 @@ def create_marker_file(folder: Path) -> Iterator[Path]:
 
 
 @dataclass(frozen=True)
-class Counts:
+class ProgressCounts:
     """Totals across all processes: denoising steps, generated videos and failed videos."""
 
     steps: int
@@ -188,9 +188,9 @@ class Coordinator:
         """Add this process's denoising steps to the shared total."""
         self.store.add("steps", steps)
 
-    def counts(self) -> Counts:
+    def counts(self) -> ProgressCounts:
         """Return the current totals across all processes."""
-        return Counts(*(int(self.store.add(key, 0)) for key in ("steps", "made", "failed")))
+        return ProgressCounts(*(int(self.store.add(key, 0)) for key in ("steps", "made", "failed")))
 
     def record(self, kind: Outcome, entry: Mapping[str, Any]) -> None:
         """Record a generated or failed video."""

@@ -29,7 +29,7 @@ from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.runner import Runner
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.convert.files import OfficialFiles
-from demo_t2v.model_zoo.memory import get_plan_settings, limit_to_device, select_plan
+from demo_t2v.model_zoo.memory import get_plan_settings, limit_memory_to_device, select_plan
 from demo_t2v.model_zoo.resolve import is_official, resolve_for_config
 
 
@@ -56,7 +56,7 @@ class Worker:
             pictures: Ray object references to the input images, which may live on another node.
         """
         model = resolve_for_config(config)
-        config = limit_to_device(model, model.complete(config), len(jobs))
+        config = limit_memory_to_device(model, model.complete(config), len(jobs))
         plan, summary = select_plan(model, config, len(jobs))
         if plan_settings := get_plan_settings(plan, config):
             log_once(summary)

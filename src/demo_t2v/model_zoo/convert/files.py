@@ -33,7 +33,7 @@ from huggingface_hub import try_to_load_from_cache
 from torch import Tensor
 
 from demo_t2v.core.weight_files import diagnose_download
-from demo_t2v.loaders.model_folder import ModelError, first_line, network_files
+from demo_t2v.loaders.model_folder import ModelError, first_line, list_component_weight_files
 from demo_t2v.model_zoo.convert.key_maps import has_motion
 from demo_t2v.model_zoo.readers import OFFICIAL_REPOSITORIES, read_tensors
 
@@ -235,7 +235,7 @@ def verify_checksums(file: Path, tensors: Mapping[str, Tensor]) -> None:
 def read_weights(folder: Path) -> dict[str, Tensor]:
     """Return the tensors in a component folder, or an empty dict if it has no weights."""
     tensors: dict[str, Tensor] = {}
-    for file in network_files(folder):
+    for file in list_component_weight_files(folder):
         tensors |= read_torch_file(file) if file.suffix == ".bin" else read_tensors(file)
     return tensors
 

@@ -26,11 +26,11 @@ from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from demo_t2v.diffusion.schedulers import ModelScopeDDIMScheduler
 from demo_t2v.loaders.model_folder import (
     ModelError,
-    class_name,
     first_line,
     get_init_arguments,
+    get_pipeline_class_name,
+    list_component_weight_files,
     load_network,
-    network_files,
 )
 from demo_t2v.model_zoo.convert.download import find_downloaded_files
 from demo_t2v.model_zoo.convert.files import (
@@ -208,7 +208,7 @@ def _open_file(
 
 def check_convertible(name: str | Path, index: Mapping[str, Any]) -> None:
     """Raise ModelError if `convert` does not support the pipeline class in `index`."""
-    if (kind := class_name(index)) != "TextToVideoSDPipeline":
+    if (kind := get_pipeline_class_name(index)) != "TextToVideoSDPipeline":
         raise ModelError(f"{name} is a {kind}, but only a TextToVideoSDPipeline can be converted.")
 
 
@@ -222,7 +222,7 @@ def _open_diffusers(folder: Path) -> SourceNetworks:
     scheduler = folder / "scheduler" / "scheduler_config.json"
     if scheduler.is_file():
         check_noise_schedule(scheduler)
-    if not network_files(folder / "unet"):
+    if not list_component_weight_files(folder / "unet"):
         raise ModelError(f"{folder / 'unet'} contains no weights.")
     unet = _build_unet_from_diffusers(folder / "unet")
     vae = load_network(AutoencoderKL, folder / "vae")

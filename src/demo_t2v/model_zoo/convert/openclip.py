@@ -19,7 +19,7 @@ from torch import Tensor
 from transformers import CLIPConfig, CLIPModel, CLIPTextConfig, CLIPTextModel
 
 from demo_t2v.models.state_dicts import StateDictError, check_state_dict, get_shapes
-from demo_t2v.models.tokenizer import OpenCLIPTokenizer, clip_vocabulary
+from demo_t2v.models.tokenizer import OpenCLIPTokenizer, build_clip_vocabulary
 
 # Rules that turn transformers keys into OpenCLIP keys, applied in order.
 _RULES: Final = (
@@ -58,7 +58,7 @@ def clip_tokenizer() -> OpenCLIPTokenizer:
     with gzip.open(_BYTE_PAIRS, "rt", encoding="utf-8") as file:
         lines = file.read().split("\n")[1 : _MERGES + 1]
     merges = [tuple(line.split()) for line in lines]
-    vocabulary = clip_vocabulary(merges, "<start_of_text>", "<end_of_text>")
+    vocabulary = build_clip_vocabulary(merges, "<start_of_text>", "<end_of_text>")
     return OpenCLIPTokenizer(vocabulary, merges, model_max_length=77)
 
 

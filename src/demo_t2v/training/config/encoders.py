@@ -125,7 +125,7 @@ class MotionEncoderTrainConfig(SyntheticTrainConfig):
     """Vocabulary size when a new tokenizer is trained."""
 
 
-class MotionWordTrainConfig(TrainConfig):
+class MotionTokenTrainConfig(TrainConfig):
     """Config for learning the embeddings of a motion token while all models stay frozen.
 
     The defaults are used by `demo-t2v learn-motion` and were tuned on `sprites`.

@@ -60,7 +60,7 @@ def _crop_at_random(pixels: Tensor, side: int, seeds: Iterable[int]) -> Tensor:
     return crop_images(pixels, torch.from_numpy(np.stack(corners)), side)
 
 
-def memory_layout(config: TrainConfig) -> torch.memory_format:
+def select_memory_format(config: TrainConfig) -> torch.memory_format:
     """Return the fastest memory format for a VAE: channels-last, except for bf16 on a CPU."""
     channels_first = config.mixed_precision == "bf16" and not torch.cuda.is_available()
     return torch.contiguous_format if channels_first else torch.channels_last
@@ -94,7 +94,7 @@ class AutoencoderTask(SimpleTask):
         self.config = config
         self.samples = open_stills(config)
         sizes = {"sample_size": config.resolution, **config.model}
-        self.layout = memory_layout(config)
+        self.layout = select_memory_format(config)
         self.model = build(AutoencoderKL, sizes).to(memory_format=self.layout)
         factor = 2 ** (len(self.model.config.block_out_channels) - 1)
         check_crop(config.crop, factor, config.resolution)

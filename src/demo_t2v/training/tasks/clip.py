@@ -13,7 +13,7 @@ from transformers import CLIPConfig, CLIPModel, CLIPTextModel, CLIPTokenizer
 from demo_t2v.config import ConfigError
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from demo_t2v.loaders.model_folder import component_folder
-from demo_t2v.models.tokenizer import clip_vocabulary
+from demo_t2v.models.tokenizer import build_clip_vocabulary
 from demo_t2v.training.config import ClipTrainConfig, MotionEncoderTrainConfig
 from demo_t2v.training.data.features import load_tokenizer
 from demo_t2v.training.data.samples import Sample, SampleSource, sample_seed
@@ -78,15 +78,15 @@ class ClipTask(SimpleTask):
         config = self.config
         if self.samples is None:
             clips = render_stills(config.world, config.seed, numbers, config.resolution)
-            return self.tokens([clip.caption for clip in clips]), stack_clip_frames(clips)
+            return self.tokenize([clip.caption for clip in clips]), stack_clip_frames(clips)
         samples = [self.samples.sample(number) for number in numbers]
         captions = [
             choices[sample_seed(config.seed, number) % len(choices)]
             for number, choices in zip(numbers, map(_list_captions, samples), strict=True)
         ]
-        return self.tokens(captions), stack_frames(samples)
+        return self.tokenize(captions), stack_frames(samples)
 
-    def tokens(self, captions: list[str]) -> Tensor:
+    def tokenize(self, captions: list[str]) -> Tensor:
         """Tokenize captions to (B, L). Attention is causal, so padding to the longest is enough."""
         ids: Tensor = self.tokenizer(
             captions, padding=True, truncation=True, return_tensors="pt"
@@ -104,7 +104,7 @@ class ClipTask(SimpleTask):
         """Save the CLIP model, its text encoder and the tokenizer."""
         self.model.save_pretrained(folder / "clip")
         side = self.model.vision_model.embeddings.image_size
-        ImagePreprocessing.plain(side).save(folder / "clip")  # matches `to_pixels`
+        ImagePreprocessing.from_resolution(side).save(folder / "clip")  # matches `to_pixels`
         CLIPTextModel.from_pretrained(folder / "clip").save_pretrained(folder / "content_encoder")
         self.tokenizer.save_pretrained(folder / "tokenizer")
 
@@ -163,5 +163,5 @@ def train_tokenizer(captions: list[str], vocab_size: int, length: int) -> CLIPTo
     learned = CLIPTokenizer().train_new_from_iterator(captions, vocab_size, show_progress=False)  # type: ignore[no-untyped-call]
     model = json.loads(learned.backend_tokenizer.to_str())["model"]
     merges = [tuple(pair) for pair in model["merges"]]
-    vocabulary = clip_vocabulary(merges, "<|startoftext|>", "<|endoftext|>")
+    vocabulary = build_clip_vocabulary(merges, "<|startoftext|>", "<|endoftext|>")
     return CLIPTokenizer(vocab=vocabulary, merges=merges, model_max_length=length)  # type: ignore[arg-type]

@@ -18,7 +18,7 @@ from demo_t2v.training.config import DecoderTrainConfig
 from demo_t2v.training.data.samples import sample_seed
 from demo_t2v.training.networks import check_crop
 from demo_t2v.training.task import SimpleTask
-from demo_t2v.training.tasks.autoencoder import memory_layout, psnr
+from demo_t2v.training.tasks.autoencoder import psnr, select_memory_format
 from demo_t2v.training.tasks.vae_distillation import compute_foreground_masks, weighted_mean
 
 INTERVAL: Final = 4
@@ -65,7 +65,7 @@ class DecoderTask(SimpleTask):
         self.steps = int(self.pipeline.config.num_inference_steps)
         self.pipeline.scheduler.set_timesteps(self.steps)
         self.timesteps: list[int] = self.pipeline.scheduler.timesteps.tolist()
-        self.layout = memory_layout(config)
+        self.layout = select_memory_format(config)
         self.model = self.pipeline.vae.to(memory_format=self.layout)
         for name, weight in self.model.named_parameters():
             weight.requires_grad_(name.startswith(("decoder", "post_quant_conv")))

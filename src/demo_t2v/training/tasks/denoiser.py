@@ -19,7 +19,7 @@ from demo_t2v.losses.objective import DenoiserBatch, DenoiserOutput, Objective
 from demo_t2v.losses.optical_flow import lucas_kanade
 from demo_t2v.model_zoo.checkpoint_pipeline import describe_pipeline
 from demo_t2v.models.autoencoder import encode_clips
-from demo_t2v.models.text import TextConditioner, TextStates, encode_penultimate_hidden_states
+from demo_t2v.models.text import TextConditioner, TextEmbeddings, encode_penultimate_hidden_states
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.data.features import (
@@ -33,7 +33,7 @@ from demo_t2v.training.distractor import distractor_noise, signal_canceling_nois
 from demo_t2v.training.distributed.base import PRECISIONS
 from demo_t2v.training.distributed.model_weights import cast_frozen_weights
 from demo_t2v.training.networks import check_unet_compatibility
-from demo_t2v.training.pretrained_adapter import add_adapter
+from demo_t2v.training.pretrained_adapter import add_trainable_lora
 from demo_t2v.training.provenance import find_motion_encoder
 from demo_t2v.training.tasks.pretrained import (
     build_vocabulary,
@@ -73,7 +73,7 @@ class DenoiserTask:
         self.condition = TextConditioner(tokenizer, content, motion)
         self._freeze()
         self.negative_prompt = get_unconditional_prompt(config)
-        self.null_ids = self.condition.tokens([self.negative_prompt])  # (1, L)
+        self.null_ids = self.condition.tokenize([self.negative_prompt])  # (1, L)
         with torch.no_grad():  # (1, L, D), constant because the encoder is frozen
             self.null_states = encode_penultimate_hidden_states(content, self.null_ids)
         self.model = nn.ModuleDict({"unet": self.unet})
@@ -88,7 +88,7 @@ class DenoiserTask:
         if lora is not None:
             assert self.config.base is not None
             set_base_model(self.unet, self.config.base)
-            add_adapter(self.unet, motion, lora)
+            add_trainable_lora(self.unet, motion, lora)
             if not self.config.fsdp and self.config.deepspeed_config is None:
                 layers = [*self.unet.blocks, *(motion.encoder.layers if motion else ())]
                 cast_frozen_weights(layers, PRECISIONS[self.config.mixed_precision])
@@ -196,7 +196,7 @@ class DenoiserTask:
         ids = ids.clone()
         for row, prompt in enumerate(prompts):
             if prompt and mask[row]:
-                ids[row] = self.condition.tokens([prompt])[0]
+                ids[row] = self.condition.tokenize([prompt])[0]
         return ids
 
     def _select_motion_ids(self, samples: Sequence[Sample], phrases: Tensor) -> Tensor:
@@ -213,11 +213,11 @@ class DenoiserTask:
                 rows[row] = motions
             else:
                 phrase = motion_phrase_or_caption(samples[row].caption)
-                rows[row] = self.condition.tokens([phrase])[0]
+                rows[row] = self.condition.tokenize([phrase])[0]
         timelines = [sample.motions for sample in samples if sample.motions is not None]
         return torch.stack([row.expand_as(timelines[0]) for row in rows] if timelines else rows)
 
-    def motion_states(self, ids: Tensor) -> Tensor:
+    def encode_motion_ids(self, ids: Tensor) -> Tensor:
         """Encode token ids (..., L) to motion embeddings (..., L, D).
 
         Repeated per-frame prompts are encoded only once.
@@ -287,9 +287,9 @@ class DenoiserTask:
 
     def loss(self, batch: DenoiserBatch) -> tuple[Tensor, dict[str, float]]:
         """Compute the total loss (eq. 10) and its individual terms."""
-        batch = self.with_latents(batch)
+        batch = self.encode_batch_frames(batch)
         noisy = self.noise_scheduler.add_noise(batch.latents, batch.noise, batch.timesteps)
-        states = self.text_states(batch, batch.motion_ids)
+        states = self.encode_text(batch, batch.motion_ids)
         eot_index = states.eot_index if self.objective.text_motion_weight else None
         output = self.unet(
             noisy,
@@ -303,15 +303,17 @@ class DenoiserTask:
         maps = output.eot_attention or ()
         return self.objective(batch, noisy, DenoiserOutput(output.sample, maps, states.eot_state))
 
-    def text_states(self, batch: DenoiserBatch, motion_ids: Tensor) -> TextStates:
+    def encode_text(self, batch: DenoiserBatch, motion_ids: Tensor) -> TextEmbeddings:
         """Run both text encoders. Gradients flow only through the motion encoder."""
         motion = None
         if self.condition.motion_encoder is not None:
-            motion = self.motion_states(motion_ids)
-        return TextStates(self.content_states(batch), motion, self.condition.eot_index(motion_ids))
+            motion = self.encode_motion_ids(motion_ids)
+        return TextEmbeddings(
+            self.encode_content(batch), motion, self.condition.find_eot_index(motion_ids)
+        )
 
     @torch.no_grad()
-    def with_latents(self, batch: DenoiserBatch) -> DenoiserBatch:
+    def encode_batch_frames(self, batch: DenoiserBatch) -> DenoiserBatch:
         """Encode the batch's `frames` in float32, then round to float16 to match cached latents."""
         if self.vae is None or batch.frames is None:
             return batch
@@ -322,7 +324,7 @@ class DenoiserTask:
         return replace(batch, latents=latents.contiguous())
 
     @torch.no_grad()
-    def content_states(self, batch: DenoiserBatch) -> Tensor:
+    def encode_content(self, batch: DenoiserBatch) -> Tensor:
         """Return the content embeddings (B, L, D), computing them if they are not cached."""
         if batch.content is not None:
             return batch.content

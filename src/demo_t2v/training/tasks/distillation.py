@@ -23,10 +23,10 @@ from demo_t2v.losses.motion import video_motion
 from demo_t2v.losses.objective import DenoiserBatch
 from demo_t2v.model_zoo.adapted import save_adapted_model
 from demo_t2v.model_zoo.checkpoint_pipeline import describe_pipeline
-from demo_t2v.models.text import TextStates
+from demo_t2v.models.text import TextEmbeddings
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig, Distillation
-from demo_t2v.training.pretrained_adapter import add_adapter
+from demo_t2v.training.pretrained_adapter import add_trainable_lora
 from demo_t2v.training.tasks.denoiser import DenoiserTask
 
 
@@ -76,7 +76,7 @@ class DistillationTask(DenoiserTask):
     def _freeze(self) -> None:
         """Freeze the motion encoder and add a LoRA to the UNet if one is configured."""
         if self.config.lora is not None:
-            add_adapter(self.unet, None, self.config.lora)
+            add_trainable_lora(self.unet, None, self.config.lora)
         if self.condition.motion_encoder is not None:
             self.condition.motion_encoder.requires_grad_(False)
 
@@ -88,7 +88,7 @@ class DistillationTask(DenoiserTask):
         because many motions are plausible at high noise, where a squared error would teach their
         mean.
         """
-        batch = self.with_latents(batch)
+        batch = self.encode_batch_frames(batch)
         other, real, strength = self._sample_conditions(len(batch.latents), batch.latents.device)
         states = self._encode_prompts(batch, other)
         teacher_fn = self._make_teacher_denoiser(states, strength)
@@ -134,14 +134,14 @@ class DistillationTask(DenoiserTask):
         return other.to(device), real.to(device), strength
 
     @torch.no_grad()
-    def _encode_prompts(self, batch: DenoiserBatch, other: Tensor) -> TextStates:
+    def _encode_prompts(self, batch: DenoiserBatch, other: Tensor) -> TextEmbeddings:
         """Encode the prompts. Samples selected by `other` use another clip's motion prompt."""
         ids = batch.motion_ids
         swapped = other.view(-1, *[1] * (ids.ndim - 1))
         ids = torch.where(swapped, ids.roll(1, dims=0), ids)
-        return self.text_states(batch, ids)
+        return self.encode_text(batch, ids)
 
-    def _make_student_denoiser(self, states: TextStates, strength: float) -> Denoiser:
+    def _make_student_denoiser(self, states: TextEmbeddings, strength: float) -> Denoiser:
         """Return the student's denoising function, which uses no guidance."""
 
         def predict(latents: Tensor, timestep: Tensor) -> Tensor:
@@ -153,7 +153,7 @@ class DistillationTask(DenoiserTask):
 
         return predict
 
-    def _make_teacher_denoiser(self, states: TextStates, strength: float) -> Denoiser:
+    def _make_teacher_denoiser(self, states: TextEmbeddings, strength: float) -> Denoiser:
         """Return the teacher's denoising function, which uses guidance."""
         device = states.content.device
         self.teacher.to(device)  # the engine only moves trainable models

@@ -68,9 +68,9 @@ class MotionEncoderTask(SimpleTask):
         side, frames = self.config.resolution, self.config.num_frames
         rngs = [np.random.default_rng([self.config.seed, number]) for number in numbers]
         clips = [self.dataset.sample_clip(rng, side, frames, alone=True) for rng in rngs]
-        ids = self.condition.tokens([clip.caption for clip in clips])
+        ids = self.condition.tokenize([clip.caption for clip in clips])
         # Attention is causal, so trailing padding can be dropped.
-        longest = int(self.condition.eot_index(ids).max()) + 1
+        longest = int(self.condition.find_eot_index(ids).max()) + 1
         pixels = stack_clip_frames(clips).reshape(len(clips), -1)
         if self.dataset.has_detailed_scenes:
             pixels = torch.cat([pixels, _render_backgrounds(clips, side)], dim=1)
@@ -81,7 +81,7 @@ class MotionEncoderTask(SimpleTask):
         ids, pixels = batch
         rows = torch.arange(len(ids), device=ids.device)
         states = encode_penultimate_hidden_states(self.encoder, ids)[
-            rows, self.condition.eot_index(ids)
+            rows, self.condition.find_eot_index(ids)
         ]
         return F.mse_loss(self.model["head"](states).float(), pixels), {}
 

@@ -24,7 +24,7 @@ from demo_t2v.synthetic.dataset import FramePair, get_dataset
 from demo_t2v.training.config import VaeDistillationTrainConfig
 from demo_t2v.training.networks import build, check_crop
 from demo_t2v.training.task import SimpleTask
-from demo_t2v.training.tasks.autoencoder import crop_images, memory_layout, psnr
+from demo_t2v.training.tasks.autoencoder import crop_images, psnr, select_memory_format
 
 FOREGROUND_THRESHOLD: Final = 0.08
 """Pixels that differ from the background by more than this, on a scale of 0 to 1, are
@@ -79,7 +79,7 @@ class VaeDistillationTask(SimpleTask):
         trained = encoder if config.train == "encoder" else decoder
         for name, weight in self.model.named_parameters():
             weight.requires_grad_(name.startswith(trained))
-        self.layout = memory_layout(config)
+        self.layout = select_memory_format(config)
         self.model.to(memory_format=self.layout)
 
     @property
