@@ -10,7 +10,7 @@ import typer
 
 from demo_t2v.cli.options import add_config_options, collect_explicit_options, drop_none
 from demo_t2v.cli.terminal import progress, reserve_stdout
-from demo_t2v.conditioning.motion_words import check_name
+from demo_t2v.conditioning.motion_tokens import check_name
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.messages import log_once, quoted
 from demo_t2v.inference.default_model import (
@@ -80,7 +80,7 @@ def learn_motion(
         if "model" not in base.model_fields_set:
             base, config = _choose_model_and_content(base, config, clips)
         model = resolve(base.model, demo_only=True)
-        from demo_t2v.training.motion_words import learn_motion_token
+        from demo_t2v.training.motion_tokens import learn_motion_token
 
         file, losses = out or Path(f"{name}.safetensors"), list[float]()
         with progress("steps", config.num_steps) as bar:
@@ -96,7 +96,7 @@ def _choose_model_and_content(
     base: InferenceConfig, config: MotionTokenTrainConfig, clips: list[Path]
 ) -> tuple[InferenceConfig, MotionTokenTrainConfig]:
     """Choose a built-in model from the content prompt, or use the one that generated the clips."""
-    from demo_t2v.training.motion_words import has_interrupted_run  # imports torch
+    from demo_t2v.training.motion_tokens import has_interrupted_run  # imports torch
 
     # Before version 0.6, every run without --model used the fallback model.
     if has_interrupted_run(config, resolve(FALLBACK_MODEL), clips):

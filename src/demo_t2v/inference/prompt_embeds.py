@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from demo_t2v.conditioning.blend import Blend, MotionPromptError
 from demo_t2v.conditioning.motion_text import read_motion
-from demo_t2v.conditioning.motion_words import MotionTokenError, check_motion_tokens
+from demo_t2v.conditioning.motion_tokens import MotionTokenError, check_motion_tokens
 from demo_t2v.conditioning.speed import FILE, SpeedCalibration, SpeedError
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
 from demo_t2v.config.inference import ResolvedConfig

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from demo_t2v.conditioning.motion_words import WEIGHT_NAME as TOKEN_WEIGHT_NAME
+from demo_t2v.conditioning.motion_tokens import WEIGHT_NAME as TOKEN_WEIGHT_NAME
 from demo_t2v.core.weight_files import read_safetensors_header
 from demo_t2v.loaders.model_folder import BUILT_IN, WEIGHT_NAME, list_component_weight_files
 

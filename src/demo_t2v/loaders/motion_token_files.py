@@ -1,4 +1,4 @@
-"""Read and write motion token files (see `conditioning.motion_words`).
+"""Read and write motion token files (see `conditioning.motion_tokens`).
 
 A file is in safetensors format and holds `vectors` (K, D) and `null_state` (D,). Its metadata has
 the token name, the width D, the vector count K, the format version and, if known, the base model.
@@ -14,7 +14,7 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
-from demo_t2v.conditioning.motion_words import WEIGHT_NAME, MotionTokenError, check_name
+from demo_t2v.conditioning.motion_tokens import WEIGHT_NAME, MotionTokenError, check_name
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.weight_files import find_weight_file, save_tensors
 from demo_t2v.loaders.base_model import (

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from demo_t2v.conditioning.motion_words import WEIGHT_NAME, MotionTokenError, check_name
+from demo_t2v.conditioning.motion_tokens import WEIGHT_NAME, MotionTokenError, check_name
 from demo_t2v.loaders.base_model import get_base_model, read_base
 
 if TYPE_CHECKING:

@@ -8,5 +8,5 @@
   `shutdown`, `logging` and `run_lock`.
 - `distributed`: single-process, DDP, FSDP2 and DeepSpeed engines.
 - `optimizers`, `muon`, `lion`: optimizers, learning rate schedules and EMA.
-- `motion_words`: learning a motion token from clips.
+- `motion_tokens`: learning a motion token from clips.
 """

@@ -13,7 +13,7 @@ import gradio as gr
 
 from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.conditioning.motion_text import read_motion
-from demo_t2v.conditioning.motion_words import extract_plain_text
+from demo_t2v.conditioning.motion_tokens import extract_plain_text
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import escape_html
 from demo_t2v.web.examples import Example, get_example_grid, sample_prompt

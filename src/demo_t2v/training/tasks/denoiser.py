@@ -32,8 +32,8 @@ from demo_t2v.training.data.samples import Sample, open_samples, sample_seed
 from demo_t2v.training.distractor import distractor_noise, signal_canceling_noise
 from demo_t2v.training.distributed.base import PRECISIONS
 from demo_t2v.training.distributed.model_weights import cast_frozen_weights
+from demo_t2v.training.lora_setup import add_trainable_lora
 from demo_t2v.training.networks import check_unet_compatibility
-from demo_t2v.training.pretrained_adapter import add_trainable_lora
 from demo_t2v.training.provenance import find_motion_encoder
 from demo_t2v.training.tasks.pretrained import (
     build_vocabulary,

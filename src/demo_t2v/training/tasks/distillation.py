@@ -26,7 +26,7 @@ from demo_t2v.model_zoo.checkpoint_pipeline import describe_pipeline
 from demo_t2v.models.text import TextEmbeddings
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig, Distillation
-from demo_t2v.training.pretrained_adapter import add_trainable_lora
+from demo_t2v.training.lora_setup import add_trainable_lora
 from demo_t2v.training.tasks.denoiser import DenoiserTask
 
 

@@ -15,7 +15,7 @@ from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
 from demo_t2v.conditioning.blend import Blend, parse_blend
-from demo_t2v.conditioning.motion_words import MotionTokenError
+from demo_t2v.conditioning.motion_tokens import MotionTokenError
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.data.clips.whole_clips import read_whole_clip
 from demo_t2v.data.video import VideoError, write_video
@@ -28,7 +28,7 @@ from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import MotionTokenTrainConfig
-from demo_t2v.training.motion_words import MotionTokenTask, learn_motion_token
+from demo_t2v.training.motion_tokens import MotionTokenTask, learn_motion_token
 from helpers import in_process, program
 from helpers.numbered_videos import numbers, picture, write_numbered
 from helpers.pipelines import with_effective_motion

@@ -3,8 +3,8 @@
 As in textual inversion (arXiv 2208.01618), a token consists of a few input embeddings learned for a
 frozen text encoder. Only DEMO's motion encoder (arXiv 2410.24219) receives them, so the token
 controls the subject's motion while the content prompt controls its appearance.
-`training.motion_words` learns the embeddings from clips, and `loaders.motion_token_files` loads and
-saves them.
+`training.motion_tokens` learns the embeddings from clips, and `loaders.motion_token_files` loads
+and saves them.
 """
 
 from __future__ import annotations

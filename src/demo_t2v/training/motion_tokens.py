@@ -13,7 +13,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from demo_t2v.conditioning.motion_words import (
+from demo_t2v.conditioning.motion_tokens import (
     WEIGHT_NAME,
     MotionTokenError,
     check_content_prompt,
