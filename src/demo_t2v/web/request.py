@@ -76,7 +76,7 @@ SAMPLING: Final = ("num_inference_steps", "scheduler", "guidance_interval")
 
 @dataclass(frozen=True)
 class FormSpec:
-    """The form of one model: its fields, presets and available tabs."""
+    """Describes the web UI form for one model: its fields, presets and available tabs."""
 
     fields: Mapping[str, Field]
     """Fields by option name, in form order: `SETTINGS`, `ADVANCED`, then the motion controls."""
@@ -304,7 +304,7 @@ class GenerationRequest:
 
     @property
     def handles(self) -> dict[str, float]:
-        """The motion controls that differ from their initial values, by name."""
+        """The motion controls that the user changed, keyed by name."""
         others = (*SETTINGS, *ADVANCED)
         return {name: value for name, value in self.options.items() if name not in others}
 
@@ -439,5 +439,5 @@ def _read_text(name: str, text: Any, motion_words: Collection[str] | None = None
         lambda rest, word: rest.replace(f"<{word}>", ""), motion_words or (), cleaned
     )
     if _MARKUP.search(without_tokens):
-        raise RequestError(f"The {name} contains a tag. Remove the < and > characters.")
+        raise RequestError(f"The {name} contains an HTML-like tag. Remove the < and > characters.")
     return cleaned
