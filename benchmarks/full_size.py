@@ -89,7 +89,7 @@ def measure(model: str, args: argparse.Namespace) -> dict[str, Any]:
         num_frames=args.frames,
         num_inference_steps=args.steps,
     )
-    config = resolved.complete(requested)
+    config = resolved.resolve_config(requested)
     plan, note = select_plan(resolved, config, args.batch)
     jobs = make_jobs([("1", "a dog runs over a beach")], args.batch, 0)
     runner = Runner.load(resolved, config, plan, jobs)

@@ -68,7 +68,7 @@ def count_videos(
     )
     model = resolve_for_config(requested_config)
     config, jobs = (
-        model.complete(requested_config),
+        model.resolve_config(requested_config),
         make_jobs([("1", "a dog runs")], 1, 0, requested_config),
     )
     networks, request = describe_networks(model), build_batch_spec(model, config, 1)

@@ -167,7 +167,7 @@ def test_format_without_audio_warns(
 
 def test_web_ui_writes_audio_and_hides_motion_guidance(tmp_path: Path, runner: Runner) -> None:
     base = InferenceConfig(model=runner.config.model)
-    form = FormSpec.of(runner.pipeline, base)
+    form = FormSpec.from_pipeline(runner.pipeline, base)
     assert {"motion_guidance_scale", "guidance_interval"} <= {*form.hidden}
     values = form.values(guidance_scale=5, motion_guidance_scale=3)
     request = form.read_form("decompose", "a dog", "0: sleeps; 9: barks", *values)

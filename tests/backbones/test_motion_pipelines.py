@@ -365,7 +365,7 @@ def test_both_wan_2_2_transformers_are_prepared(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr("demo_t2v.core.compiler.compile_blocks", compiled.append)
     parts = wan_components() | {"transformer_2": wan_transformer(), "boundary_ratio": 0.875}
     pipeline = WanMotionPipeline(**parts)
-    config = get_model_info(pipeline).complete(InferenceConfig(compile=True))
+    config = get_model_info(pipeline).resolve_config(InferenceConfig(compile=True))
     prepare(pipeline, config)
     assert compiled == [parts["transformer"], parts["transformer_2"]]
     assert get_pipeline_arguments(pipeline, config)["guidance_scale_2"] == 3.0
@@ -374,7 +374,9 @@ def test_both_wan_2_2_transformers_are_prepared(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_ltx_receives_fps_and_decoder_noise(ltx: LTXMotionPipeline) -> None:
-    arguments = get_pipeline_arguments(ltx, get_model_info(ltx).complete(InferenceConfig(fps=8)))
+    arguments = get_pipeline_arguments(
+        ltx, get_model_info(ltx).resolve_config(InferenceConfig(fps=8))
+    )
     decoding = {"decode_timestep": 0.05, "decode_noise_scale": 0.025}
     assert arguments == {"fps": 8, "output_type": "np"} | decoding
 

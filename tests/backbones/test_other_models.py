@@ -92,7 +92,7 @@ def test_defaults_match_the_official_settings(
     shift: float | None,
 ) -> None:
     """A shift of None keeps the shift of the saved scheduler, which is 3 here."""
-    config = published.complete(InferenceConfig())
+    config = published.resolve_config(InferenceConfig())
     assert (config.height, config.width, config.num_frames, config.fps) == size
     assert config.num_inference_steps == steps
     assert (config.guidance_scale, published.defaults.guidance_2) == guidance
@@ -111,7 +111,7 @@ def test_the_flow_shift_of_wan_2_1_14b_depends_on_the_size(index: dict[str, Any]
     wan = model(index, LARGE)
 
     def shift(**options: Any) -> float | None:
-        return wan.complete(InferenceConfig(**options)).flow_shift
+        return wan.resolve_config(InferenceConfig(**options)).flow_shift
 
     assert shift(height=720, width=1280) == shift(height=1280, width=720) == 5.0
     assert shift(height=832, width=480) is None
@@ -128,7 +128,9 @@ def test_the_flow_shift_of_wan_2_1_14b_depends_on_the_size(index: dict[str, Any]
 )
 def test_custom_scheduler_shift_is_kept(scheduler: dict[str, Any]) -> None:
     """The converter always writes 3, so any other value was set for a fine-tuned model."""
-    assert model(WAN, LARGE, scheduler).complete(InferenceConfig(height=720)).flow_shift is None
+    assert (
+        model(WAN, LARGE, scheduler).resolve_config(InferenceConfig(height=720)).flow_shift is None
+    )
 
 
 def latents(pipeline: Any, prompt: str = "a car", **options: Any) -> Tensor:
@@ -179,7 +181,7 @@ def test_another_scheduler_keeps_the_shift(name: str) -> None:
     assert (scheduler.sigmas - 5 / 6).abs().min() < 0.01
     pipeline = WanMotionPipeline(**wan_components() | {"scheduler": scheduler})
     assert latents(pipeline, motion_prompt="rises").isfinite().all()
-    assert get_model_info(pipeline).complete(InferenceConfig()).flow_shift is None
+    assert get_model_info(pipeline).resolve_config(InferenceConfig()).flow_shift is None
 
 
 @pytest.mark.parametrize("shift", [0.0, -1.0, float("nan"), float("inf")])
@@ -196,7 +198,7 @@ def test_ltx_video_rejects_flow_shift() -> None:
     ):
         latents(pipeline, flow_shift=3.0)
     with pytest.raises(ConfigError, match=r"ltx does not support `flow_shift`.* a Wan model"):
-        get_model_info(pipeline).complete(InferenceConfig(model="ltx", flow_shift=3.0))
+        get_model_info(pipeline).resolve_config(InferenceConfig(model="ltx", flow_shift=3.0))
 
 
 @pytest.fixture(scope="module")
@@ -260,12 +262,12 @@ def test_web_ui_has_a_flow_shift_field(folder: Path, tmp_path: Path) -> None:
         values = limits.values(flow_shift=value, scheduler="unipc")
         request = limits.read_form("generate", "a car", "", *values)
         pipeline = session._pipeline
-        config = get_model_info(pipeline).complete(request.config(base, 1.0))
+        config = get_model_info(pipeline).resolve_config(request.config(base, 1.0))
         assert (
             config.flow_shift == get_pipeline_arguments(pipeline, config).get("flow_shift") == shift
         )
-        assert words in request.command(base)
-        assert ("--flow-shift" in request.command(base)) == bool(words)
+        assert words in request.format_command(base)
+        assert ("--flow-shift" in request.format_command(base)) == bool(words)
 
 
 def test_cached_wan_2_1_i2v_loads_offline(tmp_path: Path) -> None:

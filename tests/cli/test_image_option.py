@@ -63,7 +63,7 @@ def test_video_size_follows_the_image(
     model, image = resolve(str(folder / "wan")), str(folder / "photos/wide.png")
     config = InferenceConfig(image=image, **given)
     jobs = make_jobs([("1", "a cat")], 1, 0, config)
-    (job,) = attach_image_metadata(jobs, model, config, model.complete(config))
+    (job,) = attach_image_metadata(jobs, model, config, model.resolve_config(config))
     assert job.size == size
     assert (cut in caplog.text) if cut else not caplog.text
 

@@ -109,11 +109,11 @@ class EntryPoints:
         return values[0]
 
     def page(self, text: str) -> Any:
-        limits = FormSpec.of(self.pipeline, InferenceConfig())
+        limits = FormSpec.from_pipeline(self.pipeline, InferenceConfig())
         values = limits.values(num_frames=8, fps=4)
         request = limits.read_form("decompose", PROMPT, text, *values)
         config = request.config(InferenceConfig(), 1.0)
-        return received(config, make_jobs([("1", *request.texts)], 1, 0, config)[0])
+        return received(config, make_jobs([("1", *request.prompt_texts)], 1, 0, config)[0])
 
     def python(self, text: str) -> Any:
         self.pipeline.encode_prompt(PROMPT, text, num_frames=8, fps=4)
@@ -361,10 +361,10 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def limits(tiny_pipeline: DemoPipeline) -> FormSpec:
-    return FormSpec.of(tiny_pipeline, InferenceConfig())
+    return FormSpec.from_pipeline(tiny_pipeline, InferenceConfig())
 
 
-SHORT_CLIP = "past the end of the video|shorter than one frame|contains a tag"
+SHORT_CLIP = "past the end of the video|shorter than one frame|contains an HTML-like tag"
 """Errors that occur only in the web UI, whose test model generates 8 frames."""
 
 

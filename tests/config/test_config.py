@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from demo_t2v.config import ConfigError, InferenceConfig, StrictConfig, canonicalize_keys, load
-from demo_t2v.config.inference import InferDataset, flag, inference_options
+from demo_t2v.config.inference import InferDataset, get_flag, inference_options
 from demo_t2v.core.errors import UserError
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.recipe.config import Recipe
@@ -427,7 +427,7 @@ def test_quoted_off_values_are_literal(tmp_path: Path) -> None:
 
 def test_flag_names_work_as_config_keys(tmp_path: Path) -> None:
     for key in inference_options():
-        for name in (flag(key)[2:], flag(key)[2:].replace("-", "_")):
+        for name in (get_flag(key)[2:], get_flag(key)[2:].replace("-", "_")):
             assert canonicalize_keys({name: 1}, InferenceConfig) == ({key: 1}, {key: name})
     text = "steps: 4\nframes: 8\nguidance: 5\nrepeat: 2\nprompts: a.csv\nprompt: a frog\n"
     config = load(InferenceConfig, write(tmp_path, text + "infer_dataset: {type: csv}\n"))

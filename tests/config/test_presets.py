@@ -37,12 +37,12 @@ MODEL = model()
 def test_presets_are_relative_to_the_model_defaults(
     preset: PresetName | None, steps: int, scheduler: str | None, interval: tuple[float, float]
 ) -> None:
-    complete = MODEL.complete(InferenceConfig(preset=preset))
+    complete = MODEL.resolve_config(InferenceConfig(preset=preset))
     assert complete.num_inference_steps == steps
     assert complete.scheduler == scheduler
     assert complete.guidance_interval == interval
     assert complete.guidance_scale == 9.0
-    assert MODEL.complete(complete) == complete
+    assert MODEL.resolve_config(complete) == complete
 
 
 @pytest.mark.parametrize("preset", ["fast", "balanced", "best"])
@@ -59,21 +59,21 @@ def test_presets_are_relative_to_the_model_defaults(
 def test_presets_conflict_with_the_options_they_set(preset: str, key: str, value: object) -> None:
     config = InferenceConfig.model_validate({"preset": preset, key: value})
     with pytest.raises(ConfigError, match=f"^The preset `{preset}` already sets `{key}`"):
-        MODEL.complete(config)
+        MODEL.resolve_config(config)
 
 
 def test_presets_for_few_step_models() -> None:
     one_step = model(num_inference_steps=1)
-    assert one_step.complete(InferenceConfig(preset="fast")).num_inference_steps == 1
+    assert one_step.resolve_config(InferenceConfig(preset="fast")).num_inference_steps == 1
     unguided = model(num_inference_steps=4, guidance_scale=1.0)
     distilled = replace(unguided, base=Path("base"))
     for preset, steps in (("fast", 2), ("best", 8)):
         config = InferenceConfig.model_validate({"preset": preset})
-        resolved = unguided.complete(config)
+        resolved = unguided.resolve_config(config)
         assert (resolved.num_inference_steps, resolved.scheduler) == (steps, None)
         with pytest.raises(ConfigError, match=f"distilled for 4 steps .* --preset {preset}"):
-            distilled.complete(config)
-    assert distilled.complete(InferenceConfig(preset="balanced")).num_inference_steps == 4
+            distilled.resolve_config(config)
+    assert distilled.resolve_config(InferenceConfig(preset="balanced")).num_inference_steps == 4
 
 
 def test_manifest_records_the_values_of_the_preset(tmp_path: Path, tiny_folder: Path) -> None:

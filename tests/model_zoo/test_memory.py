@@ -200,7 +200,7 @@ def test_feature_cache_estimate_is_exact(
     features = [each for one in made[0]._passes.values() for _, each in one._history]
     config = InferenceConfig(cache=name, device="cpu", **options)
     model = resolve(str(tiny_folder))
-    request = build_batch_spec(model, model.complete(config), 1)
+    request = build_batch_spec(model, model.resolve_config(config), 1)
     with_cache, without = (
         estimate_activation_bytes(read_component_infos(tiny_folder), each, Plan(1))["unet"]
         for each in (request, replace(request, cached=0))
@@ -289,13 +289,15 @@ def test_formatted_size_round_trips(size: int) -> None:
 def test_plan_depends_on_the_limit_and_the_video_count(tiny_folder: Path) -> None:
     """The stride may exceed a short video, and the batch size may exceed the prompt count."""
     model = resolve(str(tiny_folder))
-    config = model.complete(InferenceConfig(device="cpu", decoder_bs=7))
+    config = model.resolve_config(InferenceConfig(device="cpu", decoder_bs=7))
     assert select_plan(model, config, 3) == (Plan(7), "")
     config = config.model_copy(update={"max_memory": 10**9, "offload": "model"})
     with pytest.raises(ConfigError, match="Remove `offload`"):
         select_plan(model, config, 3)
     given = {"num_frames": 2, "window_stride": 4, "resolution": (512, 512), "batch_size": 64}
-    config = model.complete(InferenceConfig(**given, device="cpu", decoder_bs=1, max_memory=10**9))
+    config = model.resolve_config(
+        InferenceConfig(**given, device="cpu", decoder_bs=1, max_memory=10**9)
+    )
     plan, line = select_plan(model, config, 1)
     assert plan == Plan(1)
     assert line.startswith("max_memory on cpu, float32: all components in memory, 1 frame decoded")
@@ -334,7 +336,7 @@ def test_info_prints_tables(tmp_path: Path) -> None:
 def test_low_device_memory_sets_max_memory(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The limit is not set if the user controls memory use or if no plan fits."""
     model = resolve(str(place / "model"))
-    config = model.complete(InferenceConfig(device="cpu"))
+    config = model.resolve_config(InferenceConfig(device="cpu"))
     networks, request = read_component_infos(model.folder), build_batch_spec(model, config, 3)
     whole, *_, least = (
         estimate_peak_memory(networks, request, plan, "cpu") for plan in iter_plans(16, "cpu")

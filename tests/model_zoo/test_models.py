@@ -82,7 +82,7 @@ def test_invalid_size_is_rejected_before_loading_weights(tmp_path: Path, tiny_fo
 
 def test_resolved_config_is_not_resolved_again(tiny_folder: Path) -> None:
     model = resolve(str(tiny_folder))
-    complete = model.complete(InferenceConfig(num_frames=3))
+    complete = model.resolve_config(InferenceConfig(num_frames=3))
     assert (complete.num_frames, complete.height, complete.negative_prompt) == (3, 32, "")
     changed_size = complete.model_copy(update={"height": 64})
-    assert model.complete(changed_size) is changed_size
+    assert model.resolve_config(changed_size) is changed_size

@@ -443,7 +443,7 @@ def test_requests_are_queued_and_rejected_when_the_queue_is_full(visitor, steps)
 def test_invalid_input_shows_an_error(visitor, tmp_path):
     visitor.panel.locator("video:visible").first.evaluate("video => video.play()")
     visitor.request("<img src=x onerror=alert(1)>")
-    expect(visitor.panel.get_by_role("alert")).to_contain_text("contains a tag")
+    expect(visitor.panel.get_by_role("alert")).to_contain_text("contains an HTML-like tag")
     assert visitor.page.locator("img[src='x']").count() == 0
     wait_for_playback(visitor)  # the previous video resumes
     visitor.page.get_by_label("Seed", exact=True).fill("-5")

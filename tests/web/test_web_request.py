@@ -32,7 +32,7 @@ from helpers import in_process
 
 @pytest.fixture(scope="module")
 def limits(tiny_pipeline):
-    return FormSpec.of(tiny_pipeline, InferenceConfig())
+    return FormSpec.from_pipeline(tiny_pipeline, InferenceConfig())
 
 
 OPTIONS = dict(zip(SETTINGS, (7, 2, 3, 4, 32, 32, 8, 2.5), strict=True))
@@ -50,15 +50,19 @@ def test_a_form_becomes_a_request(limits):
     form = limits.values(seed=7.0, repeat_times=2, motion_strength=0.5, motion_crossfade=0)
     request = limits.read_form("decompose", "  a car <3\nfalls > 2 ", "spins", *form)
     assert (request.prompt, request.motion_prompt) == ("a car <3 falls > 2", "spins")
-    assert request.handles == {
+    assert request.changed_motion_controls == {
         "motion_strength": 0.5
     }  # controls at their initial value are omitted
     assert request.strengths == [0.5]
     assert (request.seed, request.options["repeat_times"]) == (7, 1)
     assert isinstance(request.seed, int)
-    assert limits.read_form("decompose", *limits.form(request)) == request
+    assert limits.read_form("decompose", *limits.to_form_values(request)) == request
     plain = limits.read_form("generate", "a car falls", "spins", *form)
-    assert (plain.motion_prompt, plain.handles, plain.options["repeat_times"]) == ("", {}, 2)
+    assert (plain.motion_prompt, plain.changed_motion_controls, plain.options["repeat_times"]) == (
+        "",
+        {},
+        2,
+    )
     assert limits.read_form("compare", "a car", "", *form).strengths == [0.0, 1.0]
 
 
@@ -68,41 +72,44 @@ def test_empty_seed_is_randomized_per_request(limits, tiny_pipeline):
         seeds = {limits.read_form("generate", "a car", "", *values).seed for _ in range(3)}
         assert len(seeds) == 3
         assert all(0 <= seed < 2**32 for seed in seeds)
-    given = FormSpec.of(tiny_pipeline, InferenceConfig(seed=0))
+    given = FormSpec.from_pipeline(tiny_pipeline, InferenceConfig(seed=0))
     assert given.read_form("generate", "a car", "", *given.values()).seed == 0
 
 
 def test_unchanged_motion_controls_keep_the_config_defaults(limits):
-    assert set(limits.handles) <= set(inference_options())
+    assert set(limits.motion_control_names) <= set(inference_options())
     base = InferenceConfig()
     untouched = limits.read_form("decompose", "a car", "", *limits.values(guidance_scale=5.0))
     config = untouched.config(base, 1.0)
-    assert {name: getattr(config, name) for name in limits.handles} == {
-        name: getattr(base, name) for name in limits.handles
+    assert {name: getattr(config, name) for name in limits.motion_control_names} == {
+        name: getattr(base, name) for name in limits.motion_control_names
     }
     moved = limits.read_form("decompose", "a car", "", *limits.values(content_guidance_scale=0.5))
     assert moved.config(base, 1.0).content_guidance_scale == 0.5
-    assert "--content-guidance 0.5" in moved.command(base)
+    assert "--content-guidance 0.5" in moved.format_command(base)
     # A control at its initial value still applies if it differs from the guidance scale.
     start = limits.fields["content_guidance_scale"].start
     values = limits.values(guidance_scale=5.0, content_guidance_scale=start)
     kept = limits.read_form("decompose", "a car", "", *values)
     assert kept.config(base, 1.0).guidance["content_guidance_scale"] == start
-    assert limits.read_form("decompose", *limits.form(kept)) == kept
+    assert limits.read_form("decompose", *limits.to_form_values(kept)) == kept
 
 
 def test_speed_range_matches_the_calibration(tiny_pipeline, monkeypatch):
-    assert "speed" not in FormSpec.of(tiny_pipeline, InferenceConfig()).handles
+    assert (
+        "speed"
+        not in FormSpec.from_pipeline(tiny_pipeline, InferenceConfig()).changed_motion_controls
+    )
     words = SpeedAdverbs("slowly", "quickly", ())
     factors = (0.68, 1.0, 1.42)
     calibration = SpeedCalibration(words, (-1.0, 0.0, 1.0), (0.01, 0.02, 0.03), factors)
     monkeypatch.setattr(tiny_pipeline, "speed_calibration", calibration)
-    limits = FormSpec.of(tiny_pipeline, InferenceConfig())
+    limits = FormSpec.from_pipeline(tiny_pipeline, InferenceConfig())
     bound = limits.fields["speed"]
     assert (bound.low, bound.start, bound.high) == pytest.approx((0.7, 1.0, 1.4))
     request = limits.read_form("decompose", "a car", "", *limits.values(speed=1.2))
     assert request.config(InferenceConfig(), 1.0).speed == "1.2x"
-    assert shlex.split(request.command(InferenceConfig()))[-1] == "--speed=1.2x"
+    assert shlex.split(request.format_command(InferenceConfig()))[-1] == "--speed=1.2x"
 
 
 @pytest.mark.parametrize(
@@ -111,7 +118,7 @@ def test_speed_range_matches_the_calibration(tiny_pipeline, monkeypatch):
         ({"prompt": " \n "}, "Enter a prompt"),
         ({"prompt": None}, "Enter a prompt"),
         ({"prompt": "x" * 301}, "The prompt is longer than 300 characters"),
-        ({"prompt": "a car <IMG src=x>"}, "The prompt contains a tag"),
+        ({"prompt": "a car <IMG src=x>"}, "The prompt contains an HTML-like tag"),
         ({"prompt": "a \x00 car"}, "The prompt contains unprintable"),
         ({"prompt": "a \ud800 car"}, "The prompt contains unprintable"),
         ({"num_inference_steps": 0}, "Steps must be between 1 and 100"),
@@ -131,8 +138,11 @@ def test_speed_range_matches_the_calibration(tiny_pipeline, monkeypatch):
         ),
         ({"guidance_interval": "0-nan"}, "Guidance interval: "),
         ({"guidance_interval": "0-2\n"}, "Guidance interval: "),
-        ({"prompt": "a car <hop>"}, "The prompt contains a tag"),  # a loaded motion token
-        ({"motion": "<hop> <b>spins"}, "The motion prompt contains a tag"),
+        (
+            {"prompt": "a car <hop>"},
+            "The prompt contains an HTML-like tag",
+        ),  # a loaded motion token
+        ({"motion": "<hop> <b>spins"}, "The motion prompt contains an HTML-like tag"),
         ({"motion": "1: rises; 2: falls"}, "Invalid timeline: it begins at frame 1."),
         (
             {"motion": "0: rises; 4: falls"},
@@ -144,8 +154,11 @@ def test_speed_range_matches_the_calibration(tiny_pipeline, monkeypatch):
         ({"motions": " \n "}, "Enter 1 to 3 motion prompts, one per line (got 0)"),
         ({"prompt": "a\nb\nc\nd", "motions": "falls"}, "Enter 1 to 3 content prompts"),
         ({"prompt": "a\n" + "x" * 301, "motions": "falls"}, "The content prompt 2 is longer than"),
-        ({"prompt": "a car <hop>", "motions": "falls"}, "The content prompt 1 contains a tag"),
-        ({"motions": "falls\n<b>spins"}, "The motion prompt 2 contains a tag"),
+        (
+            {"prompt": "a car <hop>", "motions": "falls"},
+            "The content prompt 1 contains an HTML-like tag",
+        ),
+        ({"motions": "falls\n<b>spins"}, "The motion prompt 2 contains an HTML-like tag"),
         ({"motions": "falls\n0: falls; 4: rises"}, "Motion prompt 2: Invalid timeline: frame 4"),
         ({"motions": "falls:x + rises:1"}, "Motion prompt 1: Invalid blend"),
     ],
@@ -176,26 +189,26 @@ def test_advanced_settings_apply_to_all_tabs(limits):
         assert request.options.items() >= settings.items()
         config = request.config(base, 1.0)
         assert {key: getattr(config, key) for key in settings} == settings
-        assert limits.read_form(tab, *limits.form(request)) == request
-        for line in request.command(base).splitlines():
+        assert limits.read_form(tab, *limits.to_form_values(request)) == request
+        for line in request.format_command(base).splitlines():
             words = "--scheduler=ddim --guidance-interval=0.25-1 --cache=deep --cache-interval 3"
             assert words in line
 
 
 def test_server_options_set_the_initial_values(tiny_pipeline):
     base = InferenceConfig(scheduler="ddim", cache="deep", cache_interval=12)
-    limits = FormSpec.of(tiny_pipeline, base)
+    limits = FormSpec.from_pipeline(tiny_pipeline, base)
     shown = dict(zip(limits.fields, limits.values(), strict=True))
     assert (shown["scheduler"], shown["cache"], shown["cache_interval"]) == ("ddim", "deep", 12)
     unchanged = limits.read_form("generate", "a car", "", *limits.values())
     assert set(unchanged.options) == set(SETTINGS)
-    assert "--scheduler=ddim --cache=deep --cache-interval 12" in unchanged.command(base)
+    assert "--scheduler=ddim --cache=deep --cache-interval 12" in unchanged.format_command(base)
     values = limits.values(scheduler=None, cache=None)
     without = limits.read_form("generate", "a car", "", *values)
     assert without.config(base, 1.0).scheduler is None
     assert without.config(base, 1.0).cache is None
-    assert "--scheduler" not in without.command(base)
-    assert "--cache=" not in without.command(base)
+    assert "--scheduler" not in without.format_command(base)
+    assert "--cache=" not in without.format_command(base)
 
 
 @pytest.mark.parametrize("preset", PRESETS)
@@ -204,24 +217,24 @@ def test_presets_match_the_cli(limits, tiny_folder, preset):
     values |= zip(SAMPLING, limits.preset_values(preset), strict=True)
     request = limits.read_form("generate", "a car", "", *values.values())
     model = resolve(str(tiny_folder))
-    expected = model.complete(InferenceConfig(preset=preset))
-    assert model.complete(request.config(InferenceConfig(), 1.0)) == expected.model_copy(
+    expected = model.resolve_config(InferenceConfig(preset=preset))
+    assert model.resolve_config(request.config(InferenceConfig(), 1.0)) == expected.model_copy(
         update={"seed": request.seed}
     )
-    assert limits.preset(*limits.preset_values(preset)) == preset
+    assert limits.find_preset(*limits.preset_values(preset)) == preset
 
 
 def test_custom_settings_match_no_preset(limits):
     steps, *others = limits.preset_values("fast")
-    assert limits.preset(steps + 1, *others) is None
-    assert limits.preset(steps, "ddim", "0.") is None
+    assert limits.find_preset(steps + 1, *others) is None
+    assert limits.find_preset(steps, "ddim", "0.") is None
 
 
 def test_a_model_without_guidance_has_no_presets(tiny_pipeline, monkeypatch):
     config = tiny_pipeline.config
     without = type(config)({**config, "guidance_scale": 1.0})
     monkeypatch.setattr(tiny_pipeline, "_internal_dict", without)
-    assert FormSpec.of(tiny_pipeline, InferenceConfig()).presets == {}
+    assert FormSpec.from_pipeline(tiny_pipeline, InferenceConfig()).presets == {}
 
 
 def test_loaded_motion_tokens_are_not_rejected_as_tags(limits):
@@ -229,8 +242,8 @@ def test_loaded_motion_tokens_are_not_rejected_as_tags(limits):
     request = limits.read_form("decompose", "a car", "it <hop>", *limits.values(), **words)
     assert request.motion_prompt == "it <hop>"
     base = InferenceConfig(motion_word=("hop.safetensors",))
-    assert "'--motion-prompt=it <hop>'" in request.command(base)
-    assert request.command(base).endswith("--motion-word=hop.safetensors")
+    assert "'--motion-prompt=it <hop>'" in request.format_command(base)
+    assert request.format_command(base).endswith("--motion-word=hop.safetensors")
 
 
 def test_ignored_start_frame_triggers_a_warning(limits):
@@ -247,27 +260,27 @@ def test_grid_reads_one_prompt_per_line(limits):
         [("1", "a frog"), ("2", "-a = b car")],
         [("1", "0: rises; 0.25s: falls"), ("2", "rises:0.5 + falls:0.5")],
     )
-    assert (request.options["repeat_times"], request.handles) == (1, {})
-    assert limits.read_form("grid", *limits.form(request)) == request
-    assert "--content= -a = b car" in shlex.split(request.command(InferenceConfig()))
+    assert (request.options["repeat_times"], request.changed_motion_controls) == (1, {})
+    assert limits.read_form("grid", *limits.to_form_values(request)) == request
+    assert "--content= -a = b car" in shlex.split(request.format_command(InferenceConfig()))
 
 
 def test_command_includes_the_model_and_non_default_options():
     """The session tests also run the commands of every tab."""
-    line = REQUEST.command(InferenceConfig())
+    line = REQUEST.format_command(InferenceConfig())
     assert line == (
         "demo-t2v generate 'a car falls' --model=sprites --seed 7 --repeat 2 --steps 3 "
         "--frames 4 --width 32 --height 32 --fps 8 --guidance 2.5"
     )
     base = InferenceConfig(model="a b", lora="x.safetensors", dtype="bfloat16")
     line = line.replace("--model=sprites", "'--model=a b'")
-    assert REQUEST.command(base) == f"{line} --lora=x.safetensors --dtype=bfloat16"
+    assert REQUEST.format_command(base) == f"{line} --lora=x.safetensors --dtype=bfloat16"
 
 
 def test_command_includes_the_uploaded_image_name():
     """The command uses the uploaded file's name, not its path on the server."""
     request = replace(REQUEST, options=OPTIONS | {"image": "/tmp/gradio/4f/my frog.png"})
-    words = shlex.split(request.command(InferenceConfig()))
+    words = shlex.split(request.format_command(InferenceConfig()))
     assert any(word.endswith("my frog.png") for word in words)
     assert not any("/" in word for word in words)
 
@@ -311,14 +324,18 @@ def test_prompts_survive_shell_and_cli_parsing(limits, tmp_path, monkeypatch):
     requests = [
         replace(limits.read_form(*form, *limits.values(seed=7)), options=few) for form in forms
     ]
-    commands = [request.command(InferenceConfig()) for request in requests]
+    commands = [request.format_command(InferenceConfig()) for request in requests]
     for request, command, words in zip(
         requests, commands, parse_with_shell(commands, tmp_path), strict=True
     ):
         assert escape_control_characters(command) == command
         done = in_process.run(tmp_path, *words)
         assert done.stderr == "demo-t2v: enough\n", command
-        jobs = request.grid.jobs(7) if request.grid else make_jobs([("1", *request.texts)], 1, 7)
+        jobs = (
+            request.grid.jobs(7)
+            if request.grid
+            else make_jobs([("1", *request.prompt_texts)], 1, 7)
+        )
         assert read.pop() == jobs
 
 

@@ -116,7 +116,13 @@ MEMBERS: Final[Mapping[str, Mapping[str, str]]] = {
         "unload_motion_words": "unload_motion_tokens",
     },
     "model_zoo.convert.files.OfficialFiles": {"of": "from_unet_file"},
-    "model_zoo.model.ModelInfo": {"kind": "pipeline_class_name"},
+    "model_zoo.model.ModelInfo": {
+        "complete": "resolve_config",
+        "kind": "pipeline_class_name",
+        "lacking": "unsupported_options",
+        "side_step": "size_multiple",
+        "takes_image": "accepts_image",
+    },
     "models.attention.Attention": {"with_map": "forward_with_attention_map"},
     "models.blocks.LayerSizes": {"transformer": "build_transformer"},
     "models.text.TextConditioner": {
@@ -177,8 +183,17 @@ MEMBERS: Final[Mapping[str, Mapping[str, str]]] = {
         "leave": "on_page_close",
     },
     "web.request.FormSpec": {
+        "form": "to_form_values",
+        "handles": "motion_control_names",
+        "of": "from_pipeline",
         "picture_size": "compute_video_size",
+        "preset": "find_preset",
         "preset_of": "find_request_preset",
+    },
+    "web.request.GenerationRequest": {
+        "command": "format_command",
+        "handles": "changed_motion_controls",
+        "texts": "prompt_texts",
     },
     "web.results_panel.ResultsPanel": {
         "example": "show_example",

@@ -26,7 +26,7 @@ from demo_t2v.cli.events import events_on_stderr
 from demo_t2v.cli.flag_names import normalize_flag
 from demo_t2v.cli.help import format_help
 from demo_t2v.cli.terminal import limit_repeated_warnings, one_line_errors, protect_standard_streams
-from demo_t2v.config.inference import flag, inference_options
+from demo_t2v.config.inference import get_flag, inference_options
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import exit_process
 from demo_t2v.core.messages import quoted
@@ -162,7 +162,7 @@ def _expand_home(arg: str) -> str:
     if not (name.startswith("--") and (value == "~" or value.startswith("~/"))):
         return arg
     # The config expands its own path options, and prompts must stay as typed.
-    if name in ("--prompt", *map(flag, inference_options())):
+    if name in ("--prompt", *map(get_flag, inference_options())):
         return arg
     return f"{name}{equals}{Path(value).expanduser()}"
 

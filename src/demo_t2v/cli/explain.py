@@ -23,7 +23,7 @@ from demo_t2v.inference.default_model import (
     get_built_in_model_option,
     substitute_prompt,
 )
-from demo_t2v.inference.jobs import check_prompt, make_jobs, motion_text
+from demo_t2v.inference.jobs import check_prompt, join_motion_options, make_jobs
 from demo_t2v.inference.routing import find_video_model
 from demo_t2v.inference.workload import check_speed
 from demo_t2v.model_zoo.resolve import resolve
@@ -67,7 +67,7 @@ def explain(
     if "model" not in requested.model_fields_set:
         requested, text, against = _choose_model_and_prompts(requested, text, against, video)
     model = resolve(requested.model, demo_only=True)
-    config = model.complete(requested)
+    config = model.resolve_config(requested)
     jobs = make_jobs([("1", text)], 1, config.seed, config)
     job = convert_speed_to_adverb(jobs, model, config)[0].effective
     check_speed([job], model)
@@ -97,7 +97,7 @@ def _choose_model_and_prompts(
     config: InferenceConfig, prompt: str, against: str | None, video: Path | None
 ) -> tuple[InferenceConfig, str, str | None]:
     """Choose a built-in model, and adapt the config and both prompts to that model."""
-    motion = motion_text(config.motion, config.motion_prompt)
+    motion = join_motion_options(config.motion, config.motion_prompt)
     model = (
         choose_base_model(config)
         or (find_video_model(video) if video else None)

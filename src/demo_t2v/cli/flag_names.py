@@ -7,7 +7,7 @@ from functools import cache
 from typing import Final
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import flag, inference_options
+from demo_t2v.config.inference import get_flag, inference_options
 from demo_t2v.config.schema import build_key_map
 
 _THIRD_PARTY_FLAGS: Final = {
@@ -33,7 +33,7 @@ def _build_flag_aliases() -> Mapping[str, str]:
     """Map alternative flag names to canonical ones."""
     options = inference_options()
     flags = {
-        name.rpartition(".")[2].replace("_", "-"): flag(keys[0]).removeprefix("--")
+        name.rpartition(".")[2].replace("_", "-"): get_flag(keys[0]).removeprefix("--")
         for name, keys in build_key_map(InferenceConfig).items()
         if len(keys) == 1 and keys[0] in options
     }

@@ -57,7 +57,7 @@ def _build_report(model: ModelInfo, config: InferenceConfig) -> dict[str, Any]:
     """Build a JSON-serializable report. Sizes are in bytes."""
     vocabulary = Vocabulary.read(model.components)
     networks = describe_networks(model)
-    request = build_batch_spec(model, model.complete(config), config.batch_size)
+    request = build_batch_spec(model, model.resolve_config(config), config.batch_size)
     device, dtype = resolve_device(config.device, config.dtype)
     name, memory = get_name_and_memory(device)
     peaks = [

@@ -17,7 +17,7 @@ import typer
 from demo_t2v.cli.terminal import limit_repeated_warnings, one_line_errors, progress
 from demo_t2v.cli.videos import generate_videos, is_override, read_settings
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import flag, inference_options
+from demo_t2v.config.inference import get_flag, inference_options
 from demo_t2v.config.schema import resembles_key
 from demo_t2v.core.errors import UserError
 
@@ -88,7 +88,7 @@ def _generate(
 ) -> None:
     """Generate the videos, adding any options that differ from `first` to their file names."""
     label = "-".join(
-        f"{flag(key).removeprefix('--')}-{getattr(settings, key)}"
+        f"{get_flag(key).removeprefix('--')}-{getattr(settings, key)}"
         for key, (_, option) in inference_options().items()
         if (option.shapes_video or key in _INDIRECT_OPTIONS) and key not in _OPTIONS_IN_FILE_NAMES
         if getattr(settings, key) != getattr(initial, key)

@@ -28,9 +28,9 @@ from demo_t2v.config.values import (
     as_list,
     check_device,
     check_motion,
-    motion_text,
     parse_size,
     resolve_seed,
+    serialize_motion_prompt,
     split_motion_entries,
 )
 
@@ -303,7 +303,11 @@ class InferenceConfig(StrictConfig):
         ),
     ] = None
     motion_prompt: Annotated[
-        Annotated[str, Field(max_length=MAX_MOTION_PROMPT_LENGTH), BeforeValidator(motion_text)]
+        Annotated[
+            str,
+            Field(max_length=MAX_MOTION_PROMPT_LENGTH),
+            BeforeValidator(serialize_motion_prompt),
+        ]
         | None,
         Option(
             "Motion prompt or timeline.",
@@ -516,7 +520,7 @@ class InferenceConfig(StrictConfig):
             values = getattr(self, key)
             if count and isinstance(values, tuple) and len(values) != count:
                 raise ValueError(
-                    f"Expected one {flag(key)} per --lora, but got {len(values)} for {count}."
+                    f"Expected one {get_flag(key)} per --lora, but got {len(values)} for {count}."
                 )
         return self
 
@@ -544,8 +548,8 @@ class InferenceConfig(StrictConfig):
 class ResolvedConfig(InferenceConfig):
     """An `InferenceConfig` with the model's defaults filled in.
 
-    Created by `ModelInfo.complete`. `flow_shift` may still be None, in which case the scheduler
-    keeps its configured shift.
+    Created by `ModelInfo.resolve_config`. `flow_shift` may still be None, in which case the
+    scheduler keeps its configured shift.
     """
 
     if TYPE_CHECKING:
@@ -573,16 +577,16 @@ def inference_options() -> dict[str, tuple[FieldInfo, Option]]:
     return schema_options(InferenceConfig)
 
 
-def flag(key: str) -> str:
+def get_flag(key: str) -> str:
     """Return the CLI flag of an option, such as `--steps` for `num_inference_steps`."""
     _, option = inference_options()[key]
     return f"--{option.flag or key.replace('_', '-')}"
 
 
-def label(key: str) -> str:
+def get_label(key: str) -> str:
     """Return the web UI label of an option, such as `Steps` for `num_inference_steps`."""
     _, option = inference_options()[key]
-    return option.label or flag(key).removeprefix("--").replace("-", " ").capitalize()
+    return option.label or get_flag(key).removeprefix("--").replace("-", " ").capitalize()
 
 
 def get_video_settings(config: InferenceConfig) -> dict[str, Any]:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from demo_t2v.config.field_types import ConfigError, none_if_off, resolve_scalars
-from demo_t2v.config.schema import assign
+from demo_t2v.config.schema import set_dotted_key
 from demo_t2v.core.launch import world_size
 from demo_t2v.core.text_files import read_json
 
@@ -154,7 +154,7 @@ def merge_overrides(
                 is_training and key in _STEP_COUNT_KEYS
             )
         if needs_translation:
-            assign(tree, key, value)
+            set_dotted_key(tree, key, value)
             del overrides[key]
     dataset = tree.get("train_dataset")
     kind = dataset.get("type") if isinstance(dataset, dict) else None
@@ -162,7 +162,7 @@ def merge_overrides(
         for key in [key for key in overrides if key.startswith("train_dataset.")]:
             name = key.split(".")[1]
             if name in tree["train_dataset"] or name not in _CUSTOM_DATASET_KEYS:
-                assign(tree, key, resolve_scalars(overrides.pop(key)))
+                set_dotted_key(tree, key, resolve_scalars(overrides.pop(key)))
 
 
 def _is_class_name(kind: Any) -> bool:

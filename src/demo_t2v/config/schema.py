@@ -179,7 +179,7 @@ def expand_dotted_keys(tree: dict[str, Any], source: str = "") -> dict[str, Any]
                 f"{where}{key} is set twice, under its config key and under its flag name. Remove "
                 "the duplicate."
             )
-        assign(tree, key, value)
+        set_dotted_key(tree, key, value)
     return tree
 
 
@@ -207,7 +207,7 @@ def accepts_raw_string(annotation: Any) -> bool:
     return not is_collection and any(map(accepts_raw_string, get_args(annotation)))
 
 
-def assign(tree: dict[str, Any], dotted: str, value: Any) -> None:
+def set_dotted_key(tree: dict[str, Any], dotted: str, value: Any) -> None:
     """Set `tree[a][b] = value` for the dotted key `a.b`."""
     *parents, last = dotted.split(".")
     for parent in parents:

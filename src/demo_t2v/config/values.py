@@ -61,7 +61,7 @@ def check_motion(texts: tuple[str, ...]) -> tuple[str, ...]:
     return texts
 
 
-def motion_text(value: Any) -> Any:
+def serialize_motion_prompt(value: Any) -> Any:
     """Serialize a motion prompt given as a dict or list to JSON. Other values pass through."""
     is_text = not isinstance(value, (dict, list, tuple))
     return value if is_text else json.dumps(value, ensure_ascii=False, default=str)
@@ -95,7 +95,7 @@ def split_motion_entries(value: Any) -> Any:
         texts = [text for pair in pairs for text in split_motion_entries(pair)]
         if texts and texts[0].startswith("0") and not re.search(r"[;|\[{\n]", "".join(texts)):
             return texts
-    return [motion_text(value)]
+    return [serialize_motion_prompt(value)]
 
 
 def _parse_interval(value: Any) -> Any:

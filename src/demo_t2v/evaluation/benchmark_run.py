@@ -77,7 +77,7 @@ class BenchmarkRun:
             config = select_default_model(config)
         model = resolve_for_config(config)
         defaults: InferenceConfig = load(InferenceConfig, None, (), fixed)
-        subject = _format_subject(*map(model.complete, (config, defaults)))
+        subject = _format_subject(*map(model.resolve_config, (config, defaults)))
         videos = folder / f"{slugify(subject, _NAME_LENGTH)}-{model.fingerprint[:8]}"
         config = config.model_copy(update={"out": str(videos)})
         rows = prompts if model.has_motion else [row.without_motion for row in prompts]

@@ -36,7 +36,7 @@ def attach_image_metadata(
     `complete`, unless `config` sets the height or width explicitly. Cropping is logged. Raises
     ConfigError if an image cannot be read, or if the model requires an image and a job has none.
     """
-    if not model.takes_image:
+    if not model.accepts_image:
         if any(job.image for job in jobs):
             log_once("Ignoring the `image` column because this model does not accept input images.")
         return [replace(job, image=None) if job.image else job for job in jobs]
@@ -51,7 +51,7 @@ def attach_image_metadata(
     @cache
     def read_metadata(image: str) -> dict[str, Any]:
         width, height = _load_image(image).size
-        size = _compute_video_size(width / height, model.side_step, config, complete)
+        size = _compute_video_size(width / height, model.size_multiple, config, complete)
         ratio = width * size[0] / (height * size[1])  # > 1 if the image is too wide
         if (fraction := 1 - min(ratio, 1 / ratio)) >= _CROP_WARNING_THRESHOLD:
             dimension = "width" if ratio > 1 else "height"

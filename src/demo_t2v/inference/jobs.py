@@ -220,7 +220,7 @@ def make_jobs(
     config = config or InferenceConfig()
     if config.motion and config.motion_prompt is not None:
         raise ConfigError("--motion and --motion-prompt cannot be combined. Remove one of them.")
-    default_motion = motion_text(config.motion, config.motion_prompt)
+    default_motion = join_motion_options(config.motion, config.motion_prompt)
     prompts = [*prompts]
     if len(prompts) * repeat > MAX_VIDEOS:
         raise UserError(
@@ -241,7 +241,7 @@ def make_jobs(
     return jobs
 
 
-def motion_text(motion: Sequence[str] | None, motion_prompt: str | None) -> str | None:
+def join_motion_options(motion: Sequence[str] | None, motion_prompt: str | None) -> str | None:
     """Combine the `motion` and `motion_prompt` options into one string."""
     if not motion:
         return motion_prompt

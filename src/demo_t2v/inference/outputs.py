@@ -47,7 +47,7 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.core.file_names import short_hash
 from demo_t2v.core.file_names import slugify as slugify
 from demo_t2v.core.messages import quoted
-from demo_t2v.inference.jobs import Job, motion_text
+from demo_t2v.inference.jobs import Job, join_motion_options
 from demo_t2v.inference.manifest import (
     MANIFEST,
     Manifest,
@@ -451,7 +451,7 @@ class OutputFolder:
 
 def _collect_conditioning(entry: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
     """Collect a video's prompts and image from its record, falling back to its settings."""
-    motion = motion_text(settings.get("motion"), settings.get("motion_prompt"))
+    motion = join_motion_options(settings.get("motion"), settings.get("motion_prompt"))
     return {
         "motion": entry.get("motion") or motion,
         "negative_prompt": entry.get("negative_prompt") or settings.get("negative_prompt"),

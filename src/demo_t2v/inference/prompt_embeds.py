@@ -14,7 +14,7 @@ from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
 from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.messages import quoted
 from demo_t2v.diffusion.guidance import make_guidance
-from demo_t2v.inference.jobs import Job, Texts, motion_text, split_batches
+from demo_t2v.inference.jobs import Job, Texts, join_motion_options, split_batches
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -91,7 +91,7 @@ def check_motion(
             if isinstance(motion, Timeline):
                 motion.latent_weights(latents, frames_per_latent, config.motion_crossfade)
         except (MotionPromptError, MotionTokenError) as error:
-            if job.motion == motion_text(config.motion, config.motion_prompt):
+            if job.motion == join_motion_options(config.motion, config.motion_prompt):
                 raise
             raise type(error)(f"id {quoted(job.id)}: {error}") from None
 

@@ -129,7 +129,7 @@ class Runner:
     """Local paths of conditioning images, keyed by `Job.image`, for images that were copied."""
 
     def __post_init__(self) -> None:
-        self.config = get_model_info(self.pipeline).complete(self.config)
+        self.config = get_model_info(self.pipeline).resolve_config(self.config)
         check_steps(self.pipeline, self.config)
 
     @classmethod
@@ -161,7 +161,7 @@ class Runner:
         plan = (plan or Plan(config.decode_chunk_size)).enable(config.vae_tiling, config.fp8)
         jobs = [job.effective for job in jobs]
         changes = {"decode_chunk_size": plan.decode_chunk_size}
-        complete = model.complete(config).model_copy(update=changes)
+        complete = model.resolve_config(config).model_copy(update=changes)
         if config.compile:
             from demo_t2v.core.build_tools import check_compiler
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 from demo_t2v.conditioning.speed import FILE as SPEED_FILE
 from demo_t2v.config import ConfigError, InferenceConfig
-from demo_t2v.config.inference import ResolvedConfig, flag, get_video_settings
+from demo_t2v.config.inference import ResolvedConfig, get_flag, get_video_settings
 from demo_t2v.core.atomic_io import digest
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.launch import is_launched, world_size
@@ -122,8 +122,8 @@ class Workload:
         _check_device(config)  # fail before downloading anything
         _warn_about_unused_options(config)
         model = resolve_for_config(config)
-        complete = model.complete(config)
-        if model.takes_image or any(job.image for job in jobs):
+        complete = model.resolve_config(config)
+        if model.accepts_image or any(job.image for job in jobs):
             from demo_t2v.inference.input_images import attach_image_metadata
 
             jobs = attach_image_metadata(jobs, model, config, complete)
@@ -267,7 +267,7 @@ class Workload:
         key = json.dumps([str(self.model.folder), self.model.fingerprint, plan.offload, fixed])
         if not plan.drop_text and (cached := self.loaded.get(key)) is not None:
             sizes = {"decode_chunk_size": plan.decode_chunk_size}
-            config = self.model.complete(config).model_copy(update=sizes)
+            config = self.model.resolve_config(config).model_copy(update=sizes)
             set_sampler(cached.pipeline, config.model_copy(update={"scheduler": None}))
             check_prompts(cached.pipeline, self.missing, config)
             return replace(cached, config=config)
@@ -381,7 +381,7 @@ def _warn_about_unused_options(config: InferenceConfig) -> None:
         ("workers", "--engine ray", config.engine == "ray"),
     ):
         if not is_set and getattr(config, key) != InferenceConfig.model_fields[key].default:
-            log_once(f"{flag(key)} has no effect without {other}.")
+            log_once(f"{get_flag(key)} has no effect without {other}.")
 
 
 def _cpu_fallback_warning(config: InferenceConfig) -> str:

@@ -18,7 +18,7 @@ import torch
 from diffusers.loaders import PeftAdapterMixin
 
 from demo_t2v.config import ConfigError, InferenceConfig
-from demo_t2v.config.inference import TRANSFORMERS, LoraOptions, flag
+from demo_t2v.config.inference import TRANSFORMERS, LoraOptions, get_flag
 from demo_t2v.core.extras import install_command
 from demo_t2v.core.messages import log_once
 from demo_t2v.loaders.file_sources import find_file
@@ -95,7 +95,7 @@ def _check_options(model: ModelInfo, config: InferenceConfig) -> None:
             if is_set:
                 raise ConfigError(
                     f"{model.name} has a single transformer, not a high-noise and a low-noise "
-                    f"expert. Remove {flag(key)} or use a Wan 2.2 A14B model."
+                    f"expert. Remove {get_flag(key)} or use a Wan 2.2 A14B model."
                 )
     elif config.loras and config.lora_expert is None:
         log_once(

@@ -141,7 +141,7 @@ class ModelInfo:
         return bool(self.denoiser.get("motion", True))
 
     @property
-    def lacking(self) -> Sequence[str]:
+    def unsupported_options(self) -> Sequence[str]:
         """The `InferenceConfig` options that the model does not support."""
         options = self.spec.unsupported_options
         return options if self.has_motion else (*options, "motion_strength")
@@ -152,7 +152,7 @@ class ModelInfo:
         return self.spec.schedulers
 
     @property
-    def side_step(self) -> int:
+    def size_multiple(self) -> int:
         """The number that the height and width in pixels must be divisible by."""
         return self.spec.size_multiple(self.denoiser, self.autoencoder)
 
@@ -167,7 +167,7 @@ class ModelInfo:
         return self.spec.requires_image
 
     @property
-    def takes_image(self) -> bool:
+    def accepts_image(self) -> bool:
         """True if the model accepts an input image."""
         return self.spec.supports_image(self.index)
 
@@ -191,7 +191,7 @@ class ModelInfo:
         """The model's speed calibration, if any. Raises SpeedError if the file is invalid."""
         return SpeedCalibration.read(self.components)
 
-    def complete(self, config: InferenceConfig) -> ResolvedConfig:
+    def resolve_config(self, config: InferenceConfig) -> ResolvedConfig:
         """Fill the unset options of `config` from its preset and the model's defaults.
 
         Logs a warning for options that have no effect.
@@ -203,7 +203,7 @@ class ModelInfo:
         if isinstance(config, ResolvedConfig):
             return config
         check_options(self.spec, config)
-        for key in self.lacking:
+        for key in self.unsupported_options:
             if getattr(config, key) != InferenceConfig.model_fields[key].default:
                 log_once(f"`{key}` has no effect with this model.")
         defaults, preset = self.defaults, self._resolve_preset(config)
@@ -269,8 +269,8 @@ class ModelInfo:
                 f"of: {names}."
             )
         for name, unit, first in (
-            ("height", self.side_step, 0),
-            ("width", self.side_step, 0),
+            ("height", self.size_multiple, 0),
+            ("width", self.size_multiple, 0),
             ("num_frames", self.frames_per_latent, 1),
         ):
             value = getattr(config, name)
@@ -358,7 +358,7 @@ def get_model_info(pipeline: Any) -> ModelInfo:
     return ModelInfo(pipeline.index, denoiser.config, pipeline.vae.config, scheduler=scheduler)
 
 
-def takes_image(index: Mapping[str, Any]) -> bool:
+def accepts_image(index: Mapping[str, Any]) -> bool:
     """Return True if the model with this index accepts an input image."""
     return get_spec(index).supports_image(index)
 

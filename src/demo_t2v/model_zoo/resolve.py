@@ -108,7 +108,7 @@ def resolve_for_config(config: InferenceConfig) -> ModelInfo:
     def inspect(folder: Path) -> None:
         if get_spec(read_json_object(folder / "model_index.json")).motion_pipeline is not None:
             model = ModelInfo.read(name, folder)
-            model.complete(config)
+            model.resolve_config(config)
             inspected[folder] = model.with_custom_weights(config)
 
     folder = _find_folder(

@@ -84,7 +84,7 @@ class Generation:
             folder=self.folder,
             videos=files,
             picture=self._write_figure([video.frames for video in videos]),
-            command=self.request.command(self.base),
+            command=self.request.format_command(self.base),
             seconds=time.monotonic() - started,
         )
         self._check_cancelled()
@@ -107,14 +107,16 @@ class Generation:
             return [(1.0, batch) for batch in split_batches(jobs, self.base.batch_size)]
         # Per-video seeds depend on the prompt id, and the CLI gives a single prompt the id 1.
         repeat = request.options["repeat_times"]
-        jobs = make_jobs([("1", *request.texts)], repeat, request.seed, self.config)
+        jobs = make_jobs([("1", *request.prompt_texts)], repeat, request.seed, self.config)
         return [(strength, jobs) for strength in request.strengths]
 
     def _generate_batch(
         self, jobs: Sequence[Job], strength: float, batch: int, batches: int
     ) -> Iterator[Video]:
         """Generate the videos of batch number `batch` out of `batches`."""
-        config = get_model_info(self.pipeline).complete(self.request.config(self.base, strength))
+        config = get_model_info(self.pipeline).resolve_config(
+            self.request.config(self.base, strength)
+        )
         runner = Runner(self.pipeline, config, max_pending=0)
         return runner.videos(jobs, on_step=partial(self._after_step, batch, batches))
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from demo_t2v.config.inference import label
+from demo_t2v.config.inference import get_label
 from demo_t2v.core.messages import escape_control_characters
 from demo_t2v.web.request import GenerationRequest
 
@@ -55,7 +55,10 @@ class GenerationResult:
             parts.append("attention maps")
         elif request.tab in ("decompose", "grid"):
             parts += [f"“{request.motion_prompt}”"] if request.motion_prompt else []
-            parts += [f"{label(name).lower()} {value:g}" for name, value in request.handles.items()]
+            parts += [
+                f"{get_label(name).lower()} {value:g}"
+                for name, value in request.changed_motion_controls.items()
+            ]
         return escape_control_characters(" · ".join(parts).replace("\n", " / "))
 
 

@@ -10,7 +10,7 @@ import gradio as gr
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import PRESETS, inference_options, label
+from demo_t2v.config.inference import PRESETS, get_label, inference_options
 from demo_t2v.core.messages import escape_html
 from demo_t2v.inference.default_model import FALLBACK_MODEL
 from demo_t2v.loaders.model_folder import BUILT_IN
@@ -35,7 +35,7 @@ from demo_t2v.web.request import (
     TABS,
     FormSpec,
     Tab,
-    option_key,
+    get_option_key,
 )
 from demo_t2v.web.results_panel import ResultsPanel
 from demo_t2v.web.routing import AUTO
@@ -121,7 +121,7 @@ class PageLayout:
                 self.preset = _create_preset_selector(limits)
                 self.settings, self.last_seed = _create_settings(limits, self.image)
             with gr.Column(elem_id="result", min_width=0):
-                command = first.to_request(limits).command(config) if first else ""
+                command = first.to_request(limits).format_command(config) if first else ""
                 self.results = ResultsPanel(VideoFiles(first.file) if first else None, command)
             with gr.Column(elem_id="examples", min_width=0):
                 for name, model_config in (selectable or {config.model: config}).items():
@@ -131,7 +131,7 @@ class PageLayout:
 
     @property
     def inputs(self) -> list[gr.blocks.Block]:
-        """The form components, in the order of `FormSpec.form`."""
+        """The form components, in the order of `FormSpec.to_form_values`."""
         return [self.prompt, self.motion_prompt, *self.settings.values(), *self.handles.values()]
 
     @property
@@ -141,7 +141,7 @@ class PageLayout:
 
     @property
     def grid_inputs(self) -> list[gr.blocks.Block]:
-        """The form components of the Grid tab, in the order of `FormSpec.form`."""
+        """The form components of the Grid tab, in the order of `FormSpec.to_form_values`."""
         return [*self.grid_prompts, *self.inputs[2:]]
 
     def _add_examples(self, config: InferenceConfig) -> None:
@@ -181,7 +181,9 @@ class PageLayout:
                     "Generate with this motion"
                 )
                 with gr.Row():
-                    self.handles = {name: _create_field(name, limits) for name in limits.handles}
+                    self.handles = {
+                        name: _create_field(name, limits) for name in limits.motion_control_names
+                    }
             with gr.Tab("Grid", id="grid", elem_id="grid", visible=available["grid"]) as grid:
                 gr.Markdown(_GRID_TEXT)
                 with gr.Row():
@@ -272,8 +274,10 @@ def _create_preset_selector(limits: FormSpec) -> gr.Radio:
     fields = limits.fields
     return gr.Radio(
         [(name.capitalize(), name) for name in PRESETS],
-        value=limits.preset(*(fields[name].to_form_value(fields[name].start) for name in SAMPLING)),
-        label=label("preset"),
+        value=limits.find_preset(
+            *(fields[name].to_form_value(fields[name].start) for name in SAMPLING)
+        ),
+        label=get_label("preset"),
         info=option.help,
         visible=bool(limits.presets),
     )
@@ -305,11 +309,11 @@ def _create_settings(limits: FormSpec, image: gr.Image) -> tuple[dict[str, Any],
 
 def _create_field(name: str, limits: FormSpec) -> Any:
     """Create the component for an option, using the label and help from the config schema."""
-    field, key = limits.fields[name], option_key(name)
+    field, key = limits.fields[name], get_option_key(name)
     _, option = inference_options()[key]
     kwargs: dict[str, Any] = {
         "value": field.to_form_value(field.start),
-        "label": label(key),
+        "label": get_label(key),
         "info": _HELP.get(key, option.help),
         "min_width": 220,
         "visible": name not in limits.hidden,

@@ -356,7 +356,7 @@ class Page:
         model = self.session.get_model(selection)
         request = replace(example.to_request(model.limits), model=selection)
         shown = self.layout.results.show_example(
-            VideoFiles(example.file), request.command(model.config)
+            VideoFiles(example.file), request.format_command(model.config)
         )
         return [*self._load_form(request), *shown]
 
@@ -369,7 +369,7 @@ class Page:
         """Fill the form with a request as the user entered it."""
         request = request.submitted or request
         limits = self.session.get_model(request.model).limits
-        prompt, motion_prompt, *values = limits.form(request)
+        prompt, motion_prompt, *values = limits.to_form_values(request)
         settings = [gr.Tabs(selected=request.tab), limits.find_request_preset(request)]
         if request.tab == "grid":
             rows = [gr.skip()] * (len(self.layout.timeline.outputs) + 1)
@@ -401,7 +401,7 @@ class Page:
             model = session.get_model(selection)
             values = dict(zip(model.limits.fields, model.limits.values(), strict=True))
             return [
-                model.limits.preset(*(values[name] for name in SAMPLING)),
+                model.limits.find_preset(*(values[name] for name in SAMPLING)),
                 *(values[name] for name in names),
                 *(get_example_grid(model.config) if grid in grids else grid),
             ]
@@ -441,7 +441,7 @@ class Page:
         gr.on(
             # `change` would fire with stale values when several fields are updated at once.
             [component.input for component in layout.sampling_inputs],
-            lambda selection, *values: get_model(selection).limits.preset(*values),
+            lambda selection, *values: get_model(selection).limits.find_preset(*values),
             [layout.model, *layout.sampling_inputs],
             layout.preset,
             trigger_mode="always_last",

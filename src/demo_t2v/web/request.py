@@ -20,8 +20,8 @@ from demo_t2v.config.inference import (
     PRESETS,
     CacheName,
     PresetName,
-    flag,
-    label,
+    get_flag,
+    get_label,
 )
 from demo_t2v.core.messages import printable
 from demo_t2v.data.video.images import read_rgb_image
@@ -89,7 +89,7 @@ class FormSpec:
     frames_per_latent: int = 1
 
     @classmethod
-    def of(cls, pipeline: Any, config: InferenceConfig) -> FormSpec:
+    def from_pipeline(cls, pipeline: Any, config: InferenceConfig) -> FormSpec:
         """Build the form for a pipeline, allowing up to twice its default length and resolution.
 
         Initial values come from `config`. Options that it does not set use the model's defaults.
@@ -105,8 +105,8 @@ class FormSpec:
             "repeat_times": NumberField(1, MAX_VIDEOS, config.infer_dataset.repeat_times),
             "num_inference_steps": NumberField(1, max(100, 2 * defaults.steps), defaults.steps),
             "num_frames": NumberField(1 + latent, 2 * defaults.frames, defaults.frames, latent),
-            "width": _build_size_field(defaults.width or defaults.side, model.side_step),
-            "height": _build_size_field(defaults.side, model.side_step),
+            "width": _build_size_field(defaults.width or defaults.side, model.size_multiple),
+            "height": _build_size_field(defaults.side, model.size_multiple),
             "fps": NumberField(1, 30, config.fps if "fps" in explicit else defaults.fps),
             "guidance_scale": NumberField(1, 20, defaults.guidance, 0.5),
             "image": ImageField(model.needs_image),
@@ -123,17 +123,17 @@ class FormSpec:
         }
         if pipeline.speed_calibration is not None:
             fields["speed"] = _build_speed_field(pipeline.speed_calibration)
-        has_presets = defaults.guidance > 1 and "preset" not in model.lacking
+        has_presets = defaults.guidance > 1 and "preset" not in model.unsupported_options
         return cls(
             fields,
             presets={name: _resolve_preset(model, name) for name in PRESETS if has_presets},
             tabs=_get_supported_tabs(model),
-            hidden=[*model.lacking, *([] if model.takes_image else ["image"])],
+            hidden=[*model.unsupported_options, *([] if model.accepts_image else ["image"])],
             frames_per_latent=latent,
         )
 
     @property
-    def handles(self) -> list[str]:
+    def motion_control_names(self) -> list[str]:
         """The names of the fields that appear only in the Motion control tab."""
         return [name for name in self.fields if name not in (*SETTINGS, *ADVANCED)]
 
@@ -149,7 +149,7 @@ class FormSpec:
             for name, field in self.fields.items()
         ]
 
-    def form(self, request: GenerationRequest) -> tuple[Any, ...]:
+    def to_form_values(self, request: GenerationRequest) -> tuple[Any, ...]:
         """Convert a request back to the form values that `read_form` accepts."""
         return (request.prompt, request.motion_prompt, *self.values(**request.options))
 
@@ -168,14 +168,14 @@ class FormSpec:
         values = zip(SAMPLING, self.presets[preset], strict=True)
         return [self.fields[name].to_form_value(value) for name, value in values]
 
-    def preset(self, *values: Any) -> PresetName | None:
+    def find_preset(self, *values: Any) -> PresetName | None:
         """Return the preset that matches these values of the `SAMPLING` fields, if any."""
         return next((name for name in self.presets if self.preset_values(name) == [*values]), None)
 
     def find_request_preset(self, request: GenerationRequest) -> PresetName | None:
         """Return the preset that matches a request, if any."""
-        values = dict(zip(self.fields, self.form(request)[2:], strict=True))
-        return self.preset(*(values[name] for name in SAMPLING))
+        values = dict(zip(self.fields, self.to_form_values(request)[2:], strict=True))
+        return self.find_preset(*(values[name] for name in SAMPLING))
 
     def read_form(
         self,
@@ -202,12 +202,12 @@ class FormSpec:
             RequestError: If a value is invalid.
         """
         values = {
-            name: field.check(label(option_key(name)), value)
+            name: field.check(get_label(get_option_key(name)), value)
             for (name, field), value in zip(self.fields.items(), others, strict=True)
         }
         if tab != "generate":
             values["repeat_times"] = 1
-        optional = (*ADVANCED, *self.handles) if tab == "decompose" else ADVANCED
+        optional = (*ADVANCED, *self.motion_control_names) if tab == "decompose" else ADVANCED
         if BRANCH_GUIDANCE_FIELDS[0] in self.hidden:  # a hidden slider may hold a stale value
             values |= dict.fromkeys(BRANCH_GUIDANCE_FIELDS, values["guidance_scale"])
         initial = {name: field.start for name, field in self.fields.items()}
@@ -252,12 +252,16 @@ def _get_supported_tabs(model: ModelInfo) -> Collection[Tab]:
     """Return the tabs that a model supports. Some require motion prompts or a motion branch."""
     if not model.has_motion:
         return TABS[:1]
-    return ("generate", "decompose", "grid") if "motion_strength" in model.lacking else TABS
+    return (
+        ("generate", "decompose", "grid")
+        if "motion_strength" in model.unsupported_options
+        else TABS
+    )
 
 
 def _resolve_preset(model: ModelInfo, preset: PresetName) -> tuple[Any, ...]:
     """Resolve a preset to the model's values for the `SAMPLING` fields."""
-    config = model.complete(InferenceConfig(preset=preset))
+    config = model.resolve_config(InferenceConfig(preset=preset))
     return tuple(getattr(config, name) for name in SAMPLING)
 
 
@@ -272,7 +276,7 @@ def _build_speed_field(calibration: SpeedCalibration) -> NumberField:
     return NumberField(math.ceil(low * 20) / 20, math.floor(high * 20) / 20, start=1.0, step=0.05)
 
 
-def option_key(name: str) -> str:
+def get_option_key(name: str) -> str:
     """Return the dotted config key that a form field sets."""
     return "infer_dataset.repeat_times" if name == "repeat_times" else name
 
@@ -303,7 +307,7 @@ class GenerationRequest:
         return int(self.options["seed"])
 
     @property
-    def handles(self) -> dict[str, float]:
+    def changed_motion_controls(self) -> dict[str, float]:
         """The motion controls that the user changed, keyed by name."""
         others = (*SETTINGS, *ADVANCED)
         return {name: value for name, value in self.options.items() if name not in others}
@@ -320,7 +324,7 @@ class GenerationRequest:
         return Grid(columns, rows)
 
     @property
-    def texts(self) -> tuple[str, ...]:
+    def prompt_texts(self) -> tuple[str, ...]:
         """The prompt, followed by the motion prompt or timeline if there is one."""
         return (self.prompt, self.motion_prompt) if self.motion_prompt else (self.prompt,)
 
@@ -340,7 +344,7 @@ class GenerationRequest:
         speed = {"speed": f"{self.options['speed']:g}x"} if "speed" in self.options else {}
         return {**self.options, **speed}
 
-    def command(self, base: InferenceConfig) -> str:
+    def format_command(self, base: InferenceConfig) -> str:
         """Format the shell commands that reproduce the videos, one line per motion strength."""
         return "\n".join(
             " ".join(map(_quote, self._build_cli_arguments(base, strength)))
@@ -394,7 +398,7 @@ def _quote(word: str) -> str:
 
 def _format_option(name: str, value: Any) -> Iterator[str]:
     """Yield the CLI arguments for an option, such as `--steps 7`, or nothing for None."""
-    option = flag(option_key(name))
+    option = get_flag(get_option_key(name))
     match value:
         case None:
             pass

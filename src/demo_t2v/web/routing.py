@@ -87,7 +87,7 @@ def _transfer_settings(
     request: GenerationRequest, source: FormSpec, target: FormSpec
 ) -> GenerationRequest:
     """Apply the target model's defaults to every setting that the user left unchanged."""
-    prompt, motion_prompt, *submitted = source.form(request)
+    prompt, motion_prompt, *submitted = source.to_form_values(request)
     rows = zip(submitted, source.values(), target.values(), strict=True)
     values = [new if value == old else value for value, old, new in rows]
     return target.read_form(request.tab, prompt, motion_prompt, *values, notify=lambda _: None)

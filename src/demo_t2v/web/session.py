@@ -65,7 +65,7 @@ class ServedModel:
     @classmethod
     def from_pipeline(cls, pipeline: Any, config: InferenceConfig) -> ServedModel:
         """Wrap a pipeline whose scheduler has not been replaced yet."""
-        return cls(pipeline, config, FormSpec.of(pipeline, config), pipeline.scheduler)
+        return cls(pipeline, config, FormSpec.from_pipeline(pipeline, config), pipeline.scheduler)
 
     @property
     def vocabulary(self) -> Vocabulary | None:

@@ -33,7 +33,7 @@ def estimate_gpu_seconds(model: ModelInfo, request: GenerationRequest) -> int:
     """
     if request.model:
         model = ModelInfo.read(request.model, BUILT_IN[request.model])
-    config = model.complete(request.config(InferenceConfig(), 1.0))
+    config = model.resolve_config(request.config(InferenceConfig(), 1.0))
     denoiser = read_component_infos(model.folder)[model.spec.denoiser]
     pixels = config.num_frames * config.height * config.width
     predictions = make_guidance(**config.guidance).max_predictions

@@ -39,7 +39,7 @@ def resolve_scoring_config(model: ModelInfo, config: InferenceConfig) -> Resolve
 
     Raises ConfigError for invalid settings, and EvaluationError if the videos would be too small.
     """
-    resolved = model.complete(config)
+    resolved = model.resolve_config(config)
     if min(resolved.height, resolved.width) < CLASSIFIER_RESOLUTION:
         raise EvaluationError(
             f"The videos would be {resolved.width}x{resolved.height} pixels, "

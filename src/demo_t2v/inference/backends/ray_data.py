@@ -56,7 +56,7 @@ class Worker:
             pictures: Ray object references to the input images, which may live on another node.
         """
         model = resolve_for_config(config)
-        config = limit_memory_to_device(model, model.complete(config), len(jobs))
+        config = limit_memory_to_device(model, model.resolve_config(config), len(jobs))
         plan, summary = select_plan(model, config, len(jobs))
         if plan_settings := get_plan_settings(plan, config):
             log_once(summary)
