@@ -159,7 +159,7 @@ def train(recipe: Recipe, stage: str, steps: int, keys: Mapping[str, Any]) -> Pa
     """Train a stage of the recipe with some keys replaced, unless it is already finished."""
     (found,) = [item for item in recipe.config.stages if item.name == stage]
     shared = {"preview_prompts": ()} if stage in ("base", "demo") else {}
-    config = recipe.load_stage(found).over(steps)
+    config = recipe.load_stage(found).scale_to_steps(steps)
     config = load(AnyTrainConfig, config, (), {**shared, "tensorboard": None, **keys})
     if not (config.log_dir / "final").exists():
         log_training(str(config.log_dir), train_stage(config))

@@ -40,7 +40,7 @@ from transformers import (
 from demo_t2v.backbones.specs import get_spec_for_pipeline
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.convert.importer import modelscope_scheduler
-from demo_t2v.model_zoo.convert.key_maps import modelscope_autoencoder
+from demo_t2v.model_zoo.convert.key_maps import build_modelscope_vae
 from demo_t2v.model_zoo.convert.openclip import clip_tokenizer
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
@@ -57,7 +57,7 @@ def demo() -> DemoPipeline:
     towers = [CLIPTextModel(CLIPTextConfig(**_TOWER, num_attention_heads=16)) for _ in range(2)]
     return DemoPipeline(
         unet=DemoUNet(),
-        vae=modelscope_autoencoder(),
+        vae=build_modelscope_vae(),
         content_encoder=towers[0],
         motion_encoder=towers[1],
         tokenizer=clip_tokenizer(),

@@ -22,7 +22,7 @@ from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.synthetic import DEFAULT_DATASET
 
 if TYPE_CHECKING:
-    from demo_t2v.evaluation.synthetic.disentanglement import Distances, Variant
+    from demo_t2v.evaluation.synthetic.disentanglement import DistanceSummary, Variant
 
 _MOTION_KEYS: Final = ("motion", "motion_prompt")
 """Options that the grid sets for each video."""
@@ -157,7 +157,7 @@ def _make_table(variant: Variant) -> Table:
     return table
 
 
-def _format_ratio(distances: Distances) -> str:
+def _format_ratio(distances: DistanceSummary) -> str:
     return f"{distances.same:.3f} / {distances.other:.3f} = {_format_number(distances.ratio)}"
 
 

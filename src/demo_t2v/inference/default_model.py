@@ -24,7 +24,7 @@ from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.messages import quoted
 from demo_t2v.inference.jobs import Job
-from demo_t2v.loaders.base_model import built_in_base
+from demo_t2v.loaders.base_model import find_built_in_base
 from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, built_in_folder
 
 FALLBACK_MODEL: Final = "sprites"
@@ -107,17 +107,17 @@ def choose_base_model(config: InferenceConfig) -> ModelChoice | None:
     """
     if config.loras:
         source = config.loras[0].source
-        weights_type, base = "LoRA", built_in_base(Path(source))
+        weights_type, base = "LoRA", find_built_in_base(Path(source))
         if base is None:  # possibly a Hub repository
             from demo_t2v.loaders.lora_files import find_lora_file  # imports torch
 
-            base = built_in_base(find_lora_file(source))
+            base = find_built_in_base(find_lora_file(source))
     elif config.motion_word:
-        weights_type, base = "motion token", built_in_base(Path(config.motion_word[0]))
+        weights_type, base = "motion token", find_built_in_base(Path(config.motion_word[0]))
         if base is None:
             from demo_t2v.loaders.motion_token_files import find_motion_token_file  # imports torch
 
-            base = built_in_base(find_motion_token_file(config.motion_word[0]))
+            base = find_built_in_base(find_motion_token_file(config.motion_word[0]))
     else:
         return None
     if base in (None, DEFAULT_MODEL):

@@ -48,9 +48,7 @@ def prepare(pipeline: Any, config: ResolvedConfig) -> None:
 
 def set_sampler(pipeline: Any, config: InferenceConfig) -> None:
     """Set the configured scheduler and cache. By default, the model's scheduler is kept."""
-    if get_spec_for_pipeline(
-        pipeline
-    ).flow_matching:  # `ModelInfo.resolve_config` has rejected any cache
+    if get_spec_for_pipeline(pipeline).flow_matching:  # the config has no cache here
         if config.scheduler is not None:
             pipeline.scheduler = make_flow_scheduler(
                 config.scheduler, pipeline.scheduler, config.timestep_spacing

@@ -1,4 +1,4 @@
-"""Validate a training config before anything slow happens, such as a download or a compilation."""
+"""Validate a training config before any slow step, such as downloading or compiling."""
 
 from __future__ import annotations
 

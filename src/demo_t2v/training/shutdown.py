@@ -93,7 +93,9 @@ class ShutdownHandler:
         Call this once per step, so that a signal stops the run after the step in which it arrives.
         """
         flags = [float(signum in self._received) for signum in SHUTDOWN_SIGNALS]
-        means = self._engine.mean(*figures.values(), *flags, float(self.error is not None))
+        means = self._engine.mean_across_ranks(
+            *figures.values(), *flags, float(self.error is not None)
+        )
         *signals, failed = means[len(figures) :]
         for signum, fraction in zip(SHUTDOWN_SIGNALS, signals, strict=True):
             if fraction > 0:

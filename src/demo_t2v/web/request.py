@@ -23,20 +23,20 @@ from demo_t2v.config.inference import (
     get_flag,
     get_label,
 )
-from demo_t2v.core.messages import printable
+from demo_t2v.core.messages import escape_control_characters
 from demo_t2v.data.video.images import read_rgb_image
 from demo_t2v.inference.grid import Grid
 from demo_t2v.inference.input_images import fit_size_to_aspect
 from demo_t2v.model_zoo.model import ModelInfo, get_model_info
 from demo_t2v.web.fields import (
     RANDOM_SEED,
-    Choice,
+    ChoiceField,
     Field,
     ImageField,
     IntervalField,
     NumberField,
     RequestError,
-    Seed,
+    SeedField,
 )
 
 Tab = Literal["generate", "compare", "decompose", "grid", "attention"]
@@ -101,7 +101,7 @@ class FormSpec:
             config.model_fields_set,
         )
         fields: dict[str, Field] = {
-            "seed": Seed(0, 2**53 - 1, config.seed if "seed" in explicit else RANDOM_SEED),
+            "seed": SeedField(0, 2**53 - 1, config.seed if "seed" in explicit else RANDOM_SEED),
             "repeat_times": NumberField(1, MAX_VIDEOS, config.infer_dataset.repeat_times),
             "num_inference_steps": NumberField(1, max(100, 2 * defaults.steps), defaults.steps),
             "num_frames": NumberField(1 + latent, 2 * defaults.frames, defaults.frames, latent),
@@ -110,10 +110,10 @@ class FormSpec:
             "fps": NumberField(1, 30, config.fps if "fps" in explicit else defaults.fps),
             "guidance_scale": NumberField(1, 20, defaults.guidance, 0.5),
             "image": ImageField(model.needs_image),
-            "scheduler": Choice(tuple(model.schedulers), config.scheduler, "model default"),
+            "scheduler": ChoiceField(tuple(model.schedulers), config.scheduler, "model default"),
             "flow_shift": NumberField(0, 20, config.flow_shift or 0, 0.5),
             "guidance_interval": IntervalField(defaults.guidance_interval),
-            "cache": Choice(get_args(CacheName), config.cache, "none"),
+            "cache": ChoiceField(get_args(CacheName), config.cache, "none"),
             "cache_interval": NumberField(1, max(8, config.cache_interval), config.cache_interval),
             "motion_strength": NumberField(0, 3, config.motion_strength, 0.1),
             "motion_crossfade": NumberField(0, defaults.frames // 2, config.motion_crossfade),
@@ -385,11 +385,11 @@ def _escape_prompt(prompt: str) -> str:
 
 def _quote(word: str) -> str:
     """Quote an argument for bash and zsh, escaping bidirectional control characters."""
-    if printable(word) == word:
+    if escape_control_characters(word) == word:
         return shlex.quote(word)
     escaped = (
         "".join(f"\\{byte:03o}" for byte in char.encode())
-        if char in "\\'" or printable(char) != char
+        if char in "\\'" or escape_control_characters(char) != char
         else char
         for char in word
     )

@@ -58,9 +58,7 @@ def open_session(
     pipeline, config = model.pipeline, model.config
     session = GenerationSession(pipeline, config, folder, decorate, selectable)
     set_sampler(pipeline, config)
-    Runner(
-        pipeline, get_model_info(pipeline).resolve_config(config)
-    )  # rejects an incompatible cache
+    Runner(pipeline, get_model_info(pipeline).resolve_config(config))  # validates the cache
     return session
 
 

@@ -123,7 +123,7 @@ class DeepSpeedEngine(Engine):
 
     def backward(self, loss: Tensor) -> None:
         # DeepSpeed cannot discard a step's gradients, so all ranks check the loss before backward.
-        self.is_finite = self.is_finite and math.isfinite(self.mean(loss.detach())[0])
+        self.is_finite = self.is_finite and math.isfinite(self.mean_across_ranks(loss.detach())[0])
         if self.is_finite:
             self.module.backward(loss)  # divides by the number of micro-batches
 
@@ -154,7 +154,7 @@ class DeepSpeedEngine(Engine):
     @torch.no_grad()
     def check(self, batch: Any) -> float:
         loss, _ = self.loss(batch)  # no backward pass, because its gradients cannot be discarded
-        return self.mean(loss)[0]
+        return self.mean_across_ranks(loss)[0]
 
     def zero_grad(self) -> None:
         sharded = self.module.optimizer

@@ -54,7 +54,7 @@ def reschedule(
         shortest = int(MIN_DECAY * step * compute_lr_multiplier(current, step))
         steps_left = max(steps_left, min(shortest, current.num_steps - step))
     steps_left = max(1, steps_left)
-    scaled = nominal.over(step + steps_left)
+    scaled = nominal.scale_to_steps(step + steps_left)
     changes = {"decay_steps": min(scaled.decay_steps, steps_left)}
     if current is not None:
         changes["warmup_steps"] = min(current.warmup_steps, scaled.num_steps // 2)
@@ -117,7 +117,7 @@ class TimeBudget:
             return self.plans.get(stage.name, MEASURING)
         # An explicit step count replaces the time slot. The other phases are scaled to match.
         config = self._recipe.load_stage(stage)
-        schedule = self._recipe.defaults[stage.name].over(config.num_steps)
+        schedule = self._recipe.defaults[stage.name].scale_to_steps(config.num_steps)
         explicit = {key: getattr(config, key) for key in _PHASES if key in overridden}
         return self._save(stage, schedule, explicit)
 

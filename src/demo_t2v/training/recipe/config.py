@@ -13,7 +13,7 @@ from pydantic import Field
 
 from demo_t2v.config import ConfigError, StrictConfig, load
 from demo_t2v.config.field_types import ExpandedPath
-from demo_t2v.config.schema import key_names, normalize_key
+from demo_t2v.config.schema import build_key_map, normalize_key
 from demo_t2v.core.devices import trains_on_cpu
 from demo_t2v.training.config import AnyTrainConfig
 
@@ -142,7 +142,9 @@ class Recipe:
         ]
         # A key that no stage has is passed on, so that loading the config reports it.
         kinds = {type(other) for other in self.defaults.values()}
-        foreign = {key for kind in kinds for key in key_names(kind)} - {*key_names(type(config))}
+        foreign = {key for kind in kinds for key in build_key_map(kind)} - {
+            *build_key_map(type(config))
+        }
         selected = []
         for override in self.overrides:
             name, _, rest = override.partition(".")

@@ -27,7 +27,7 @@ from diffusers import AutoencoderKL
 
 from demo_t2v.conditioning.vocabulary import tokenize
 from demo_t2v.config import ConfigError, load, read_json
-from demo_t2v.config.schema import key_names
+from demo_t2v.config.schema import build_key_map
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.devices import process_device
 from demo_t2v.data.clips.buckets import VideoMetadata
@@ -127,7 +127,7 @@ def _is_folder_in_use(out: Path) -> bool:
 def _resolve_key(override: str) -> str:
     """Return the top-level config key that an override sets, resolving aliases."""
     key = get_top_level_key(override)
-    return key_names(DenoiserTrainConfig).get(key, (key,))[0]
+    return build_key_map(DenoiserTrainConfig).get(key, (key,))[0]
 
 
 def _load_request(clips: Path, out: Path, overrides: Sequence[str]) -> DenoiserTrainConfig:

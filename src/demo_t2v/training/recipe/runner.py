@@ -18,7 +18,7 @@ from diffusers import AutoencoderKL
 from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.devices import free_memory
-from demo_t2v.core.errors import Stopped
+from demo_t2v.core.errors import CommandStopped
 from demo_t2v.core.launch import world_size
 from demo_t2v.loaders.model_folder import load_network
 from demo_t2v.model_zoo.resolve import load_pipeline
@@ -153,7 +153,9 @@ def _launch(recipe: Recipe, stage: Stage, processes: int) -> Iterator[Record]:
             for signum, handler in previous.items():
                 signal.signal(signum, handler)
     if code := launcher.returncode:
-        raise Stopped(f"The stage {stage.name} did not finish.", code if code > 0 else 128 - code)
+        raise CommandStopped(
+            f"The stage {stage.name} did not finish.", code if code > 0 else 128 - code
+        )
 
 
 def _assemble_models(recipe: Recipe) -> None:
