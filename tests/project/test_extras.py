@@ -10,7 +10,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from demo_t2v.core import extras
-from demo_t2v.core.extras import get_repository_url, install_command
+from demo_t2v.core.extras import get_install_command, get_repository_url
 from helpers.program import ROOT
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -21,10 +21,10 @@ BY_NAME = re.compile(r"""\b(install|add|uvx|pipx run)( [^\s`]+)* ['"]?demo-t2v\b
 def test_a_command_installs_the_packages_of_an_extra() -> None:
     known = PROJECT["optional-dependencies"]
     for extra in known.keys() - {"dev"}:
-        pip, install, *packages = shlex.split(install_command(extra))
+        pip, install, *packages = shlex.split(get_install_command(extra))
         assert (pip, install) == ("pip", "install")
         assert set(map(Requirement, packages)) == set(map(Requirement, known[extra]))
-    both = shlex.split(install_command("lora", "train"))  # both extras include peft
+    both = shlex.split(get_install_command("lora", "train"))  # both extras include peft
     assert sum(word.startswith("peft") for word in both) == 1
 
 
@@ -46,7 +46,7 @@ def test_install_command_in_an_uninstalled_clone(monkeypatch: pytest.MonkeyPatch
 
     for function in ("requires", "metadata"):
         monkeypatch.setattr(extras, function, find_nothing)
-    assert install_command("train", "raft") == "pip install -e '.[train,raft]'"
+    assert get_install_command("train", "raft") == "pip install -e '.[train,raft]'"
     assert get_repository_url() == "its repository"
 
 

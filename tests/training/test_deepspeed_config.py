@@ -10,7 +10,10 @@ import torch
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.core.errors import UserError
 from demo_t2v.inference.backends.deepspeed import read_settings
-from demo_t2v.training.distributed.deepspeed_config import apply_deepspeed_config, complete_settings
+from demo_t2v.training.distributed.deepspeed_config import (
+    apply_deepspeed_config,
+    build_deepspeed_settings,
+)
 from demo_t2v.training.lion import Lion
 from demo_t2v.training.requirements import check_requirements
 from helpers.processes import compiles
@@ -47,7 +50,7 @@ def test_json_settings_override_the_config(
     assert (merged.lr, merged.betas, merged.eps) == (5e-5, (0.9, 0.999), 1e-7)
     assert merged.weight_decay == 0  # the default of DeepSpeed's Adam
     assert merged.num_steps == 8
-    settings, rates = complete_settings(merged, 2)
+    settings, rates = build_deepspeed_settings(merged, 2)
     assert settings["train_batch_size"] == 32
     assert settings["train_micro_batch_size_per_gpu"] == 4
     assert settings["bf16"] == {"enabled": False}
@@ -81,7 +84,7 @@ def test_one_cycle_schedule_matches_deepspeed(tmp_path: Path) -> None:
     merged = apply_deepspeed_config(
         config(tmp_path, deepspeed_config=zero(tmp_path, **PUBLISHED)), 1
     )
-    _, rates = complete_settings(merged, 1)
+    _, rates = build_deepspeed_settings(merged, 1)
     assert rates is not None
     expected = {  # from 1e-5 to 5e-5 and back, then a slow decay
         0: (0.2, 0.99), 1000: (0.6, 0.92), 2000: (1.0, 0.85), 3000: (0.6, 0.92),
@@ -113,7 +116,7 @@ def test_auto_values_come_from_the_yaml(tmp_path: Path, caplog: pytest.LogCaptur
         file = zero(tmp_path, **settings, scheduler=scheduler)
         run_config = config(tmp_path, deepspeed_config=file, warmup_steps=3)
         assert apply_deepspeed_config(run_config, 1) == run_config
-        completed, rates = complete_settings(run_config, 1)
+        completed, rates = build_deepspeed_settings(run_config, 1)
         assert "auto" not in json.dumps(completed)
         assert completed["zero_optimization"] == {
             "stage": 2, "overlap_comm": True,
@@ -175,7 +178,7 @@ def test_settings_that_cannot_be_completed(
 ) -> None:
     file = zero(tmp_path, **settings)
     with pytest.raises(ConfigError, match=f"{file}: {message}"):
-        complete_settings(config(tmp_path, deepspeed_config=file), 1)
+        build_deepspeed_settings(config(tmp_path, deepspeed_config=file), 1)
 
 
 @pytest.mark.parametrize(
@@ -211,7 +214,7 @@ def test_only_cpu_adam_needs_a_compiler(tmp_path: Path, monkeypatch: pytest.Monk
         file = zero(tmp_path, **{"zero_optimization": offload} | settings)
         merged = apply_deepspeed_config(config(tmp_path, deepspeed_config=file), 1)
         check_requirements(merged)
-        assert complete_settings(merged, 1)[0]["zero_force_ds_cpu_optimizer"] is False
+        assert build_deepspeed_settings(merged, 1)[0]["zero_force_ds_cpu_optimizer"] is False
     file = zero(tmp_path, zero_optimization=offload, **adam())
     with pytest.raises(UserError, match=r'requires a C\+\+ compiler.*add "torch_adam": true'):
         check_requirements(config(tmp_path, deepspeed_config=file))
@@ -284,7 +287,7 @@ def test_the_shipped_settings_are_completed(tmp_path: Path, name: str) -> None:
     file = ROOT / f"configs/deepspeed/{name}.json"
     run_config = config(tmp_path, batch_size=24, deepspeed_config=file)
     assert apply_deepspeed_config(run_config, 3) == run_config
-    settings, rates = complete_settings(run_config, 3)
+    settings, rates = build_deepspeed_settings(run_config, 3)
     assert settings["train_micro_batch_size_per_gpu"] == 8
     assert "auto" not in json.dumps(settings)
     assert rates is None

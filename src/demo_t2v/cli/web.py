@@ -12,7 +12,7 @@ import typer
 from demo_t2v.cli.options import add_config_options, collect_explicit_options
 from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.core.devices import resolve_device
-from demo_t2v.core.extras import install_command
+from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.hub import check_certificates
 from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.model_zoo.resolve import resolve_for_config
@@ -80,7 +80,7 @@ def web(
             if error.name != "gradio":
                 raise
             raise ConfigError(
-                f"The web UI requires Gradio. Run `{install_command('web')}`."
+                f"The web UI requires Gradio. Run `{get_install_command('web')}`."
             ) from None
         serve(
             config,

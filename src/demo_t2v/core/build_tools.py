@@ -39,7 +39,7 @@ def check_extension_compiler(what: str) -> None:
     _check_tools("C++", "CXX", ("c++",), what)  # same as torch.utils.cpp_extension
 
 
-def extensions_folder() -> Path:
+def get_extensions_folder() -> Path:
     """Return the folder where torch caches compiled extensions, such as DeepSpeed's."""
     from torch.utils.cpp_extension import get_default_build_root
 
@@ -61,7 +61,7 @@ def warn_about_build_locks() -> None:
 
     A killed build leaves its lock behind, which makes the next process wait forever.
     """
-    for lock in extensions_folder().glob("**/lock"):
+    for lock in get_extensions_folder().glob("**/lock"):
         _log.warning(
             "%s: Waiting for another build to release this lock. If no build is running, delete "
             "the file.",

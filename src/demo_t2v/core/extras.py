@@ -18,7 +18,7 @@ _NAME: Final = "demo-t2v"
 _EXTRA_REQUIREMENT: Final = re.compile(r"""([^;]+); extra == ['"]([\w-]+)['"]""")
 
 
-def install_command(*extras: str) -> str:
+def get_install_command(*extras: str) -> str:
     """Return the pip command that installs the dependencies of the given extras."""
     try:
         requirements = requires(_NAME) or []

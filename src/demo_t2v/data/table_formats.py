@@ -9,7 +9,7 @@ from itertools import chain
 from typing import Any, BinaryIO, Final, TextIO
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.extras import install_command
+from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.launch import rank
 from demo_t2v.core.messages import quoted
 from demo_t2v.core.text_files import parse_json_values
@@ -30,7 +30,7 @@ def read_workbook(stream: BinaryIO, name: str) -> list[list[Any]]:
         )
     except ImportError:
         raise UserError(
-            f"{name} is an Excel workbook. Save it as CSV, or run: {install_command('excel')}"
+            f"{name} is an Excel workbook. Save it as CSV, or run: {get_install_command('excel')}"
         ) from None
     try:
         book = CalamineWorkbook.from_filelike(stream)
@@ -95,7 +95,7 @@ def read_parquet(stream: BinaryIO, name: str) -> Iterator[dict[str, Any]]:
         from pyarrow import ArrowException, parquet
     except ImportError:
         raise UserError(
-            f"Reading {name} requires pyarrow. Install it with: {install_command('cluster')}"
+            f"Reading {name} requires pyarrow. Install it with: {get_install_command('cluster')}"
         ) from None
     try:
         file = parquet.ParquetFile(stream)

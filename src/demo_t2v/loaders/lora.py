@@ -20,7 +20,7 @@ from transformers import CLIPTextModel
 
 from demo_t2v.core.atomic_io import atomic_write, make_folder
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.extras import install_command
+from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.weight_files import save_tensors
 from demo_t2v.loaders.base_model import (
     CUSTOM,
@@ -202,7 +202,9 @@ def load_lora(
 def require_peft() -> None:
     """Raise UserError if peft is not installed."""
     if not USE_PEFT_BACKEND:
-        raise UserError(f"LoRA support requires peft. Install it with: {install_command('lora')}")
+        raise UserError(
+            f"LoRA support requires peft. Install it with: {get_install_command('lora')}"
+        )
 
 
 def _build_peft_config(

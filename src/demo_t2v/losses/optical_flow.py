@@ -20,7 +20,7 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.extras import install_command
+from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.torch_builds import find_torchvision_mismatch
 from demo_t2v.losses.raft_weights import download_default_weights, read_weights
 
@@ -226,5 +226,5 @@ def _import_raft_models() -> Any:
     try:
         return importlib.import_module("torchvision.models.optical_flow")
     except (ImportError, RuntimeError):  # a mismatched build raises RuntimeError
-        remedy = find_torchvision_mismatch() or f"Install it with: {install_command('raft')}"
+        remedy = find_torchvision_mismatch() or f"Install it with: {get_install_command('raft')}"
         raise UserError(f"RAFT requires torchvision. {remedy}") from None

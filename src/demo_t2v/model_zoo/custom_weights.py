@@ -19,7 +19,7 @@ from diffusers.loaders import PeftAdapterMixin
 
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import TRANSFORMERS, LoraOptions, get_flag
-from demo_t2v.core.extras import install_command
+from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.messages import log_once
 from demo_t2v.loaders.file_sources import find_file
 from demo_t2v.loaders.lora import require_peft
@@ -114,7 +114,8 @@ def _check_options(model: ModelInfo, config: InferenceConfig) -> None:
 def _check_gguf_support(config: InferenceConfig) -> None:
     if not (find_spec("gguf") and find_spec("accelerate")):
         raise ModelError(
-            f"GGUF files require gguf and accelerate. Install them with: {install_command('gguf')}"
+            f"GGUF files require gguf and accelerate. Install them with: "
+            f"{get_install_command('gguf')}"
         )
     if config.offload == "sequential":
         raise ConfigError("GGUF files do not support --offload sequential. Use --offload group.")

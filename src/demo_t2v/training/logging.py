@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from demo_t2v.config import ConfigError, read_json
 from demo_t2v.core.errors import summarize_error
-from demo_t2v.core.extras import install_command
+from demo_t2v.core.extras import get_install_command
 from demo_t2v.data.video.writing import encode_gif
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.sample_videos import PREVIEW_FPS, Preview, PreviewGenerator
@@ -114,7 +114,7 @@ class TensorBoard:
     """Logs to TensorBoard. Raises ConfigError if the package is not installed."""
 
     def __init__(self, config: AnyTrainConfig) -> None:
-        hint = f"Run `{install_command('train')}` or set tensorboard: null."
+        hint = f"Run `{get_install_command('train')}` or set tensorboard: null."
         self._module = _import_backend("torch.utils.tensorboard", hint)
         self._config = config
         self._writer: SummaryWriter | None = None

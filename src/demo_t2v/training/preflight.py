@@ -7,7 +7,7 @@ from pathlib import Path
 from demo_t2v.config import ConfigError
 from demo_t2v.core.launch import world_size
 from demo_t2v.model_zoo.training_runs import is_training_output
-from demo_t2v.training.checkpointing import Checkpoints, Resume, check_resumable
+from demo_t2v.training.checkpointing import CheckpointManager, Resume, check_resumable
 from demo_t2v.training.config import (
     AnyTrainConfig,
     CustomDataset,
@@ -56,7 +56,7 @@ def prepare_config(
         if isinstance(dataset, CustomDataset):
             import_dataset_class(dataset)
     _check_base_is_another_run(config)
-    checkpoint = Checkpoints(config).find(resume)
+    checkpoint = CheckpointManager(config).find(resume)
     config = find_models(config)
     check_config(config)
     if checkpoint is not None:

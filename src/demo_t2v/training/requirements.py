@@ -6,23 +6,23 @@ from importlib.util import find_spec
 from typing import Final
 
 from demo_t2v.config import ConfigError
-from demo_t2v.core.build_tools import check_extension_compiler, extensions_folder
+from demo_t2v.core.build_tools import check_extension_compiler, get_extensions_folder
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.extras import install_command
+from demo_t2v.core.extras import get_install_command
 from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
 
 _PACKAGES: Final = {
-    "accelerate": f"Training requires accelerate. Run `{install_command('train')}`.",
+    "accelerate": f"Training requires accelerate. Run `{get_install_command('train')}`.",
     "bitsandbytes": (
         "optimizer: adamw8bit requires bitsandbytes. Run `pip install bitsandbytes` or set "
         "optimizer: adamw."
     ),
     "deepspeed": (
-        f"deepspeed_config requires DeepSpeed. Run `{install_command('deepspeed')}` or set "
+        f"deepspeed_config requires DeepSpeed. Run `{get_install_command('deepspeed')}` or set "
         "deepspeed_config: null."
     ),
     "torchvision": (
-        f"flow: raft requires torchvision. Run `{install_command('raft')}` or set flow: "
+        f"flow: raft requires torchvision. Run `{get_install_command('raft')}` or set flow: "
         "lucas_kanade."
     ),
 }
@@ -42,7 +42,7 @@ def check_requirements(config: TrainConfig) -> None:
     for package in needed:
         if find_spec(package) is None:
             raise ConfigError(_PACKAGES[package])
-    if compiles_adam(config):
+    if needs_cpu_adam_build(config):
         try:
             check_extension_compiler("deepspeed_config: offload_optimizer")
         except UserError as error:
@@ -52,10 +52,10 @@ def check_requirements(config: TrainConfig) -> None:
             ) from None
 
 
-def compiles_adam(config: TrainConfig) -> bool:
+def needs_cpu_adam_build(config: TrainConfig) -> bool:
     """Return True if DeepSpeed will compile its CPU Adam, which happens once per machine."""
     if config.deepspeed_config is None:
         return False
     from demo_t2v.training.distributed.deepspeed_config import uses_cpu_adam  # imports torch
 
-    return uses_cpu_adam(config) and not any(extensions_folder().glob("**/cpu_adam.so"))
+    return uses_cpu_adam(config) and not any(get_extensions_folder().glob("**/cpu_adam.so"))

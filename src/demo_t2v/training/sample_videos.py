@@ -24,7 +24,7 @@ from demo_t2v.core.launch import world_size
 from demo_t2v.data.video.writing import write_video
 from demo_t2v.losses.optical_flow import lucas_kanade, video_flow
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.training.checkpointing import Checkpoints, read_weights
+from demo_t2v.training.checkpointing import CheckpointManager, read_weights
 from demo_t2v.training.config import DenoiserTrainConfig, SpritesDataset
 from demo_t2v.training.distributed.base import PRECISIONS
 from demo_t2v.training.distributed.model_weights import load_weights, named_weights
@@ -137,7 +137,7 @@ class PreviewGenerator:
         task = make_task(self._config.model_copy(update=unsharded | {"train_dataset": clips}))
         if step == self._config.num_steps:
             load_weights(task.model, dict(named_weights(self._task.model)))
-        elif folder := Checkpoints(self._config).find("auto"):
+        elif folder := CheckpointManager(self._config).find("auto"):
             average = folder / "average.safetensors"
             averaged = load_file(average) if average.is_file() else {}
             load_weights(task.model, read_weights(folder, task.model) | averaged)

@@ -11,7 +11,7 @@ from types import FrameType
 from typing import Any, Self
 
 from demo_t2v.core.launch import SHUTDOWN_SIGNALS
-from demo_t2v.training.checkpointing import Checkpoints, Resume, TrainState
+from demo_t2v.training.checkpointing import CheckpointManager, Resume, TrainState
 from demo_t2v.training.distributed.base import Engine
 from demo_t2v.training.metrics_file import read_records
 
@@ -108,7 +108,7 @@ class ShutdownHandler:
 def explain_stop(
     ending: ShutdownHandler,
     state: TrainState,
-    checkpoints: Checkpoints,
+    checkpoints: CheckpointManager,
     resume: Resume,
     trained: bool,
 ) -> tuple[str, int] | None:

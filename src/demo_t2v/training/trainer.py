@@ -31,7 +31,7 @@ from demo_t2v.core.devices import get_peak_memory
 from demo_t2v.core.weight_files import has_same_weights
 from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.training.checkpointing import (
-    Checkpoints,
+    CheckpointManager,
     ProbeBatch,
     Resume,
     TrainState,
@@ -102,7 +102,7 @@ def _train(
     pauses: Callable[[], float] | None,
     requested: TrainConfig | None,
 ) -> Iterator[dict[str, float]]:
-    checkpoints = Checkpoints(config)
+    checkpoints = CheckpointManager(config)
     source = checkpoints.find(resume)
     checkpoints.provenance = _describe_run(task, config, requested, source)
     engine = make_engine(task, config)
@@ -148,9 +148,9 @@ def _train(
                 if norm is not None:
                     engine.update_ema()
                     metrics |= {"grad_norm": norm} | rates
-                    probe, trained = probe or ProbeBatch(batch, engine.check(batch)), True
+                    probe, trained = probe or ProbeBatch(batch, engine.evaluate_probe(batch)), True
                 elif engine.is_rescaling and probe is None:  # save the scaler's progress too
-                    loss = engine.check(batch)
+                    loss = engine.evaluate_probe(batch)
                     probe = ProbeBatch(batch, loss) if math.isfinite(loss) else None
                 _count_step(state, None if norm is None else metrics, engine)
                 data = batches.data_state

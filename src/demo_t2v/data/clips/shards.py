@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 
 from demo_t2v.core.atomic_io import atomic_write, make_folder, path_exists
-from demo_t2v.core.extras import install_command
+from demo_t2v.core.extras import get_install_command
 from demo_t2v.data.clips.bad_videos import BadVideoTracker
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.clips.video_clips import VideoClips
@@ -259,7 +259,8 @@ def _open_stream(files: list[str], seed: int, rank: int, world_size: int) -> Ite
         from datasets.distributed import split_dataset_by_node
     except ModuleNotFoundError as error:
         raise ClipError(
-            f"Reading shards requires `{error.name}`. Install it with: {install_command('train')}"
+            f"Reading shards requires `{error.name}`. Install it with: "
+            f"{get_install_command('train')}"
         ) from None
     text, video = Value("string"), Value("binary")
     fields = dict.fromkeys(("key", "caption", *_PROMPT_FIELDS), text)

@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image, ImageCms, ImageOps
 
-from demo_t2v.core.extras import install_command
+from demo_t2v.core.extras import get_install_command
 from demo_t2v.data.errors import VideoError
 from demo_t2v.data.video.decoding import compute_mean_fps
 
@@ -46,7 +46,7 @@ def read_rgb_image(file: Path) -> Image.Image:
         with file.open("rb") as stream:
             if not _HEIC.match(stream.read(12)):
                 raise
-        hint = f"Save it as JPEG, or run: {install_command('heic')}"
+        hint = f"Save it as JPEG, or run: {get_install_command('heic')}"
         raise VideoError(f"{file.name} is a HEIC photo. {hint}") from None
 
 

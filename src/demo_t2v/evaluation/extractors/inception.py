@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from demo_t2v.core.atomic_io import digest
 from demo_t2v.core.devices import process_device
-from demo_t2v.core.extras import install_command
+from demo_t2v.core.extras import get_install_command
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, convert_read_errors
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
@@ -97,7 +97,7 @@ def _import_inception_class() -> Any:
         problem = str(error).strip().partition("\n")[0]
         raise EvaluationError(
             f"--inception requires torch-fidelity, which could not be imported ({problem}). "
-            f"Install it with: {install_command('evaluation')}"
+            f"Install it with: {get_install_command('evaluation')}"
         ) from None
     return FeatureExtractorInceptionV3
 

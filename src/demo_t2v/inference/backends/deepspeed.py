@@ -8,7 +8,7 @@ from typing import Any
 from demo_t2v.config import ConfigError, InferenceConfig, read_json
 from demo_t2v.core.build_tools import announce_deepspeed_builds, warn_about_build_locks
 from demo_t2v.core.devices import resolve_device
-from demo_t2v.core.extras import install_command
+from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.launch import local_rank, set_default_environment
 from demo_t2v.pipeline import DemoPipeline
 
@@ -25,7 +25,7 @@ def shard_denoiser(pipeline: DemoPipeline, config: InferenceConfig) -> bool:
         import deepspeed
     except ImportError:
         raise ConfigError(
-            f"deepspeed_config requires DeepSpeed. Run `{install_command('deepspeed')}`."
+            f"deepspeed_config requires DeepSpeed. Run `{get_install_command('deepspeed')}`."
         ) from None
     set_default_environment()
     if local_rank() == 0:

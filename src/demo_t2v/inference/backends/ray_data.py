@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.extras import install_command
+from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.launch import world_size
 from demo_t2v.core.messages import log_once
 from demo_t2v.inference.backends.processes import create_marker_file
@@ -105,7 +105,7 @@ def run_on_ray(
         import ray.data
     except ImportError:
         raise ConfigError(
-            f"--engine ray requires Ray. Run `{install_command('cluster')}`."
+            f"--engine ray requires Ray. Run `{get_install_command('cluster')}`."
         ) from None
     ray.init(include_dashboard=False, log_to_driver=False, logging_level=logging.ERROR)
     try:

@@ -209,7 +209,7 @@ class Engine:
         """Clear the gradients."""
         self.optimizer.zero_grad(set_to_none=True)
 
-    def check(self, batch: Any) -> float:
+    def evaluate_probe(self, batch: Any) -> float:
         """Return the loss on `batch`, or NaN if the gradients are not finite (collective)."""
         with self.micro_batch(last=True):
             loss, _ = self.loss(batch)
@@ -236,7 +236,7 @@ class Engine:
         """Create the exception that each rank raises to stop the run."""
         return TrainingStopped(message if self.main else "", code)
 
-    def weights(self, frozen: bool = True) -> dict[str, Tensor]:
+    def gather_weights(self, frozen: bool = True) -> dict[str, Tensor]:
         """Gather the full weights by name on rank 0. Other ranks get an empty dict (collective)."""
         return self._gather(named_weights(self.task.model, frozen))
 
@@ -297,7 +297,7 @@ class Engine:
 
         The engine cannot be used for training afterwards.
         """
-        final = self.weights() | self.gather_ema_weights()
+        final = self.gather_weights() | self.gather_ema_weights()
         self._unwrap()
         if self.main:
             load_weights(self.task.model, final)

@@ -19,14 +19,14 @@ from demo_t2v.core.devices import process_device
 from demo_t2v.core.launch import local_rank, set_default_environment, world_size
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.distributed.base import COLLECTIVE_TIMEOUT, Engine, Schedule
-from demo_t2v.training.distributed.deepspeed_config import complete_settings
+from demo_t2v.training.distributed.deepspeed_config import build_deepspeed_settings
 from demo_t2v.training.distributed.model_weights import (
     materialize,
     named_weights,
     trainable_parameters,
 )
 from demo_t2v.training.optimizers import make_ema, make_optimizer
-from demo_t2v.training.requirements import compiles_adam
+from demo_t2v.training.requirements import needs_cpu_adam_build
 from demo_t2v.training.task import Task
 
 _log = logging.getLogger(__name__)
@@ -40,7 +40,7 @@ def make_deepspeed_engine(task: Task, config: TrainConfig) -> Engine:
     from accelerate.utils import InitProcessGroupKwargs
     from deepspeed.profiling.flops_profiler import profiler
 
-    settings, schedule = complete_settings(config, world_size())
+    settings, schedule = build_deepspeed_settings(config, world_size())
     stage = settings["zero_optimization"]["stage"]
     set_default_environment()
     if local_rank() == 0:
@@ -102,7 +102,7 @@ class DeepSpeedEngine(Engine):
         groups = self.task.parameter_groups()
         optimizer = make_optimizer(self.task.model, groups, self.config)
         self.base_rates = [group["lr"] for group in optimizer.param_groups]
-        if self.main and compiles_adam(self.config):
+        if self.main and needs_cpu_adam_build(self.config):
             _log.warning(
                 "DeepSpeed is compiling its CPU Adam optimizer. This happens once per machine and "
                 "can take five minutes."
@@ -152,7 +152,7 @@ class DeepSpeedEngine(Engine):
             self.average.step(weights)
 
     @torch.no_grad()
-    def check(self, batch: Any) -> float:
+    def evaluate_probe(self, batch: Any) -> float:
         loss, _ = self.loss(batch)  # no backward pass, because its gradients cannot be discarded
         return self.mean_across_ranks(loss)[0]
 
@@ -163,7 +163,7 @@ class DeepSpeedEngine(Engine):
             sharded.all_grad_tensors.clear()
             sharded.micro_step_id = -1
 
-    def weights(self, frozen: bool = True) -> dict[str, Tensor]:
+    def gather_weights(self, frozen: bool = True) -> dict[str, Tensor]:
         from deepspeed.runtime.zero import GatheredParameters
 
         def full_weights() -> Iterator[tuple[str, Tensor]]:

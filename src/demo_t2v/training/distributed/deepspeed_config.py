@@ -84,7 +84,9 @@ def apply_deepspeed_config(config: C, world: int) -> C:
     return merged
 
 
-def complete_settings(config: TrainConfig, world: int) -> tuple[dict[str, Any], Schedule | None]:
+def build_deepspeed_settings(
+    config: TrainConfig, world: int
+) -> tuple[dict[str, Any], Schedule | None]:
     """Return the full DeepSpeed settings for `world` processes and the JSON's scheduler, if any.
 
     Raises ConfigError if the JSON contradicts `config`. Call `apply_deepspeed_config` first to

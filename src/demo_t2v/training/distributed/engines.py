@@ -13,7 +13,7 @@ from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.distributed.base import COLLECTIVE_TIMEOUT, Engine, ShardedEngine
 from demo_t2v.training.distributed.deepspeed import make_deepspeed_engine
 from demo_t2v.training.distributed.deepspeed_config import (
-    complete_settings,
+    build_deepspeed_settings,
     get_loss_scaling,
     get_zero_stage,
 )
@@ -68,7 +68,7 @@ def make_engine(task: Task, config: TrainConfig) -> Engine:
         kwargs_handlers=[InitProcessGroupKwargs(timeout=COLLECTIVE_TIMEOUT)],
     )
     if config.deepspeed_config is not None:
-        settings, schedule = complete_settings(config, world_size())
+        settings, schedule = build_deepspeed_settings(config, world_size())
         return Engine(task, config, accelerator, schedule, get_loss_scaling(settings))
     if not config.fsdp or accelerator.num_processes == 1:
         return Engine(task, config, accelerator)

@@ -16,7 +16,7 @@ from typing import Final
 
 from demo_t2v.config import read_json
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.training.checkpointing import Checkpoints
+from demo_t2v.training.checkpointing import CheckpointManager
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.optimizers import compute_lr_multiplier
 from demo_t2v.training.recipe.config import Recipe, Stage
@@ -98,7 +98,7 @@ class TimeBudget:
         config = self._recipe.load_stage(stage, self.plans.get(stage.name, ()))
         if (config.log_dir / "final").exists():
             return 0.0
-        checkpoint = Checkpoints(config).find("auto")
+        checkpoint = CheckpointManager(config).find("auto")
         return max(1e-3, 1 - int(checkpoint.name) / config.num_steps) if checkpoint else 1.0
 
     def seconds_left(self) -> float:
