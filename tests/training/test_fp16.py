@@ -110,7 +110,12 @@ def test_deepspeed_searches_for_the_loss_scale(tmp_path: Path) -> None:
         (tmp_path / name).mkdir()
         fp16 = {"enabled": True, "initial_scale_power": 32, **fp16}
         sharding = {"reduce_bucket_size": 1000, **sharding}
-        file = zero(tmp_path / name, zero_optimization=sharding, fp16=fp16)
+        file = zero(
+            tmp_path / name,
+            zero_optimization=sharding,
+            fp16=fp16,
+            zero_force_ds_cpu_optimizer=False,
+        )
         for steps in (4, 24):
             run_config = config(tmp_path / name, deepspeed_config=file, num_steps=steps, **shared)
             files.append(tmp_path / name / f"{steps}.json")

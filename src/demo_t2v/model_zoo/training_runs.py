@@ -95,8 +95,8 @@ class Checkpoint:
         )
         step = self.state.get("progress", {}).get("step", 1)
         raise ModelError(
-            f"{self.folder} {reason}. To export the run's latest weights to final/, repeat its "
-            f"training command with num_steps={step}."
+            f"{self.folder} {reason}. Use the run's final/ folder. If the run is unfinished, "
+            f"repeat its training command with num_steps={step} to export its latest weights."
         )
 
 

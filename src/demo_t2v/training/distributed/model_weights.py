@@ -115,7 +115,10 @@ def enable_gradient_checkpointing(model: nn.Module) -> None:
         if getattr(module, "_supports_gradient_checkpointing", False):  # diffusers
             module.enable_gradient_checkpointing()  # type: ignore[operator]
         elif getattr(module, "supports_gradient_checkpointing", False):  # transformers
-            module.gradient_checkpointing_enable({"use_reentrant": False})  # type: ignore[operator]
+            # Newer versions renamed the method and warn about the old name.
+            enable: Any = getattr(module, "activation_checkpointing_enable", None)
+            enable = enable or module.gradient_checkpointing_enable
+            enable({"use_reentrant": False})
         else:
             continue
         found = True
