@@ -187,6 +187,19 @@ def test_overrides_are_not_shadowed_by_the_file(monkeypatch: pytest.MonkeyPatch)
         load(AnyTrainConfig, file, ["num_steps=0"])
 
 
+def test_auto_values_in_the_deepspeed_config_use_the_official_recipe(
+    files: tuple[Path, Path],
+) -> None:
+    override = f"deepspeed_config={ROOT}/configs/deepspeed/train_zero1.json"
+    config = load(AnyTrainConfig, files[1], [override])
+    assert (config.batch_size, config.lr, config.num_steps) == (16, 5e-5, 250_000)
+    files[1].write_text(json.dumps(TRAINING | {"lr": 0.5, "batch_size": 2}))
+    config = load(AnyTrainConfig, files[1], [override])
+    assert (config.batch_size, config.lr, config.num_steps) == (2, 0.5, 1_000_000)
+    Path("total.json").write_text('{"train_batch_size": 6}')
+    assert load(AnyTrainConfig, files[1], ["deepspeed_config=total.json"]).batch_size == 6
+
+
 def test_training_can_start_from_demo_weights(files: tuple[Path, Path]) -> None:
     denoiser, encoder = "models/demo/demo.pth", "models/demo/motion_encoder.pth"
     overrides = ["Pretrain.from_modelscope=false", f"Pretrain.resume_checkpoint={denoiser}"]

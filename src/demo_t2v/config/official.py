@@ -22,6 +22,9 @@ from demo_t2v.core.text_files import read_json
 Tree = Mapping[str, Any]
 _USED_WITHOUT_DEEPSPEED: Final = {"optimizer.params.lr", "optimizer.params.weight_decay"}
 """Optimizer keys in a DeepSpeed config that also apply when training without DeepSpeed."""
+_RECIPE_BATCH: Final = {"train_micro_batch_size_per_gpu": 4, "gradient_accumulation_steps": 4}
+_RECIPE_LR: Final = 5e-5
+"""Values of the official DeepSpeed config, which fill in for missing or "auto" values."""
 _TASKS: Final = {"inference_t2v_deepspeed": "generate", "train_t2v_deepspeed": "train"}
 _OFFICIAL_SECTIONS: Final = {
     *("TASK_TYPE", "Pretrain", "embedder", "motion_encoder", "clip_visual", "auto_encoder"),
@@ -210,9 +213,10 @@ def translate(
                 f"{key}: {json.dumps(value)} is not supported. The official weights require "
                 f"{json.dumps(expected)}."
             )
-    has_json = _expand(flat.get("deepspeed_config")).is_file()
+    json_name = flat.get("deepspeed_config")
+    has_json = _expand(json_name).is_file()
     ignored = _IGNORED if command == "train" else {"deepspeed_config"} if not has_json else set()
-    if not has_json:  # no DeepSpeed config supplies the learning rate
+    if command == "train" and not (has_json and _sets_learning_rate(_read_json(str(json_name)))):
         ignored = ignored - {"lr"}
     unused = [key for key in flat if key in ignored and flat[key] is not None]
     flat = {key: value for key, value in flat.items() if key not in ignored}
@@ -264,7 +268,9 @@ def _translate_inference(flat: dict[str, Any], given: Collection[str]) -> dict[s
 
 def _translate_training(flat: dict[str, Any], given: Collection[str]) -> dict[str, Any]:
     settings = _read_deepspeed_settings(
-        flat.get("deepspeed_config"), needed="deepspeed_config" not in given
+        flat.get("deepspeed_config"),
+        needed="deepspeed_config" not in given,
+        has_batch_size="batch_size" in flat or "batch_size" in given,
     )
     size, frames = flat.pop("resolution", [256, 256]), flat.pop("num_frames", 16)
     size = _get_square_size(flat.pop("train_dataset.resolution", size))
@@ -380,30 +386,44 @@ def _join_paths(files: list[str]) -> str:
             "Pretrain.resume_checkpoint is missing. Set it to the path of the UNet checkpoint."
         )
     first = Path(str(files[0]))
-    if not (first.suffix in (".pth", ".bin") or any(first.rglob("*.pth"))):
+    has_official_files = any(first.glob("*.pth")) or any(first.glob("*/*.pth"))
+    if not (first.suffix in (".pth", ".bin") or has_official_files):
         return str(files[0])  # a model or a training checkpoint provides all components
     return ",".join(map(str, files)).rstrip(",")
 
 
-def _read_deepspeed_settings(name: Any, needed: bool) -> dict[str, Any]:
+def _sets_learning_rate(settings: Tree) -> bool:
+    """Return True if a DeepSpeed config has an optimizer whose learning rate is not "auto"."""
+    return "optimizer" in settings and _flatten(settings).get("optimizer.params.lr") != "auto"
+
+
+def _read_deepspeed_settings(name: Any, needed: bool, has_batch_size: bool) -> dict[str, Any]:
     """Return the training settings that the official code reads from its DeepSpeed config.
 
-    Raises UserError if the file is required but cannot be read.
+    If neither config sets the batch size or the learning rate, the official recipe's values are
+    used. Raises UserError if the file is required but cannot be read.
     """
     if not isinstance(name, str) or not (needed or _expand(name).is_file()):
         return {}
     settings = _read_json(name)
-    flat = _flatten(settings)
+    flat = {key: value for key, value in _flatten(settings).items() if value != "auto"}
+    sizes = {"train_batch_size", "train_micro_batch_size_per_gpu"}
+    if settings and not has_batch_size and not sizes & flat.keys():
+        flat = _RECIPE_BATCH | flat
     size = flat.get("train_micro_batch_size_per_gpu")
     accumulation = flat.get("gradient_accumulation_steps", 1)
     accumulation = accumulation if type(accumulation) is int and accumulation > 0 else 1
     translated = {
         "gradient_accumulation": accumulation,
-        "lr": flat.get("optimizer.params.lr", 1e-3),
+        "lr": flat.get(
+            "optimizer.params.lr", 1e-3 if _sets_learning_rate(settings) else _RECIPE_LR
+        ),
     }
     translated["weight_decay"] = flat.get("optimizer.params.weight_decay", 0.0)
     if type(size) is int:
         translated["batch_size"] = size * accumulation * world_size()
+    elif "train_batch_size" in flat:
+        translated["batch_size"] = flat["train_batch_size"]
     if type(clipping := flat.get("gradient_clipping")) in (int, float):
         translated["grad_clip"] = clipping
     if "scheduler" not in settings:
