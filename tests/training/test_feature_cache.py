@@ -1,6 +1,7 @@
 """Tests for `demo-t2v data` and for feature cache invalidation."""
 
 import contextlib
+import json
 import os
 import shutil
 from concurrent.futures import ThreadPoolExecutor
@@ -15,6 +16,7 @@ from demo_t2v.config import ConfigError
 from demo_t2v.training.data import feature_cache
 from demo_t2v.training.data.chunks import SourceChunks
 from demo_t2v.training.data.feature_cache import encode_clips, open_cache, prepare
+from demo_t2v.training.data.samples import open_samples
 from helpers.datasets import CLIPS, LATENTS, PARTS, configure, dataset
 from helpers.in_process import run
 from helpers.numbered_videos import write_numbered
@@ -285,3 +287,21 @@ def test_bad_input(tmp_path: Path, args: str, line: str) -> None:
     clip = "{task: clip, log_dir: a, num_steps: 1, batch_size: 1, lr: 1}"
     (tmp_path / "clip.yaml").write_text(clip)
     assert_one_line(run(tmp_path, "data", *args.split()), 2, line)
+
+
+def test_cache_samples_the_same_captions_as_uncached_training(world: Path, tmp_path: Path) -> None:
+    texts = ["a frog falls", "a car rises", "a bell spins"]
+    first, second = sorted((world / "data/videos").iterdir())[:2]
+    (tmp_path / "a.json").write_text(json.dumps({first.name: texts[0], second.name: texts[1:]}))
+    source = dataset(world, "webvid") | {"csv_path": str(tmp_path / "a.json")}
+    words = "model.motion=false", "batch_size=1"
+    cached = configure(world, tmp_path, source, *words, f"latents={tmp_path}/latents")
+    encode_clips(cached)
+    uncached = configure(world, tmp_path, source, *words, "latents=null")
+    sources = open_samples(cached), open_samples(uncached)
+    pairs = [[source.sample(number) for source in sources] for number in range(12)]
+    assert {sample.caption for sample, _ in pairs} == {*texts}
+    for sample, expected in pairs:
+        assert sample.caption == expected.caption
+        assert torch.equal(sample.tokens, expected.tokens)
+        assert torch.equal(sample.content, expected.content)

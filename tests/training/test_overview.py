@@ -58,3 +58,16 @@ def test_summary_describes_videos_and_suspicious_captions(
     caplog.clear()
     log_video_summary(VideoClips(folder, folder, **small), None)
     assert len(caplog.messages) == 3
+
+
+def test_truncated_captions_are_counted(
+    world: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    data = write_clips(tmp_path / "clips", good=3)
+    (tmp_path / "clips/01.txt").write_text(
+        "a " * 22 + "frog falls"
+    )  # 24 tokens include BOS and EOS
+    (tmp_path / "clips/02.txt").write_text("a " * 22)
+    open_samples(configure(world, tmp_path, data, *LATENTS, "latents=null"))
+    expected = "1 of 3 captions exceed the text encoder's 24 tokens and will be truncated. For "
+    assert f"{expected}example, 01.mp4 loses 'frog falls'." in caplog.text

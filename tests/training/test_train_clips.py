@@ -8,7 +8,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import yaml
 from PIL import Image
+from safetensors import safe_open
 
 from demo_t2v.config import load
 from demo_t2v.data.video import write_video
@@ -238,3 +240,18 @@ def test_motion_token_learned_on_tiny_records_its_base(tmp_path: Path) -> None:
         assert has_interrupted_run(config, model, [clip])
         assert not has_interrupted_run(config, resolve("sprites"), [clip])
     assert find_built_in_base(out) == "tiny"
+
+
+def test_columns_can_be_named(clips: Path, tiny_folder: Path, tmp_path: Path) -> None:
+    """The table is outside the folder and overrides the caption files."""
+    (tmp_path / "a: b.csv").write_text("source,target,en,de\n0.mp4,1.mp4,a dog,ein Hund\n")
+    words = "train", "--clips", clips, "--model", tiny_folder, "--captions", "a: b.csv"
+    assert_one_line(in_process.run(tmp_path, *words), 2, "`source`, `target`", "--path-column")
+    columns = "--path-column", "target", "--caption-column", "de"
+    done = in_process.run(tmp_path, *words, *columns, "num_steps=1", "preview_prompts=[]")
+    assert done.returncode == 0, done.stderr
+    with safe_open(tmp_path / "runs/clips/latents/00000.tokens.safetensors", "pt") as cached:
+        assert "ein Hund" in cached.metadata()["captions"]
+        assert "1.mp4" in cached.metadata()["videos_of_clips"]
+    config = yaml.safe_load((tmp_path / "runs/clips.yaml").read_text())
+    assert config["train_dataset"]["path_column"] == "target"

@@ -42,6 +42,18 @@ def train(
             help="Train on the captioned videos in this folder. By default, this trains a LoRA.",
         ),
     ] = None,
+    captions: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Caption table for --clips. Default: detected."),
+    ] = None,
+    path_column: Annotated[
+        str | None,
+        typer.Option(help="Column of the table with the video paths. Default: detected."),
+    ] = None,
+    caption_column: Annotated[
+        str | None,
+        typer.Option(help="Column of the table with the captions. Default: detected."),
+    ] = None,
     from_scratch: Annotated[
         bool,
         typer.Option(
@@ -85,17 +97,26 @@ def train(
 
     Run the same command again to resume from the latest checkpoint.
     """
+    layout = {"captions": captions, "path_column": path_column, "caption_column": caption_column}
+    overrides = [
+        *(overrides or []),
+        *(
+            f"train_dataset.{key}={json.dumps(str(value), ensure_ascii=False)}"
+            for key, value in layout.items()
+            if value
+        ),
+    ]
     if from_scratch or recipe is not None or minutes is not None:
         options = {"--config": config, "--model": model, "--resume": resume != "auto"}
         _check_recipe_options(from_scratch, recipe, minutes, clips, name, options)
         with reserve_stdout() as report:
             records = report if as_json else None
             if clips is not None:
-                train_from_scratch(clips, name, minutes, overrides or [], records)
+                train_from_scratch(clips, name, minutes, overrides, records)
             elif recipe is not None:
                 from demo_t2v.training.recipe.config import Recipe
 
-                train_recipe(Recipe.read(recipe, overrides or []), minutes, report=records)
+                train_recipe(Recipe.read(recipe, overrides), minutes, report=records)
         return
     with reserve_stdout() as report, ExitStack() as stack:
         # Building the training schemas is slow, so import them only for this command.
@@ -106,14 +127,14 @@ def train(
         if clips is not None and config is None:
             from demo_t2v.training.adapter import write_lora_config
 
-            config = write_lora_config(clips, name, model, overrides or [])
+            config = write_lora_config(clips, name, model, overrides)
         elif config is None or (clips, name, model) != (None, None, None):
             raise ConfigError(
                 "Pass either --config FILE or --clips FOLDER. The options --name and --model "
                 "require --clips."
             )
         folder_override = {"train_dataset.folder": clips} if clips else None
-        requested = load(AnyTrainConfig, config, overrides or [], folder_override)
+        requested = load(AnyTrainConfig, config, overrides, folder_override)
         from demo_t2v.training.checkpointing import parse_resume
         from demo_t2v.training.preflight import prepare_config
 

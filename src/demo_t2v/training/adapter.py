@@ -14,10 +14,10 @@ from demo_t2v.core.atomic_io import atomic_write, make_folder
 from demo_t2v.core.devices import get_name_and_memory, process_device, trains_on_cpu
 from demo_t2v.core.launch import world_size
 from demo_t2v.data.clips.captions import find_video
-from demo_t2v.data.clips.video_clips import VideoClips
+from demo_t2v.data.clips.video_clips import VideoClips, read_version
 from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, built_in_folder
 from demo_t2v.model_zoo.resolve import resolve
-from demo_t2v.training.config import AnyTrainConfig, Lora, find_models
+from demo_t2v.training.config import AnyTrainConfig, FolderDataset, Lora, find_models
 from demo_t2v.training.data.feature_cache import get_cached_video_sizes
 from demo_t2v.training.data.videos import split_videos
 from demo_t2v.training.networks import check_config
@@ -35,6 +35,7 @@ GPU_SETTINGS: Final[dict[int, dict[str, Any]]] = {
     80: {"batch_size": 16},
 }
 """Settings for the official model by VRAM in GB, estimated with `scripts/gpu/memory.py`."""
+_LAYOUT_OVERRIDE: Final = re.compile(r"train_dataset\.((?:captions|path_column|caption_column)=.*)")
 
 
 def write_lora_config(
@@ -75,7 +76,7 @@ def write_lora_config(
                 "another --name or delete the file."
             )
         return file
-    defaults = _build_defaults(clips, name, model or _get_default_model())
+    defaults = _build_defaults(clips, name, model or _get_default_model(), overrides)
     steps = load(AnyTrainConfig, None, overrides, defaults).num_steps
     defaults |= {"warmup_steps": steps // 10, "preview_interval": max(1, steps // 2)}
     defaults["keep_every"] = CHECKPOINT_INTERVAL * max(
@@ -135,10 +136,10 @@ def _matches_clips(config: AnyTrainConfig, clips: Path) -> bool:
         return True
     cached = get_cached_video_sizes(config.latents) if config.latents else {}
     files = {find_video(clips, path): size for path, size in cached.items()}
-    return any(file.is_file() and file.stat().st_size == size for file, size in files.items())
+    return any(file.exists() and read_version(file)[0] == size for file, size in files.items())
 
 
-def _build_defaults(clips: Path, name: str, model: str) -> dict[str, Any]:
+def _build_defaults(clips: Path, name: str, model: str, overrides: Sequence[str]) -> dict[str, Any]:
     """Compute the default config values for a folder of clips."""
     if not clips.is_dir():
         raise ConfigError(
@@ -147,8 +148,16 @@ def _build_defaults(clips: Path, name: str, model: str) -> dict[str, Any]:
     model_defaults = resolve(model, to_train=True).defaults
     device = _choose_device_settings(model)
     frames = device.get("num_frames", model_defaults.frames)
+    layout = _load_layout(clips, overrides)
     videos = VideoClips(
-        clips, clips, frames=frames, fps=model_defaults.fps, repeat_frames=True, split=True
+        layout.caption_source,
+        clips,
+        frames=frames,
+        fps=model_defaults.fps,
+        path_column=layout.path_column,
+        caption_column=layout.caption_column,
+        repeat_frames=True,
+        split=True,
     )
     captions = [caption for caption, _ in videos.inspect_videos(0)]
     if not captions:
@@ -187,6 +196,13 @@ def _build_defaults(clips: Path, name: str, model: str) -> dict[str, Any]:
         "log_interval": 10,
         "save_ckp_interval": CHECKPOINT_INTERVAL,
     }
+
+
+def _load_layout(clips: Path, overrides: Sequence[str]) -> FolderDataset:
+    """Apply the overrides that select the caption table and its columns."""
+    selected = [match[1] for item in overrides if (match := _LAYOUT_OVERRIDE.fullmatch(item))]
+    layout: FolderDataset = load(FolderDataset, None, selected, {"type": "folder", "folder": clips})
+    return layout
 
 
 def _choose_device_settings(model: str) -> dict[str, Any]:

@@ -12,6 +12,7 @@ import logging
 import random
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from itertools import accumulate, chain
 from pathlib import Path
 from typing import Any, Final
@@ -27,6 +28,7 @@ from demo_t2v.core.launch import local_rank
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.folder import format_examples
+from demo_t2v.data.pairing.pairs import choose_caption
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.data.chunks import CAPTIONS, PATHS, compute_cache_keys, open_chunks
 from demo_t2v.training.data.features import FeatureExtractor, required_features
@@ -39,6 +41,8 @@ POLL_SECONDS = 0.5
 _log = logging.getLogger(__name__)
 _OPEN_FILES: Final = 4096
 """Maximum number of memory-mapped files. Linux allows 65,530 mappings per process."""
+_ALTERNATIVES: Final = "alternatives"
+"""Name of the tensor and of the metadata entry that hold every caption of clips with several."""
 OnClip = Callable[[CaptionedClip], None]
 
 
@@ -61,8 +65,11 @@ class FeatureCache:
         if not self._total:
             raise ClipError(f"The feature cache in {folder} contains no usable clips.")
         self._slices: dict[tuple[int, str], Sequence[Any]] = {}
+        self._alternative_slices: dict[tuple[int, str], Sequence[Any]] = {}
         self._captions: dict[int, list[str]] = {}
         self._prompts: dict[int, list[list[str]]] = {}
+        self._alternatives: dict[int, dict[str, tuple[str, int, list[str]]]] = {}
+        """For each chunk, maps rows with several captions to (video, first index, captions)."""
 
     def __len__(self) -> int:
         return self._total
@@ -72,6 +79,19 @@ class FeatureCache:
         chunk, row = self._locate(index)
         features = {name: self._load_rows(chunk, name)[row][:] for name in self._names}
         return self._captions[chunk][row], features
+
+    def sample(self, index: int, seed: int) -> tuple[str, dict[str, Tensor]]:
+        """Return `self[index]`, but choose among several captions as `VideoClips.clip` does."""
+        (caption, features), (chunk, row) = self[index], self._locate(index)
+        if entry := self._alternatives[chunk].get(str(row)):
+            video, start, captions = entry
+            choice = choose_caption(len(captions), video, seed)
+            caption = captions[choice]
+            for name in self._names:
+                self._load_rows(chunk, name)
+                if (chunk, name) in self._alternative_slices:
+                    features[name] = self._alternative_slices[chunk, name][start + choice][:]
+        return caption, features
 
     def read_prompts(self, index: int) -> Sequence[str]:
         """Return a clip's separate content and motion captions. Missing captions are empty."""
@@ -101,12 +121,19 @@ class FeatureCache:
         """Return the lazily loaded rows of one feature in one chunk."""
         if (chunk, name) not in self._slices:
             if len(self._slices) == _OPEN_FILES:
-                del self._slices[next(iter(self._slices))]  # evict the oldest entry
+                oldest = next(iter(self._slices))
+                del self._slices[oldest]
+                self._alternative_slices.pop(oldest, None)
             with safe_open(get_feature_path(self._folder, chunk, name), framework="pt") as stored:
                 names = _list_tensor_names(stored, name)
                 slices = [stored.get_slice(item) for item in names]
                 self._slices[chunk, name] = slices[0] if names == [name] else slices
+                if _ALTERNATIVES in stored.keys():  # noqa: SIM118
+                    self._alternative_slices[chunk, name] = stored.get_slice(_ALTERNATIVES)
                 if name == "tokens":
+                    self._alternatives[chunk] = json.loads(
+                        stored.metadata().get(_ALTERNATIVES, "{}")
+                    )
                     self._captions[chunk] = json.loads(stored.metadata()["captions"])
                     self._prompts[chunk] = json.loads(stored.metadata().get("prompts", "[]"))
         return self._slices[chunk, name]
@@ -129,6 +156,7 @@ class _CacheWriter:
                 "features. Remove one of them."
             )
         self.folder, self._base, self._any_videos = config.latents, config.base, any_videos
+        self._clip = config.clip
         self.chunks = open_chunks(config)
         self.extractor = FeatureExtractor(required_features(config))
         clips = compute_cache_keys(config, self.chunks)
@@ -171,7 +199,7 @@ class _CacheWriter:
         """Compute and write all missing features."""
         make_folder(self.folder)
         if self.incomplete:  # a complete cache does not need the videos
-            log_video_summary(self.chunks, self._base)
+            log_video_summary(self.chunks, self._base, clip=self._clip)
         if self.changed:
             _log.warning(
                 "%s: Re-encoding the chunks affected by changes to: %s",
@@ -190,7 +218,17 @@ class _CacheWriter:
         prompts: list[tuple[str, str]] = []
         videos: list[str] = []
         features: list[dict[str, Tensor]] = []
+        text_names = [name for name in names if self.extractor.features[name].of_caption]
+        alternatives: dict[int, tuple[str, int, Sequence[str]]] = {}
+        starts: dict[tuple[str, ...], int] = {}
+        text_features: list[dict[str, Tensor]] = []
         for clip in self.chunks.clips(number, split=version == 0):
+            if clip.alternatives:
+                if clip.alternatives not in starts:  # the segments of a video share their captions
+                    starts[clip.alternatives] = len(text_features)
+                    variants = (replace(clip, caption=caption) for caption in clip.alternatives)
+                    text_features += [self.extractor(variant, text_names) for variant in variants]
+                alternatives[len(videos)] = clip.key, starts[clip.alternatives], clip.alternatives
             features.append(self.extractor(clip, names))
             captions.append(clip.caption)
             prompts.append((clip.content, clip.motion))
@@ -206,11 +244,15 @@ class _CacheWriter:
                 metadata["videos_of_clips"] = json.dumps(videos)
                 if any(map(any, prompts)):
                     metadata["prompts"] = json.dumps(prompts)
+                if alternatives:
+                    metadata[_ALTERNATIVES] = json.dumps(alternatives)
             tensors = [item[name] for item in features]
             if len({tensor.shape for tensor in tensors}) > 1:
                 named = {f"{name}.{row}": tensor for row, tensor in enumerate(tensors)}
             else:
                 named = {name: torch.stack(tensors) if tensors else torch.empty(0)}
+            if text_features and name in text_names:
+                named[_ALTERNATIVES] = torch.stack([item[name] for item in text_features])
             file = get_feature_path(self.folder, number, name)
             with atomic_write(file) as partial:
                 save_file(named, partial, metadata=metadata)

@@ -332,16 +332,19 @@ def _format_bucket_counts(shapes: Iterable[Iterable[Shape | None]]) -> str:
 
 
 def _open_cached(config: DenoiserTrainConfig) -> ClipSamples:
-    """Open the cached samples of a single-dataset config. They are the same in every epoch."""
+    """Open the cached samples of a single-dataset config. Only captions vary between epochs."""
     cache, pixels = open_cache(config), get_vae_scale_factor(config)
     shapes = {  # share one object per shape, as there may be millions of clips
         latents: Shape(latents[1], latents[2] * pixels, latents[3] * pixels)
         for latents in {*cache.shapes}
     }
+
+    def read_sample(epoch: int, clip: int) -> Sample:
+        seed = epoch_seed(config.datasets[0].data_seed, epoch)
+        return Sample.from_features(*cache.sample(clip, seed), *cache.read_prompts(clip))
+
     return ClipSamples(
-        [shapes[latents] for latents in cache.shapes],
-        lambda _, clip: Sample.from_features(*cache[clip], *cache.read_prompts(clip)),
-        cache.of_same_video,
+        [shapes[latents] for latents in cache.shapes], read_sample, cache.of_same_video
     )
 
 
@@ -352,7 +355,7 @@ def _open_uncached(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> 
     if isinstance(dataset, FolderDataset | WebvidDataset):
         videos = open_videos(config, dataset)
         log_bad_videos(videos.bad)
-        log_video_summary(videos, config.base, config.num_steps * config.batch_size)
+        log_video_summary(videos, config.base, config.num_steps * config.batch_size, config.clip)
         clips = split_videos(videos)
         sample = make_sample_loader(clips, extractor, dataset.data_seed)
         return ClipSamples(clips.shapes(), sample, clips.of_same_video)

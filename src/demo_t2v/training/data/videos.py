@@ -61,7 +61,9 @@ def iter_captions(dataset: FolderDataset | WebvidDataset) -> Iterator[str]:
     folder, table = (captions, None) if captions.is_dir() else (videos, captions)
     options = PairingOptions(dataset.path_column, dataset.caption_column)
     for pair in pair_videos(folder, table, options).pairs:
-        yield from filter(None, (*pair.captions, pair.content, pair.motion))
+        yield from pair.captions
+        if pair.content or pair.motion:
+            yield f"{pair.content} {pair.motion}".strip()
 
 
 def splits_long_videos(dataset: FileDataset) -> bool:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
@@ -13,7 +14,6 @@ from transformers import CLIPTextConfig, CLIPTextModel
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import ConfigError, read_json
 from demo_t2v.config.inference import ALL_NOISE_LEVELS
-from demo_t2v.data.clips.captions import read_captions
 from demo_t2v.data.clips.decoded import read_index
 from demo_t2v.loaders.model_folder import (
     component_folder,
@@ -32,6 +32,7 @@ from demo_t2v.training.config import (
     ToysDataset,
     WebvidDataset,
 )
+from demo_t2v.training.data.videos import iter_captions
 from demo_t2v.training.networks import build
 from demo_t2v.training.provenance import find_motion_encoder
 
@@ -165,23 +166,20 @@ def build_vocabulary(config: DenoiserTrainConfig) -> Vocabulary | None:
         source = get_dataset("toys")
         characters = {name for dataset in toys for name in dataset.figures or source.characters}
         return source.vocabulary(characters)
-    tables = []
+    texts: list[Iterable[str]] = []
     for dataset in config.datasets:
         match dataset:
-            case FolderDataset(folder=folder):
-                tables.append(read_captions(folder))
-            case WebvidDataset(csv_path=file, path_column=path, caption_column=column):
-                tables.append(read_captions(file, path, column))
+            case FolderDataset() | WebvidDataset():
+                texts.append(iter_captions(dataset))
             case DecodedDataset(folder=folder):
                 segments = read_index(folder)[1]
-                tables.append((item.key, text) for item in segments for text in item.captions)
-                tables.append(
-                    (item.key, f"{item.content} {item.motion}".strip() or item.captions[0])
-                    for item in segments
+                texts.append(text for item in segments for text in item.captions)
+                texts.append(
+                    f"{item.content} {item.motion}".strip() or item.captions[0] for item in segments
                 )
             case _:
                 return None
-    found = Vocabulary.from_captions(caption for table in tables for _, caption in table)
+    found = Vocabulary.from_captions(chain.from_iterable(texts))
     return base_vocabulary.join(found) if base_vocabulary and found else found
 
 
