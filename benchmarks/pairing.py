@@ -65,7 +65,8 @@ def main() -> None:
             folder = Path(name)
             (write_webvid if args.rows else write_nested)(folder, count)
             captions = folder / "webvid.csv" if args.rows else folder
-            subprocess.run([sys.executable, __file__, "--open", captions, folder], check=True)
+            command = [sys.executable, __file__, "--open", captions, folder]
+            print(subprocess.check_output(command, text=True), end="")
 
 
 if __name__ == "__main__":

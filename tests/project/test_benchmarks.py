@@ -36,6 +36,7 @@ FOLDER = ROOT / "benchmarks"
         ),
         ("toy_timelines.py --videos 1", "two actions in one prompt"),
         ("prompt_to_file.py --rounds 1", "imports"),
+        ("pairing.py --clips 3", "3 rows: "),
         ("output_folder.py --videos 3", "3 videos, one new video: "),
         ("autoencoder.py --clips 1", "1 real clips: object correct in 1, motion correct in 1"),
         ("autoencoder.py --images ROOT/docs/web.png", "web: "),

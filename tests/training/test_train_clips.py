@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import yaml
+from demo_t2v.training.motion_words import has_interrupted_run, learn_motion_word
 from PIL import Image
 from safetensors import safe_open
 
@@ -21,7 +22,6 @@ from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.training import adapter
 from demo_t2v.training.adapter import write_lora_config
 from demo_t2v.training.config import AnyTrainConfig, MotionWordTrainConfig
-from demo_t2v.training.motion_words import has_interrupted_run, learn_motion_word
 from demo_t2v.visualization.grids import FRAME_HEIGHT, GAP
 from helpers import in_process
 from helpers.program import assert_one_line

@@ -15,6 +15,7 @@ from demo_t2v.core.messages import log_once, silence_library_logs
 from demo_t2v.loaders.model_folder import (
     DTYPE,
     ModelError,
+    check_downloads,
     first_line,
     infer_variant,
     weight_files,
@@ -49,7 +50,9 @@ def load_folder(
     variant = infer_variant(base or folder)
     spec = get_spec({"_class_name": kind}, folder)
     without = (*without, *spec.unused_components)
-    _check_safetensors(base or folder, variant, (*without, *(loaded or ())))
+    unread = (*without, *(loaded or ()))
+    _check_safetensors(base or folder, variant, unread)
+    check_downloads(base or folder, variant, unread)
     pipeline_class: Any = DemoPipeline
     dtype: Any = getattr(torch, precision)
     if base:  # merge the LoRA in float32 before casting

@@ -28,6 +28,7 @@ from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import CHOSEN_BY_PLANNER, TRANSFORMERS, ResolvedConfig
 from demo_t2v.config.inference import Offload as Offload
 from demo_t2v.core.devices import SHARED_MEMORY, get_name_and_memory, resolve_device
+from demo_t2v.core.weight_files import check_weight_file
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.loaders.model_folder import ModelError, infer_variant, iter_components, weight_files
 from demo_t2v.model_zoo.model import ModelInfo
@@ -323,6 +324,7 @@ def _read_tensor_sizes(folder: Path) -> dict[str, int]:
     sizes = {}
     files = weight_files(folder, infer_variant(folder.parent))
     for file in (file for file in files if file.suffix == ".safetensors"):
+        check_weight_file(file, ModelError)
         try:
             with safe_open(file, "np") as stored:
                 sizes |= {k: math.prod(stored.get_slice(k).get_shape()) for k in stored.keys()}  # noqa: SIM118
