@@ -46,7 +46,7 @@ def test_official_inference_config_loads(
         dtype="auto",  # float16 on a GPU
     )
     (message,) = caplog.messages
-    prefix = f"{files[0]}: Ignoring keys that have no equivalent here: "
+    prefix = f"{files[0]}: Ignoring keys that have no equivalent in demo-t2v: "
     assert message.startswith(prefix)
     named = message.removeprefix(prefix).split(", ")
     assert len(named) == len(set(named)) == 19
@@ -105,9 +105,9 @@ def test_official_training_config_loads(
     assert config.model_dump(include=set(expected)) == expected
     unused, counted = caplog.messages
     assert unused.startswith(
-        f"{files[1]}: Ignoring keys that have no equivalent here: noise_strength, "
+        f"{files[1]}: Ignoring keys that have no equivalent in demo-t2v: noise_strength, "
     )
-    named = unused.partition("equivalent here: ")[2].split(", ")
+    named = unused.partition("equivalent in demo-t2v: ")[2].split(", ")
     assert len(named) == 18
     assert {"num_workers", "use_zero_infer", "resume_step"} <= set(named)
     assert counted == (
@@ -279,7 +279,7 @@ BOTH = (INFERENCE, TRAINING)
         (BOTH, "scale_factor", 0.2, "The official weights require 0.18215"),
         ([INFERENCE], "TASK_TYPE", "train_t2v_deepspeed", "is meant for `demo-t2v train`"),
         ([INFERENCE], "TASK_TYPE", "inference_i2v", "inference_i2v is not a DEMO task"),
-        ([INFERENCE], "Pretrain.from_modelscope", True, "true is only valid for training"),
+        ([INFERENCE], "Pretrain.from_modelscope", True, "true` is only valid for training"),
         ([INFERENCE], "Pretrain.resume_checkpoint", None, "is missing"),
         ([TRAINING], "TASK_TYPE", "inference_t2v_deepspeed", "is meant for `demo-t2v generate`"),
         ([TRAINING], "train_dataset.csv_path", None, "Field required"),

@@ -97,7 +97,7 @@ def collect_explicit_options(
 
 
 def _parse_off(value: Any) -> Any:
-    """Give `none` and `off` the meaning that they have in YAML."""
+    """Interpret `none` and `off` in the same way as in a YAML config."""
     if isinstance(value, list | tuple):
         return [_parse_off(element) for element in value]
     return UnquotedScalar(value) if value in ("none", "off") else value

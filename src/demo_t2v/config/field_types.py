@@ -41,7 +41,7 @@ def none_if_off(value: Any) -> Any:
 
 
 def unwrap_single(value: Any) -> Any:
-    """Replace a list that has one element with that element."""
+    """Unwrap a single-element list. Other values are returned unchanged."""
     return value[0] if isinstance(value, list | tuple) and len(value) == 1 else value
 
 

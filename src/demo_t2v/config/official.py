@@ -136,8 +136,8 @@ def merge_overrides(
 ) -> None:
     """Move the overrides that need translation from `overrides` into the official config `tree`.
 
-    They then act like the same keys in the file. The remaining overrides are applied after
-    `translate`.
+    They are then treated as if they had been set in the file. The remaining overrides are applied
+    after `translate`.
     """
     is_training = "train_dataset" in fields
     if "Pretrain.resume_checkpoint" in overrides:  # the shorthand would take precedence
@@ -230,7 +230,11 @@ def translate(
     heads = {*_OFFICIAL_SECTIONS, *_OTHER_KEYS, *_DATASETS} - shared.keys()
     unused += [key for key in rest if key.partition(".")[0] in heads]
     unknown = {key: value for key, value in rest.items() if key not in unused}
-    notes = [f"Ignoring keys that have no equivalent here: {', '.join(unused)}"] if unused else []
+    notes = (
+        [f"Ignoring keys that have no equivalent in demo-t2v: {', '.join(unused)}"]
+        if unused
+        else []
+    )
     if command == "train" and "deepspeed_config" in given:  # DeepSpeed was turned off
         notes += _deepspeed_only_warnings(tree.get("deepspeed_config"))
     official = {
@@ -243,7 +247,7 @@ def _translate_inference(flat: dict[str, Any], given: Collection[str]) -> dict[s
     translated: dict[str, Any] = {"guidance_scale": flat.pop("guidance_scale", 3.0)}
     if flat.pop("Pretrain.from_modelscope", False):
         raise ConfigError(
-            "Pretrain.from_modelscope: true is only valid for training. Set the key to false."
+            "`Pretrain.from_modelscope: true` is only valid for training. Set it to false."
         )
     files = _pop_weight_files(flat, "model")
     if "model" not in given:
@@ -363,7 +367,7 @@ def _pop_weight_files(flat: dict[str, Any], key: str) -> list[str]:
 
 
 def check_weight_paths(names: str) -> str:
-    """Return a `pretrained` value unchanged, or raise ConfigError for a nonexistent custom path.
+    """Validate and return a `pretrained` value. Raises ConfigError if a custom path is missing.
 
     The default paths are not checked, because the official files may also be in a clone of their
     repository or in the Hub cache. Values that do not look like paths may be model names.

@@ -83,7 +83,7 @@ def find_weight_file(
 
 
 def check_weight_file(file: Path, error: type[UserError]) -> None:
-    """Raise `error` if a weight file is the result of a failed download."""
+    """Raise `error` if a weight file was not downloaded correctly."""
     if problem := diagnose_download(file):
         is_pointer = "Git LFS" in problem
         fix = "Run `git lfs pull` in its repository, or download" if is_pointer else "Download"
@@ -92,7 +92,7 @@ def check_weight_file(file: Path, error: type[UserError]) -> None:
 
 
 def diagnose_download(file: Path) -> str | None:
-    """Describe how the download of a safetensors or PyTorch file failed, from its header.
+    """Inspect a weight file's header and describe any sign of a failed download.
 
     Returns None if the file shows no sign of a failed download, or cannot be read at all.
     """

@@ -84,7 +84,7 @@ class ModelScopeDDIMScheduler(DDIMScheduler, SchedulerMixin):
 
 
 class TrailingFlowMatchEulerScheduler(FlowMatchEulerDiscreteScheduler):
-    """Euler with the noise levels 1, (N - 1) / N, ..., 1 / N before the shift, as in Wan's code.
+    """An Euler scheduler with Wan's noise levels: 1, (N - 1) / N, ..., 1 / N before shifting.
 
     diffusers spaces the N levels from 1 to almost 0. With 4 steps and a shift of 5, that gives the
     timesteps 1000, 910, 717 and 24, whereas few-step LoRAs expect 1000, 937.5, 833.3 and 625.
@@ -100,7 +100,7 @@ class TrailingFlowMatchEulerScheduler(FlowMatchEulerDiscreteScheduler):
 
 
 class TrailingFlowMatchHeunScheduler(FlowMatchHeunDiscreteScheduler):
-    """Heun with the noise levels of `TrailingFlowMatchEulerScheduler`."""
+    """A Heun scheduler with the noise levels of `TrailingFlowMatchEulerScheduler`."""
 
     def set_timesteps(self, num_inference_steps: int, device: Any = None) -> None:
         """Set the timesteps for inference."""

@@ -31,7 +31,7 @@ def uses_legacy_defaults(folder: OutputFolder, config: InferenceConfig) -> bool:
 
 
 def keep_timestep_spacing(complete: ResolvedConfig, folder: OutputFolder) -> ResolvedConfig:
-    """Return `complete` with linspace spacing if the folder's videos from this scheduler use it."""
+    """Keep linspace timestep spacing if the existing videos in the output folder used it."""
     records = (entry for entry in folder.entries() if entry.get("model_hash") == folder.model_hash)
     spacings = {
         settings["timestep_spacing"]

@@ -76,7 +76,7 @@ def check_steps(pipeline: Any, config: ResolvedConfig) -> None:
 
 
 def _warn_about_lora_schedule(pipeline: Any, config: ResolvedConfig) -> None:
-    """Warn if the noise levels do not suit a few-step LoRA, or never reach a LoRA's expert."""
+    """Warn if the noise schedule does not suit a few-step LoRA or skips a LoRA's expert."""
     steps = config.num_inference_steps
     is_linspace = type(pipeline.scheduler) is FlowMatchEulerDiscreteScheduler
     if is_linspace and config.scheduler is None and steps <= _MAX_DISTILLED_STEPS:

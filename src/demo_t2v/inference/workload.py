@@ -194,7 +194,7 @@ class Workload:
             if self.config.engine == "ray":
                 self._run_on_ray(observer)
             else:
-                config, plan = self._plan(observer)
+                config, plan = self._select_plan(observer)
                 runner = self._load(config, plan)
                 plan_settings = get_plan_settings(plan, config)
                 folder = self.folder.with_settings(dtype=runner.dtype, **plan_settings)
@@ -248,8 +248,8 @@ class Workload:
             self._add_steps(observer, self.config.num_inference_steps)
             self._record_outcome(observer, kind, entry)
 
-    def _plan(self, observer: Observer) -> tuple[ResolvedConfig, Plan]:
-        """Select and report the memory plan, and return it with the config that it applies to."""
+    def _select_plan(self, observer: Observer) -> tuple[ResolvedConfig, Plan]:
+        """Select and log the memory plan, and return it along with the updated config."""
         config = limit_memory_to_device(self.model, self.config, len(self.missing))
         plan, line = select_plan(self.model, config, len(self.missing))
         if self.coordinator.is_main:

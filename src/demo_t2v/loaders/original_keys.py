@@ -1,4 +1,4 @@
-"""Rename the weights of third-party transformers from their authors' layout to diffusers'."""
+"""Convert the state dict keys of third-party transformers to the diffusers format."""
 
 from __future__ import annotations
 

@@ -50,7 +50,7 @@ class SingleFile:
 
 
 def inspect_single_file(file: Path, transformer: nn.Module, model_name: str) -> SingleFile:
-    """Check from its header that `file` holds the weights of `transformer`, which may be empty.
+    """Check that a file's header matches `transformer`, which may be on the meta device.
 
     Raises:
         ModelError: If the file is corrupt, belongs to another model or uses an unsupported
@@ -78,7 +78,7 @@ def inspect_single_file(file: Path, transformer: nn.Module, model_name: str) -> 
 def load_single_file(
     file: SingleFile, transformer_class: Any, config_folder: Path, dtype: torch.dtype
 ) -> Any:
-    """Load a transformer that computes in `dtype` and keeps its quantized weights quantized."""
+    """Load a transformer with compute dtype `dtype`, without dequantizing its weights."""
     from accelerate import init_empty_weights  # optional; checked with the other options
 
     with init_empty_weights():
@@ -145,7 +145,7 @@ def _read_safetensors(file: Path) -> dict[str, Tensor]:
 
 
 def _read_gguf_header(file: Path) -> tuple[dict[str, Tensor], dict[str, int]]:
-    """Return meta tensors with the shapes in a GGUF file, and the bytes of the quantized ones."""
+    """Return a GGUF file's tensors as meta tensors, and the byte size of each quantized one."""
     import gguf  # optional
     from diffusers.quantizers.gguf.utils import SUPPORTED_GGUF_QUANT_TYPES
 
@@ -181,7 +181,7 @@ def _map_keys(stored: Mapping[str, Tensor], transformer: nn.Module) -> dict[str,
 
 
 def _check_dtypes(file: Path, tensors: Mapping[str, Tensor]) -> None:
-    """Reject integer and 4-bit weights, and scales that apply to blocks of a weight."""
+    """Reject integer weights, 4-bit weights and block-wise scales."""
     for key, weight in tensors.items():
         if not key.endswith(".weight"):
             continue
@@ -199,7 +199,7 @@ def _check_dtypes(file: Path, tensors: Mapping[str, Tensor]) -> None:
 def _check_shapes(
     file: Path, tensors: Mapping[str, Tensor], transformer: Any, model_name: str
 ) -> None:
-    """Raise ModelError unless `tensors` are the weights of `transformer`."""
+    """Raise ModelError unless `tensors` match the weight shapes of `transformer`."""
     expected = transformer.state_dict()
     ignored = transformer._keys_to_ignore_on_load_unexpected or ()
     extra = [

@@ -46,8 +46,8 @@ def attach_custom_weights(model: ModelInfo, config: InferenceConfig) -> ModelInf
     """Return `model` with the LoRAs and transformer files of `config`, downloading them if needed.
 
     Raises:
-        UserError: If a file is missing, corrupt or made for another model, if the model lacks the
-            requested expert, or if a required package is not installed.
+        UserError: If a file is missing, corrupt or incompatible with the model, if the model lacks
+            the requested expert, or if a required package is not installed.
         ConnectionError: If a file is on the Hub and the Hub is unreachable.
     """
     _check_options(model, config)
@@ -63,7 +63,7 @@ def attach_custom_weights(model: ModelInfo, config: InferenceConfig) -> ModelInf
 
 
 def load_transformers(model: ModelInfo, dtype: torch.dtype) -> dict[str, Any]:
-    """Load the transformers of `model` that come from single files."""
+    """Load the single-file checkpoints that replace the model's transformers."""
     transformer_class = getattr(import_module("diffusers"), model.spec.denoiser_class)
     return {
         name: load_single_file(file, transformer_class, model.components / name, dtype)
@@ -86,7 +86,7 @@ def apply_loras(pipeline: Any, model: ModelInfo) -> None:
 
 
 def _check_options(model: ModelInfo, config: InferenceConfig) -> None:
-    """Reject everything that can be detected without downloading a file."""
+    """Run the option checks that do not require downloading a file."""
     if len(model.transformers) == 1:
         for key, is_set in (
             ("transformer_2", config.transformer_2 is not None),

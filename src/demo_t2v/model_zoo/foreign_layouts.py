@@ -20,7 +20,7 @@ _WAN_2_1_WIDTHS: Final = {1536: "1.3B", 5120: "14B"}
 
 
 def check_local_layout(name: str, path: Path) -> None:
-    """Raise ModelError if `path` is a transformer file or a Wan folder in its authors' layout."""
+    """Raise ModelError if `path` is a transformer file or a Wan folder in the original layout."""
     if path.is_file() and path.suffix in (".gguf", ".safetensors"):
         raise ModelError(
             f"{name} is a single weight file, not a model. Pass it with --transformer or --lora, "
@@ -34,11 +34,11 @@ def check_local_layout(name: str, path: Path) -> None:
             config = config or read_json_object(path / folder / "config.json")
     files = [file.name for file in path.glob("*")]
     if config.get("_class_name") == "WanModel" or _WAN_VAES.intersection(files):
-        raise _wan_error(name, _infer_wan_name(path.resolve(), files, config))
+        raise _make_wan_layout_error(name, _infer_wan_name(path.resolve(), files, config))
 
 
 def check_repository_layout(name: str, files: Collection[str]) -> None:
-    """Raise ModelError for a repository with GGUF files, or with Wan in its authors' layout."""
+    """Raise ModelError for a repository with GGUF files, or with Wan in the original layout."""
     if gguf_files := sorted(file for file in files if file.endswith(".gguf")):
         raise ModelError(
             f"{name} contains only transformers. Pass one with --transformer {name}/"
@@ -46,7 +46,7 @@ def check_repository_layout(name: str, files: Collection[str]) -> None:
         )
     if _WAN_VAES.intersection(files):
         folders = [file.partition("/")[0] for file in files]
-        raise _wan_error(name, _infer_wan_name(Path(name), folders, {}))
+        raise _make_wan_layout_error(name, _infer_wan_name(Path(name), folders, {}))
 
 
 def _infer_wan_name(path: Path, files: Collection[str], config: Mapping[str, Any]) -> str:
@@ -63,8 +63,8 @@ def _infer_wan_name(path: Path, files: Collection[str], config: Mapping[str, Any
     return f"Wan2.1-T2V-{_WAN_2_1_WIDTHS.get(config.get('dim', 0), '14B')}"
 
 
-def _wan_error(name: str, official_name: str) -> ModelError:
+def _make_wan_layout_error(name: str, official_name: str) -> ModelError:
     return ModelError(
-        f"{name} is a Wan model in its authors' layout, which diffusers cannot load. Use "
-        f"--model Wan-AI/{official_name}-Diffusers."
+        f"{name} is a Wan model in the original checkpoint layout, which diffusers cannot load. "
+        f"Use --model Wan-AI/{official_name}-Diffusers."
     )

@@ -126,7 +126,7 @@ def _find_folder(
     replaced: Collection[str] = (),
     inspect: Callable[[Path], None] | None = None,
 ) -> Path:
-    """Return a model's folder. `check` receives the index; see `download` for the rest."""
+    """Return a model's folder, validating its index with `check`. See also `download`."""
     folder = built_in_folder(name) or Path(name)
     if name and (folder / "model_index.json").is_file():
         check(read_json_object(folder / "model_index.json"))

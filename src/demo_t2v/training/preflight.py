@@ -55,7 +55,7 @@ def prepare_config(
     for dataset in getattr(config, "datasets", ()):
         if isinstance(dataset, CustomDataset):
             import_dataset_class(dataset)
-    _check_base_is_another_run(config)
+    _check_base_outside_log_dir(config)
     checkpoint = CheckpointManager(config).find(resume)
     config = find_models(config)
     check_config(config)
@@ -64,7 +64,7 @@ def prepare_config(
     return config
 
 
-def _check_base_is_another_run(config: TrainConfig) -> None:
+def _check_base_outside_log_dir(config: TrainConfig) -> None:
     """Raise ConfigError if the run would replace the checkpoint that it starts from."""
     base: Path | None = getattr(config, "base", None)
     if base is None or not is_training_output(base):

@@ -215,10 +215,12 @@ def _resolve(
 ) -> Iterable[Pair]:
     """Replace keys that are not valid paths with the paths of the matching files."""
     lookup = path.match.lookup
-    return pairs if lookup is None or finder is None else _look_up(table, pairs, lookup, finder)
+    return (
+        pairs if lookup is None or finder is None else _resolve_keys(table, pairs, lookup, finder)
+    )
 
 
-def _look_up(
+def _resolve_keys(
     table: str, pairs: Iterable[Pair], lookup: Lookup, finder: VideoFinder
 ) -> Iterator[Pair]:
     for pair in pairs:
