@@ -43,8 +43,8 @@ from demo_t2v.model_zoo.memory import (
 )
 from demo_t2v.model_zoo.resolve import resolve, resolve_for_config
 from demo_t2v.models.unet import DemoUNet
-from demo_t2v.training.adapter import GPU_SETTINGS
 from demo_t2v.training.distributed import model_weights
+from demo_t2v.training.lora_config import GPU_SETTINGS
 from demo_t2v.training.tasks import denoiser
 from fake_gpu import KIND, gpu, install
 from official_sizes import MODELS, save

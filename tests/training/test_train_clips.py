@@ -19,9 +19,9 @@ from demo_t2v.loaders.base_model import find_built_in_base
 from demo_t2v.loaders.lora import WEIGHT_NAME
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.resolve import resolve
-from demo_t2v.training import adapter
-from demo_t2v.training.adapter import write_lora_config
+from demo_t2v.training import lora_config
 from demo_t2v.training.config import AnyTrainConfig, MotionWordTrainConfig
+from demo_t2v.training.lora_config import write_lora_config
 from demo_t2v.visualization.grids import FRAME_HEIGHT, GAP
 from helpers import in_process
 from helpers.program import assert_one_line
@@ -124,7 +124,7 @@ def test_one_clip_is_enough_for_several_processes(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "3")
-    config = load(AnyTrainConfig, adapter.write_lora_config(one, "mine", str(tiny_folder)))
+    config = load(AnyTrainConfig, lora_config.write_lora_config(one, "mine", str(tiny_folder)))
     assert config.batch_size == 3
 
 
@@ -132,7 +132,9 @@ def test_long_videos_get_more_steps(tiny_folder: Path, tmp_path: Path) -> None:
     write_video(np.zeros((400, 32, 32, 3), np.uint8), tmp_path / "long.mp4", 8, "mp4")
     (tmp_path / "long.txt").write_text("a dog")
     with contextlib.chdir(tmp_path):
-        config = load(AnyTrainConfig, adapter.write_lora_config(tmp_path, "mine", str(tiny_folder)))
+        config = load(
+            AnyTrainConfig, lora_config.write_lora_config(tmp_path, "mine", str(tiny_folder))
+        )
     assert config.num_steps == 5 * 101 // 2  # this model's clips have four frames
 
 
@@ -160,10 +162,10 @@ def test_gpu_settings_follow_the_vram(
 ) -> None:
     """A GPU between two sizes uses the settings of the smaller size."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setitem(adapter.GPU_SETTINGS[8], "num_frames", 3)  # the test model has 4
-    monkeypatch.setattr(adapter, "trains_on_cpu", lambda: False)
-    monkeypatch.setattr(adapter, "get_name_and_memory", lambda _: ("GPU", memory << 30))
-    config = load(AnyTrainConfig, adapter.write_lora_config(clips, "mine", str(tiny_folder)))
+    monkeypatch.setitem(lora_config.GPU_SETTINGS[8], "num_frames", 3)  # the test model has 4
+    monkeypatch.setattr(lora_config, "trains_on_cpu", lambda: False)
+    monkeypatch.setattr(lora_config, "get_name_and_memory", lambda _: ("GPU", memory << 30))
+    config = load(AnyTrainConfig, lora_config.write_lora_config(clips, "mine", str(tiny_folder)))
     assert (config.mixed_precision, config.num_frames) == ("bf16", frames)
     assert config.gradient_checkpointing
     # Small GPUs have no room for previews.

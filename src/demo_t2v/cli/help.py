@@ -23,7 +23,7 @@ _MAX_NAME_WIDTH: Final = 26
 """Longer option names get their own line, with the description below."""
 _TYPER_SUFFIX: Final = re.compile(r"\.?(?:^|  )\[([^\n]*)\]$")
 """The suffix that Typer appends to a description, such as `[default: 1; required]`."""
-_TYPE_NAME: Final = re.compile(r"<(\w+)(?: range)?>")
+_TYPE_NAME: Final = re.compile(r"<(?:list\[)?(\w+)\]?(?: range)?>")
 _METAVARS: Final = {"int": "N", "str": "TEXT"}
 
 Row = tuple[str, str]

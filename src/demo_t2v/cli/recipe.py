@@ -30,7 +30,7 @@ def train_from_scratch(
 ) -> None:
     """Train a complete model on a folder of clips, then print how to use the model."""
     start = time.monotonic()
-    from demo_t2v.training.adapter import RUNS, choose_run_name
+    from demo_t2v.training.lora_config import RUNS, choose_run_name
     from demo_t2v.training.recipe.from_scratch import prepare_from_scratch
 
     silence_library_logs()

@@ -125,7 +125,7 @@ def train(
         from demo_t2v.training.run_lock import lock_run
 
         if clips is not None and config is None:
-            from demo_t2v.training.adapter import write_lora_config
+            from demo_t2v.training.lora_config import write_lora_config
 
             config = write_lora_config(clips, name, model, overrides)
         elif config is None or (clips, name, model) != (None, None, None):

@@ -1,6 +1,6 @@
 """Training, from a config file to a saved model.
 
-- `config`: the schema of each task. `adapter` builds a LoRA config from a folder of clips.
+- `config`: the schema of each task. `lora_config` builds a LoRA config from a folder of clips.
 - `preflight`: validation before a run, using `requirements` (packages) and `networks` (values).
 - `tasks`: the model, batches, loss and export of each stage. `task` defines the interface.
 - `data`: the denoiser's data pipeline.
