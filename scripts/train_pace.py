@@ -27,7 +27,7 @@ import torch
 from demo_t2v.config import ConfigError, load
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.messages import silence_library_logs
-from demo_t2v.training.config import AnyTrainConfig, TrainConfig, find_models
+from demo_t2v.training.config import AnyTrainConfig, TrainConfig, resolve_models
 from demo_t2v.training.data.feature_cache import prepare
 from demo_t2v.training.tasks import make_task
 from demo_t2v.training.trainer import train
@@ -77,7 +77,7 @@ def load_config(
 ) -> TrainConfig:
     """Load a training config, exiting if it is invalid or would overwrite an existing run."""
     try:
-        config: TrainConfig = find_models(load(AnyTrainConfig, Path(file), overrides))
+        config: TrainConfig = resolve_models(load(AnyTrainConfig, Path(file), overrides))
     except ConfigError as error:
         parser.error(str(error))
     if not any(override.startswith("log_dir=") for override in overrides):

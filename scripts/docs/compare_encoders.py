@@ -50,7 +50,7 @@ from demo_t2v.training.config import (
     AnyTrainConfig,
     DenoiserTrainConfig,
     MotionEncoderTrainConfig,
-    find_models,
+    resolve_models,
 )
 from demo_t2v.training.data.feature_cache import prepare
 from demo_t2v.training.tasks import make_task
@@ -150,19 +150,19 @@ def train_encoders(out: Path, steps: int) -> None:
     keys = {"num_steps": steps, "batch_size": 64, "decay_steps": steps // 2, "threads": THREADS}
     if not (out / "motion-encoder" / "final").exists():
         overrides = {"clip": BASE, "lr": 1e-3, "log_dir": out / "motion-encoder"}
-        config = find_models(
+        config = resolve_models(
             load(AnyTrainConfig, CONFIGS / "motion-encoder.yaml", (), keys | overrides)
         )
         log_training("motion encoder", train(ClipTunedEncoderTask(config), config))
     if not (out / "clip" / "final").exists():
         overrides = {"text": BASE, "log_dir": out / "clip"}
-        config = find_models(load(AnyTrainConfig, CONFIGS / "clip.yaml", (), keys | overrides))
+        config = resolve_models(load(AnyTrainConfig, CONFIGS / "clip.yaml", (), keys | overrides))
         log_training("image encoder", train(make_task(config), config))
 
 
 def train_network(name: str, seed: int, folder: Path, out: Path, steps: int) -> DemoPipeline:
     """Train one variant and return its pipeline."""
-    config = find_models(
+    config = resolve_models(
         DenoiserTrainConfig(
             task="denoiser",
             autoencoder=BASE,

@@ -32,7 +32,7 @@ from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.config import InferenceConfig
 from demo_t2v.data.clips.whole_clips import read_frames
 from demo_t2v.diffusion.guidance import NEGATIVES, PROMPTS, Condition, make_guidance
-from demo_t2v.inference.pipeline_calls import get_pipeline_arguments, prepare
+from demo_t2v.inference.pipeline_calls import configure_pipeline, get_pipeline_arguments
 from demo_t2v.model_zoo.memory import (
     BatchSpec,
     Plan,
@@ -366,7 +366,7 @@ def test_both_wan_2_2_transformers_are_prepared(monkeypatch: pytest.MonkeyPatch)
     parts = wan_components() | {"transformer_2": wan_transformer(), "boundary_ratio": 0.875}
     pipeline = WanMotionPipeline(**parts)
     config = get_model_info(pipeline).resolve_config(InferenceConfig(compile=True))
-    prepare(pipeline, config)
+    configure_pipeline(pipeline, config)
     assert compiled == [parts["transformer"], parts["transformer_2"]]
     assert get_pipeline_arguments(pipeline, config)["guidance_scale_2"] == 3.0
     config = config.model_copy(update={"guidance_scale": 6.0})

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from rich.table import Table
 
-from demo_t2v.cli.terminal import limit_repeated_warnings, print_tables, progress
-from demo_t2v.core.messages import escape_control_characters, quoted
+from demo_t2v.cli.terminal import limit_repeated_warnings, print_tables, progress_bar
+from demo_t2v.core.messages import escape_control_characters, quote_value
 from demo_t2v.inference.prompt_files import read_prompts
 from helpers import in_process
 from helpers.program import ENVIRONMENT, PYTHON, assert_one_line
@@ -38,10 +38,10 @@ def test_printable() -> None:
 
 def test_quoted() -> None:
     """Like `repr`, but non-ASCII text and paths stay readable."""
-    assert quoted("it's") == '"it\'s"'
-    assert quoted("a\u202e\n\t\\b") == r"'a\u202e\n\t\b'"
-    assert quoted("\U0001f469\u200d\U0001f680\u3000") == "'\U0001f469\u200d\U0001f680\u3000'"
-    assert quoted([1, "a"]) == "[1, 'a']"
+    assert quote_value("it's") == '"it\'s"'
+    assert quote_value("a\u202e\n\t\\b") == r"'a\u202e\n\t\b'"
+    assert quote_value("\U0001f469\u200d\U0001f680\u3000") == "'\U0001f469\u200d\U0001f680\u3000'"
+    assert quote_value([1, "a"]) == "[1, 'a']"
 
 
 def test_tables_escape_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
@@ -83,7 +83,7 @@ def test_warning_is_printed_above_the_progress_bar(monkeypatch: pytest.MonkeyPat
     monkeypatch.setenv("TERM", "xterm")
     log = logging.getLogger("another.package")
     log.propagate = False
-    with limit_repeated_warnings(), progress("steps", 3):
+    with limit_repeated_warnings(), progress_bar("steps", 3):
         log.warning("a row is corrupt")
     written = terminal.buffer.getvalue().decode()  # type: ignore[attr-defined]
     assert "\r\x1b[2Ka row is corrupt\n" in written  # after an erased line

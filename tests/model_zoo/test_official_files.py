@@ -17,7 +17,7 @@ from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo.convert import importer
 from demo_t2v.model_zoo.convert.files import OfficialFiles, read_torch_file
 from demo_t2v.model_zoo.resolve import resolve
-from demo_t2v.training.config import AnyTrainConfig, find_models
+from demo_t2v.training.config import AnyTrainConfig, resolve_models
 from helpers import in_process
 from helpers.program import assert_one_line
 from helpers.published_layout import lightning_checkpoint, write_torch_file
@@ -157,7 +157,7 @@ def test_files_are_converted_once(monkeypatch: pytest.MonkeyPatch) -> None:
         {"autoencoder": "mine", "clip": "models/modelscopet2v", "base": "models/demo"}
         | {"train_dataset.type": "sprites"},
     )
-    found = find_models(config)
+    found = resolve_models(config)
     assert found.autoencoder == Path("mine")
     assert len({one.folder, found.clip, found.base}) == 3
     assert conversions == [(False, False), (True, True), (False, True)]

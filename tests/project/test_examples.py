@@ -10,7 +10,7 @@ import torch
 
 from demo_t2v.config import load
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.training.config import AnyTrainConfig, find_models
+from demo_t2v.training.config import AnyTrainConfig, resolve_models
 from demo_t2v.training.tasks import make_task
 from helpers.program import ROOT
 
@@ -42,7 +42,9 @@ def test_generate(tmp_path: Path) -> None:
 
 
 def test_train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    task = make_task(find_models(load(AnyTrainConfig, None, (), TRAINING | {"log_dir": tmp_path})))
+    task = make_task(
+        resolve_models(load(AnyTrainConfig, None, (), TRAINING | {"log_dir": tmp_path}))
+    )
     batch = task.batch(range(4))
     ids, prompted = batch.content_ids, batch.has_motion_prompt
     loss, terms = train.demo_loss(

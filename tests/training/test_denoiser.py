@@ -19,12 +19,12 @@ from demo_t2v.model_zoo.model import read_defaults
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.captions import parse_motion_phrase
 from demo_t2v.training import requirements
-from demo_t2v.training.config import DenoiserTrainConfig, find_models
+from demo_t2v.training.config import DenoiserTrainConfig, resolve_models
 from demo_t2v.training.tasks.denoiser import DenoiserTask
 from demo_t2v.training.tasks.pretrained import (
+    get_sampling_defaults,
     get_unconditional_prompt,
     make_noise_scheduler,
-    sampling_defaults,
 )
 from demo_t2v.training.trainer import train
 from helpers.stages import DENOISER, load, prepared_task
@@ -213,7 +213,7 @@ def test_exported_model_keeps_the_base_scheduler(stages: Path, tmp_path: Path, k
     networks = dict.fromkeys(("unet", "vae", "content_encoder", "motion_encoder", "tokenizer"))
     DemoPipeline(**networks, scheduler=scheduler).save_pretrained(tmp_path)
     config = load(stages, DENOISER, "sampler", f"base={tmp_path}", "beta_end=0.02")
-    sampler = sampling_defaults(config, make_noise_scheduler(config))["scheduler"]
+    sampler = get_sampling_defaults(config, make_noise_scheduler(config))["scheduler"]
     assert type(sampler) is kind
     known = {"beta_end": 0.02, "beta_start": 0.00085, "clip_sample": False, **spacing}
     found = {key: sampler.config[key] for key in known if key in scheduler.config}
@@ -333,9 +333,9 @@ def test_legacy_and_current_dropout_keys_cannot_be_combined() -> None:
 
 def test_resolution_defaults_to_the_base(tiny_folder: Path) -> None:
     needed = NEEDED | {"base": tiny_folder}
-    assert find_models(DenoiserTrainConfig(**needed)).resolution == 32
-    assert find_models(DenoiserTrainConfig(**needed, resolution=64)).resolution == 64
-    assert find_models(DenoiserTrainConfig(**NEEDED)).resolution == 64
+    assert resolve_models(DenoiserTrainConfig(**needed)).resolution == 32
+    assert resolve_models(DenoiserTrainConfig(**needed, resolution=64)).resolution == 64
+    assert resolve_models(DenoiserTrainConfig(**NEEDED)).resolution == 64
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ from demo_t2v.data.video import Sampling, write_video
 from demo_t2v.models.autoencoder import encode_frames, to_pixels
 from demo_t2v.models.linear_autoencoder import LinearAutoencoder
 from demo_t2v.training.base_check import diagnose_base_model
-from demo_t2v.training.config import AnyTrainConfig, find_models
+from demo_t2v.training.config import AnyTrainConfig, resolve_models
 from demo_t2v.training.data.feature_cache import prepare
 from demo_t2v.training.recipe.from_scratch import prepare_from_scratch
 from demo_t2v.training.recipe.scratch_stages import choose_size
@@ -229,7 +229,9 @@ def test_separate_captions_are_used_for_a_fraction_of_the_samples(
     keys |= {"batch_size": 1, "p_zero": 0, "text_motion_weight": 0, "regularization_weight": 0}
     keys |= {"latents": tmp_path, "encode_text": True, "lora": {}} if cached else {}
     for fraction, count, expected in ((0, 3, {False}), (1, 3, {True}), (0.5, 9, {False, True})):
-        config = find_models(load(AnyTrainConfig, None, [f"p_separate_prompts={fraction}"], keys))
+        config = resolve_models(
+            load(AnyTrainConfig, None, [f"p_separate_prompts={fraction}"], keys)
+        )
         prepare(config)
         task = make_task(config)
         batch, tokens = task.batch(range(count)), task.condition.tokenize
@@ -285,4 +287,6 @@ def test_lora_run_warns_twice_if_the_base_model_cannot_learn_the_clips(tmp_path:
 def test_base_model_accepts_its_own_dataset(tmp_path: Path) -> None:
     keys = {"task": "denoiser", "log_dir": tmp_path, "base": "sprites", "num_steps": 1, "lr": 1}
     keys |= {"train_dataset": {"type": "sprites", "clips": 8}, "batch_size": 1, "resolution": 128}
-    assert diagnose_base_model(find_models(load(AnyTrainConfig, None, (), keys)), tmp_path) is None
+    assert (
+        diagnose_base_model(resolve_models(load(AnyTrainConfig, None, (), keys)), tmp_path) is None
+    )

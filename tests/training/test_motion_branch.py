@@ -10,7 +10,7 @@ import torch
 from demo_t2v import config as configs
 from demo_t2v.config import ConfigError
 from demo_t2v.synthetic.sprites.captions import parse_motion_phrase
-from demo_t2v.training.config import AnyTrainConfig, find_models
+from demo_t2v.training.config import AnyTrainConfig, resolve_models
 from demo_t2v.training.data.sources import open_source
 from demo_t2v.training.tasks import make_task
 from helpers.program import ROOT
@@ -27,7 +27,9 @@ def demo_task(stages: Path, *overrides: str) -> Any:
 
 def tiny_recipe(*overrides: str) -> Any:
     file = ROOT / "configs/tiny/demo.yaml"
-    return find_models(configs.load(AnyTrainConfig, file, ["train_dataset.clips=40", *overrides]))
+    return resolve_models(
+        configs.load(AnyTrainConfig, file, ["train_dataset.clips=40", *overrides])
+    )
 
 
 def motion_gradient(task: Any) -> float:

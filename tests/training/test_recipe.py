@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from demo_t2v.config import ConfigError, load
-from demo_t2v.training.config import AnyTrainConfig, find_models
+from demo_t2v.training.config import AnyTrainConfig, resolve_models
 from demo_t2v.training.data import samples
 from demo_t2v.training.optimizers import compute_lr_multiplier
 from demo_t2v.training.recipe import config as recipe_config
@@ -116,7 +116,7 @@ def test_denoiser_stages_accept_the_gpu_overrides(
     (stage,) = [stage for stage in recipe.config.stages if stage.name == stage_name]
     keys = ["autoencoder=toys", "clip=toys", "train_dataset.clips=2"]
     keys += [] if stage_name == "stills" else ["base=toys"]
-    task = make_task(find_models(recipe.load_stage(stage, keys)))
+    task = make_task(resolve_models(recipe.load_stage(stage, keys)))
     with torch.no_grad(), torch.autocast("cpu", torch.bfloat16):
         assert task.loss(task.batch(range(1)))[0].isfinite()
 

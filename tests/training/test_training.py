@@ -25,7 +25,7 @@ from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.data.feature_cache import encode_clips
 from demo_t2v.training.distributed.model_weights import to_device
 from demo_t2v.training.optimizers import compute_lr_multiplier
-from demo_t2v.training.tasks.pretrained import make_noise_scheduler, sampling_defaults
+from demo_t2v.training.tasks.pretrained import get_sampling_defaults, make_noise_scheduler
 from helpers.program import ROOT
 from helpers.published_layout import NEGATIVE_PROMPT
 from helpers.stages import (
@@ -242,7 +242,7 @@ def test_exported_folder_loads_as_a_pipeline(stages: Path, stage: str, motion: b
 def test_sampling_defaults_are_inherited_unless_overridden(stages: Path, tmp_path: Path) -> None:
     def defaults(*words: str) -> tuple[object, ...]:
         config = load(stages, DENOISER, "defaults", *words)
-        result = sampling_defaults(config, make_noise_scheduler(config))
+        result = get_sampling_defaults(config, make_noise_scheduler(config))
         interval = result["guidance_interval"]
         return result["num_inference_steps"], result["guidance_scale"], tuple(interval)
 

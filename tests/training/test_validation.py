@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from demo_t2v.config import ConfigError
-from demo_t2v.data.clips.buckets import Shape
+from demo_t2v.data.clips.buckets import ClipShape
 from demo_t2v.training.data.order import ClipOrder
 from demo_t2v.training.data.samples import split_validation_clips
 from demo_t2v.training.tasks import make_task
@@ -16,7 +16,7 @@ from helpers.tiny_adapter import adapter_training
 
 def test_held_out_clips_are_never_trained_on() -> None:
     """Clips 1, 3 and 5 of the seven usable ones are held out, evenly spaced across datasets."""
-    square = Shape(4, 32, 32)
+    square = ClipShape(4, 32, 32)
     shapes = [[square, None, square, square], [square] * 4]
     rest, held_out = split_validation_clips(shapes, 3)
     assert held_out == [(0, 2), (1, 0), (1, 2)]

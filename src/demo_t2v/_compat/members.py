@@ -59,10 +59,12 @@ MEMBERS: Final[Mapping[str, Mapping[str, str]]] = {
         "size": "select_size",
         "vary": "has_variable_shape",
     },
+    "data.clips.segments.SegmentedClips": {"of_same_video": "get_sibling_indices"},
     "data.clips.video_clips.VideoClips": {
         "look": "inspect_videos",
         "missing": "describe_missing",
         "name": "get_display_name",
+        "of_same_video": "get_sibling_indices",
         "pieces": "count_segments",
         "pieces_of": "count_segments_from_metadata",
         "video": "get_video",
@@ -143,7 +145,9 @@ MEMBERS: Final[Mapping[str, Mapping[str, str]]] = {
     },
     "training.checkpointing.CheckpointManager": {"begin": "discard_stale_checkpoints"},
     "training.config.base.TrainConfig": {"over": "scale_to_steps"},
+    "training.data.feature_cache.FeatureCache": {"of_same_video": "get_sibling_indices"},
     "training.data.samples.Sample": {"at": "select_frames", "of": "from_features"},
+    "training.data.video_versions.VideoVersions": {"changes": "list_changes"},
     "training.distributed.base.Engine": {
         "any": "any_rank",
         "average_weights": "gather_ema_weights",

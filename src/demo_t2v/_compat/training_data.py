@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from demo_t2v.data.clips.segments import SegmentedClips
 from demo_t2v.data.clips.source import ClipSource
 from demo_t2v.data.clips.video_clips import VideoClips
-from demo_t2v.data.video.sampling import Shape
+from demo_t2v.data.video.sampling import ClipShape
 from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.data.chunks import Chunks, compute_cache_keys
 from demo_t2v.training.data.feature_cache import FeatureCache
@@ -21,11 +21,11 @@ def describe_clips(config: DenoiserTrainConfig, chunks: Chunks) -> str:
     return compute_cache_keys(config, chunks)[0]
 
 
-def clip_shapes(config: DenoiserTrainConfig, source: ClipSource) -> Sequence[Shape | None]:
+def clip_shapes(config: DenoiserTrainConfig, source: ClipSource) -> Sequence[ClipShape | None]:
     """Return the clip shape of each video, or None for a missing or corrupt video."""
     if isinstance(source, VideoClips | SegmentedClips):
         return source.shapes()
-    return [Shape(config.num_frames, config.resolution, config.resolution)] * len(source)
+    return [ClipShape(config.num_frames, config.resolution, config.resolution)] * len(source)
 
 
 class EpochOrder:

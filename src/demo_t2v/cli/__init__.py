@@ -29,7 +29,7 @@ from demo_t2v.cli.terminal import limit_repeated_warnings, one_line_errors, prot
 from demo_t2v.config.inference import get_flag, inference_options
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import exit_process
-from demo_t2v.core.messages import quoted
+from demo_t2v.core.messages import quote_value
 
 
 class LazyCommands(Mapping[str, Any]):
@@ -123,7 +123,7 @@ class RootCommandGroup(TyperGroup):
         """Resolve the subcommand, suggesting `generate` if a prompt was passed as the command."""
         if " " in args[0] and not ctx.resilient_parsing:  # skipped in shell completion
             ctx.fail(
-                f"{quoted(args[0])} is not a command. To generate a video, use `demo-t2v "
+                f"{quote_value(args[0])} is not a command. To generate a video, use `demo-t2v "
                 "generate PROMPT`."
             )
         return super().resolve_command(ctx, args)

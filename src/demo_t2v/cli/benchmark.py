@@ -10,7 +10,7 @@ from typer.core import TyperGroup
 
 from demo_t2v.cli.options import Overwrite, add_config_options, collect_explicit_options
 from demo_t2v.cli.reporting import run_workload
-from demo_t2v.cli.terminal import print_tables, progress
+from demo_t2v.cli.terminal import print_tables, progress_bar
 from demo_t2v.config.inference import inference_options, schema_options
 from demo_t2v.core.errors import CommandStopped
 from demo_t2v.evaluation.benchmark_config import (
@@ -100,14 +100,14 @@ def protocol(
     )
     is_main = run.work.coordinator.is_main
     if run.work.missing and is_main:
-        with progress("checks", len(run.real)) as bar:
+        with progress_bar("checks", len(run.real)) as bar:
             run.check(bar.advance)
     run_workload(run.work)
     if not is_main:
         return
     if problem := run.work.summary().problem:
         raise CommandStopped(f"{problem.rstrip('.')}. No metrics were computed.")
-    with progress("videos", len(run.work.jobs) + len(run.real)) as bar:
+    with progress_bar("videos", len(run.work.jobs) + len(run.real)) as bar:
         results = run.measure(bar.advance)
     file_written = run.save(results)
     print_tables(build_results_table(results))

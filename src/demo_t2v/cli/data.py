@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from demo_t2v.cli.options import drop_none
-from demo_t2v.cli.terminal import progress
+from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.config import ConfigError, load
 from demo_t2v.core.messages import silence_library_logs
 
@@ -38,7 +38,7 @@ def sprites(
     from demo_t2v.synthetic.sprites.export import write_sprite_dataset
 
     options = drop_none(seed=seed, resolution=resolution, frames=frames, fps=fps)
-    with progress("clips", clips) as bar:
+    with progress_bar("clips", clips) as bar:
         captions = write_sprite_dataset(out, clips, **options, on_clip=bar.advance)
     typer.echo(captions)
 
@@ -91,9 +91,9 @@ def encode(
 
     An interrupted run resumes where it stopped. Several processes can run in parallel.
     """
-    from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig, find_models
+    from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig, resolve_models
 
-    settings = find_models(load(AnyTrainConfig, config, overrides or []))
+    settings = resolve_models(load(AnyTrainConfig, config, overrides or []))
     if not isinstance(settings, DenoiserTrainConfig):
         raise ConfigError(f"{config}: `data encode` supports only denoiser training configs.")
     from demo_t2v.training.data.feature_cache import encode_clips
@@ -101,7 +101,7 @@ def encode(
     silence_library_logs()
     skipped: dict[str, None] = {}
     encoded = 0
-    with progress("clips", None) as bar:
+    with progress_bar("clips", None) as bar:
 
         def count(clip: CaptionedClip) -> None:
             nonlocal encoded

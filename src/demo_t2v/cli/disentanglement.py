@@ -11,7 +11,7 @@ import typer
 from rich.table import Table
 
 from demo_t2v.cli.options import add_config_options, check_png_path, collect_explicit_options
-from demo_t2v.cli.terminal import print_tables, progress
+from demo_t2v.cli.terminal import print_tables, progress_bar
 from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.config.inference import IMPLIED_SETTINGS, get_video_settings, inference_options
 from demo_t2v.core.atomic_io import atomic_write, check_writable
@@ -99,7 +99,7 @@ def disentanglement(
             resolved[name] = resolve_scoring_config(model, configs[name])
     num_grids = sum(len(PROMPT_MODES) if model.has_motion else 1 for model in models.values())
     variants = []
-    with progress("videos", num_grids * contents * motions) as bar:
+    with progress_bar("videos", num_grids * contents * motions) as bar:
         for name, model in models.items():
             with prefix_errors(name):
                 runner = Runner.load(model, resolved[name])

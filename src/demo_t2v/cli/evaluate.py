@@ -14,7 +14,7 @@ from demo_t2v.cli.disentanglement import disentanglement
 from demo_t2v.cli.options import add_config_options, collect_explicit_options
 from demo_t2v.cli.report import report
 from demo_t2v.cli.sensitivity import sensitivity
-from demo_t2v.cli.terminal import print_tables, progress
+from demo_t2v.cli.terminal import print_tables, progress_bar
 from demo_t2v.cli.vbench import vbench
 from demo_t2v.config import load
 from demo_t2v.config.inference import schema_options
@@ -163,7 +163,7 @@ def _infer_dataset(model: str, fallback: DatasetName | None, needs_weights: bool
 def _score_folder(folder: Path, prompts: Sequence[SpritePrompt], processes: int) -> Report:
     from demo_t2v.evaluation.synthetic.scoring import score_folder
 
-    with progress("videos", len(prompts)) as bar:
+    with progress_bar("videos", len(prompts)) as bar:
         report = score_folder(folder, prompts, processes=processes, on_video=bar.advance)
     if missing := report.subjects[0].missing:
         typer.echo(
@@ -181,7 +181,7 @@ def _score_model(
 
     if base is None and dataset == "sprites":
         base = "sprites-base"
-    with progress("videos", (trained + held_out) * (3 if base else 2)) as bar:
+    with progress_bar("videos", (trained + held_out) * (3 if base else 2)) as bar:
         return benchmark.evaluate(
             model,
             world=dataset,
@@ -260,11 +260,11 @@ def videos(
     )
     metrics, not_computed = make_metrics(networks, with_real=bool(real_files))
     compared = [metric for metric in metrics if metric.needs_real]
-    with progress("files", len(files) + len(real_files)) as bar:
+    with progress_bar("files", len(files) + len(real_files)) as bar:
         # The length of the real videos only matters for metrics that need real videos.
         check_videos(compared, real_files, sampling if compared else None, bar.advance)
         check_videos(metrics, files, sampling, bar.advance)
-    with progress("videos", len(files) + len(real_files)) as bar:
+    with progress_bar("videos", len(files) + len(real_files)) as bar:
         results = measure(
             metrics,
             files,

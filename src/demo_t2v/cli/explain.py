@@ -10,7 +10,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from demo_t2v.cli.options import add_config_options, check_png_path, collect_explicit_options
-from demo_t2v.cli.terminal import progress
+from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import IMPLIED_SETTINGS, inference_options
 from demo_t2v.core.atomic_io import atomic_write
@@ -81,7 +81,7 @@ def explain(
     frames = None if video is None else explanation.read_clip(video, config)
     runner = Runner.load(model, config)
     if frames is None:
-        with progress("steps", 2 * config.num_inference_steps) as bar:
+        with progress_bar("steps", 2 * config.num_inference_steps) as bar:
             result = explanation.explain_prompt(runner, job, against, bar.advance)
     else:
         result = explanation.explain_video(runner, frames, job, against)

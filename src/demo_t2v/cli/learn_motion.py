@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from demo_t2v.cli.options import add_config_options, collect_explicit_options, drop_none
-from demo_t2v.cli.terminal import progress, reserve_stdout
+from demo_t2v.cli.terminal import progress_bar, reserve_stdout
 from demo_t2v.conditioning.motion_tokens import check_name
 from demo_t2v.config import InferenceConfig, load
-from demo_t2v.core.messages import log_once, quoted
+from demo_t2v.core.messages import log_once, quote_value
 from demo_t2v.inference.default_model import (
     FALLBACK_MODEL,
     ModelChoice,
@@ -83,7 +83,7 @@ def learn_motion(
         from demo_t2v.training.motion_tokens import learn_motion_token
 
         file, losses = out or Path(f"{name}.safetensors"), list[float]()
-        with progress("steps", config.num_steps) as bar:
+        with progress_bar("steps", config.num_steps) as bar:
             for line in learn_motion_token(config, model, clips, file, overwrite):
                 losses.append(line.get("loss", math.nan))  # absent if all steps were skipped
                 bar.update(int(line["step"]), f"loss {losses[-1]:.3f}")
@@ -106,7 +106,9 @@ def _choose_model_and_content(
         content = substitute_prompt(model.name, config.content, f"<{config.name}>")
         config = config.model_copy(update={"content": content.prompt})
         if content.message:
-            log_once(f"Using {quoted(content.prompt)} (the closest known prompt) as --content.")
+            log_once(
+                f"Using {quote_value(content.prompt)} (the closest known prompt) as --content."
+            )
     else:
         model = find_video_model(clips[0]) or ModelChoice(DEFAULT_MODEL)
     if model.reason:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import typer
 
-from demo_t2v.cli.terminal import limit_repeated_warnings, one_line_errors, progress
+from demo_t2v.cli.terminal import limit_repeated_warnings, one_line_errors, progress_bar
 from demo_t2v.cli.videos import generate_videos, is_override, read_settings
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import get_flag, inference_options
@@ -54,7 +54,7 @@ def run_interactive(context: Any, settings: InferenceConfig, overwrite: bool) ->
     loaded: dict[str, Runner] = {}
     try:
         while line := input("> ").strip():
-            with progress("starting", None):
+            with progress_bar("starting", None):
                 import_thread.join()
             with suppress(SystemExit, typer.Exit), one_line_errors(), limit_repeated_warnings():
                 changed = _parse_line(context, line, settings)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, TextIO
 
 import typer
 
-from demo_t2v.cli.terminal import progress
+from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.core.messages import silence_library_logs
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ def train_from_scratch(
 
     silence_library_logs()
     out = RUNS / choose_run_name(clips, name)
-    with progress("preparing", None):
+    with progress_bar("preparing", None):
         recipe = prepare_from_scratch(clips, out, minutes, overrides)
     if (out / "final").exists():
         typer.echo(f"{out} is already finished. To train again, choose another --name.", err=True)
@@ -62,7 +62,7 @@ def train_recipe(
 
     silence_library_logs()
     start, count = time.monotonic(), len(recipe.config.stages)
-    with progress("training", _BAR_LENGTH) as bar:
+    with progress_bar("training", _BAR_LENGTH) as bar:
         for event in run_recipe(recipe, minutes, processes, spent):
             stage, record = event.stage, event.record
             if record is None:

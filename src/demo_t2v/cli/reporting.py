@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import typer
 
-from demo_t2v.cli.terminal import ProgressBar, progress
+from demo_t2v.cli.terminal import ProgressBar, progress_bar
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.devices import get_peak_memory, resolve_device
 from demo_t2v.core.errors import CommandStopped
@@ -76,7 +76,7 @@ def show_progress(work: Workload, as_json: bool = False, quiet: bool = False) ->
     title = f"{videos} video{'s' * (videos != 1)}"
     total = videos * (steps + 1)  # one extra step for decoding and saving
     # Reserve stdout for the report, and send library output to stderr.
-    with redirect_stdout(sys.stderr), progress(title, total, quiet) as bar:
+    with redirect_stdout(sys.stderr), progress_bar(title, total, quiet) as bar:
         bar.update(0, "loading the model" if videos else "")
         yield _ProgressObserver(bar, as_json, videos, steps)
 

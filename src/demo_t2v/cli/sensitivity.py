@@ -10,7 +10,7 @@ import typer
 from rich.table import Table
 
 from demo_t2v.cli.options import check_png_path
-from demo_t2v.cli.terminal import print_tables, progress
+from demo_t2v.cli.terminal import print_tables, progress_bar
 from demo_t2v.core.atomic_io import atomic_write, check_writable
 from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL
 from demo_t2v.synthetic import DATASET_NAMES
@@ -70,7 +70,7 @@ def sensitivity(
 
     encoders = [TextEncoders.from_model(item) for item in models]
     encoders += [TextEncoders.from_clip(item) for item in clip or ()]
-    with progress("groups", len(encoders) * len(lists.parts) * groups) as bar:
+    with progress_bar("groups", len(encoders) * len(lists.parts) * groups) as bar:
         results = measure_sensitivity(
             encoders, lists, groups=groups, seed=seed, on_group=bar.advance
         )

@@ -62,7 +62,7 @@ class ProgressBar:
 
 
 @contextmanager
-def progress(name: str, total: int | None, quiet: bool = False) -> Iterator[ProgressBar]:
+def progress_bar(name: str, total: int | None, quiet: bool = False) -> Iterator[ProgressBar]:
     """Show a progress bar on stderr if stderr is a terminal and this process is rank 0.
 
     `total` is the number of steps, or None if unknown. `quiet` hides the bar.

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from demo_t2v.cli.recipe import train_from_scratch, train_recipe
-from demo_t2v.cli.terminal import progress, reserve_stdout
+from demo_t2v.cli.terminal import progress_bar, reserve_stdout
 from demo_t2v.config import ConfigError, load
 from demo_t2v.core.launch import rank, world_size
 from demo_t2v.core.messages import silence_library_logs
@@ -157,10 +157,10 @@ def train(
         if isinstance(settings, DenoiserTrainConfig) and settings.latents is not None:
             from demo_t2v.training.data.feature_cache import prepare
 
-            with progress("clips", None) as bar:
+            with progress_bar("clips", None) as bar:
                 prepare(settings, lambda _: bar.advance())
         task = make_task(settings)
-        with progress("steps", settings.num_steps) as bar, RunLogger(task, settings) as logger:
+        with progress_bar("steps", settings.num_steps) as bar, RunLogger(task, settings) as logger:
 
             def announce(step: int) -> None:
                 if 0 < step < settings.num_steps:

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from demo_t2v.cli.terminal import print_tables, progress
+from demo_t2v.cli.terminal import print_tables, progress_bar
 from demo_t2v.core.atomic_io import check_writable
 
 vbench = typer.Typer(
@@ -40,7 +40,7 @@ def export_(
     )
 
     suite = PromptSuite.read(full_info) if full_info else None
-    with progress("videos", None) as bar:
+    with progress_bar("videos", None) as bar:
         export = export_videos(folder, out, suite, bar.advance)
     for note in list_coverage_warnings(export, suite) if suite else ():
         typer.echo(f"demo-t2v: {note}", err=True)

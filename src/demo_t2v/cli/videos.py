@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from demo_t2v.cli.options import collect_explicit_options
 from demo_t2v.cli.reporting import report_progress
-from demo_t2v.cli.terminal import progress
+from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.schema import resembles_key
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.messages import quoted
+from demo_t2v.core.messages import quote_value
 from demo_t2v.inference.jobs import (
     PROMPT_FILE_EXTENSIONS,
     Job,
@@ -63,7 +63,7 @@ def generate_videos(
     `loaded` caches runners as in `Workload.prepare`. `label` is appended to the ID in each file
     name.
     """
-    with progress("reading the prompts", None, quiet):  # prompt files can have 100,000 rows
+    with progress_bar("reading the prompts", None, quiet):  # prompt files can have 100,000 rows
         jobs = _build_jobs(settings)
         if label:
             jobs = [replace(job, id=f"{job.id}-{label}") for job in jobs]
@@ -102,7 +102,8 @@ def _split_prompt_and_overrides(
                 "To use several prompts, write one per line in a file and pass --prompts FILE.txt."
             )
         raise UserError(
-            f"Expected one prompt, but got {quoted(prompts[0])} and {quoted(prompts[1])}. {hint}"
+            f"Expected one prompt, but got {quote_value(prompts[0])} and "
+            f"{quote_value(prompts[1])}. {hint}"
         )
     return (prompts[0] if prompts else None), overrides
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.messages import quoted
+from demo_t2v.core.messages import quote_value
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -63,8 +63,8 @@ class Blend:
                 raise MotionPromptError(f"Invalid blend: a prompt is empty. {_EXAMPLE}")
             if len(_expand_weight(weight)) != 2 or not all(map(_is_finite, _expand_weight(weight))):
                 raise MotionPromptError(
-                    f"Invalid blend: the weight {quoted(weight)} of {quoted(prompt)} is not a "
-                    f"finite number. {_EXAMPLE}"
+                    f"Invalid blend: the weight {quote_value(weight)} of {quote_value(prompt)} is "
+                    f"not a finite number. {_EXAMPLE}"
                 )
         if not any(map(any, self.endpoint_weights)):
             raise MotionPromptError(
@@ -121,7 +121,7 @@ def parse_blend(text: str) -> Blend:
     weights: list[Weight] = []
     for part, split in zip(parts, splits, strict=True):
         if split is None:
-            problem = f"{quoted(part):.60} has no weight" if part else "a part is empty"
+            problem = f"{quote_value(part):.60} has no weight" if part else "a part is empty"
             raise MotionPromptError(f"Invalid blend: {problem}. {_EXAMPLE}")
         prompt, first, last = split
         start = _parse_number(first, part)
@@ -181,5 +181,5 @@ def _parse_number(text: str, part: str) -> float:
         return float(text)
     except ValueError:
         raise MotionPromptError(
-            f"Invalid blend: {quoted(text)} in {quoted(part)} is not a number. {_EXAMPLE}"
+            f"Invalid blend: {quote_value(text)} in {quote_value(part)} is not a number. {_EXAMPLE}"
         ) from None

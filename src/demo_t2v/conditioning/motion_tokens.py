@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.messages import quoted
+from demo_t2v.core.messages import quote_value
 
 if TYPE_CHECKING:
     from demo_t2v.conditioning.timeline import MotionPrompt
@@ -34,9 +34,8 @@ def check_name(name: str) -> None:
     """Raise MotionTokenError unless `name` is a valid motion token name."""
     if not _NAME.fullmatch(name) or len(name) > MAX_NAME_LENGTH:
         raise MotionTokenError(
-            f"Invalid motion token name {quoted(name[:MAX_NAME_LENGTH])}. "
-            f"Use 1 to {MAX_NAME_LENGTH} ASCII "
-            "letters, digits, hyphens or underscores."
+            f"Invalid motion token name {quote_value(name[:MAX_NAME_LENGTH])}. Use 1 to "
+            f"{MAX_NAME_LENGTH} ASCII letters, digits, hyphens or underscores."
         )
 
 
@@ -46,7 +45,7 @@ def check_content_prompt(text: str, names: Collection[str]) -> None:
         if name in names:
             raise MotionTokenError(
                 f"The motion token <{name}> cannot be used in the content prompt "
-                f"{quoted(text[:60])}. Move it to the motion prompt."
+                f"{quote_value(text[:60])}. Move it to the motion prompt."
             )
 
 
@@ -59,8 +58,8 @@ def check_motion_prompt(text: str, names: Collection[str]) -> None:
         if name not in names:
             loaded = ", ".join(f"<{token}>" for token in names)
             raise MotionTokenError(
-                f"Unknown motion token <{name}> in motion prompt {quoted(text[:60])}. The loaded "
-                f"tokens are: {loaded}."
+                f"Unknown motion token <{name}> in motion prompt {quote_value(text[:60])}. The "
+                f"loaded tokens are: {loaded}."
             )
 
 

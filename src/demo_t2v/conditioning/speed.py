@@ -19,7 +19,7 @@ from demo_t2v.conditioning.blend import Blend
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline, as_blend
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.messages import quoted
+from demo_t2v.core.messages import quote_value
 
 FILE: Final = "speed.json"
 """Name of the calibration file in a model folder."""
@@ -44,7 +44,7 @@ def parse_speed(speed: str) -> tuple[float, str]:
     found = _SPEED.fullmatch(speed.strip())
     if found is None:
         raise SpeedError(
-            f"Invalid speed {quoted(speed)}. Use slow, fast, pixels per frame (2.5px), frame "
+            f"Invalid speed {quote_value(speed)}. Use slow, fast, pixels per frame (2.5px), frame "
             "widths per second (0.25sides/s) or a multiple of the normal speed (1.4x)."
         )
     return float(found[1]), found[2]

@@ -18,7 +18,7 @@ from demo_t2v.conditioning.motion_segments import get_segment_texts, rewrite_seg
 from demo_t2v.conditioning.prompt_parser import TRAVEL_ACTIONS, Motion, ParsedPrompt, parse_prompt
 from demo_t2v.conditioning.timeline import MotionPrompt
 from demo_t2v.conditioning.vocabulary import Vocabulary, tokenize
-from demo_t2v.core.messages import quoted
+from demo_t2v.core.messages import quote_value
 
 _MAX_WORDS: Final = 30
 """Maximum prompt length in words. Longer prompts do not resemble any training caption."""
@@ -117,7 +117,7 @@ class PromptRewriter:
             elif grammar.nearest_motion(character, motion).direction != motion.direction:
                 problems.append(
                     f"{self.name} cannot combine this action with the direction "
-                    f"{quoted(motion.direction)}."
+                    f"{quote_value(motion.direction)}."
                 )
         reasons += problems
         if self._list_unknown_words(text) or not 0 < len(tokenize(text)) <= _MAX_WORDS:

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from demo_t2v.conditioning.blend import Blend, MotionPromptError, make_fade
 from demo_t2v.conditioning.timeline import Timeline, as_blend
-from demo_t2v.core.messages import quoted
+from demo_t2v.core.messages import quote_value
 
 # These patterns assume normalized whitespace. Possessive quantifiers (`++`) prevent backtracking,
 # which keeps matching fast on long inputs.
@@ -78,8 +78,8 @@ class TimelineReader:
             if len(found) > 1 or not found[0]["first"].strip("-0:.,"):
                 return self.build_timeline([*map(_read_entry, entries)])
             self.notify(
-                f"Treating {quoted(text):.60} as a plain prompt, because a timeline must begin "
-                "with `0:`."
+                f"Treating {quote_value(text):.60} as a plain prompt, because a timeline must "
+                "begin with `0:`."
             )
         elif "|" in flat:
             return self.read_pipe_separated(
@@ -89,11 +89,11 @@ class TimelineReader:
             return self.read_brackets(flat.replace("\n", " "))
         elif any(found):
             raise MotionPromptError(
-                f"Invalid timeline: {quoted(entries[0]):.60} has no start frame. {_EXAMPLE}"
+                f"Invalid timeline: {quote_value(entries[0]):.60} has no start frame. {_EXAMPLE}"
             )
         elif malformed := _find_malformed_entry(entries):
             raise MotionPromptError(
-                f"Invalid timeline: {quoted(malformed):.60} must begin with a frame number "
+                f"Invalid timeline: {quote_value(malformed):.60} must begin with a frame number "
                 f"followed by a colon. {_EXAMPLE}"
             )
         return text
@@ -117,7 +117,7 @@ class TimelineReader:
             motion = self.read_text("; ".join(value))
             if len(value) > 1 and isinstance(motion, str):
                 raise MotionPromptError(
-                    f"Invalid timeline: {quoted(value[0]):.60} has no start frame. {_EXAMPLE}"
+                    f"Invalid timeline: {quote_value(value[0]):.60} has no start frame. {_EXAMPLE}"
                 )
             return motion
         return self.build_timeline(_to_entries(value))
@@ -126,14 +126,14 @@ class TimelineReader:
         """Parse a Prompt Relay timeline, whose global prompt must match the content prompt."""
         if unknown := [key for key in value if key not in _RELAY_KEYS]:
             raise MotionPromptError(
-                f"Invalid timeline: unknown key {quoted(unknown[0]):.60}. The valid keys are "
+                f"Invalid timeline: unknown key {quote_value(unknown[0]):.60}. The valid keys are "
                 f"{', '.join(_RELAY_KEYS)}."
             )
         content, prompts, lengths = map(value.get, _RELAY_KEYS)
         if content and self.prompt is not None and str(content).split() != self.prompt.split():
             raise MotionPromptError(
-                f"Invalid timeline: global_prompt {quoted(content):.60} differs from the prompt. "
-                "Remove one of them."
+                f"Invalid timeline: global_prompt {quote_value(content):.60} differs from the "
+                "prompt. Remove one of them."
             )
         if not isinstance(prompts, list | tuple) or not prompts:
             raise MotionPromptError("Invalid timeline: local_prompts must be a list of strings.")
@@ -158,14 +158,14 @@ class TimelineReader:
             found = _RANGE_SUFFIX.fullmatch(part)
             if not found:
                 raise MotionPromptError(
-                    f"Invalid timeline: {quoted(part):.60} does not end with a range. Use the "
+                    f"Invalid timeline: {quote_value(part):.60} does not end with a range. Use the "
                     "format `waves [0-50] | jumps [50-150]`."
                 )
             first, last = float(found["first"] or 0), float(found["last"])
             if found["first"] and end is not None and first not in (end, end + 1):
                 raise MotionPromptError(
-                    f"Invalid timeline: {quoted(part):.60} begins at {first:g}, but the previous "
-                    f"motion ends at {end:g}."
+                    f"Invalid timeline: {quote_value(part):.60} begins at {first:g}, but the "
+                    f"previous motion ends at {end:g}."
                 )
             prompts.append(found["prompt"].strip())
             shares.append(last - first)
@@ -178,8 +178,8 @@ class TimelineReader:
         outside = _BRACKET.sub("\n", text)
         if not entries or _MALFORMED_BRACKET.search(outside):
             raise MotionPromptError(
-                f"Invalid timeline: {quoted(text):.60} has a number in brackets without a motion. "
-                "Use the format `[1s: waves] [3s: jumps]`."
+                f"Invalid timeline: {quote_value(text):.60} has a number in brackets without a "
+                "motion. Use the format `[1s: waves] [3s: jumps]`."
             )
         rest = " ".join(filter(None, (part.strip(" ,;") for part in outside.split("\n"))))
         return self.build_timeline(entries, rest, fills=True)
@@ -190,8 +190,8 @@ class TimelineReader:
         for prompt, share in zip(prompts, shares, strict=True):
             if not share > 0 or not math.isfinite(total):
                 raise MotionPromptError(
-                    f"Invalid timeline: {quoted(prompt):.60} covers no frames. Segment lengths "
-                    "must be positive and finite."
+                    f"Invalid timeline: {quote_value(prompt):.60} covers no frames. Segment "
+                    "lengths must be positive and finite."
                 )
         if self.num_frames is None:
             raise MotionPromptError("A timeline with relative lengths requires `num_frames`.")
@@ -223,24 +223,23 @@ class TimelineReader:
                 prompts.append(rest)
             elif starts and end is not None and start not in (end - 1, end):
                 raise MotionPromptError(
-                    f"Invalid timeline: {quoted(prompt):.60} begins at frame {start}, but the "
-                    f"previous motion ends at frame {end - 1}. Start the new motion at frame "
-                    f"{end}."
+                    f"Invalid timeline: {quote_value(prompt):.60} begins at frame {start}, but the "
+                    f"previous motion ends at frame {end - 1}. Start the new motion at frame {end}."
                 )
             starts.append(start)
             prompts.append(prompt)
             end = next_end
         if fills and starts == sorted(starts) and starts[0] > 0:
             self.notify(
-                f"The timeline has no motion before frame {starts[0]}, so {quoted(prompts[0]):.60} "
-                "starts at frame 0."
+                f"The timeline has no motion before frame {starts[0]}, so "
+                f"{quote_value(prompts[0]):.60} starts at frame 0."
             )
             starts[0] = 0
         if starts and end is not None and self.num_frames is not None:
             if end > self.num_frames + 1:
                 raise MotionPromptError(
-                    f"Invalid timeline: {quoted(prompts[-1]):.60} ends at frame {end - 1}, but the "
-                    f"last frame of the video is {self.num_frames - 1}."
+                    f"Invalid timeline: {quote_value(prompts[-1]):.60} ends at frame {end - 1}, "
+                    f"but the last frame of the video is {self.num_frames - 1}."
                 )
             if end < self.num_frames and rest:
                 starts.append(end)
@@ -248,12 +247,13 @@ class TimelineReader:
             elif end < self.num_frames:
                 self.notify(
                     f"The timeline has no motion from frame {end} onward, so "
-                    f"{quoted(prompts[-1]):.60} continues to the end."
+                    f"{quote_value(prompts[-1]):.60} continues to the end."
                 )
         if rest and rest not in prompts:
             raise MotionPromptError(
-                f"Invalid timeline: {quoted(rest):.60} has no start time, and the other motions "
-                "already cover every frame. Add a start time in brackets, as in `[1s: waves]`."
+                f"Invalid timeline: {quote_value(rest):.60} has no start time, and the other "
+                "motions already cover every frame. Add a start time in brackets, as in `[1s: "
+                "waves]`."
             )
         return _make_timeline(starts, prompts)
 
@@ -262,8 +262,8 @@ class TimelineReader:
         found = _TIME_PATTERN.fullmatch(" ".join(str(time).split()))
         if not found:
             raise MotionPromptError(
-                f"Invalid timeline: {quoted(time):.60} is not a valid frame number or timestamp. "
-                f"{_EXAMPLE}"
+                f"Invalid timeline: {quote_value(time):.60} is not a valid frame number or "
+                f"timestamp. {_EXAMPLE}"
             )
         first, unit, last, last_unit = found.group("first", "unit", "last", "last_unit")
         is_time = bool(unit or last_unit or ":" in found[0])
@@ -273,7 +273,7 @@ class TimelineReader:
         end = self.parse_frame(last, is_time, time) + (not is_time)
         if end <= start:
             raise MotionPromptError(
-                f"Invalid timeline: {quoted(time):.60} ends before it begins. {_EXAMPLE}"
+                f"Invalid timeline: {quote_value(time):.60} ends before it begins. {_EXAMPLE}"
             )
         return start, end
 
@@ -283,18 +283,18 @@ class TimelineReader:
         value = float(seconds) + 60 * float(minutes or 0)
         if is_time and not 0 < (self.fps or 0) < math.inf:
             raise MotionPromptError(
-                f"The timestamp {quoted(time):.60} requires a positive `fps`. Set `fps` or use "
-                "frame numbers."
+                f"The timestamp {quote_value(time):.60} requires a positive `fps`. Set `fps` or "
+                "use frame numbers."
             )
         if value < 0:
             raise MotionPromptError(
-                f"Invalid timeline: {quoted(time):.60} begins before the start of the video. "
+                f"Invalid timeline: {quote_value(time):.60} begins before the start of the video. "
                 f"{_EXAMPLE}"
             )
         value *= self.fps if is_time and self.fps else 1
         if not math.isfinite(value) or (not is_time and value % 1):
             raise MotionPromptError(
-                f"Invalid timeline: {quoted(time):.60} is not a valid frame number. {_EXAMPLE}"
+                f"Invalid timeline: {quote_value(time):.60} is not a valid frame number. {_EXAMPLE}"
             )
         return round(value)
 
@@ -304,7 +304,7 @@ def _make_timeline(starts: Sequence[int], prompts: Sequence[Any]) -> Timeline:
     for prompt in prompts:
         if not isinstance(prompt, str | Blend):
             raise MotionPromptError(
-                f"Invalid timeline: {quoted(prompt):.60} is not a string. {_EXAMPLE}"
+                f"Invalid timeline: {quote_value(prompt):.60} is not a string. {_EXAMPLE}"
             )
     blends = map(as_blend, prompts)
     read = (text if blend.is_plain else blend for text, blend in zip(prompts, blends, strict=True))
@@ -316,7 +316,7 @@ def _read_entry(text: str) -> tuple[str, str]:
     found = _ENTRY.fullmatch(text)
     if not found:
         raise MotionPromptError(
-            f"Invalid timeline: {quoted(text):.60} has no start frame. {_EXAMPLE}"
+            f"Invalid timeline: {quote_value(text):.60} has no start frame. {_EXAMPLE}"
         )
     if mark := _NEXT_TIME_LABEL.search(found["prompt"]):
         raise MotionPromptError(
@@ -344,7 +344,7 @@ def _to_entries(value: Any) -> list[tuple[Any, Any]]:
     for item in value if isinstance(value, Sequence) else [value]:
         if not isinstance(item, Mapping) and not is_pair(item):
             raise MotionPromptError(
-                f"Invalid timeline: {quoted(item):.60} has no start frame. {_EXAMPLE}"
+                f"Invalid timeline: {quote_value(item):.60} has no start frame. {_EXAMPLE}"
             )
         entries += item.items() if isinstance(item, Mapping) else [tuple(item)]
     return entries
@@ -373,5 +373,6 @@ def _parse_json(text: str) -> Any:
     except (ValueError, RecursionError):
         example = '`"0": "falls", "8": "grows"`'
         raise MotionPromptError(
-            f"Invalid timeline: {quoted(text):.60} is not valid JSON. Use the format {example}."
+            f"Invalid timeline: {quote_value(text):.60} is not valid JSON. Use the format "
+            f"{example}."
         ) from None

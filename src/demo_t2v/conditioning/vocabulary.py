@@ -17,7 +17,7 @@ from typing import Any, Final, Self
 from demo_t2v.conditioning.lexicon import look_up
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.messages import quoted
+from demo_t2v.core.messages import quote_value
 
 _log = logging.getLogger(__name__)
 
@@ -209,7 +209,7 @@ class Vocabulary:
             problem = "The prompt contains no words."
         known, is_near = self.find_nearest_prompt(prompt)
         suggestion = "The closest known prompt is" if is_near else "Try a prompt such as"
-        return f"{problem} {suggestion} {quoted(known)}. {self.note}".rstrip(" ")
+        return f"{problem} {suggestion} {quote_value(known)}. {self.note}".rstrip(" ")
 
     @cached_property
     def _logged(self) -> set[str]:

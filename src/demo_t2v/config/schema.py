@@ -13,7 +13,7 @@ from pydantic import BaseModel, ConfigDict, model_validator
 from pydantic.fields import FieldInfo
 
 from demo_t2v.config.field_types import ConfigError, resolve_scalars
-from demo_t2v.core.messages import quoted
+from demo_t2v.core.messages import quote_value
 
 _SCIENTIFIC: Final = re.compile(r"\d+(\.\d+)?[eE]\+?\d+")
 """A number in scientific notation with a non-negative exponent, such as 1e5."""
@@ -134,7 +134,7 @@ def canonicalize_keys(
             if not isinstance(values, (list, tuple)) or len(values) != 2:
                 raise ConfigError(
                     f"{where}{key}: Expected [{', '.join(fields)}], but got "
-                    f"{quoted(resolve_scalars(value))}."
+                    f"{quote_value(resolve_scalars(value))}."
                 )
         for name, element in zip(fields, values, strict=True):
             if name in canonical:

@@ -8,7 +8,7 @@ from pydantic_core import ErrorDetails
 
 from demo_t2v.config.field_types import UnquotedScalar
 from demo_t2v.config.schema import build_key_map, get_models, iter_fields
-from demo_t2v.core.messages import quoted, suggest_name
+from demo_t2v.core.messages import quote_value, suggest_name
 
 
 def find_error_key(problem: ErrorDetails, tree: Any) -> str:
@@ -42,7 +42,9 @@ def format_validation_error(problem: ErrorDetails, key: str, kind: Any) -> str:
     if problem["type"] == "union_tag_not_found":
         message = "Field required"
     elif problem["type"] != "value_error" and not isinstance(value, dict):
-        shown = quoted(value)[1:-1] if isinstance(value, UnquotedScalar) else quoted(value)
+        shown = (
+            quote_value(value)[1:-1] if isinstance(value, UnquotedScalar) else quote_value(value)
+        )
         message += f" (got {shown if len(shown) <= 80 else f'{shown[:77]}...'})"
     return f"{key}: {message}" if key else message
 

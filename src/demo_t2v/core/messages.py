@@ -29,7 +29,7 @@ def escape_control_characters(text: str) -> str:
     return _INVISIBLE.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
 
 
-def quoted(value: object) -> str:
+def quote_value(value: object) -> str:
     """Format a value like `repr`, but leave letters, emoji and backslashes in strings unescaped."""
     if not isinstance(value, str):
         return repr(value)

@@ -13,7 +13,7 @@ from typing import Any, BinaryIO, Final, NamedTuple, TextIO
 
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import rank
-from demo_t2v.core.messages import quoted
+from demo_t2v.core.messages import quote_value
 from demo_t2v.core.text_files import open_text, strip_code_fence
 from demo_t2v.data.file_types import TABLE_EXTENSIONS as TABLE_EXTENSIONS
 from demo_t2v.data.table_formats import as_rows, read_json, read_parquet, read_workbook, read_yaml
@@ -349,7 +349,7 @@ class Table:
                     "%s: %s was read as the `%s` column. If it belongs to the previous cell, "
                     "put the whole cell in quotes.",
                     where,
-                    quoted(cells[-1]),
+                    quote_value(cells[-1]),
                     header[len(cells) - 1].strip(),
                 )
             yield Record(where, cells, number, written, found)

@@ -11,7 +11,7 @@ from typing import Any, BinaryIO, Final, TextIO
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.launch import rank
-from demo_t2v.core.messages import quoted
+from demo_t2v.core.messages import quote_value
 from demo_t2v.core.text_files import parse_json_values
 
 _ENCRYPTED: Final = "EncryptedPackage".encode("utf-16-le")
@@ -41,7 +41,7 @@ def read_workbook(stream: BinaryIO, name: str) -> list[list[Any]]:
             if any(map(any, cells)):
                 break
         if len(sheets) > 1 and rank() == 0:
-            _log.warning("%s has several sheets. Only %s is read.", name, quoted(sheet.name))
+            _log.warning("%s has several sheets. Only %s is read.", name, quote_value(sheet.name))
     except (CalamineError, OSError) as error:
         stream.seek(0)
         if isinstance(error, PasswordError) or _ENCRYPTED in stream.read():

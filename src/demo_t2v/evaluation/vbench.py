@@ -21,7 +21,7 @@ from typing import Any, Final, Self
 from pydantic import TypeAdapter
 
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.core.messages import quoted
+from demo_t2v.core.messages import quote_value
 from demo_t2v.evaluation.errors import EvaluationError, convert_read_errors
 from demo_t2v.evaluation.results import read_json, write_json
 from demo_t2v.evaluation.templates import render
@@ -255,7 +255,7 @@ def _export_video(
         raise EvaluationError(f"{path} does not match its checksum in {MANIFEST}.")
     if exported.exists():  # possible on case-insensitive file systems
         raise EvaluationError(
-            f"{path}: Another video already has the VBench name {quoted(exported.name)}."
+            f"{path}: Another video already has the VBench name {quote_value(exported.name)}."
         )
     try:
         os.link(path.resolve(), exported)
@@ -277,8 +277,8 @@ def list_coverage_warnings(export: VBenchExport, suite: PromptSuite) -> list[str
     empty = [dimension for dimension, stats in export.coverage.items() if not stats.videos]
     notes = [f"No videos for {', '.join(empty)}."] if empty else []
     notes += [
-        f"{dimension}: {stats.incomplete} of {stats.prompts} prompts have "
-        f"fewer than {get_videos_per_prompt(dimension)} videos (first: {quoted(stats.first)})."
+        f"{dimension}: {stats.incomplete} of {stats.prompts} prompts have fewer than "
+        f"{get_videos_per_prompt(dimension)} videos (first: {quote_value(stats.first)})."
         for dimension, stats in export.coverage.items()
         if stats.videos and stats.incomplete
     ]
@@ -290,7 +290,8 @@ def list_coverage_warnings(export: VBenchExport, suite: PromptSuite) -> list[str
         notes.append(f"VBench will ignore {surplus} video(s) beyond its per-prompt limit.")
     if others := [prompt for prompt, limit in measured.items() if not limit]:
         notes.append(
-            f"VBench will ignore {len(others)} non-standard prompt(s) (first: {quoted(others[0])})."
+            f"VBench will ignore {len(others)} non-standard prompt(s) (first: "
+            f"{quote_value(others[0])})."
         )
     return notes
 
@@ -329,6 +330,6 @@ def check_dimension(name: str, file: Path) -> None:
     if name not in DIMENSIONS:
         names = ", ".join(DIMENSIONS)
         raise EvaluationError(
-            f"{file}: {quoted(name):.60} is not a VBench {VERSION} dimension. Expected one of: "
-            f"{names}"
+            f"{file}: {quote_value(name):.60} is not a VBench {VERSION} dimension. Expected one "
+            f"of: {names}"
         )

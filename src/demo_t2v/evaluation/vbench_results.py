@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from demo_t2v.core.messages import quoted
+from demo_t2v.core.messages import quote_value
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.results import MetricResult, Results, folder_display_name, read_json
 from demo_t2v.evaluation.statistics import Estimate, Proportion, estimate_mean
@@ -81,7 +81,7 @@ def read_scores(files: Iterable[Path]) -> dict[str, DimensionScore]:
                 name = "/".join(PurePosixPath(entry.video_path).parts[-2:])
                 if name in videos:
                     raise EvaluationError(
-                        f"{file}: {dimension} has duplicate scores for {quoted(name)}."
+                        f"{file}: {dimension} has duplicate scores for {quote_value(name)}."
                     )
                 videos[name] = entry.video_results * scale
             scores[dimension] = DimensionScore(value, videos)

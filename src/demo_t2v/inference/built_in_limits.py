@@ -15,7 +15,7 @@ from demo_t2v.conditioning.motion_text import read_motion
 from demo_t2v.conditioning.prompt_parser import Motion, parse_prompt
 from demo_t2v.conditioning.speed import NAMED_SPEEDS, SpeedError, parse_speed
 from demo_t2v.config.inference import ResolvedConfig
-from demo_t2v.core.messages import log_once, quoted
+from demo_t2v.core.messages import log_once, quote_value
 from demo_t2v.inference.jobs import Job
 from demo_t2v.loaders.base_model import identify_folder
 from demo_t2v.loaders.model_folder import BUILT_IN
@@ -94,7 +94,8 @@ def convert_speed_to_adverb(
         if not adjusted:
             raise SpeedError(
                 f"{name} supports --speed only for actions that travel across the frame, such as "
-                f"walking or flying, but got {quoted((motion or prompt)[:60])}. Remove --speed."
+                f"walking or flying, but got {quote_value((motion or prompt)[:60])}. Remove "
+                "--speed."
             )
         return prompt, motion
 

@@ -22,7 +22,7 @@ from demo_t2v.conditioning.substitution import PromptRewriter
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
-from demo_t2v.core.messages import quoted
+from demo_t2v.core.messages import quote_value
 from demo_t2v.inference.jobs import Job
 from demo_t2v.loaders.base_model import find_built_in_base
 from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, built_in_folder
@@ -197,4 +197,4 @@ def _get_rewriter(model: str) -> PromptRewriter:
 
 
 def _quote_truncated(text: str) -> str:
-    return quoted(text if len(text) <= _MAX_PROMPT_SHOWN else f"{text[:_MAX_PROMPT_SHOWN]}...")
+    return quote_value(text if len(text) <= _MAX_PROMPT_SHOWN else f"{text[:_MAX_PROMPT_SHOWN]}...")

@@ -14,7 +14,7 @@ from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.atomic_io import describe_os_error, digest
 from demo_t2v.core.launch import rank
-from demo_t2v.core.messages import log_once, quoted
+from demo_t2v.core.messages import log_once, quote_value
 from demo_t2v.data.errors import VideoError
 from demo_t2v.inference.jobs import Job
 from demo_t2v.model_zoo.model import ModelInfo
@@ -43,8 +43,8 @@ def attach_image_metadata(
     for job in jobs if model.needs_image else ():
         if job.image is None:
             raise ConfigError(
-                f"id {quoted(job.id)}: {model.name} requires an input image. Pass --image FILE "
-                "or add an `image` column."
+                f"id {quote_value(job.id)}: {model.name} requires an input image. Pass --image "
+                "FILE or add an `image` column."
             )
     cropped: dict[str, str] = {}
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import MAX_PROMPT_LENGTH, MAX_VIDEOS
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.messages import quoted
+from demo_t2v.core.messages import quote_value
 from demo_t2v.data.file_types import TABLE_EXTENSIONS
 
 if TYPE_CHECKING:
@@ -129,7 +129,9 @@ class Failure:
 
 def describe_job(job: Mapping[str, Any]) -> str:
     """Format a job's ID, repeat index and truncated prompt for use in a message."""
-    return f"id {quoted(job['id'])}, repeat {job['repeat']} ({quoted(job['prompt'][:60])})"
+    return (
+        f"id {quote_value(job['id'])}, repeat {job['repeat']} ({quote_value(job['prompt'][:60])})"
+    )
 
 
 def split_batches(items: Sequence[Item], size: int) -> list[Sequence[Item]]:

@@ -46,7 +46,7 @@ from demo_t2v.core.atomic_io import (
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.file_names import short_hash
 from demo_t2v.core.file_names import slugify as slugify
-from demo_t2v.core.messages import quoted
+from demo_t2v.core.messages import quote_value
 from demo_t2v.inference.jobs import Job, join_motion_options
 from demo_t2v.inference.manifest import (
     MANIFEST,
@@ -140,8 +140,8 @@ class OutputFolder:
                 name, entry = self._find_name(job, manifest, taken)
                 if other := taken.get(name):
                     raise UserError(
-                        f"The ids {quoted(other.id)} and {quoted(job.id)} would both be written to "
-                        f"{name}. Use distinct ids."
+                        f"The ids {quote_value(other.id)} and {quote_value(job.id)} would both be "
+                        f"written to {name}. Use distinct ids."
                     )
                 taken[name] = job
                 self.new.pop(job, None)
@@ -250,8 +250,8 @@ class OutputFolder:
             key, made, value = difference
             raise UserError(
                 f"{self.get_display_path(file)} already exists and was generated with {key} "
-                f"{quoted(made):.60}, not {quoted(value):.60}. "
-                "Pass --overwrite or a different --out."
+                f"{quote_value(made):.60}, not {quote_value(value):.60}. Pass --overwrite or a "
+                "different --out."
             )
         return self._digest(file) == entry.get("sha256")
 

@@ -16,7 +16,7 @@ from demo_t2v.backbones.specs import get_spec_for_pipeline
 from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig
-from demo_t2v.core.messages import log_once, quoted
+from demo_t2v.core.messages import log_once, quote_value
 from demo_t2v.data.video.audio import Audio
 from demo_t2v.diffusion.caching import CacheConfig
 from demo_t2v.diffusion.guidance import make_guidance
@@ -29,7 +29,7 @@ _MAX_DISTILLED_STEPS: Final = 8
 """A run with a LoRA and at most this many steps is assumed to use a few-step LoRA."""
 
 
-def prepare(pipeline: Any, config: ResolvedConfig) -> None:
+def configure_pipeline(pipeline: Any, config: ResolvedConfig) -> None:
     """Apply the options shared by all videos in a run. Raises UserError for invalid options."""
     set_sampler(pipeline, config)
     if get_spec_for_pipeline(pipeline).has_motion_encoder:
@@ -109,7 +109,7 @@ def check_prompts(pipeline: Any, jobs: Iterable[Job], config: ResolvedConfig) ->
                 arguments, arguments["motion_prompt"], config.motion_crossfade
             )
         except MotionPromptError as error:
-            source = f"id {quoted(job.id)}: " if job.motion else ""
+            source = f"id {quote_value(job.id)}: " if job.motion else ""
             raise type(error)(f"{source}{error}") from None
 
 

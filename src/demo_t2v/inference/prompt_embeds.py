@@ -12,7 +12,7 @@ from demo_t2v.conditioning.motion_tokens import MotionTokenError, check_motion_t
 from demo_t2v.conditioning.speed import FILE, SpeedCalibration, SpeedError
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
 from demo_t2v.config.inference import ResolvedConfig
-from demo_t2v.core.messages import quoted
+from demo_t2v.core.messages import quote_value
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.inference.jobs import Job, Texts, join_motion_options, split_batches
 
@@ -93,7 +93,7 @@ def check_motion(
         except (MotionPromptError, MotionTokenError) as error:
             if job.motion == join_motion_options(config.motion, config.motion_prompt):
                 raise
-            raise type(error)(f"id {quoted(job.id)}: {error}") from None
+            raise type(error)(f"id {quote_value(job.id)}: {error}") from None
 
 
 def _read_token_names(sources: Sequence[str]) -> list[str]:

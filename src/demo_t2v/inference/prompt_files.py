@@ -17,7 +17,7 @@ from demo_t2v.config.values import MAX_MOTION_PROMPT_LENGTH
 from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import rank, world_size
-from demo_t2v.core.messages import quoted
+from demo_t2v.core.messages import quote_value
 from demo_t2v.data.table import Record, Row, Table, TableColumn
 from demo_t2v.data.video.paths import find_video
 from demo_t2v.inference.jobs import STDIN_PATH, PromptRow, check_prompt, check_text
@@ -108,7 +108,7 @@ def _warn_about_foreign_options(prompts: Sequence[tuple[str, str]]) -> None:
             "%s: %s looks like an option of another tool, but is read as part of the prompt (%d of "
             "%d prompts). Remove it, or use a CSV file with the columns `prompt`, `seed` and "
             "`negative_prompt`.",
-            *(where, quoted(match.string[match.start() :][:40]), len(found), len(prompts)),
+            *(where, quote_value(match.string[match.start() :][:40]), len(found), len(prompts)),
         )
 
 
@@ -169,7 +169,7 @@ def _parse_seed(text: str, where: str) -> int | None:
     if not is_number or (seed := int(text.partition(".")[0])) >= 2**63:
         raise UserError(
             f"{where}: column `seed` must be an integer from 0 to 2^63 - 1, but got "
-            f"{quoted(text[:40])}."
+            f"{quote_value(text[:40])}."
         )
     return seed
 

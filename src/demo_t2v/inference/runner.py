@@ -41,11 +41,11 @@ from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.pipeline_calls import (
     check_prompts,
     check_steps,
+    configure_pipeline,
     decode,
     get_audio,
     get_callback_tensor_names,
     get_pipeline_arguments,
-    prepare,
 )
 from demo_t2v.inference.pipeline_calls import set_sampler as set_sampler
 from demo_t2v.inference.prompt_embeds import PromptEmbeds, encode_prompts, get_prompt_arguments
@@ -184,7 +184,7 @@ class Runner:
             pipeline = model.load(
                 config.device, config.dtype, vae_tiling=plan.vae_tiling, fp8=plan.fp8, **options
             )
-            prepare(pipeline, complete)
+            configure_pipeline(pipeline, complete)
             check_prompts(pipeline, jobs, complete)
             return pipeline
 

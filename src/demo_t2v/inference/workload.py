@@ -20,7 +20,7 @@ from demo_t2v.config.inference import ResolvedConfig, get_flag, get_video_settin
 from demo_t2v.core.atomic_io import digest
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.launch import is_launched, world_size
-from demo_t2v.core.messages import log_once, quoted
+from demo_t2v.core.messages import log_once, quote_value
 from demo_t2v.data.video.audio import AUDIO_CODECS
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.inference import legacy_defaults
@@ -368,7 +368,7 @@ def check_speed(jobs: Sequence[Job], model: ModelInfo | None = None) -> None:
         if dataset is not None and dataset.moves_in_place(text):
             raise ConfigError(
                 f"--speed {speed} applies only to motions that travel across the frame, but got "
-                f"{quoted(text[:60])}. Use a multiple of the normal speed, such as 1.4x."
+                f"{quote_value(text[:60])}. Use a multiple of the normal speed, such as 1.4x."
             )
 
 

@@ -12,7 +12,7 @@ from demo_t2v.models.linear_autoencoder import LinearAutoencoder
 from demo_t2v.training.config import DenoiserTrainConfig, ShardsDataset
 from demo_t2v.training.data.sources import open_source
 from demo_t2v.training.reconstruction import MIN_PSNR, measure_psnr, sample_stills, stack_stills
-from demo_t2v.training.tasks.pretrained import load_autoencoder
+from demo_t2v.training.tasks.pretrained import load_vae
 
 NUM_FRAMES: Final = 8
 """Number of frames that are reconstructed."""
@@ -40,7 +40,7 @@ def diagnose_base_model(config: DenoiserTrainConfig, clips: Path) -> str | None:
     problems = []
 
     frames = stack_stills(stills[:: len(stills) // NUM_FRAMES][:NUM_FRAMES])
-    vae = load_autoencoder(config).to(process_device())
+    vae = load_vae(config).to(process_device())
     psnr = measure_psnr(vae, frames)
     is_distorted = psnr < (MIN_PSNR if isinstance(vae, LinearAutoencoder) else MIN_TRAINED_PSNR)
     if is_distorted:

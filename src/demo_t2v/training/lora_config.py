@@ -17,7 +17,7 @@ from demo_t2v.data.clips.captions import find_video
 from demo_t2v.data.clips.video_clips import VideoClips, read_version
 from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, built_in_folder
 from demo_t2v.model_zoo.resolve import resolve
-from demo_t2v.training.config import AnyTrainConfig, FolderDataset, Lora, find_models
+from demo_t2v.training.config import AnyTrainConfig, FolderDataset, Lora, resolve_models
 from demo_t2v.training.data.feature_cache import get_cached_video_sizes
 from demo_t2v.training.data.videos import split_videos
 from demo_t2v.training.networks import check_config
@@ -83,7 +83,7 @@ def write_lora_config(
         1, steps // CHECKPOINT_INTERVAL // 4
     )  # keep a few LoRAs to compare
     config = load(AnyTrainConfig, None, overrides, defaults)
-    check_config(find_models(config))  # validate first, so that a rejected config is not saved
+    check_config(resolve_models(config))  # validate first, so that a rejected config is not saved
     settings = config.model_dump(mode="json", by_alias=True, exclude_unset=True)
     make_folder(RUNS)
     with atomic_write(file) as partial:

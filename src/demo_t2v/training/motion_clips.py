@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from demo_t2v.core.messages import log_once, quoted
+from demo_t2v.core.messages import log_once, quote_value
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.folder import (
     find_clips,
@@ -36,7 +36,7 @@ def resolve_motion_clips(
             log_once(f"Using {count} in {path}: {format_examples(names)}")
         contents |= _read_contents(path, names) if names and content is None else {""}
     if content is None and len(contents) == 1 and (shared := contents.pop()):
-        log_once(f"Using {quoted(shared)} from the `content` column as --content.")
+        log_once(f"Using {quote_value(shared)} from the `content` column as --content.")
         return clips, shared
     return clips, content
 

@@ -35,7 +35,7 @@ from demo_t2v.models.autoencoder import encode_clips
 from demo_t2v.models.text import TextConditioner
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import MotionTokenTrainConfig
-from demo_t2v.training.data.samples import sample_seed
+from demo_t2v.training.data.samples import derive_sample_seed
 from demo_t2v.training.task import SimpleTask
 from demo_t2v.training.trainer import train
 
@@ -90,7 +90,7 @@ class MotionTokenTask(SimpleTask):
         size, count = self.config.batch_size, self.noise_scheduler.config.num_train_timesteps
         noises, draws = [], []
         for number in numbers:
-            rng = torch.Generator().manual_seed(sample_seed(self.config.seed, number))
+            rng = torch.Generator().manual_seed(derive_sample_seed(self.config.seed, number))
             noises.append(torch.randn(self.clips.shape[1:], generator=rng))
             draws.append((number % size + torch.rand((), generator=rng)) / size)
         # Rotate the clips so that each sees all noise levels, even if their count divides the batch

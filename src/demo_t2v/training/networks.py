@@ -228,7 +228,7 @@ def _get_unet_config(config: DenoiserTrainConfig) -> Mapping[str, Any]:
     return {**base, **config.model}
 
 
-def build(kind: Callable[..., Network], sizes: Mapping[str, Any]) -> Network:
+def build_model(kind: Callable[..., Network], sizes: Mapping[str, Any]) -> Network:
     """Instantiate a model, raising ConfigError if its constructor rejects the arguments."""
     try:
         return kind(**sizes)

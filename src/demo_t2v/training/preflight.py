@@ -13,7 +13,7 @@ from demo_t2v.training.config import (
     CustomDataset,
     TrainConfig,
     adapt_config_to_device,
-    find_models,
+    resolve_models,
 )
 from demo_t2v.training.data.sources import import_dataset_class
 from demo_t2v.training.distributed.base import micro_batch_size
@@ -57,7 +57,7 @@ def prepare_config(
             import_dataset_class(dataset)
     _check_base_outside_log_dir(config)
     checkpoint = CheckpointManager(config).find(resume)
-    config = find_models(config)
+    config = resolve_models(config)
     check_config(config)
     if checkpoint is not None:
         check_resumable(checkpoint, config, describe_sources(config, requested))

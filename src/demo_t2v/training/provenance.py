@@ -44,7 +44,7 @@ def describe_sources(
 ) -> dict[str, Source]:
     """Fingerprint the pretrained models in `config`, by config key.
 
-    `requested` is the config before `find_models` replaced its model names with folders.
+    `requested` is the config before `resolve_models` replaced its model names with folders.
     """
     sources, components = {}, dict(_COMPONENTS)
     if isinstance(config, DenoiserTrainConfig) and config.distillation is None:

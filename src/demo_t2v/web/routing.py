@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Final
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.core.messages import quoted
+from demo_t2v.core.messages import quote_value
 from demo_t2v.inference.default_model import choose_model, substitute_prompt
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 from demo_t2v.web.examples import MODEL_NOTES
@@ -108,12 +108,12 @@ def _substitute_grid(
         row = motion if motion in substitutes else substitutes[0] or motion
         rows.append(row)
         notes += [
-            f"{model} was not trained on {quoted(column)} with the motion {quoted(row)}."
+            f"{model} was not trained on {quote_value(column)} with the motion {quote_value(row)}."
             for column, nearest in zip(columns, substitutes, strict=True)
             if nearest != row
         ]
     replacements = [
-        f"{model} does not know {quoted(typed)}, so the grid uses {quoted(used)}."
+        f"{model} does not know {quote_value(typed)}, so the grid uses {quote_value(used)}."
         for typed, used in zip([*prompts, *motions], [*columns, *rows], strict=True)
         if typed != used
     ]

@@ -18,8 +18,8 @@ from demo_t2v.data.clips.whole_clips import probe_frame_folder
 from demo_t2v.data.folder import get_media_type
 from demo_t2v.data.video.images import read_image_aspect
 from demo_t2v.data.video.reading import probe_video, probe_video_length
+from demo_t2v.data.video.sampling import ClipShape as ClipShape
 from demo_t2v.data.video.sampling import Sampling
-from demo_t2v.data.video.sampling import Shape as Shape
 
 
 class VideoMetadata(NamedTuple):
@@ -49,7 +49,7 @@ class Buckets:
         """True if the clip shape depends on the video."""
         return self.multiple > 0 or bool(self.lengths)
 
-    def read_shape(self, file: Path) -> Shape:
+    def read_shape(self, file: Path) -> ClipShape:
         """Return the bucket shape that needs the least cropping. An image is a one-frame clip.
 
         Raises VideoError or OSError if the file cannot be read.
@@ -70,10 +70,10 @@ class Buckets:
             return VideoMetadata(*probe_video(file, self.sampling))
         return VideoMetadata(1.0, *probe_video_length(file, self.sampling))
 
-    def select_shape(self, file: VideoMetadata) -> Shape:
+    def select_shape(self, file: VideoMetadata) -> ClipShape:
         """Return the clip shape for a file with the given metadata."""
         frames = self.select_num_frames(file.frames, file.rate) if file.rate else 1
-        return Shape(frames, *self.select_size(file.aspect))
+        return ClipShape(frames, *self.select_size(file.aspect))
 
     @cached_property
     def sizes(self) -> list[tuple[int, int]]:

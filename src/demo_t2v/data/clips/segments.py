@@ -6,7 +6,7 @@ import numpy as np
 
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.clips.video_clips import VideoClips
-from demo_t2v.data.video.sampling import Shape
+from demo_t2v.data.video.sampling import ClipShape
 
 
 class SegmentedClips:
@@ -31,12 +31,12 @@ class SegmentedClips:
         row = int(self._rows[index])
         return self.videos.clip(row, seed, index - int(self._offsets[row]))
 
-    def of_same_video(self, index: int) -> range:
+    def get_sibling_indices(self, index: int) -> range:
         """Return the indices of all clips that come from the same video as clip `index`."""
         row = self._rows[index]
         return range(*np.searchsorted(self._rows, (row, row + 1)).tolist())
 
-    def shapes(self) -> list[Shape | None]:
+    def shapes(self) -> list[ClipShape | None]:
         """Return the shape of each clip, with None for clips of missing or unusable videos."""
         shapes = self.videos.shapes()
         return [shapes[row] for row in self._rows.tolist()]

@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.data.clips.bad_videos import MIN_TRIED, BadVideoTracker, describe_failure
-from demo_t2v.data.clips.buckets import Buckets, Shape, VideoMetadata
+from demo_t2v.data.clips.buckets import Buckets, ClipShape, VideoMetadata
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.clips.whole_clips import sample_frame_folder
 from demo_t2v.data.errors import ClipError, VideoError
@@ -92,10 +92,10 @@ class VideoClips:
         self.split = split
         self._metadata: dict[int, VideoMetadata] = {}
         """Cached metadata of the usable videos that `look` inspected."""
-        self._shapes: dict[int, Shape] = {}
+        self._shapes: dict[int, ClipShape] = {}
         self._segment_counts: dict[int, int] = {}
         """Segment counts of the videos that have more than one segment."""
-        self._square_shapes = [Shape(length, resolution, resolution) for length in (frames, 1)]
+        self._square_shapes = [ClipShape(length, resolution, resolution) for length in (frames, 1)]
         """Square clip shapes for videos and for images."""
         self.bad = BadVideoTracker(str(captions), max_bad_share)
         self.folder = videos
@@ -216,7 +216,7 @@ class VideoClips:
             self.describe_missing()  # raises if no row names an existing file
         return usable
 
-    def of_same_video(self, index: int) -> range:
+    def get_sibling_indices(self, index: int) -> range:
         """Return the rows that use the same video as row `index`, which is only that row."""
         return range(index, index + 1)
 
@@ -245,7 +245,7 @@ class VideoClips:
         whole = replace(self.sampling, frames=frames)
         return whole.count_segments(file.frames, file.rate) if self.split else 1
 
-    def shapes(self) -> list[Shape | None]:
+    def shapes(self) -> list[ClipShape | None]:
         """Return the clip shape of each row, with None for missing or unusable videos.
 
         With bucketing, this opens every file and raises ClipError if too many videos are unusable.
@@ -268,7 +268,7 @@ class VideoClips:
             )
         return [self._shapes.get(row) for row in range(len(self))]
 
-    def _get_square_shape(self, row: int) -> Shape:
+    def _get_square_shape(self, row: int) -> ClipShape:
         """Return a row's clip shape when bucketing is off.
 
         There may be millions of rows, so a file is opened only if its extension is ambiguous.
@@ -295,7 +295,7 @@ class VideoClips:
         """
         skipped: list[str] = []
         bad = 0
-        shape: Shape | None = None
+        shape: ClipShape | None = None
         for row in self._iter_candidate_rows(index, seed):
             try:
                 key, file, _ = self.get_video(row)
@@ -349,7 +349,7 @@ class VideoClips:
         )
 
     def _read_clip(
-        self, file: Path, shape: Shape, piece: int | None, rng: np.random.Generator
+        self, file: Path, shape: ClipShape, piece: int | None, rng: np.random.Generator
     ) -> NDArray[np.uint8]:
         """Read a clip of the given shape from a video, an image or a folder of frames."""
         size = (shape.height, shape.width)

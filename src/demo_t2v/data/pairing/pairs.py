@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from demo_t2v.core.messages import quoted
+from demo_t2v.core.messages import quote_value
 from demo_t2v.data.errors import ClipError
 
 _STRING: Final = re.compile(r"""'(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+\"""", re.DOTALL)
@@ -85,7 +85,7 @@ class Pairing:
             textwrap.shorten(caption, 80, placeholder=" ...") if " " in caption else caption[:80]
         )
         count = f" (1 of {len(others) + 1} captions)" if others else ""
-        return f"{line} Example: {key} -> {quoted(short)}{count}"
+        return f"{line} Example: {key} -> {quote_value(short)}{count}"
 
 
 def parse_captions(cell: Any) -> tuple[str, ...]:

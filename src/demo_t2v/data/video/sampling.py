@@ -16,7 +16,7 @@ _RATE_TOLERANCE: Final = 0.01
 """Relative tolerance for comparing frame rates, needed because containers round timestamps."""
 
 
-class Shape(NamedTuple):
+class ClipShape(NamedTuple):
     """The frame count, height and width of a clip."""
 
     frames: int

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig
-from demo_t2v.core.messages import quoted
+from demo_t2v.core.messages import quote_value
 from demo_t2v.data.clips.whole_clips import evenly_spaced_indices
 from demo_t2v.evaluation.errors import EvaluationError, prefix_errors
 from demo_t2v.evaluation.measurement import check_videos, measure
@@ -95,8 +95,8 @@ def _match_videos(folder: Path, prompts: Iterable[SpritePrompt]) -> list[VideoSo
             )
         if video.prompt not in ("", requested[video.id]):
             raise EvaluationError(
-                f"{video.label} was generated from {quoted(video.prompt)}, but {video.id} is "
-                f"{quoted(requested[video.id])} in benchmark version {BENCHMARK_VERSION}. "
+                f"{video.label} was generated from {quote_value(video.prompt)}, but {video.id} is "
+                f"{quote_value(requested[video.id])} in benchmark version {BENCHMARK_VERSION}. "
                 "Check --dataset, or regenerate the video."
             )
     if not videos_by_id:
@@ -134,7 +134,7 @@ def _score_video(clip: VideoClip, prompts: Mapping[str, SpritePrompt]) -> dict[s
     prompt = prompts.get(clip.prompt)
     if prompt is None:
         raise EvaluationError(
-            f"{clip.name}: {quoted(clip.prompt)} is not one of the benchmark prompts."
+            f"{clip.name}: {quote_value(clip.prompt)} is not one of the benchmark prompts."
         )
     length = len(clip.frames)
     count = min(length, max(FRAMES, round(length * FPS / clip.fps)))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from demo_t2v.core.messages import quoted
+from demo_t2v.core.messages import quote_value
 from demo_t2v.synthetic.sprites.renderer import BACKGROUNDS, MOTIONS, OBJECTS
 
 
@@ -43,4 +43,4 @@ def parse_motion_phrase(words: str) -> str:
         for article in ("a", "an", "the"):
             if f"{words} ".startswith(f"{article} {object_name} "):
                 return words.removeprefix(f"{article} {object_name}").strip()
-    raise ValueError(f"{quoted(words)} is not a caption from the sprites dataset.")
+    raise ValueError(f"{quote_value(words)} is not a caption from the sprites dataset.")

@@ -75,7 +75,7 @@ __all__ = [
     "VideoDataset",
     "WebvidDataset",
     "adapt_config_to_device",
-    "find_models",
+    "resolve_models",
 ]
 _log = logging.getLogger(__name__)
 _COMPONENTS: Final[Mapping[str, Sequence[str]]] = {
@@ -97,7 +97,7 @@ AnyTrainConfig = Annotated[
 ]
 
 
-def find_models(config: AnyTrainConfig) -> AnyTrainConfig:
+def resolve_models(config: AnyTrainConfig) -> AnyTrainConfig:
     """Return a copy of the config with model names resolved to folders, as `--model` does.
 
     If `resolution` is not set, it defaults to the resolution of the `base` model.

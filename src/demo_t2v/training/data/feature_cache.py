@@ -99,7 +99,7 @@ class FeatureCache:
         self._load_rows(chunk, "tokens")
         return self._prompts[chunk][row] if self._prompts[chunk] else ("", "")
 
-    def of_same_video(self, index: int) -> list[int]:
+    def get_sibling_indices(self, index: int) -> list[int]:
         """Return the indices of all clips from the same video as clip `index`. Older caches store
         only one clip per video.
         """
@@ -187,7 +187,7 @@ class _CacheWriter:
         metadata, changes = _read_metadata(file), None
         if metadata.get("made_by") in self.made_by[name]:
             of_caption = self.extractor.features[name].of_caption
-            changes = self._videos.changes(versions, metadata, of_caption)
+            changes = self._videos.list_changes(versions, metadata, of_caption)
         if changes is None:
             raise ConfigError(
                 f"{file} was computed from different clips or with a different model. Delete "

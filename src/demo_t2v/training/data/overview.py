@@ -14,7 +14,7 @@ from transformers import CLIPTextConfig
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.launch import rank
-from demo_t2v.core.messages import quoted
+from demo_t2v.core.messages import quote_value
 from demo_t2v.data.clips.buckets import VideoMetadata
 from demo_t2v.data.clips.source import ClipSource
 from demo_t2v.data.clips.video_clips import MAX_INSPECTED_VIDEOS, VideoClips
@@ -139,6 +139,6 @@ def _check_caption_lengths(source: VideoClips, clip: Path) -> Iterator[str]:
         yield (
             f"{len(long):,} of {len(captions):,} {'sampled ' * (rows.step > 1)}captions exceed the "
             f"text encoder's {limit} tokens and will be truncated. For example, "
-            f"{source.get_display_name(row)} loses {quoted(dropped)}. Shorten the captions, or "
-            "describe the motion first."
+            f"{source.get_display_name(row)} loses {quote_value(dropped)}. Shorten the captions, "
+            "or describe the motion first."
         )

@@ -19,7 +19,7 @@ from demo_t2v.core.launch import rank, world_size
 from demo_t2v.data.clips.shards import ShardedClips
 from demo_t2v.data.clips.source import CaptionedClip, ClipSource
 from demo_t2v.data.errors import ClipError
-from demo_t2v.data.video.sampling import Shape
+from demo_t2v.data.video.sampling import ClipShape
 from demo_t2v.training.config import (
     DenoiserTrainConfig,
     FolderDataset,
@@ -40,7 +40,7 @@ from demo_t2v.training.data.videos import log_bad_videos, open_stream, open_vide
 _log = logging.getLogger(__name__)
 
 
-def sample_seed(seed: int, number: int) -> int:
+def derive_sample_seed(seed: int, number: int) -> int:
     """Derive the seed of one sample from the run's seed and the sample index."""
     return int(np.random.SeedSequence([seed, number]).generate_state(1, np.uint64)[0] >> 1)
 
@@ -151,7 +151,7 @@ def extract_sample(extractor: FeatureExtractor, clip: CaptionedClip) -> Sample:
 class ClipSamples(NamedTuple):
     """Random access to the samples of one dataset."""
 
-    shapes: Sequence[Shape | None]
+    shapes: Sequence[ClipShape | None]
     """Shape of each clip, or None for unused clips."""
     sample: Callable[[int, int], Sample]
     """Returns the sample for an epoch and a clip index."""
@@ -286,10 +286,10 @@ def _order_samples(config: DenoiserTrainConfig, datasets: Sequence[ClipSamples])
 
 
 def split_validation_clips(
-    shapes: Sequence[Sequence[Shape | None]],
+    shapes: Sequence[Sequence[ClipShape | None]],
     count: int,
     of_same_video: Sequence[Callable[[int], Iterable[int]]] = (),
-) -> tuple[Sequence[Sequence[Shape | None]], Sequence[tuple[int, int]]]:
+) -> tuple[Sequence[Sequence[ClipShape | None]], Sequence[tuple[int, int]]]:
     """Split off `count` validation clips, evenly spaced and independent of the seed.
 
     Other clips from the same videos, as found by `of_same_video`, are also excluded from training.
@@ -322,7 +322,7 @@ def split_validation_clips(
     return rest, held_out
 
 
-def _format_bucket_counts(shapes: Iterable[Iterable[Shape | None]]) -> str:
+def _format_bucket_counts(shapes: Iterable[Iterable[ClipShape | None]]) -> str:
     """Format the number of clips per shape, most frequent first."""
     counts = Counter(shape for shape in chain(*shapes) if shape is not None)
     return ", ".join(
@@ -335,7 +335,7 @@ def _open_cached(config: DenoiserTrainConfig) -> ClipSamples:
     """Open the cached samples of a single-dataset config. Only captions vary between epochs."""
     cache, pixels = open_cache(config), get_vae_scale_factor(config)
     shapes = {  # share one object per shape, as there may be millions of clips
-        latents: Shape(latents[1], latents[2] * pixels, latents[3] * pixels)
+        latents: ClipShape(latents[1], latents[2] * pixels, latents[3] * pixels)
         for latents in {*cache.shapes}
     }
 
@@ -344,7 +344,7 @@ def _open_cached(config: DenoiserTrainConfig) -> ClipSamples:
         return Sample.from_features(*cache.sample(clip, seed), *cache.read_prompts(clip))
 
     return ClipSamples(
-        [shapes[latents] for latents in cache.shapes], read_sample, cache.of_same_video
+        [shapes[latents] for latents in cache.shapes], read_sample, cache.get_sibling_indices
     )
 
 
@@ -358,9 +358,9 @@ def _open_uncached(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> 
         log_video_summary(videos, config.base, config.num_steps * config.batch_size, config.clip)
         clips = split_videos(videos)
         sample = make_sample_loader(clips, extractor, dataset.data_seed)
-        return ClipSamples(clips.shapes(), sample, clips.of_same_video)
+        return ClipSamples(clips.shapes(), sample, clips.get_sibling_indices)
     source = open_source(config, dataset)
-    shape = Shape(config.num_frames, config.resolution, config.resolution)
+    shape = ClipShape(config.num_frames, config.resolution, config.resolution)
     sample = make_sample_loader(source, extractor, dataset.data_seed)
     return ClipSamples([shape] * len(source), sample)
 

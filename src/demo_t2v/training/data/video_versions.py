@@ -35,7 +35,7 @@ class VideoVersions:
             versions[video] = [*versions[video], self._digest(video)]
         return {"videos": json.dumps(versions), "folder": str(self._folder)}
 
-    def changes(
+    def list_changes(
         self, versions: Mapping[str, list[int]], metadata: Mapping[str, str], of_caption: bool
     ) -> list[str] | None:
         """List what changed since a cache file was written.

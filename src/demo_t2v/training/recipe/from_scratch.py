@@ -44,7 +44,7 @@ from demo_t2v.loaders.model_folder import (
 )
 from demo_t2v.models.autoencoder import to_pixels
 from demo_t2v.models.linear_autoencoder import LinearAutoencoder
-from demo_t2v.training.config import DenoiserTrainConfig, FolderDataset, find_models
+from demo_t2v.training.config import DenoiserTrainConfig, FolderDataset, resolve_models
 from demo_t2v.training.data.features import get_vae_scale_factor, image_feature
 from demo_t2v.training.data.overview import log_video_summary
 from demo_t2v.training.data.videos import log_bad_videos, open_videos
@@ -198,7 +198,7 @@ def _prepare(
 
     # 2. Validate the configs before the slow steps
     configs = build_stage_configs(out, size, fps, _choose_context_length(captions), captions[:2])
-    pretrained = find_models(request)
+    pretrained = resolve_models(request)
     assert isinstance(pretrained, DenoiserTrainConfig)
     if request.clip != out:
         _use_pretrained_clip(configs, pretrained)

@@ -15,9 +15,9 @@ from demo_t2v.models.autoencoder import to_pixels
 from demo_t2v.synthetic import DatasetName
 from demo_t2v.synthetic.dataset import SyntheticClip, get_dataset
 from demo_t2v.training.config import AutoencoderTrainConfig, TrainConfig
-from demo_t2v.training.data.samples import sample_seed
+from demo_t2v.training.data.samples import derive_sample_seed
 from demo_t2v.training.data.stills import open_stills, stack_frames
-from demo_t2v.training.networks import build, check_crop
+from demo_t2v.training.networks import build_model, check_crop
 from demo_t2v.training.task import SimpleTask
 
 
@@ -95,7 +95,7 @@ class AutoencoderTask(SimpleTask):
         self.samples = open_stills(config)
         sizes = {"sample_size": config.resolution, **config.model}
         self.layout = select_memory_format(config)
-        self.model = build(AutoencoderKL, sizes).to(memory_format=self.layout)
+        self.model = build_model(AutoencoderKL, sizes).to(memory_format=self.layout)
         factor = 2 ** (len(self.model.config.block_out_channels) - 1)
         check_crop(config.crop, factor, config.resolution)
 
@@ -103,7 +103,7 @@ class AutoencoderTask(SimpleTask):
         """Return the frames (B, 3, H, W) in [-1, 1] for the given sample indices."""
         config = self.config
         crop = config.crop if numbers.start < config.crop_steps * config.batch_size else None
-        seeds = (sample_seed(config.seed, number) for number in numbers)
+        seeds = (derive_sample_seed(config.seed, number) for number in numbers)
         if self.samples is None:
             clips = render_stills(config.world, config.seed, numbers, config.resolution)
             pixels = stack_clip_frames(clips)

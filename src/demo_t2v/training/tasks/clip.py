@@ -16,9 +16,9 @@ from demo_t2v.loaders.model_folder import component_folder
 from demo_t2v.models.tokenizer import build_clip_vocabulary
 from demo_t2v.training.config import ClipTrainConfig, MotionEncoderTrainConfig
 from demo_t2v.training.data.features import load_tokenizer
-from demo_t2v.training.data.samples import Sample, SampleSource, sample_seed
+from demo_t2v.training.data.samples import Sample, SampleSource, derive_sample_seed
 from demo_t2v.training.data.stills import open_stills, stack_frames
-from demo_t2v.training.networks import build
+from demo_t2v.training.networks import build_model
 from demo_t2v.training.task import SimpleTask
 from demo_t2v.training.tasks.autoencoder import render_stills, stack_clip_frames
 from demo_t2v.training.tasks.pretrained import load_encoder
@@ -59,7 +59,7 @@ class ClipTask(SimpleTask):
             if not isinstance(text_config, dict) or "max_position_embeddings" not in text_config:
                 raise ConfigError("model: text_config.max_position_embeddings is required.")
             tokenizer, sizes["text_config"] = build_tokenizer(config, text_config, samples)
-            model = build(_build_clip, sizes)
+            model = build_model(_build_clip, sizes)
             if (std := config.token_embedding_std) is not None:
                 nn.init.normal_(model.text_model.embeddings.token_embedding.weight, std=std)
         else:
@@ -81,7 +81,7 @@ class ClipTask(SimpleTask):
             return self.tokenize([clip.caption for clip in clips]), stack_clip_frames(clips)
         samples = [self.samples.sample(number) for number in numbers]
         captions = [
-            choices[sample_seed(config.seed, number) % len(choices)]
+            choices[derive_sample_seed(config.seed, number) % len(choices)]
             for number, choices in zip(numbers, map(_list_captions, samples), strict=True)
         ]
         return self.tokenize(captions), stack_frames(samples)
@@ -121,7 +121,7 @@ def _build_clip(**sizes: Any) -> CLIPModel:
 def _build_clip_with_frozen_text(text: CLIPTextModel, sizes: dict[str, Any]) -> CLIPModel:
     """Build CLIP from a new image encoder and a frozen text encoder with an identity projection."""
     sizes |= {"text_config": text.config.to_dict(), "projection_dim": text.config.hidden_size}
-    model = build(_build_clip, sizes)
+    model = build_model(_build_clip, sizes)
     model.text_model.load_state_dict(text.state_dict())
     nn.init.eye_(model.text_projection.weight)
     model.text_model.requires_grad_(False)

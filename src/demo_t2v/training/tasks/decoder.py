@@ -15,7 +15,7 @@ from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.models.autoencoder import encode_clips, to_pixels
 from demo_t2v.synthetic.dataset import get_dataset
 from demo_t2v.training.config import DecoderTrainConfig
-from demo_t2v.training.data.samples import sample_seed
+from demo_t2v.training.data.samples import derive_sample_seed
 from demo_t2v.training.networks import check_crop
 from demo_t2v.training.task import SimpleTask
 from demo_t2v.training.tasks.autoencoder import psnr, select_memory_format
@@ -83,7 +83,9 @@ class DecoderTask(SimpleTask):
             for number in numbers
         ]
         scenes = [clip.render_background(side) for clip in clips]
-        generator = torch.Generator().manual_seed(sample_seed(self.config.seed, numbers.start))
+        generator = torch.Generator().manual_seed(
+            derive_sample_seed(self.config.seed, numbers.start)
+        )
         channels, latents = self.pipeline.unet.config.in_channels, side // self.factor
         # Sample clean latents twice as often as any noise level, so that encoded videos stay sharp.
         first_step = int(torch.randint(self.steps + 2, (), generator=generator))

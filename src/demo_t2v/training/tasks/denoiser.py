@@ -28,7 +28,7 @@ from demo_t2v.training.data.features import (
     load_tokenizer,
     motion_phrase_or_caption,
 )
-from demo_t2v.training.data.samples import Sample, open_samples, sample_seed
+from demo_t2v.training.data.samples import Sample, derive_sample_seed, open_samples
 from demo_t2v.training.distractor import distractor_noise, signal_canceling_noise
 from demo_t2v.training.distributed.base import PRECISIONS
 from demo_t2v.training.distributed.model_weights import cast_frozen_weights
@@ -37,13 +37,13 @@ from demo_t2v.training.networks import check_unet_compatibility
 from demo_t2v.training.provenance import find_motion_encoder
 from demo_t2v.training.tasks.pretrained import (
     build_vocabulary,
+    get_sampling_defaults,
     get_unconditional_prompt,
-    load_autoencoder,
     load_encoder,
     load_motion_encoder,
+    load_vae,
     make_denoiser,
     make_noise_scheduler,
-    sampling_defaults,
 )
 
 HELD_OUT_LEVELS: Final = (0.125, 0.375, 0.625, 0.875)
@@ -62,7 +62,7 @@ class DenoiserTask:
         self.samples = open_samples(config)
         self.latent_shape = latent_shape(config)
         self.unet = make_denoiser(config, self.latent_shape)
-        self.vae = load_autoencoder(config) if config.encode_in_step else None
+        self.vae = load_vae(config) if config.encode_in_step else None
         content = load_encoder(component_folder(config.clip, "content_encoder"))
         check_unet_compatibility(
             config, self.unet, content, self.latent_shape[0], self.latent_shape[-1]
@@ -236,7 +236,7 @@ class DenoiserTask:
 
         With `stills` or `frame_interval`, the returned sample contains only the selected frames.
         """
-        rng = torch.Generator().manual_seed(sample_seed(self.config.seed, number))
+        rng = torch.Generator().manual_seed(derive_sample_seed(self.config.seed, number))
         channels, length, *sides = self._get_latent_shape(sample)
         if interval := length if self.config.stills else self.config.frame_interval:
             length //= interval
@@ -336,7 +336,7 @@ class DenoiserTask:
         """Build a pipeline from the current weights."""
         return DemoPipeline(
             unet=self.unet,
-            vae=load_autoencoder(self.config).to(self.unet.device),
+            vae=load_vae(self.config).to(self.unet.device),
             content_encoder=self.condition.content_encoder.to(self.unet.device),
             motion_encoder=self.condition.motion_encoder,
             tokenizer=self.condition.tokenizer,
@@ -345,7 +345,7 @@ class DenoiserTask:
 
     def _get_pipeline_settings(self) -> dict[str, Any]:
         """Return the trained pipeline's scheduler and default call arguments."""
-        defaults = sampling_defaults(self.config, self.noise_scheduler)
+        defaults = get_sampling_defaults(self.config, self.noise_scheduler)
         return defaults | {"negative_prompt": self.negative_prompt}
 
     def describe_model(self) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from demo_t2v.models.text import TextConditioner, encode_penultimate_hidden_stat
 from demo_t2v.synthetic.dataset import SyntheticClip, get_dataset
 from demo_t2v.training.config import MotionEncoderTrainConfig
 from demo_t2v.training.data.features import load_tokenizer
-from demo_t2v.training.networks import build
+from demo_t2v.training.networks import build_model
 from demo_t2v.training.task import SimpleTask
 from demo_t2v.training.tasks.autoencoder import stack_clip_frames
 from demo_t2v.training.tasks.clip import build_tokenizer
@@ -50,7 +50,7 @@ class MotionEncoderTask(SimpleTask):
             tokenizer = load_tokenizer(component_folder(config.clip, "tokenizer"))
             encoder = load_encoder(component_folder(config.clip, "content_encoder"))
             sizes = {**encoder.config.to_dict(), **config.model}
-        encoder = build(_build_text_encoder, sizes)
+        encoder = build_model(_build_text_encoder, sizes)
         # Only the penultimate layer's output is used.
         encoder.encoder.layers[-1].requires_grad_(False)
         self.condition = TextConditioner(tokenizer, encoder, None)

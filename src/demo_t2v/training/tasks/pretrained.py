@@ -33,7 +33,7 @@ from demo_t2v.training.config import (
     WebvidDataset,
 )
 from demo_t2v.training.data.videos import iter_captions
-from demo_t2v.training.networks import build
+from demo_t2v.training.networks import build_model
 from demo_t2v.training.provenance import find_motion_encoder
 
 _DEFAULT_NOISE: Final = {
@@ -54,7 +54,7 @@ def load_encoder(folder: Path) -> CLIPTextModel:
     return encoder
 
 
-def load_autoencoder(config: DenoiserTrainConfig) -> AutoencoderKL:
+def load_vae(config: DenoiserTrainConfig) -> AutoencoderKL:
     """Load the configured VAE in float32."""
     autoencoder: AutoencoderKL = load_network(
         AutoencoderKL, component_folder(config.autoencoder, "vae"), dtype=torch.float32
@@ -89,11 +89,11 @@ def make_denoiser(config: DenoiserTrainConfig, latents: Sequence[int]) -> DemoUN
         fixed |= {"sample_size": side, "sample_frames": frames}
         encoder = CLIPTextConfig.from_pretrained(component_folder(config.clip, "content_encoder"))
         fixed["cross_attention_dim"] = encoder.hidden_size
-        new: DemoUNet = build(DemoUNet, {**fixed, **config.model})
+        new: DemoUNet = build_model(DemoUNet, {**fixed, **config.model})
         return new
     base = load_network(DemoUNet, config.base / "unet", dtype=torch.float32)
     sizes = get_init_arguments(base) | {"sample_size": side, "sample_frames": frames}
-    unet: DemoUNet = build(DemoUNet, {**sizes, **config.model})
+    unet: DemoUNet = build_model(DemoUNet, {**sizes, **config.model})
     try:
         return unet.init_from_base(base)
     except RuntimeError as error:  # the message has a header, then one line per mismatched tensor
@@ -183,7 +183,7 @@ def build_vocabulary(config: DenoiserTrainConfig) -> Vocabulary | None:
     return base_vocabulary.join(found) if base_vocabulary and found else found
 
 
-def sampling_defaults(config: DenoiserTrainConfig, noise: DDPMScheduler) -> dict[str, Any]:
+def get_sampling_defaults(config: DenoiserTrainConfig, noise: DDPMScheduler) -> dict[str, Any]:
     """Return the scheduler and default sampling arguments for the exported pipeline.
 
     Values that the config does not set come from the base model. Without a base, the scheduler is

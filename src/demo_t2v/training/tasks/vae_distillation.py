@@ -22,7 +22,7 @@ from demo_t2v.loaders.model_folder import component_folder, load_network
 from demo_t2v.models.autoencoder import to_pixels
 from demo_t2v.synthetic.dataset import FramePair, get_dataset
 from demo_t2v.training.config import VaeDistillationTrainConfig
-from demo_t2v.training.networks import build, check_crop
+from demo_t2v.training.networks import build_model, check_crop
 from demo_t2v.training.task import SimpleTask
 from demo_t2v.training.tasks.autoencoder import crop_images, psnr, select_memory_format
 
@@ -65,7 +65,7 @@ class VaeDistillationTask(SimpleTask):
             self.model = _load_vae(config.base)
         else:
             fixed = {"sample_size": config.resolution, "latent_channels": channels}
-            self.model = build(AutoencoderKL, {**fixed, **config.model})
+            self.model = build_model(AutoencoderKL, {**fixed, **config.model})
         scale = 1.0
         if self.teacher is not None:
             self.teacher.requires_grad_(False).eval()
