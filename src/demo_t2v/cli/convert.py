@@ -11,6 +11,7 @@ import typer
 
 from demo_t2v.core.atomic_io import check_new_folder
 from demo_t2v.core.errors import UserError
+from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo.hub_download import download
 from demo_t2v.model_zoo.resolve import HUB_ID, is_official, resolve, resolve_training_output
 from demo_t2v.model_zoo.training_runs import Checkpoint, find_latest_weights, is_training_output
@@ -86,7 +87,7 @@ def convert(
     elif published:
         from demo_t2v.model_zoo.convert.exporter import export
 
-        export(source, out, clip, base)
+        export(_complete_checkpoint(source, base), out, clip, base)
     elif is_lora(source):
         from demo_t2v.model_zoo.convert.lora_export import export_lora
 
@@ -110,6 +111,17 @@ def convert(
             source = download(name, {"model_index.json": check})
         convert_files(source, out, dtype.value if dtype else None, start_motion)
     typer.echo(out)
+
+
+def _complete_checkpoint(source: Path, base: Path | None) -> Path:
+    """Return a complete model folder for a checkpoint that describes one, or else `source`."""
+    try:
+        found = find_latest_weights(source)
+    except ModelError:  # the exporter reports what is missing
+        return source
+    if isinstance(found, Checkpoint) and found.is_model:
+        return resolve_training_output(found.files[-1], base=base)
+    return source
 
 
 def is_lora(source: Path) -> bool:

@@ -6,7 +6,7 @@
 - `data`: the denoiser's data pipeline.
 - `trainer`: the training loop, which uses `checkpointing`, `provenance`, `metrics_file`,
   `shutdown`, `logging` and `run_lock`.
-- `distributed`: single-process, DDP, FSDP2 and DeepSpeed engines.
+- `distributed`: single-process, DDP, FSDP2 and DeepSpeed engines. `deepspeed_json` reads the JSON.
 - `optimizers`, `muon`, `lion`: optimizers, learning rate schedules and EMA.
 - `motion_tokens`: learning a motion token from clips.
 """

@@ -10,6 +10,7 @@ from demo_t2v.core.build_tools import check_extension_compiler, get_extensions_f
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
+from demo_t2v.training.deepspeed_json import uses_cpu_adam
 
 _PACKAGES: Final = {
     "accelerate": f"Training requires accelerate. Run `{get_install_command('train')}`.",
@@ -54,8 +55,4 @@ def check_requirements(config: TrainConfig) -> None:
 
 def needs_cpu_adam_build(config: TrainConfig) -> bool:
     """Return True if DeepSpeed will compile its CPU Adam, which happens once per machine."""
-    if config.deepspeed_config is None:
-        return False
-    from demo_t2v.training.distributed.deepspeed_config import uses_cpu_adam  # imports torch
-
     return uses_cpu_adam(config) and not any(get_extensions_folder().glob("**/cpu_adam.so"))

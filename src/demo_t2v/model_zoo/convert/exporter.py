@@ -24,7 +24,6 @@ from demo_t2v.model_zoo.convert.importer import check_noise_schedule
 from demo_t2v.model_zoo.convert.key_maps import convert_unet_to_official, infer_denoiser
 from demo_t2v.model_zoo.convert.openclip import HEAD, extract_text_tower, to_openclip
 from demo_t2v.model_zoo.readers import read_tensors
-from demo_t2v.model_zoo.resolve import resolve_training_output
 from demo_t2v.model_zoo.training_runs import Checkpoint, find_latest_weights, is_checkpoint
 from demo_t2v.models.state_dicts import (
     StateDictError,
@@ -50,14 +49,14 @@ def export(source: Path, out: Path, clip: Path | None = None, base: Path | None 
         clip: The path of `open_clip_pytorch_model.bin`. It supplies OpenCLIP's text head, which
             `motion_encoder.pth` includes but pipelines do not.
         base: The model folder that training started from. It supplies the frozen weights that a
-            checkpoint omits, and is needed only if that model has moved or the checkpoint is from
-            before version 0.6.
+            checkpoint omits. To find them automatically, pass the result of
+            `resolve_training_output` as `source` instead.
 
     Raises:
         ModelError: If the model's architecture or noise schedule differs from the official one.
             Nothing is written in that case.
     """
-    source = _find_weights(source, base)
+    source = _find_weights(source)
     trained, encoder = _read_source_weights(source, base)
     try:
         with torch.device("meta"):
@@ -116,14 +115,12 @@ def _read_source_weights(source: Path, base: Path | None) -> tuple[_Weights, _We
     )
 
 
-def _find_weights(source: Path, base: Path | None) -> Path:
-    """Return a complete model folder for `source`, or a checkpoint that does not describe one."""
+def _find_weights(source: Path) -> Path:
+    """Return the model folder or checkpoint with the latest weights in `source`."""
     found: Checkpoint | Path = source / "final" if (source / "final").is_dir() else source
-    with suppress(ModelError):  # with `base`, a checkpoint's weight files are enough
+    with suppress(ModelError):  # a checkpoint's weight files are enough
         found = find_latest_weights(source)
-    if not isinstance(found, Checkpoint):
-        return found
-    return resolve_training_output(found.files[-1], base=base) if found.is_model else found.folder
+    return found.folder if isinstance(found, Checkpoint) else found
 
 
 def _fill_frozen_weights(trained: _Weights, base: _Weights) -> _Weights:

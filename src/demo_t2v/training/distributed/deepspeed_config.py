@@ -12,11 +12,17 @@ from typing import Any, Final, TypeVar
 import torch
 from pydantic import ValidationError
 
-from demo_t2v.config import ConfigError, read_json
+from demo_t2v.config import ConfigError
 from demo_t2v.core.devices import trains_on_cpu
 from demo_t2v.core.launch import rank
 from demo_t2v.core.messages import log_once, suggest_name
 from demo_t2v.training.config import TrainConfig
+from demo_t2v.training.deepspeed_json import (
+    drop_auto_values,
+    get_offload_device,
+    read_settings,
+    uses_cpu_adam,
+)
 from demo_t2v.training.distributed.base import LossScaling, micro_batch_size
 from demo_t2v.training.distributed.base import Schedule as Schedule
 from demo_t2v.training.optimizers import (
@@ -58,7 +64,7 @@ def apply_deepspeed_config(config: C, world: int) -> C:
     if config.deepspeed_config is None:
         return config
     file = config.deepspeed_config
-    settings = _read_settings(file)
+    settings = read_settings(file)
     overrides = _collect_overrides(file, settings, config, world)
     merged = _merge(file, config, overrides)
     changes = [
@@ -77,7 +83,7 @@ def apply_deepspeed_config(config: C, world: int) -> C:
     if rank() == 0 and changes:
         _log.warning("%s overrides the YAML: %s", file, ", ".join(changes))
     zero = settings["zero_optimization"]
-    if zero["stage"] == 0 and _get_offload_device(settings) != "none":
+    if zero["stage"] == 0 and get_offload_device(settings) != "none":
         log_once(f"{file}: offload_optimizer has no effect with ZeRO stage 0.")
     if rank() == 0 and _requests_fp16(settings) and trains_on_cpu():
         _log.warning("%s enables fp16, which requires a GPU. Training in float32 instead.", file)
@@ -94,7 +100,7 @@ def build_deepspeed_settings(
     """
     file = config.deepspeed_config
     assert file is not None
-    settings = _read_settings(file)
+    settings = read_settings(file)
     for key, value in _collect_overrides(file, settings, config, world).items():
         configured = getattr(config, key)
         if value != (list(configured) if isinstance(configured, tuple) else configured):
@@ -107,7 +113,7 @@ def build_deepspeed_settings(
     if not uses_cpu_adam(config):  # otherwise accelerate would replace any optimizer with CPU Adam
         settings["zero_force_ds_cpu_optimizer"] = False
     settings.pop("optimizer", None)
-    settings = _drop_auto_values(settings)
+    settings = drop_auto_values(settings)
     settings |= {
         "train_batch_size": config.batch_size,
         "train_micro_batch_size_per_gpu": micro_batch_size(config, world),
@@ -124,25 +130,7 @@ def get_zero_stage(config: TrainConfig) -> int:
     """Return the ZeRO stage, which is 0 without a DeepSpeed config."""
     if config.deepspeed_config is None:
         return 0
-    return int(_read_settings(config.deepspeed_config)["zero_optimization"]["stage"])
-
-
-def uses_cpu_adam(config: TrainConfig) -> bool:
-    """Return True if the run uses DeepSpeed's CPU Adam, which must be compiled.
-
-    This is the case when Adam is offloaded, unless the JSON asks for PyTorch's implementation.
-    """
-    if config.deepspeed_config is None:
-        return False
-    settings = _read_settings(config.deepspeed_config)
-    section = settings.get("optimizer", {})
-    return bool(
-        settings["zero_optimization"]["stage"]
-        and _get_offload_device(settings) != "none"
-        and str(section.get("type", config.optimizer)).lower() in ("adam", "adamw")
-        and not section.get("params", {}).get("torch_adam")
-        and settings.get("zero_force_ds_cpu_optimizer", True)
-    )
+    return int(read_settings(config.deepspeed_config)["zero_optimization"]["stage"])
 
 
 def get_loss_scaling(settings: dict[str, Any]) -> LossScaling:
@@ -164,12 +152,12 @@ def check_deepspeed_config(config: C) -> C:
     """
     if (file := config.deepspeed_config) is None:
         return config
-    settings = _read_settings(file)
+    settings = read_settings(file)
     settings.pop("train_batch_size", None)
     merged = _merge(file, config, _collect_overrides(file, settings, config, world=1))
     if "scheduler" in settings:
         _build_schedule(file, settings["scheduler"], merged)
-    _check_sections(file, _drop_auto_values(settings))
+    _check_sections(file, drop_auto_values(settings))
     return merged
 
 
@@ -202,38 +190,6 @@ def _describe_error(error: ValidationError) -> str:
     problem = error.errors()[0]
     key, message = ".".join(map(str, problem["loc"])), problem["msg"]
     return f"{key}: {message[0].lower()}{message[1:]}"
-
-
-def _get_offload_device(settings: dict[str, Any]) -> str:
-    offload = settings["zero_optimization"].get("offload_optimizer")
-    return _drop_auto_values(offload).get("device", "none") if isinstance(offload, dict) else "none"
-
-
-def _drop_auto_values(settings: dict[str, Any]) -> dict[str, Any]:
-    """Drop "auto" values in favor of DeepSpeed's defaults. An "auto" device becomes "none"."""
-    resolved: dict[str, Any] = {}
-    for key, value in settings.items():
-        if isinstance(value, dict):
-            resolved[key] = _drop_auto_values(value)
-        elif value != "auto":
-            resolved[key] = value
-        elif key == "device":
-            resolved[key] = "none"
-    return resolved
-
-
-def _read_settings(file: Path) -> dict[str, Any]:
-    settings = read_json(file)
-    if not isinstance(settings, dict):
-        raise ConfigError(f"{file} must contain a JSON object.")
-    zero = settings.setdefault("zero_optimization", {})
-    if not isinstance(zero, dict) or zero.setdefault("stage", 0) not in (0, 1, 2, 3):
-        raise ConfigError(f"{file}: zero_optimization.stage must be 0, 1, 2 or 3.")
-    for key in ("optimizer", "scheduler", "fp16", "bf16"):
-        section = settings.get(key, {})
-        if not isinstance(section, dict) or not isinstance(section.get("params", {}), dict):
-            raise ConfigError(f"{file}: {key} and its params must be JSON objects.")
-    return settings
 
 
 def _collect_overrides(
@@ -328,7 +284,7 @@ def _build_schedule(file: Path, section: dict[str, Any], config: TrainConfig) ->
         "total_num_steps": config.num_steps,
     }
     explicit = section.get("params", {})
-    params = _drop_auto_values(
+    params = drop_auto_values(
         explicit | {key: automatic[key] for key in automatic if explicit.get(key) == "auto"}
     )
     optimizer = torch.optim.AdamW([torch.zeros(1)], lr=config.lr, betas=config.betas)

@@ -1,0 +1,61 @@
+"""Read a DeepSpeed JSON config without importing torch or DeepSpeed."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from demo_t2v.config import ConfigError, read_json
+from demo_t2v.training.config import TrainConfig
+
+
+def read_settings(file: Path) -> dict[str, Any]:
+    """Read the settings, with a default ZeRO stage of 0. Raises ConfigError if malformed."""
+    settings = read_json(file)
+    if not isinstance(settings, dict):
+        raise ConfigError(f"{file} must contain a JSON object.")
+    zero = settings.setdefault("zero_optimization", {})
+    if not isinstance(zero, dict) or zero.setdefault("stage", 0) not in (0, 1, 2, 3):
+        raise ConfigError(f"{file}: zero_optimization.stage must be 0, 1, 2 or 3.")
+    for key in ("optimizer", "scheduler", "fp16", "bf16"):
+        section = settings.get(key, {})
+        if not isinstance(section, dict) or not isinstance(section.get("params", {}), dict):
+            raise ConfigError(f"{file}: {key} and its params must be JSON objects.")
+    return settings
+
+
+def drop_auto_values(settings: dict[str, Any]) -> dict[str, Any]:
+    """Drop "auto" values in favor of DeepSpeed's defaults. An "auto" device becomes "none"."""
+    resolved: dict[str, Any] = {}
+    for key, value in settings.items():
+        if isinstance(value, dict):
+            resolved[key] = drop_auto_values(value)
+        elif value != "auto":
+            resolved[key] = value
+        elif key == "device":
+            resolved[key] = "none"
+    return resolved
+
+
+def get_offload_device(settings: dict[str, Any]) -> str:
+    """Return the device that the optimizer is offloaded to, or "none"."""
+    offload = settings["zero_optimization"].get("offload_optimizer")
+    return drop_auto_values(offload).get("device", "none") if isinstance(offload, dict) else "none"
+
+
+def uses_cpu_adam(config: TrainConfig) -> bool:
+    """Return True if the run uses DeepSpeed's CPU Adam, which must be compiled.
+
+    This is the case when Adam is offloaded, unless the JSON asks for PyTorch's implementation.
+    """
+    if config.deepspeed_config is None:
+        return False
+    settings = read_settings(config.deepspeed_config)
+    section = settings.get("optimizer", {})
+    return bool(
+        settings["zero_optimization"]["stage"]
+        and get_offload_device(settings) != "none"
+        and str(section.get("type", config.optimizer)).lower() in ("adam", "adamw")
+        and not section.get("params", {}).get("torch_adam")
+        and settings.get("zero_force_ds_cpu_optimizer", True)
+    )
