@@ -98,6 +98,7 @@ def test_official_training_config_loads(
         "p_zero": 0.1, "p_zero_motion": 0, "negative_prompt": NEGATIVE,
         "noise_strength": 0, "freeze_unet": True,
         "stop_grad_index": 10, "flow": "raft", "video_motion_space": "eps",
+        "sample_latents": True, "flow_resolution": 128,
         "video_motion_weight": 0.1, "text_motion_weight": 0.1, "regularization_weight": 0.1,
         "num_steps": 250_000, "save_ckp_interval": 500, "log_interval": 25,
         "num_inference_steps": 50, "guidance_scale": 9,

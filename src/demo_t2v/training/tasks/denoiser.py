@@ -18,7 +18,7 @@ from demo_t2v.loaders.model_folder import component_folder
 from demo_t2v.losses.objective import DenoiserBatch, DenoiserOutput, Objective
 from demo_t2v.losses.optical_flow import lucas_kanade
 from demo_t2v.model_zoo.checkpoint_pipeline import describe_pipeline
-from demo_t2v.models.autoencoder import encode_clips
+from demo_t2v.models.autoencoder import encode_clips, encode_posterior
 from demo_t2v.models.text import TextConditioner, TextEmbeddings, encode_penultimate_hidden_states
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig
@@ -114,6 +114,7 @@ class DenoiserTask:
         config = self.config
         if self.condition.motion_encoder is None:
             return Objective(self.noise_scheduler, min_snr_gamma=config.min_snr_gamma)
+        uses_flow = config.text_motion_weight and not config.stills
         predicts_noise = self.noise_scheduler.config.prediction_type == "epsilon"
         return Objective(
             self.noise_scheduler,
@@ -122,7 +123,8 @@ class DenoiserTask:
             regularization_weight=config.regularization_weight,
             video_motion_space=config.video_motion_space or ("eps" if predicts_noise else "x0"),
             min_snr_gamma=config.min_snr_gamma,
-            flow_estimator=flow_estimator(config) if config.text_motion_weight else lucas_kanade,
+            flow_estimator=flow_estimator(config) if uses_flow else lucas_kanade,
+            flow_resolution=config.flow_resolution,
         )
 
     def parameter_groups(self) -> list[dict[str, Any]]:
@@ -188,6 +190,7 @@ class DenoiserTask:
             flow=_stack(sample.flow for sample in samples),
             image=_stack(sample.image for sample in samples),
             frames=_stack(sample.frames for sample in samples),
+            posterior_noise=_stack(sample.posterior_noise for sample in samples),
             places=_stack(sample.places for sample in samples),
         )
 
@@ -246,6 +249,8 @@ class DenoiserTask:
         offset = torch.randn(channels, length, generator=rng)
         noise = offset_noise(noise, offset, self.config.noise_strength)
         uniform = torch.rand(6, generator=rng)
+        if self.config.sample_latents:  # drawn last, so that the numbers above stay the same
+            sample = sample.sample_posterior(torch.randn(noise.shape, generator=rng))
         if sample.motions is not None and (sample.motions != sample.motions[0]).any():
             uniform[5] = 1  # without its timeline, a change of action is unpredictable
         if not distract or sample.latents is None or sample.distractor is None:
@@ -320,7 +325,11 @@ class DenoiserTask:
         device = batch.frames.device
         vae = self.vae.to(device)  # the engine only moves trainable models
         with torch.autocast(device.type, enabled=False):
-            latents = encode_clips(vae, batch.frames).half().float()
+            if batch.posterior_noise is None:
+                latents = encode_clips(vae, batch.frames).half().float()
+            else:
+                mean, std = (part.half().float() for part in encode_posterior(vae, batch.frames))
+                latents = mean + std * batch.posterior_noise
         return replace(batch, latents=latents.contiguous())
 
     @torch.no_grad()
