@@ -4,6 +4,8 @@ A local mock Hub serves small weights in the official format. The configs are ed
 would edit them, for smaller videos and fewer steps.
 """
 
+import json
+import math
 import os
 import re
 import shutil
@@ -21,8 +23,9 @@ from helpers import in_process
 from helpers.http_server import refuse, serve
 from helpers.hub import FolderHub, hub_at, hub_environment
 from helpers.processes import compiles
-from helpers.program import ENVIRONMENT, ROOT, TIMEOUT, assert_one_line
+from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT, assert_one_line
 from helpers.published_layout import BASE, DEMO, write_published
+from helpers.reference_packages import needs_references
 from helpers.released_checkout import TRAINING as PUBLISHED
 from helpers.released_checkout import write_configurations
 from launch import main
@@ -34,6 +37,17 @@ TRAINING = "configs/t2v_train_deepspeed.yaml"
 EXTENSIONS = Path(get_default_build_root())
 """Shared cache of DeepSpeed's operators, which take minutes to compile."""
 SMALL = {"max_frames": 2, "resolution": "[64, 64]"}
+SAVE_RAFT = """
+import torch
+from torchvision.models.optical_flow import Raft_Small_Weights, raft_small
+from demo_t2v.losses import raft_weights
+
+assert raft_weights.URL == Raft_Small_Weights.DEFAULT.url
+file = raft_weights.get_default_weights_path()
+file.parent.mkdir(parents=True)
+torch.manual_seed(0)
+torch.save(raft_small().state_dict(), file)
+"""
 
 
 @pytest.fixture(scope="module")
@@ -200,4 +214,29 @@ def test_training_script(clone: Path, hub: Path, files: str) -> None:
     assert done.returncode == 0, done.stderr
     curves = EventAccumulator("tensorboard_log/demo").Reload()
     assert [point.step for point in curves.Scalars("train/loss")] == [1, 2]
+    assert (clone / "workspace/final/model_index.json").is_file()
+
+
+@compiles
+@needs_references
+@pytest.mark.slow
+def test_training_script_with_raft(clone: Path, hub: Path) -> None:
+    """Run the shipped recipe with torchvision's RAFT, using random weights in the default path."""
+    place_weights(clone, hub)
+    edit(TRAINING, **SMALL, num_steps=4, log_interval=4, stop_grad_index=1)
+    file = Path("ds_configs/ds_config_train.json")
+    settings = json.loads(file.read_text()) | {"train_micro_batch_size_per_gpu": 1}
+    settings["optimizer"]["params"]["torch_adam"] = True  # the test above compiles CPU Adam
+    file.write_text(json.dumps(settings))
+    path = [str(ROOT / "tests/helpers/torchvision_on_cpu"), os.environ.get("PYTHONPATH", "")]
+    variables = {"PYTHONPATH": os.pathsep.join(path), "TORCH_HOME": str(clone / "torch")}
+    saved = subprocess.run(
+        [PYTHON, "-c", SAVE_RAFT], env=ENVIRONMENT | variables, capture_output=True, check=False
+    )
+    assert saved.returncode == 0, saved.stderr
+    done = run(clone, "bash", "scripts/train_deepspeed.sh", **variables)
+    assert done.returncode == 0, done.stderr
+    (record,) = map(json.loads, Path("workspace/metrics.jsonl").read_text().splitlines())
+    assert 0 < abs(record["text_motion"]) <= 1
+    assert 0 < record["grad_norm"] < math.inf
     assert (clone / "workspace/final/model_index.json").is_file()

@@ -24,7 +24,7 @@ from demo_t2v.training.distributed.deepspeed_config import (
 from demo_t2v.training.distributed.engines import check_engine_options
 from demo_t2v.training.networks import check_config
 from demo_t2v.training.provenance import describe_sources
-from demo_t2v.training.requirements import check_requirements
+from demo_t2v.training.requirements import check_raft_weights, check_requirements
 
 
 def prepare_config(
@@ -57,6 +57,7 @@ def prepare_config(
             import_dataset_class(dataset)
     _check_base_outside_log_dir(config)
     checkpoint = CheckpointManager(config).find(resume)
+    check_raft_weights(config)
     config = resolve_models(config)
     check_config(config)
     if checkpoint is not None:

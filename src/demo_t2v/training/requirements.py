@@ -1,14 +1,19 @@
-"""Check that the packages and the compiler needed for a training run are installed."""
+"""Check that the packages, the GPU, the compiler and the RAFT weights of a run are usable."""
 
 from __future__ import annotations
 
 from importlib.util import find_spec
-from typing import Final
+from typing import Final, TypeGuard
+
+import torch
 
 from demo_t2v.config import ConfigError
-from demo_t2v.core.build_tools import check_extension_compiler, get_extensions_folder
+from demo_t2v.core.build_tools import check_extension_compiler, is_extension_built
+from demo_t2v.core.devices import process_device
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.extras import get_install_command
+from demo_t2v.core.torch_builds import diagnose_unsupported_gpu, find_torchvision_mismatch
+from demo_t2v.losses.optical_flow import Raft
 from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
 from demo_t2v.training.deepspeed_json import uses_cpu_adam
 
@@ -36,13 +41,17 @@ def check_requirements(config: TrainConfig) -> None:
         needed.append("bitsandbytes")
     if config.deepspeed_config is not None:
         needed.append("deepspeed")
-    if isinstance(config, DenoiserTrainConfig) and config.flow == "raft":
-        needs_flow = config.text_motion_weight and not config.stills
-        if needs_flow and config.model.get("motion", True):
-            needed.append("torchvision")
+    if _uses_raft(config):
+        needed.append("torchvision")
     for package in needed:
-        if find_spec(package) is None:
-            raise ConfigError(_PACKAGES[package])
+        if find_spec(package) is not None:
+            continue
+        if package == "torchvision" and (mismatch := find_torchvision_mismatch()):
+            raise ConfigError(f"flow: raft: {mismatch} Alternatively, set flow: lucas_kanade.")
+        raise ConfigError(_PACKAGES[package])
+    # A launcher may select only some of the GPUs, so one supported GPU is enough at this point.
+    if all(map(diagnose_unsupported_gpu, range(torch.cuda.device_count()))):
+        process_device()  # reports a GPU that this build of torch cannot use
     if needs_cpu_adam_build(config):
         try:
             check_extension_compiler("deepspeed_config: offload_optimizer")
@@ -53,6 +62,31 @@ def check_requirements(config: TrainConfig) -> None:
             ) from None
 
 
+def check_raft_weights(config: TrainConfig) -> None:
+    """Raise ConfigError unless RAFT can be loaded. Missing default weights are downloaded."""
+    if not _uses_raft(config):
+        return
+    try:
+        with torch.random.fork_rng(devices=[]):  # building RAFT consumes random numbers
+            Raft(config.raft_weights)
+    except UserError as error:
+        if config.raft_weights is None:
+            raise ConfigError(f"flow: raft: {error}") from None
+        raise ConfigError(
+            f"raft_weights: {error} Remove the key to use the default weights, or set flow: "
+            "lucas_kanade."
+        ) from None
+
+
+def _uses_raft(config: TrainConfig) -> TypeGuard[DenoiserTrainConfig]:
+    return (
+        isinstance(config, DenoiserTrainConfig)
+        and config.flow == "raft"
+        and bool(config.text_motion_weight and config.model.get("motion", True))
+        and not config.stills
+    )
+
+
 def needs_cpu_adam_build(config: TrainConfig) -> bool:
-    """Return True if DeepSpeed will compile its CPU Adam, which happens once per machine."""
-    return uses_cpu_adam(config) and not any(get_extensions_folder().glob("**/cpu_adam.so"))
+    """Return True if DeepSpeed will compile its CPU Adam, which happens once per PyTorch build."""
+    return uses_cpu_adam(config) and not is_extension_built("cpu_adam")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import os
 from collections.abc import Iterator
@@ -14,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.distributed import get_default_backend_for_device
 
-from demo_t2v.core.build_tools import warn_about_build_locks
+from demo_t2v.core.build_tools import announce_deepspeed_builds, warn_about_build_locks
 from demo_t2v.core.devices import process_device
 from demo_t2v.core.launch import local_rank, set_default_environment, world_size
 from demo_t2v.training.config import TrainConfig
@@ -26,10 +25,8 @@ from demo_t2v.training.distributed.model_weights import (
     trainable_parameters,
 )
 from demo_t2v.training.optimizers import make_ema, make_optimizer
-from demo_t2v.training.requirements import needs_cpu_adam_build
 from demo_t2v.training.task import Task
 
-_log = logging.getLogger(__name__)
 TAG: Final = "deepspeed"
 """Name of DeepSpeed's subfolder in a checkpoint."""
 
@@ -45,6 +42,7 @@ def make_deepspeed_engine(task: Task, config: TrainConfig) -> Engine:
     set_default_environment()
     if local_rank() == 0:
         warn_about_build_locks()
+        announce_deepspeed_builds()
     os.environ.pop("ACCELERATE_USE_CPU", None)  # this variable disables DeepSpeed
     count = profiler._attn_flops_compute
     # diffusers passes attention arguments by keyword, which DeepSpeed's FLOPs profiler does not
@@ -102,11 +100,6 @@ class DeepSpeedEngine(Engine):
         groups = self.task.parameter_groups()
         optimizer = make_optimizer(self.task.model, groups, self.config)
         self.base_rates = [group["lr"] for group in optimizer.param_groups]
-        if self.main and needs_cpu_adam_build(self.config):
-            _log.warning(
-                "DeepSpeed is compiling its CPU Adam optimizer. This happens once per machine and "
-                "can take five minutes."
-            )
         self.module, self.optimizer = self.accelerator.prepare(self.loss_module, optimizer)
         self.module.train()
         # Otherwise transformers would also shard the feature extractors that are loaded later.
