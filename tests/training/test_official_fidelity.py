@@ -12,6 +12,8 @@ from demo_t2v.training.tasks import denoiser
 from helpers.datasets import configure
 from helpers.stages import prepared_task
 
+pytestmark = pytest.mark.usefixtures("small_chunks")
+
 OFFICIAL = ("sample_latents=true", "flow_resolution=16")
 
 
