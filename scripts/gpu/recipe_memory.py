@@ -35,7 +35,7 @@ from demo_t2v.models.unet import DemoUNet
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.data import features
 from demo_t2v.training.distributed.base import LossModule
-from demo_t2v.training.distributed.model_weights import checkpoint_activations, to_device
+from demo_t2v.training.distributed.model_weights import enable_gradient_checkpointing, to_device
 from demo_t2v.training.tasks import denoiser, pretrained
 from fake_gpu import KIND, gpu, install
 from official_sizes import save
@@ -88,7 +88,7 @@ def build_task(folder: Path) -> denoiser.DenoiserTask:
     task = denoiser.DenoiserTask(config)
     task.null_states = task.null_states.cpu()
     task.model.to(KIND).half().train()
-    checkpoint_activations(task.model)
+    enable_gradient_checkpointing(task.model)
     for weight in task.model.parameters():
         if weight.requires_grad:
             weight.register_post_accumulate_grad_hook(lambda weight: setattr(weight, "grad", None))
