@@ -154,7 +154,7 @@ class VideoClips:
         if 2 * len(missing_keys) <= len(rows):
             return line
         tried = self.folder / missing_keys[0]
-        tried = tried if media_type_from_extension(tried.name) else f"{tried}.mp4"
+        tried = tried if media_type_from_extension(tried.name) else Path(f"{tried}.mp4")
         line += f" (tried {tried}). Check the video folder and the path column (--path-column)."
         if len(missing_keys) == sum(map(bool, keys)):
             raise ClipError(line)

@@ -71,7 +71,10 @@ def choose_path_column(
         paths = {name: values for name, values in paths.items() if not _is_url(name, values)}
     with_extension = [name for name, values in paths.items() if _has_extensions(values)]
     conventional = [name for name in PATH_COLUMNS if name in columns]
-    likely = [(name,) for name in dict.fromkeys([*conventional, *with_extension])]
+    likely: list[tuple[str, ...]] = [
+        (name,) for name in dict.fromkeys([*conventional, *with_extension])
+    ]
+    other: list[tuple[str, ...]]
     other = [(name,) for name in paths if (name,) not in likely and _is_id(name, paths[name])]
     if requested and requested != WEBVID_PATH:
         names = tuple(_find_column(table, columns, name) for name in requested.split("/"))

@@ -167,7 +167,7 @@ def _match_prompts(texts: Sequence[Pair], stems: dict[str, str]) -> dict[str, in
         rows = next(filter(None, found), [])
         return rows[0] if len(rows) == 1 else None
 
-    return {clip: row for clip, stem in stems.items() if (row := find(stem)) is not None}
+    return {clip: index for clip, stem in stems.items() if (index := find(stem)) is not None}
 
 
 def _slugify(text: str) -> str:

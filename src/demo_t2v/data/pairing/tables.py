@@ -195,9 +195,9 @@ class RowReader:
 
     def _find_indices(self, header: Sequence[str]) -> list[int]:
         """Locate the columns in a header. JSON records may use different conventional names."""
-        names = _normalize_header(header)
-        *folders, path = self._path or [None]
-        choices = [
+        names: list[str | None] = [*_normalize_header(header)]
+        *folders, path = self._path or [""]
+        choices: list[Sequence[str | None]] = [
             *([folder] for folder in folders),
             [path, *PATH_COLUMNS] if path else [],
             [self._caption, *CAPTION_COLUMNS[:-2]] if self._caption else [],
