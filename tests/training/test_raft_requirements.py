@@ -8,6 +8,9 @@ from types import ModuleType
 import pytest
 import torch
 
+# transformers must be imported before the fake torchvision is installed.
+import demo_t2v.training.preflight
+import demo_t2v.training.tasks.denoiser  # noqa: F401
 from helpers import in_process
 from helpers.program import assert_one_line
 from helpers.raft_server import raft_server
