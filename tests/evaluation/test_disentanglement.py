@@ -95,7 +95,7 @@ def test_grids_separate_working_motion_prompts_from_an_ignored_prompt(base):
         ("a frog on the grass", "a car falls in the sky"),
     ]
     assert tuple(grid.handle for grid in grids) == PROMPT_MODES
-    counts = [[each.accuracies for each in grid.accuracies.values()] for grid in grids]
+    counts = [[each.right for each in grid.accuracies.values()] for grid in grids]
     assert counts == [[4, 2, 2], [4, 4, 4], [4, 4, 4]]
     one, two, _ = grids
     assert one.relative_to_product == two.relative_to_product == 1

@@ -187,7 +187,7 @@ def index(**changes: Any) -> str:
         (
             "model_index.json",
             index(negative_prompt=3),
-            "negative_prompt must be a string, but got 3",
+            "`negative_prompt` must be a string, but got 3",
         ),
         ("model_index.json", index(guidance_interval=[0.5, 0.2]), "interval .*in ascending order"),
         ("vae/config.json", "[]", "is not a valid model config"),

@@ -466,7 +466,7 @@ def test_a_finished_run_is_only_exported_again(
     finished, shorter = caplog.messages
     assert finished == (
         f"{copy.log_dir}/checkpoints/00000006 has already completed all 6 steps (num_steps), so it "
-        "is only exported to final/. Increase num_steps to continue, or pass --resume none to "
+        "is only exported to final/. Increase `num_steps` to continue, or pass --resume none to "
         "start over."
     )
-    assert "00000006 is at step 6, past num_steps (4), so it is only exported" in shorter
+    assert "00000006 is at step 6, past `num_steps` (4), so it is only exported" in shorter

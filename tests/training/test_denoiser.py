@@ -163,8 +163,8 @@ def test_frozen_parameters_are_not_trained(stages: Path) -> None:
 @pytest.mark.parametrize(
     ("overrides", "message"),
     [
-        (("freeze_unet=true",), "freeze_unet leaves nothing to train"),
-        (("stills=true", "model={motion: true}"), "video_motion_weight must be 0"),
+        (("freeze_unet=true",), "`freeze_unet` leaves nothing to train"),
+        (("stills=true", "model={motion: true}"), "`video_motion_weight` must be 0"),
         (("model={block_out_channels: [16]}",), "does not match the weights .* size mismatch"),
         (
             ("pretrained_motion_encoder=/nowhere", "model={motion: true}"),
@@ -248,7 +248,10 @@ def test_frame_interval_passes_frame_indices(stages: Path) -> None:
     assert task.loss(batch)[0].isfinite()
     for wrong, message in (
         ("frame_interval=3", "frame_interval: 3 leaves fewer than 2 of 4 frames"),
-        ("text_motion_weight=0.1", "text_motion_weight requires optical flow between consecutive"),
+        (
+            "text_motion_weight=0.1",
+            "`text_motion_weight` requires optical flow between consecutive",
+        ),
     ):
         with pytest.raises(ConfigError, match=f"^{message}"):
             prepared_task(load(stages, DENOISER, "wrong", *overrides, wrong))
@@ -345,10 +348,10 @@ def test_resolution_defaults_to_the_base(tiny_folder: Path) -> None:
         (
             "bitsandbytes",
             {"optimizer": "adamw8bit"},
-            "pip install bitsandbytes` or set optimizer: adamw",
+            "pip install bitsandbytes` or set `optimizer: adamw`",
         ),
-        ("torchvision", {"flow": "raft"}, "set flow: lucas_kanade"),
-        ("deepspeed", {"deepspeed_config": "zero.json"}, "set deepspeed_config: null"),
+        ("torchvision", {"flow": "raft"}, "set `flow: lucas_kanade`"),
+        ("deepspeed", {"deepspeed_config": "zero.json"}, "set `deepspeed_config: null`"),
     ],
 )
 def test_missing_package_error_includes_a_fix(

@@ -223,24 +223,27 @@ def test_gradient_checkpointing_does_not_change_the_result(stages: Path) -> None
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"gradient_accumulation": 3}, r"batch_size \(8\) must be divisible"),
-        ({"gradient_accumulation": 16}, r"batch_size \(8\) must be divisible"),
-        ({"gradient_checkpointing": True}, "does not support gradient_checkpointing"),
+        ({"gradient_accumulation": 3}, r"`batch_size` \(8\) must be divisible"),
+        ({"gradient_accumulation": 16}, r"`batch_size` \(8\) must be divisible"),
+        ({"gradient_checkpointing": True}, "does not support `gradient_checkpointing`"),
         pytest.param(
             {"mixed_precision": "fp16"},
-            "mixed_precision: fp16 requires a GPU",
+            "`mixed_precision: fp16` requires a GPU",
             marks=pytest.mark.skipif(torch.cuda.is_available(), reason="fp16 is for GPUs"),
         ),
         (
             {"optimizer": "muon", **ZERO["train_zero1"]},
-            "optimizer: muon needs full weight matrices",
+            "`optimizer: muon` needs full weight matrices",
         ),
-        ({"optimizer_args": {"lr": 1}}, "lr is not valid for adamw; set it as a top-level key"),
+        ({"optimizer_args": {"lr": 1}}, "lr` is not valid for adamw; set it as a top-level key"),
         ({"optimizer": "sgd", "optimizer_args": {"momentun": 1}}, "did you mean momentum"),
         ({"optimizer": "sgd", "optimizer_args": {"nesterov": True}}, "requires a momentum"),
-        ({"optimizer": "muon", "optimizer_args": {"a": 1}}, "muon does not support optimizer_args"),
-        ({"fsdp": True, **ZERO["train_zero1"]}, "fsdp and deepspeed_config"),
-        (ZERO["train_zero3"], "ema_decay is not supported with ZeRO stage 3"),
+        (
+            {"optimizer": "muon", "optimizer_args": {"a": 1}},
+            "muon` does not support `optimizer_args`",
+        ),
+        ({"fsdp": True, **ZERO["train_zero1"]}, "`fsdp` and `deepspeed_config`"),
+        (ZERO["train_zero3"], "`ema_decay` is not supported with ZeRO stage 3"),
     ],
 )
 def test_invalid_settings_are_rejected(

@@ -204,7 +204,7 @@ def test_missing_and_corrupt_files_are_reported(
     (tmp_path / "latents/00001.flow.safetensors").write_bytes(b"x")
     with pytest.raises(ConfigError, match=r"00001\.flow\.safetensors is corrupt. Delete it"):
         encode_clips(config)
-    with pytest.raises(ConfigError, match="latents is not set"):
+    with pytest.raises(ConfigError, match="`latents` is not set"):
         encode_clips(config.model_copy(update={"latents": None}))
 
 

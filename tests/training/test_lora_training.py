@@ -78,7 +78,7 @@ def test_lora_can_start_from_a_pretrained_lora(base: Path, tmp_path: Path) -> No
     for override, message in (
         ("lora.rank=3", r"lora\.pretrained: .* has rank 2, not 3\. Set lora\.rank: 2"),
         ("lora.alpha=2", "has alpha 4, not 2. Set lora.alpha: 4"),
-        ("lora.target=network", "with target motion, not network. Set lora.target: motion"),
+        ("lora.target=network", "with target motion, not network. Set `lora.target: motion`"),
         (f"lora.pretrained={tmp_path}/none", "none"),
     ):
         with pytest.raises(UserError, match=message):

@@ -91,9 +91,9 @@ def test_validation_always_uses_the_motion_branch(stages: Path) -> None:
 @pytest.mark.parametrize(
     ("override", "message"),
     [
-        ("model={motion: false}", "p_motion_off requires a model with a motion branch"),
-        ("lora={target: motion}", "p_motion_off cannot be combined with lora.target: motion"),
-        ("freeze_unet=true", "p_motion_off cannot be combined with freeze_unet"),
+        ("model={motion: false}", "`p_motion_off` requires a model with a motion branch"),
+        ("lora={target: motion}", "`p_motion_off` cannot be combined with lora.target: motion"),
+        ("freeze_unet=true", "`p_motion_off` cannot be combined with freeze_unet"),
     ],
 )
 def test_p_motion_off_is_rejected_if_it_cannot_help(

@@ -36,7 +36,7 @@ def _workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         ({"optimizer": {"type": "SGD", "params": {"betas": 1}}}, "betas is not supported by SGD"),
         ({"optimizer": {"type": "SGD", "params": {"momentum": -1}}}, "Invalid momentum"),
         ({"scheduler": {"type": "Cosine"}}, "scheduler.type 'Cosine' must be one of"),
-        ({"zero_optimization": {"stage": 3}}, "ema_decay is not supported with ZeRO stage 3"),
+        ({"zero_optimization": {"stage": 3}}, "`ema_decay` is not supported with ZeRO stage 3"),
         ({"zero_optimization": {"stage": 2, "ofload": {}}}, "zero_optimization.ofload: extra"),
         ({"fp16": {"initial_scale_power": "high"}}, "fp16.initial_scale_power: input should"),
     ],
@@ -53,10 +53,10 @@ def test_deepspeed_config_is_checked_first(
 @pytest.mark.parametrize(
     ("override", "resume", "message"),
     [
-        ("gradient_accumulation=3", "auto", r"batch_size \(2\) must be divisible"),
+        ("gradient_accumulation=3", "auto", r"`batch_size` \(2\) must be divisible"),
         ("seed=0", Path("nowhere"), "nowhere is not a checkpoint"),
         ("train_dataset={type: custom, class: 'typo:Clips'}", "auto", "SyntaxError: .*line 1"),
-        ("base=run/checkpoints/00000001", "none", "belongs to this run's own log_dir"),
+        ("base=run/checkpoints/00000001", "none", "belongs to this run's own `log_dir`"),
     ],
 )
 def test_options_are_checked_first(override: str, resume: Any, message: str) -> None:

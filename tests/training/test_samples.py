@@ -202,7 +202,7 @@ def test_each_rank_streams_different_samples(
         seen += [samples.sample(place).caption for place in range(rank, CLIPS, 2)]
     assert len(set(seen)) == CLIPS
     with pytest.raises(
-        ConfigError, match=r"batch_size \(3\) must be a multiple of .* processes \(2\)"
+        ConfigError, match=r"`batch_size` \(3\) must be a multiple of .* processes \(2\)"
     ):
         open_samples(config.model_copy(update={"batch_size": 3}))
 
@@ -304,7 +304,7 @@ def test_unsupported_worker_configs_are_rejected(
     world: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shards = configure(world, tmp_path, "shards", "latents=null", "num_workers=2")
-    with pytest.raises(ConfigError, match="num_workers is not supported when streaming shards"):
+    with pytest.raises(ConfigError, match="`num_workers` is not supported when streaming shards"):
         prepared_task(shards)
     monkeypatch.setattr(data_samples, "process_device", lambda: "cuda:0")
     words = [*LATENTS, "latents=null", "num_workers=2"]

@@ -37,7 +37,7 @@ def test_diverged_weights_are_neither_saved_nor_exported(tmp_path: Path) -> None
         (60, r"The loss or gradient was not finite in steps 2 to 11 \(max_bad_steps\)"),
     ):
         run_config = config(tmp_path, **DIVERGING, num_steps=num_steps)
-        hint = r"\. Set lr below 1e\+30 and run the same command to start over\."
+        hint = r"\. Set `lr` below 1e\+30 and run the same command to start over\."
         with pytest.raises(TrainingStopped, match=f"^{problem}{hint}$") as stopped:
             run(run_config)
         assert stopped.value.code == 1

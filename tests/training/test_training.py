@@ -295,11 +295,15 @@ def test_official_key_names_are_aliases(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("stage", "word", "message"),
     [
-        (CLIP, "resolution=64", r"resolution \(64\) must equal vision_config.image_size \(32\)"),
+        (
+            CLIP,
+            "resolution=64",
+            r"`resolution` \(64\) must equal `vision_config.image_size` \(32\)",
+        ),
         (
             DENOISER | {"train_dataset": {"type": "webvid", "csv_path": "a.csv", "video_dir": "b"}},
             "p_motion_phrase=0.1",
-            "p_motion_phrase is only supported for the sprites and toys datasets",
+            "`p_motion_phrase` is only supported for the sprites and toys datasets",
         ),
     ],
 )

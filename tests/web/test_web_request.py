@@ -97,8 +97,7 @@ def test_unchanged_motion_controls_keep_the_config_defaults(limits):
 
 def test_speed_range_matches_the_calibration(tiny_pipeline, monkeypatch):
     assert (
-        "speed"
-        not in FormSpec.from_pipeline(tiny_pipeline, InferenceConfig()).changed_motion_controls
+        "speed" not in FormSpec.from_pipeline(tiny_pipeline, InferenceConfig()).motion_control_names
     )
     words = SpeedAdverbs("slowly", "quickly", ())
     factors = (0.68, 1.0, 1.42)

@@ -90,9 +90,10 @@ class TimelineProcessor:
     """A cross-attention processor that attends to each text separately and mixes the outputs.
 
     Args:
-        processor: The layer's own processor.
-        get_queries: Given the number of query tokens and a device, returns for each video and each
-            of its texts the indices (n,) and weights (n, 1) of the queries that use the text.
+        processor: The attention processor to wrap.
+        get_queries: A function of the query count and the device. It returns one list per video
+            with one `(indices, weights)` pair per text. `indices` (n,) selects the queries that
+            attend to the text, and `weights` (n, 1) scales their outputs.
         length: The number of tokens L per text.
         use_cache: Keep the keys and values of each text until `cache` is cleared.
     """

@@ -168,7 +168,7 @@ class BackboneSpec:
 def _demo_defaults(index: Config, unet: Config, vae: Config, _scheduler: Config) -> ModelDefaults:
     negative_prompt = index.get("negative_prompt", "")
     if not isinstance(negative_prompt, str):
-        raise TypeError(f"negative_prompt must be a string, but got {negative_prompt!r}")
+        raise TypeError(f"`negative_prompt` must be a string, but got {negative_prompt!r}")
     low, high = index.get("guidance_interval", ALL_NOISE_LEVELS)
     return ModelDefaults(
         steps=int(index["num_inference_steps"]),

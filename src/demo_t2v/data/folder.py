@@ -194,5 +194,5 @@ def _log_once(line: str) -> None:
 
 
 def format_examples(names: Sequence[str]) -> str:
-    """Join the first few names for use in a message."""
+    """Format the first few names as a comma-separated list."""
     return ", ".join(names[:_MAX_EXAMPLES]) + (", ..." if len(names) > _MAX_EXAMPLES else "")

@@ -44,7 +44,7 @@ class ModelChoice:
 
 @dataclass(frozen=True)
 class SubstitutePrompts:
-    """The prompts to use instead of the prompts that the user entered."""
+    """Replacements for the user's content prompt and motion prompt."""
 
     prompt: str
     motion: str | None
@@ -140,7 +140,7 @@ def substitute_prompt(
             LoRA may have learned new words.
 
     Returns:
-        The prompts to use, and a message if they differ from the original prompts.
+        The prompts to use, plus an explanation if they were changed.
     """
     config = config or InferenceConfig()
     parsed = None if motion is None else _read_motion(motion, prompt, config)

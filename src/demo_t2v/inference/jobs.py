@@ -128,7 +128,7 @@ class Failure:
 
 
 def describe_job(job: Mapping[str, Any]) -> str:
-    """Format a job's ID, repeat index and truncated prompt for use in a message."""
+    """Format a job's ID, repeat index and truncated prompt for logs and errors."""
     return (
         f"id {quote_value(job['id'])}, repeat {job['repeat']} ({quote_value(job['prompt'][:60])})"
     )

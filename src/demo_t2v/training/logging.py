@@ -114,7 +114,7 @@ class TensorBoard:
     """Logs to TensorBoard. Raises ConfigError if the package is not installed."""
 
     def __init__(self, config: AnyTrainConfig) -> None:
-        hint = f"Run `{get_install_command('train')}` or set tensorboard: null."
+        hint = f"Run `{get_install_command('train')}` or set `tensorboard: null`."
         self._module = _import_backend("torch.utils.tensorboard", hint)
         self._config = config
         self._writer: SummaryWriter | None = None
@@ -145,7 +145,7 @@ class WeightsAndBiases:
 
     def __init__(self, config: AnyTrainConfig) -> None:
         self._module = _import_backend(
-            "wandb", "Run `pip install wandb` or remove the wandb option."
+            "wandb", "Run `pip install wandb` or remove the `wandb` option."
         )
         self._config, self._step = config, 0
         self._run: Any = None

@@ -55,7 +55,7 @@ def _load_pretrained(source: Path, networks: Mapping[str, Any], lora: Lora) -> N
     if shapes.keys() != tensors.keys() and (target := _infer_target(tensors)) != lora.target:
         raise ConfigError(
             f"lora.pretrained: {label} was trained with target {target}, not {lora.target}. Set "
-            f"lora.target: {target}."
+            f"`lora.target: {target}`."
         )
     try:
         check_state_dict(tensors, shapes)

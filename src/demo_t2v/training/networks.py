@@ -55,7 +55,7 @@ def check_config(config: AnyTrainConfig) -> None:
             kinds = {dataset.type for dataset in config.datasets}
             if config.p_motion_phrase and not kinds.issubset(DATASET_NAMES):
                 raise ConfigError(
-                    f"p_motion_phrase is only supported for the {' and '.join(DATASET_NAMES)} "
+                    f"`p_motion_phrase` is only supported for the {' and '.join(DATASET_NAMES)} "
                     "datasets. Set it to 0."
                 )
             check_model_component("autoencoder", config.autoencoder, "vae", AUTOENCODER)
@@ -102,7 +102,7 @@ def _check_temporal_layers(config: DenoiserTrainConfig) -> None:
     if _uses_single_frames(config) or _get_unet_config(config).get("temporal", True):
         return
     where = "in this config" if "temporal" in config.model else f"in the image model {config.base}"
-    hint = "Set `temporal: true`" if config.lora is None else "Use a video model as base"
+    hint = "Set `temporal: true`" if config.lora is None else "Use a video model as `base`"
     raise ConfigError(
         f"`model.temporal` is false {where}, so frames would be denoised independently. {hint}, or "
         "set `stills: true` to train on single frames."
@@ -134,15 +134,15 @@ def _check_motion_losses(config: DenoiserTrainConfig) -> None:
             )
         if config.text_motion_weight and has_motion_branch(config):
             raise ConfigError(
-                "text_motion_weight requires optical flow between consecutive frames, which "
-                "frame_interval skips. Set text_motion_weight: 0."
+                "`text_motion_weight` requires optical flow between consecutive frames, which "
+                "`frame_interval` skips. Set `text_motion_weight: 0`."
             )
     if not _uses_single_frames(config) or not has_motion_branch(config):
         return
     if config.video_motion_weight:
-        raise ConfigError("video_motion_weight must be 0 when training on single frames.")
+        raise ConfigError("`video_motion_weight` must be 0 when training on single frames.")
     if config.text_motion_weight and not config.stills:  # with stills, the loss is skipped
-        raise ConfigError("text_motion_weight must be 0 when training on single frames.")
+        raise ConfigError("`text_motion_weight` must be 0 when training on single frames.")
 
 
 def _check_motion_dropout(config: DenoiserTrainConfig) -> None:
@@ -151,15 +151,15 @@ def _check_motion_dropout(config: DenoiserTrainConfig) -> None:
         return
     if not has_motion_branch(config):
         raise ConfigError(
-            "p_motion_off requires a model with a motion branch. Set it to 0, or set "
-            "`motion: true` in model."
+            "`p_motion_off` requires a model with a motion branch. Set it to 0, or set `motion: "
+            "true` in model."
         )
     motion_only = config.lora.target == "motion" if config.lora else config.freeze_unet
     if motion_only:
         option = "lora.target: motion" if config.lora else "freeze_unet"
         raise ConfigError(
-            f"p_motion_off cannot be combined with {option}, because samples that skip the motion "
-            "branch would produce no gradients. Set p_motion_off: 0."
+            f"`p_motion_off` cannot be combined with {option}, because samples that skip the "
+            "motion branch would produce no gradients. Set `p_motion_off: 0`."
         )
 
 
@@ -167,13 +167,13 @@ def check_crop(crop: int | None, factor: int, resolution: int) -> None:
     """Raise ConfigError unless `resolution` and `crop` are multiples of the VAE's `factor`."""
     if resolution % factor:
         raise ConfigError(
-            f"resolution ({resolution}) must be a multiple of the VAE's downsampling factor "
+            f"`resolution` ({resolution}) must be a multiple of the VAE's downsampling factor "
             f"({factor})."
         )
     if crop is not None and (crop % factor or crop > resolution):
         raise ConfigError(
-            f"crop ({crop}) must be a multiple of the VAE's downsampling factor ({factor}) and at "
-            f"most {resolution}."
+            f"`crop` ({crop}) must be a multiple of the VAE's downsampling factor ({factor}) and "
+            f"at most {resolution}."
         )
 
 
@@ -185,13 +185,13 @@ def _check_distillation(config: DenoiserTrainConfig, distillation: Distillation)
             raise ConfigError(f"{key} is not supported with distillation. Set it to 0.")
     if config.num_inference_steps is None:
         raise ConfigError(
-            "Distillation requires num_inference_steps. Set it to the number of steps of the "
+            "Distillation requires `num_inference_steps`. Set it to the number of steps of the "
             "distilled model, such as 4."
         )
     if config.guidance_scale is None or config.guidance_scale > 1:
-        raise ConfigError("A distilled model does not use guidance. Set guidance_scale: 1.")
+        raise ConfigError("A distilled model does not use guidance. Set `guidance_scale: 1`.")
     if config.guidance_interval is not None:
-        raise ConfigError("A distilled model does not use guidance. Remove guidance_interval.")
+        raise ConfigError("A distilled model does not use guidance. Remove `guidance_interval`.")
     if config.lora is not None and config.lora.target != "network":
         raise ConfigError(
             f"Distillation requires `lora.target: network`, but got {config.lora.target}."
@@ -200,8 +200,8 @@ def _check_distillation(config: DenoiserTrainConfig, distillation: Distillation)
     single_clip = config.batch_size <= micro_batches
     if distillation.p_other_motion and single_clip and has_motion_branch(config):
         raise ConfigError(
-            "distillation.p_other_motion requires at least two clips per micro-batch. Increase "
-            "batch_size or set distillation.p_other_motion to 0."
+            "`distillation.p_other_motion` requires at least two clips per micro-batch. Increase "
+            "`batch_size` or set `distillation.p_other_motion` to 0."
         )
     low, high = distillation.motion_strength
     if low > high:

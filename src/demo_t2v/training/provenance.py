@@ -85,5 +85,5 @@ def check_sources(
         origin = f"from {old.name}" if old else f"without {key}"
         raise ConfigError(
             f"{checkpoint} was trained {origin}, but {problem}. Pass --resume none to start from "
-            "scratch, or set a new log_dir."
+            "scratch, or set a new `log_dir`."
         )

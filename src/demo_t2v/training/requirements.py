@@ -20,16 +20,16 @@ from demo_t2v.training.deepspeed_json import uses_cpu_adam
 _PACKAGES: Final = {
     "accelerate": f"Training requires accelerate. Run `{get_install_command('train')}`.",
     "bitsandbytes": (
-        "optimizer: adamw8bit requires bitsandbytes. Run `pip install bitsandbytes` or set "
-        "optimizer: adamw."
+        "`optimizer: adamw8bit` requires bitsandbytes. Run `pip install bitsandbytes` or set "
+        "`optimizer: adamw`."
     ),
     "deepspeed": (
-        f"deepspeed_config requires DeepSpeed. Run `{get_install_command('deepspeed')}` or set "
-        "deepspeed_config: null."
+        f"`deepspeed_config` requires DeepSpeed. Run `{get_install_command('deepspeed')}` or set "
+        "`deepspeed_config: null`."
     ),
     "torchvision": (
-        f"flow: raft requires torchvision. Run `{get_install_command('raft')}` or set flow: "
-        "lucas_kanade."
+        f"`flow: raft` requires torchvision. Run `{get_install_command('raft')}` or set `flow: "
+        "lucas_kanade`."
     ),
 }
 
@@ -47,7 +47,7 @@ def check_requirements(config: TrainConfig) -> None:
         if find_spec(package) is not None:
             continue
         if package == "torchvision" and (mismatch := find_torchvision_mismatch()):
-            raise ConfigError(f"flow: raft: {mismatch} Alternatively, set flow: lucas_kanade.")
+            raise ConfigError(f"flow: raft: {mismatch} Alternatively, set `flow: lucas_kanade`.")
         raise ConfigError(_PACKAGES[package])
     # A launcher may select only some of the GPUs, so one supported GPU is enough at this point.
     if all(map(diagnose_unsupported_gpu, range(torch.cuda.device_count()))):
@@ -73,8 +73,8 @@ def check_raft_weights(config: TrainConfig) -> None:
         if config.raft_weights is None:
             raise ConfigError(f"flow: raft: {error}") from None
         raise ConfigError(
-            f"raft_weights: {error} Remove the key to use the default weights, or set flow: "
-            "lucas_kanade."
+            f"raft_weights: {error} Remove the key to use the default weights, or set `flow: "
+            "lucas_kanade`."
         ) from None
 
 

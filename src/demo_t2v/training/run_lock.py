@@ -40,7 +40,7 @@ def lock_run(log_dir: Path) -> Iterator[None]:
                 if error.errno in (errno.EAGAIN, errno.EACCES):  # other errors: no lock support
                     raise ConfigError(
                         f"Another training run is using {log_dir}. Wait for it to finish or use a "
-                        "different log_dir."
+                        "different `log_dir`."
                     ) from None
             if _is_same_file(file, stream):
                 try:

@@ -139,7 +139,7 @@ def explain_stop(
         problem += " (max_bad_steps)" * (state.bad >= config.max_bad_steps)
     if checkpoints.is_ruined:
         losses = _compare_losses(config.log_dir / "metrics.jsonl", checkpoints.find("auto"))
-        return f"{problem}. Set lr below {config.lr:g} and {format_resume_hint()}{losses}.", 1
+        return f"{problem}. Set `lr` below {config.lr:g} and {format_resume_hint()}{losses}.", 1
     if state.bad and not trained:
         if config.mixed_precision == "fp16":
             return (

@@ -187,8 +187,8 @@ def _train(
         raise engine.make_stop_error(*reason)
     if engine.main and engine.is_rescaling and not trained:
         _log.warning(
-            "No step updated the weights, because the fp16 loss scale was still being lowered "
-            "(now %g). This is normal in very short runs. Increase num_steps to train.",
+            "No step updated the weights, because the fp16 loss scale was still being lowered (now "
+            "%g). This is normal in very short runs. Increase `num_steps` to train.",
             engine.loss_scale,
         )
     engine.finish()
@@ -263,9 +263,9 @@ def _check_batch_size(task: Task, config: TrainConfig, state: TrainState) -> Non
     if in_buckets or not ended:
         before = state.position / state.step
         raise ConfigError(
-            f"batch_size must stay at {before:g} because this run uses "
+            f"`batch_size` must stay at {before:g} because this run uses "
             f"{'clips of several sizes' if in_buckets else 'crop'}. To save memory, increase "
-            "gradient_accumulation instead."
+            "`gradient_accumulation` instead."
         )
 
 
@@ -311,9 +311,9 @@ def _format_finished_warning(source: Path, step: int, num_steps: int) -> str:
     """Build the warning for a run that resumes at or after its last step."""
     reached = f"{source} has already completed all {num_steps} steps (num_steps)"
     if step > num_steps:
-        reached = f"{source} is at step {step}, past num_steps ({num_steps})"
+        reached = f"{source} is at step {step}, past `num_steps` ({num_steps})"
     return (
-        f"{reached}, so it is only exported to final/. Increase num_steps to continue, or pass "
+        f"{reached}, so it is only exported to final/. Increase `num_steps` to continue, or pass "
         "--resume none to start over."
     )
 

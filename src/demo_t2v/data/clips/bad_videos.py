@@ -24,16 +24,16 @@ _EVIDENCE_THRESHOLD: Final = 20.0
 
 @dataclass
 class BadVideoTracker:
-    """Tracks how many videos this process has tried to read, and why each bad video failed.
+    """Tracks how many videos this process has tried to read, and why each failure occurred.
 
     Each video is counted once, even if it is sampled repeatedly. The limit is enforced from the
     100th sample onward.
 
     Attributes:
         where: Name of the dataset in messages.
-        max_share: Maximum allowed fraction of bad videos.
+        max_share: Maximum allowed fraction of unusable videos.
         tried: Number of distinct videos attempted.
-        reasons: Failure reason for each bad video, by key.
+        reasons: Failure reason for each unusable video, by key.
         total: Number of videos in the dataset, if known.
     """
 
@@ -53,7 +53,7 @@ class BadVideoTracker:
 
     @property
     def failed(self) -> int:
-        """The number of bad videos."""
+        """The number of unusable videos."""
         return len(self.reasons)
 
     def record_attempt(self, key: str) -> None:
@@ -65,7 +65,7 @@ class BadVideoTracker:
                 self._known.add(key)
 
     def add(self, key: str, error: OSError | ValueError) -> str:
-        """Record a bad video and return its message. Raises ClipError if the limit is exceeded."""
+        """Record an unusable video and return its message. Raises ClipError over the limit."""
         self.reasons[key] = describe_failure(error)
         line = f"{key}: {self.reasons[key]}"
         if self.on_bad:
@@ -75,7 +75,7 @@ class BadVideoTracker:
         return line
 
     def check_limit(self) -> None:
-        """Raise ClipError if there is clear evidence that too many videos are bad."""
+        """Raise ClipError if there is clear evidence that too many videos are unusable."""
         if self._exceeds_limit():
             raise ClipError(
                 f"{self.where}: {self.failed} of {self.tried} videos could not be used, which "
@@ -84,7 +84,7 @@ class BadVideoTracker:
             )
 
     def _exceeds_limit(self) -> bool:
-        """Test whether the bad-video fraction exceeds the limit by more than sampling noise.
+        """Test whether the failure rate exceeds the limit by more than sampling noise.
 
         By the Chernoff bound, if a fraction q of the dataset is bad, a sample of n videos has a bad
         fraction p > q with probability at most exp(-n KL(p, q)). See Hoeffding (1963), Theorem 1
@@ -104,7 +104,7 @@ class BadVideoTracker:
         return self.tried * evidence > _EVIDENCE_THRESHOLD
 
     def format_examples(self) -> str:
-        """Format the first few bad videos and their failure reasons for a message."""
+        """List the first few unusable videos and why each failed, for use in an error message."""
         return format_examples([f"{key} ({why.rstrip('.')})" for key, why in self.reasons.items()])
 
 

@@ -132,8 +132,8 @@ def list_shard_files(folder: Path) -> list[Path]:
 class ShardedClips:
     """A resumable stream of clips from local WebDataset shards.
 
-    Iterating yields the remainder of the current epoch. Bad videos are skipped and tracked as in
-    `VideoClips`. Nothing is downloaded.
+    Iterating yields the remainder of the current epoch. Unusable videos are skipped and tracked as
+    in `VideoClips`. Nothing is downloaded.
 
     Each node reads a subset of the samples. If the number of shards is a multiple of `world_size`,
     a node opens only the shards assigned to it. Subsets may differ in length by a few clips, so
@@ -149,7 +149,7 @@ class ShardedClips:
         world_size: Number of nodes.
         threads: Number of decoding threads. A few clips are prefetched, but `state_dict` counts
             only the clips already yielded.
-        max_bad_share: Maximum allowed fraction of bad videos.
+        max_bad_share: Maximum allowed fraction of unusable videos.
         repeat_frames: Pad short videos by repeating frames instead of skipping them.
 
     Raises:

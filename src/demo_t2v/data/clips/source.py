@@ -20,7 +20,7 @@ class CaptionedClip:
         frames: uint8 RGB array of shape (F, H, W, 3).
         caption: Text description of the clip.
         key: Identifier of the source video.
-        skipped: One message for each bad video that was tried before this clip.
+        skipped: One message for each unusable video that was tried before this clip.
         motions: (start frame, motion prompt) pairs that describe the action, if known.
         latents: Precomputed float32 latents of shape (C, F, h, w). If None, the VAE encodes
             `frames`.

@@ -59,7 +59,7 @@ class VideoClips:
             column is detected if the value is None, or if the default names no files.
         caption_column: Column with the captions. The column is detected if the value is None, or
             if the default is absent.
-        max_bad_share: Maximum allowed fraction of bad videos.
+        max_bad_share: Maximum allowed fraction of unusable videos.
         repeat_frames: Pad short videos by repeating frames instead of skipping them.
         multiple: If positive, enables aspect ratio buckets whose height and width are multiples of
             this value.
@@ -135,7 +135,7 @@ class VideoClips:
         return self._prompts.get(index, ("", ""))
 
     def get_display_name(self, index: int) -> str:
-        """Return the name used for a row in messages."""
+        """Return the name that identifies a row in warnings and errors."""
         return self._keys[index] or f"row {index + 1}"
 
     def describe_missing(self) -> str | None:
@@ -188,7 +188,7 @@ class VideoClips:
 
         Long tables are checked at evenly spaced rows. Unusable videos are reported to `bad.on_bad`,
         but corruption in the middle of a video is not detected. Raises ClipError if a run of
-        `samples` clips would abort because too many videos are bad.
+        `samples` clips would abort because too many videos are unusable.
         """
         share = self.bad.max_share if samples >= MIN_TRIED else 1.0
         bad = BadVideoTracker(self.bad.where, share, on_bad=self.bad.on_bad, total=self.bad.total)
@@ -361,7 +361,7 @@ class VideoClips:
         return sample_video(file, sampling, rng)
 
     def _iter_candidate_rows(self, index: int, seed: int) -> Iterator[int]:
-        """Yield `index`, then random rows, so that neighbors of bad rows are not oversampled."""
+        """Yield `index`, then random rows, so that no replacement row is oversampled."""
         if not 0 <= index < len(self):
             raise IndexError(f"Row {index} is out of range for a dataset with {len(self)} rows.")
         yield index

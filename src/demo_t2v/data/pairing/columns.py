@@ -51,7 +51,7 @@ def format_path(cell: Any) -> str:
 
 
 def format_names(names: Iterable[str]) -> str:
-    """Join column names for a message."""
+    """Format column names as a comma-separated list."""
     return ", ".join(f"`{name}`" for name in names)
 
 

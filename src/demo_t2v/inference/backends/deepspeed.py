@@ -25,7 +25,7 @@ def shard_denoiser(pipeline: DemoPipeline, config: InferenceConfig) -> bool:
         import deepspeed
     except ImportError:
         raise ConfigError(
-            f"deepspeed_config requires DeepSpeed. Run `{get_install_command('deepspeed')}`."
+            f"`deepspeed_config` requires DeepSpeed. Run `{get_install_command('deepspeed')}`."
         ) from None
     set_default_environment()
     if local_rank() == 0:

@@ -95,7 +95,7 @@ def run_on_ray(
     if config.deepspeed_config is not None or world_size() > 1:
         raise ConfigError(
             "--engine ray starts its own processes and cannot be combined with a launcher or "
-            "deepspeed_config."
+            "`deepspeed_config`."
         )
     if ":" in config.device:
         raise ConfigError("Ray assigns a GPU to each actor. Remove the index from --device.")

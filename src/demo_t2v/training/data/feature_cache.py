@@ -148,7 +148,7 @@ class _CacheWriter:
 
     def __init__(self, config: DenoiserTrainConfig, *, any_videos: bool = False) -> None:
         if config.latents is None:
-            raise ConfigError("latents is not set. Set it to a folder for the feature cache.")
+            raise ConfigError("`latents` is not set. Set it to a folder for the feature cache.")
         check_config(config)
         if config.encode_in_step:
             raise ConfigError(
@@ -284,7 +284,9 @@ class _CacheWriter:
 
 
 def prepare(config: AnyTrainConfig, on_clip: OnClip | None = None) -> None:
-    """Compute any missing cached features for a denoiser config. Other tasks are ignored.
+    """Compute any features that are missing from the cache.
+
+    This function does nothing unless `config` trains a denoiser.
 
     On each machine, local rank 0 encodes while the other ranks wait. Raises the same errors as
     `encode_clips`.

@@ -240,7 +240,7 @@ def stream_samples(
     world = world_size()
     if config.batch_size % world:
         raise ConfigError(
-            f"batch_size ({config.batch_size}) must be a multiple of the number of processes "
+            f"`batch_size` ({config.batch_size}) must be a multiple of the number of processes "
             f"({world}) when streaming shards."
         )
     stream = open_stream(config, dataset, dataset.folder, rank(), world)
@@ -382,7 +382,7 @@ def _check_uncached_options(config: DenoiserTrainConfig, extractor: FeatureExtra
     streams = any(isinstance(dataset, ShardsDataset) for dataset in config.datasets)
     if streams and config.validation_clips:
         raise ConfigError(
-            "validation_clips is not supported when streaming shards. Set it to 0, or set "
+            "`validation_clips` is not supported when streaming shards. Set it to 0, or set "
             "`latents` to a folder to cache the clips."
         )
     if streams and len(config.datasets) > 1:
@@ -394,8 +394,8 @@ def _check_uncached_options(config: DenoiserTrainConfig, extractor: FeatureExtra
         return
     if streams:
         raise ConfigError(
-            "num_workers is not supported when streaming shards. Set it to 0 and use "
-            "train_dataset.threads to decode in parallel."
+            "`num_workers` is not supported when streaming shards. Set it to 0 and use "
+            "`train_dataset.threads` to decode in parallel."
         )
     on_gpu = [name for name, feature in extractor.features.items() if feature.uses_device]
     if on_gpu and process_device() != "cpu":

@@ -27,7 +27,7 @@ def open_stills(config: StillsTrainConfig) -> SampleSource | None:
     if config.train_dataset is None:
         return None
     if "world" in config.model_fields_set:
-        raise ConfigError("world cannot be combined with train_dataset. Remove one of them.")
+        raise ConfigError("`world` cannot be combined with `train_dataset`. Remove one of them.")
     shared = ("log_dir", "seed", "num_steps", "batch_size", "lr", "num_workers", "resolution")
     loading = DenoiserTrainConfig(
         task="denoiser",
@@ -41,7 +41,8 @@ def open_stills(config: StillsTrainConfig) -> SampleSource | None:
         for key in _DENOISER_OPTIONS:
             if getattr(dataset, key, False):
                 raise ConfigError(
-                    f"train_dataset.{key} is only supported by the denoiser task. Remove this key."
+                    f"`train_dataset.{key}` is only supported by the denoiser task. Remove this "
+                    "key."
                 )
     return open_uncached_samples(loading, FeatureExtractor([FRAMES]))
 

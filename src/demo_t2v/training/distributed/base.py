@@ -359,7 +359,7 @@ def micro_batch_size(config: TrainConfig, world: int) -> int:
     size, rest = divmod(config.batch_size, world * config.gradient_accumulation)
     if rest:
         raise ConfigError(
-            f"batch_size ({config.batch_size}) must be divisible by the number of processes "
-            f"({world}) times gradient_accumulation ({config.gradient_accumulation})."
+            f"`batch_size` ({config.batch_size}) must be divisible by the number of processes "
+            f"({world}) times `gradient_accumulation` ({config.gradient_accumulation})."
         )
     return size

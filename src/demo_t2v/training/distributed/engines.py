@@ -26,22 +26,24 @@ def check_engine_options(config: TrainConfig) -> None:
     """Raise ConfigError if the optimizer, precision and sharding options are incompatible."""
     check_optimizer(config)
     if config.mixed_precision == "fp16" and trains_on_cpu():
-        raise ConfigError("mixed_precision: fp16 requires a GPU. Set it to bf16 or no.")
+        raise ConfigError("`mixed_precision: fp16` requires a GPU. Set it to bf16 or no.")
     if config.fsdp and config.deepspeed_config is not None:
         raise ConfigError(
-            "fsdp and deepspeed_config cannot be combined. Set fsdp: false or deepspeed_config: "
-            "null."
+            "`fsdp` and `deepspeed_config` cannot be combined. Set `fsdp: false` or "
+            "`deepspeed_config: null`."
         )
     stage, uses_fsdp = get_zero_stage(config), config.fsdp and world_size() > 1
     if (stage or uses_fsdp) and config.optimizer not in ELEMENTWISE_OPTIMIZERS:
         raise ConfigError(
-            f"optimizer: {config.optimizer} needs full weight matrices, but "
-            f"{'FSDP' if uses_fsdp else 'DeepSpeed'} shards them. Set optimizer: adamw."
+            f"`optimizer: {config.optimizer}` needs full weight matrices, but "
+            f"{'FSDP' if uses_fsdp else 'DeepSpeed'} shards them. Set `optimizer: adamw`."
         )
     if stage == 3 and config.ema_decay is not None:
-        raise ConfigError("ema_decay is not supported with ZeRO stage 3. Set ema_decay: null.")
+        raise ConfigError("`ema_decay` is not supported with ZeRO stage 3. Set `ema_decay: null`.")
     if uses_fsdp and config.mixed_precision == "fp16":
-        raise ConfigError("mixed_precision: fp16 is not supported with FSDP. Set it to bf16 or no.")
+        raise ConfigError(
+            "`mixed_precision: fp16` is not supported with FSDP. Set it to bf16 or no."
+        )
 
 
 def make_engine(task: Task, config: TrainConfig) -> Engine:
@@ -74,6 +76,6 @@ def make_engine(task: Task, config: TrainConfig) -> Engine:
         return Engine(task, config, accelerator)
     if any(weight.ndim == 0 for weight in task.model.parameters()):
         raise ConfigError(
-            "FSDP cannot shard scalar parameters such as CLIP's logit scale. Set fsdp: false."
+            "FSDP cannot shard scalar parameters such as CLIP's logit scale. Set `fsdp: false`."
         )
     return ShardedEngine(task, config, accelerator)

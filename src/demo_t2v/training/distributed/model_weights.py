@@ -123,4 +123,6 @@ def enable_gradient_checkpointing(model: nn.Module) -> None:
             continue
         found = True
     if not found:
-        raise ConfigError("This model does not support gradient_checkpointing. Remove the option.")
+        raise ConfigError(
+            "This model does not support `gradient_checkpointing`. Remove the option."
+        )

@@ -140,7 +140,9 @@ def _load_request(clips: Path, out: Path, overrides: Sequence[str]) -> DenoiserT
     unsupported = {"aspect_ratio_buckets", "frame_buckets"} & dataset.model_fields_set
     if unsupported or not isinstance(dataset, FolderDataset):
         key = min(unsupported, default="type")
-        raise ConfigError(f"--from-scratch does not support train_dataset.{key}. Remove this key.")
+        raise ConfigError(
+            f"--from-scratch does not support `train_dataset.{key}`. Remove this key."
+        )
     if request.resolution % 16 or request.num_frames < 2:
         raise ConfigError(
             "--from-scratch needs a resolution that is a multiple of 16 and at least 2 frames, but "
@@ -302,7 +304,9 @@ def _use_pretrained_vae(
     check_model_component("autoencoder", models.autoencoder, "vae", AUTOENCODER)
     multiple = get_vae_scale_factor(models) * 2 ** (len(size.widths) - 1)
     if size.resolution % multiple:
-        raise ConfigError(f"resolution must be a multiple of {multiple} for {models.autoencoder}.")
+        raise ConfigError(
+            f"`resolution` must be a multiple of {multiple} for {models.autoencoder}."
+        )
     for config in configs.values():
         if config["task"] == "denoiser":
             config |= {"autoencoder": models.autoencoder, "encode_in_step": False}

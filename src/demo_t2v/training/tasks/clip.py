@@ -69,7 +69,8 @@ class ClipTask(SimpleTask):
         side = model.vision_model.embeddings.image_size
         if side != config.resolution:
             raise ConfigError(
-                f"resolution ({config.resolution}) must equal vision_config.image_size ({side})."
+                f"`resolution` ({config.resolution}) must equal `vision_config.image_size` "
+                f"({side})."
             )
         return cls(config, tokenizer, model, samples)
 

@@ -105,7 +105,7 @@ class DenoiserTask:
             motion.encoder.layers[-1].requires_grad_(False)
         elif self.config.freeze_unet:
             raise ConfigError(
-                "freeze_unet leaves nothing to train in a model without motion transformers. "
+                "`freeze_unet` leaves nothing to train in a model without motion transformers. "
                 "Remove the option."
             )
 

@@ -65,9 +65,9 @@ class DistillationTask(DenoiserTask):
             raise ConfigError(f"base: {error}") from None
         if steps * self.options.solver_steps > self.scheduler.config.num_train_timesteps:
             raise ConfigError(
-                f"num_inference_steps ({steps}) times solver_steps ({self.options.solver_steps}) "
-                f"must not exceed the {self.scheduler.config.num_train_timesteps} available "
-                "timesteps."
+                f"`num_inference_steps` ({steps}) times `solver_steps` "
+                f"({self.options.solver_steps}) must not exceed the "
+                f"{self.scheduler.config.num_train_timesteps} available timesteps."
             )
         self.scheduler.set_timesteps(steps)
         self.solver = make_scheduler("dpm++", self.scheduler.config)
