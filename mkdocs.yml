@@ -21,6 +21,7 @@ nav:
       - Installation: installation.md
       - Generating videos: generation.md
       - Wan and LTX-Video: other_models.md
+      - Wan and LTX on a 12 to 24 GB GPU: consumer_gpus.md
       - LTX-2: ltx2.md
       - Web UI: web_page.md
       - Serving: serving.md

@@ -15,10 +15,11 @@ from safetensors.torch import load_file, save_file
 from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.config.inference import LoraOptions
 from demo_t2v.core.messages import log_once
+from demo_t2v.inference.backends.ray_data import make_paths_absolute
 from demo_t2v.loaders import lora as demo_lora
 from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.loaders.transformer_lora import add_lora, read_transformer_lora
-from demo_t2v.model_zoo.resolve import resolve_for_config
+from demo_t2v.model_zoo.resolve import load_pipeline, resolve_for_config
 from helpers import in_process
 from helpers.backbone_runs import FLAGS, load_runner, run, run_diffusers, save_wan, wide_transformer
 from helpers.community_files import RANK, lora_tensors, random_lora, save_lora
@@ -205,6 +206,27 @@ def test_lora_options_accept_one_value_or_a_list(tmp_path: Path) -> None:
     ):
         with pytest.raises(ConfigError, match=message):
             load(InferenceConfig, file, [override])
+
+
+def test_demo_model_combines_several_loras(tiny_folder: Path, tmp_path: Path) -> None:
+    """Two copies of a LoRA add up, so strengths of 0.25 and 0.75 equal one copy."""
+    unet = load_pipeline(str(tiny_folder), "cpu").unet
+    tensors = {}
+    for name, (down, up) in random_lora(unet, pattern="up_blocks.*attn2.to_v").items():
+        tensors |= {f"unet.{name}.lora_A.weight": down, f"unet.{name}.lora_B.weight": up}
+    save_file(tensors, file := str(tmp_path / "lora.safetensors"))
+    size = {"height": 32, "width": 32, "num_frames": 2, "num_inference_steps": 2}
+    both = run(load_runner(tiny_folder, lora=[file, file], lora_strength=[0.25, 0.75], **size))
+    np.testing.assert_allclose(both, run(load_runner(tiny_folder, lora=file, **size)), atol=1e-3)
+    assert np.abs(both - run(load_runner(tiny_folder, **size))).max() > 0.01
+
+
+def test_ray_actors_get_absolute_paths(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(root)
+    files = {"lora": ["low.safetensors", "org/name"], "transformer": "high.safetensors"}
+    config = make_paths_absolute(InferenceConfig(model="wan", **files))
+    assert config.lora == (str(root / "low.safetensors"), "org/name")
+    assert config.transformer == str(root / "high.safetensors")
 
 
 def test_unusable_loras_are_rejected(root: Path, tmp_path: Path) -> None:

@@ -115,7 +115,8 @@ def estimate_wan_activations(
     # The VAE decodes one latent frame at a time.
     per_pixel = (84 if vae.get("is_residual") else 51) * channels + 4 * request.frames
     vae_values = _count_vae_values(request, per_pixel, _WAN_TILES)
-    return _estimate_dit_activations(networks, request, stride, 4, vae_values)
+    is_5b = bool(vae.get("is_residual"))
+    return _estimate_dit_activations(networks, request, stride, 4, vae_values, is_5b)
 
 
 def estimate_ltx_activations(
@@ -164,6 +165,7 @@ def _estimate_dit_activations(
     pixels_per_token_side: int,
     frames_per_latent: int,
     vae_values: int,
+    per_token_timesteps: bool = False,
 ) -> dict[str, int]:
     """Estimate the activation memory of each component of a diffusion transformer, in bytes."""
     config = networks["transformer"].config
@@ -171,8 +173,12 @@ def _estimate_dit_activations(
     latent_frames = (request.frames - 1) // frames_per_latent + 1
     tokens = latent_frames * (pixels // pixels_per_token_side**2)
     width = config["num_attention_heads"] * config["attention_head_dim"]
-    values_per_token = 8 * width + 2 * config.get("ffn_dim", 4 * width)
-    sizes = dict.fromkeys(networks, tokens * values_per_token * request.item)
+    # A LoRA adds its output to a second copy of the feed-forward layer's hidden states.
+    copies = 3 if any(network.lora_parameters for network in networks.values()) else 2
+    token_bytes = (8 * width + copies * config.get("ffn_dim", 4 * width)) * request.item
+    if per_token_timesteps:  # six modulation vectors, in the model's dtype and in float32
+        token_bytes += 6 * width * (request.item + ITEM_BYTES["float32"])
+    sizes = dict.fromkeys(networks, tokens * token_bytes)
     if "text_encoder" in networks:  # T5 materializes its attention scores for 512 tokens
         heads = networks["text_encoder"].config["num_heads"]
         sizes["text_encoder"] = request.rows * heads * 512**2 * 8

@@ -169,7 +169,10 @@ class InferenceConfig(StrictConfig):
         Annotated[float, Tag("one")] | Annotated[tuple[float, ...], Tag("many")],
         ONE_OR_MANY,
         BeforeValidator(unwrap_single),
-        Option("LoRA scale; 0 disables the LoRA. Pass one for all LoRAs, or one per --lora."),
+        Option(
+            "LoRA scale; 0 disables the LoRA. Pass one for all LoRAs, or one per --lora.",
+            metavar="FLOAT",
+        ),
     ] = 1.0
     motion_word: Annotated[
         Annotated[tuple[PathOrName, ...], BeforeValidator(as_list)] | None,

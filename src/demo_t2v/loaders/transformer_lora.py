@@ -115,7 +115,7 @@ def read_transformer_lora(
 def add_lora(network: Any, state: Mapping[str, Tensor], adapter_name: str) -> None:
     """Add a state dict from `read_transformer_lora` to a component, without merging it."""
     has_bias = any(key.endswith(_BIAS) for key in state)
-    weights = {}
+    weights: dict[str, Tensor] = {}
     for path in (key.removesuffix(f".{_DOWN}") for key in state if key.endswith(_DOWN)):
         base = network.get_submodule(path).weight
         dtype = base.dtype if base.is_floating_point() else network.dtype
@@ -217,6 +217,7 @@ def _get_scale(parts: Parts, settings: Mapping[str, Any], path: str) -> float:
     rank = len(parts[_DOWN])
     if "alpha" in parts:
         return float(parts["alpha"]) / rank
-    alphas = settings.get("alpha_pattern") or {}
-    alpha = alphas.get(get_pattern_key(alphas, path), settings.get("lora_alpha", rank))
+    alphas: dict[str, float] = settings.get("alpha_pattern") or {}
+    default: float = settings.get("lora_alpha", rank)
+    alpha = alphas.get(get_pattern_key([*alphas], path), default)
     return float(alpha) / (math.sqrt(rank) if settings.get("use_rslora") else rank)

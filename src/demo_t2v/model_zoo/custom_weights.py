@@ -7,8 +7,8 @@ Importing this module imports torch.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -17,6 +17,7 @@ from typing import Any, Final
 import torch
 from diffusers.loaders import PeftAdapterMixin
 
+from demo_t2v.backbones.specs import get_spec
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import TRANSFORMERS, LoraOptions, get_flag
 from demo_t2v.core.extras import get_install_command
@@ -24,9 +25,8 @@ from demo_t2v.core.messages import log_once
 from demo_t2v.loaders.file_sources import find_file
 from demo_t2v.loaders.lora import require_peft
 from demo_t2v.loaders.model_folder import ModelError, iter_components
-from demo_t2v.loaders.single_file import SingleFile, inspect_single_file, load_single_file
+from demo_t2v.loaders.single_file import SingleFile, inspect_single_file
 from demo_t2v.loaders.transformer_lora import TRANSFORMER, add_lora, read_transformer_lora
-from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.model_zoo.readers import read_json_object
 
 _EXPERTS: Final = {"high": TRANSFORMERS[:1], "low": TRANSFORMERS[1:], "both": TRANSFORMERS}
@@ -38,68 +38,64 @@ class Lora:
 
     file: Path
     strength: float
-    parameters: Mapping[str, int]
-    """The number of parameters that the LoRA adds to each component."""
+    states: Mapping[str, Mapping[str, torch.Tensor]]
+    """The peft state dict of each component that the LoRA applies to."""
+
+    def count_parameters(self, component: str) -> int:
+        """Return the number of parameters that the LoRA adds to a component."""
+        return sum(tensor.numel() for tensor in self.states.get(component, {}).values())
 
 
-def attach_custom_weights(model: ModelInfo, config: InferenceConfig) -> ModelInfo:
-    """Return `model` with the LoRAs and transformer files of `config`, downloading them if needed.
+def find_custom_weights(
+    model_name: str, folder: Path, index: Mapping[str, Any], config: InferenceConfig
+) -> tuple[list[Lora], dict[str, SingleFile]]:
+    """Return the LoRAs and transformer files of `config`, downloading them if needed.
+
+    `folder` holds the model's configs, and `index` is its `model_index.json`.
 
     Raises:
         UserError: If a file is missing, corrupt or incompatible with the model, if the model lacks
             the requested expert, or if a required package is not installed.
         ConnectionError: If a file is on the Hub and the Hub is unreachable.
     """
-    _check_options(model, config)
-    networks = _build_empty_networks(model)
-    loras = tuple(_inspect_lora(model, options, networks) for options in config.loras)
+    networks = _build_empty_networks(model_name, folder, index)
+    _check_options(model_name, networks.keys() >= {*TRANSFORMERS}, config)
+    loras = [_read_lora(model_name, options, networks) for options in config.loras]
     files: dict[str, SingleFile] = {}
     for name, source in config.transformer_files.items():
         path = find_file(source, "transformer file", (".gguf", ".safetensors"))
         if path.suffix == ".gguf":
             _check_gguf_support(config)
-        files[name] = inspect_single_file(path, networks[name], model.name)
-    return replace(model, loras=loras, single_files=files)
+        files[name] = inspect_single_file(path, networks[name], model_name)
+    return loras, files
 
 
-def load_transformers(model: ModelInfo, dtype: torch.dtype) -> dict[str, Any]:
-    """Load the single-file checkpoints that replace the model's transformers."""
-    transformer_class = getattr(import_module("diffusers"), model.spec.denoiser_class)
-    return {
-        name: load_single_file(file, transformer_class, model.components / name, dtype)
-        for name, file in model.single_files.items()
-    }
-
-
-def apply_loras(pipeline: Any, model: ModelInfo) -> None:
-    """Load the LoRAs of `model` into its pipeline. Call this before fp8 casting and offloading."""
-    empty_networks = _build_empty_networks(model) if model.loras else {}
+def apply_loras(pipeline: Any, loras: Sequence[Lora]) -> None:
+    """Load LoRAs into a pipeline. Call this before fp8 casting and offloading."""
     strengths: dict[str, dict[str, float]] = defaultdict(dict)
-    for number, lora in enumerate(model.loras):
-        states = read_transformer_lora(lora.file, empty_networks, model.name)
-        for name in lora.parameters:
-            state = states[TRANSFORMER if name in TRANSFORMERS else name]
+    for number, lora in enumerate(loras):
+        for name, state in lora.states.items():
             add_lora(getattr(pipeline, name), state, f"lora_{number}")
             strengths[name][f"lora_{number}"] = lora.strength
     for name, adapters in strengths.items():
         getattr(pipeline, name).set_adapters([*adapters], [*adapters.values()])
 
 
-def _check_options(model: ModelInfo, config: InferenceConfig) -> None:
+def _check_options(model_name: str, has_experts: bool, config: InferenceConfig) -> None:
     """Run the option checks that do not require downloading a file."""
-    if len(model.transformers) == 1:
+    if not has_experts:
         for key, is_set in (
             ("transformer_2", config.transformer_2 is not None),
             ("lora_expert", any(lora.expert in ("high", "low") for lora in config.loras)),
         ):
             if is_set:
                 raise ConfigError(
-                    f"{model.name} has a single transformer, not a high-noise and a low-noise "
+                    f"{model_name} has a single transformer, not a high-noise and a low-noise "
                     f"expert. Remove {get_flag(key)} or use a Wan 2.2 A14B model."
                 )
     elif config.loras and config.lora_expert is None:
         log_once(
-            f"Each LoRA is applied to both experts of {model.name}. If a LoRA was trained for one "
+            f"Each LoRA is applied to both experts of {model_name}. If a LoRA was trained for one "
             "expert, add --lora-expert high or --lora-expert low."
         )
     if config.loras:
@@ -114,39 +110,40 @@ def _check_options(model: ModelInfo, config: InferenceConfig) -> None:
 def _check_gguf_support(config: InferenceConfig) -> None:
     if not (find_spec("gguf") and find_spec("accelerate")):
         raise ModelError(
-            f"GGUF files require gguf and accelerate. Install them with: "
+            "GGUF files require gguf and accelerate. Install them with: "
             f"{get_install_command('gguf')}"
         )
     if config.offload == "sequential":
         raise ConfigError("GGUF files do not support --offload sequential. Use --offload group.")
 
 
-def _build_empty_networks(model: ModelInfo) -> dict[str, Any]:
+def _build_empty_networks(
+    model_name: str, folder: Path, index: Mapping[str, Any]
+) -> dict[str, Any]:
     """Build the components that accept LoRAs on the meta device."""
     networks = {}
-    for name, library, kind in iter_components(model.index):
-        if name not in model.spec.networks or library == "transformers":
+    for name, library, kind in iter_components(index):
+        if name not in get_spec(index).networks or library == "transformers":
             continue
         module = library if library == "diffusers" else f"diffusers.pipelines.{library}"
         try:
             network_class = getattr(import_module(module), kind)
         except (ImportError, AttributeError):
             raise ModelError(
-                f"{model.name} needs {kind}, which the installed diffusers lacks. Run "
+                f"{model_name} needs {kind}, which the installed diffusers lacks. Run "
                 "`pip install -U diffusers`."
             ) from None
         if issubclass(network_class, PeftAdapterMixin):
-            config = read_json_object(model.components / name / "config.json")
+            config = read_json_object(folder / name / "config.json")
             with torch.device("meta"):
                 networks[name] = network_class.from_config(config)
     return networks
 
 
-def _inspect_lora(model: ModelInfo, options: LoraOptions, networks: Mapping[str, Any]) -> Lora:
+def _read_lora(model_name: str, options: LoraOptions, networks: Mapping[str, Any]) -> Lora:
     file = find_file(options.source, "LoRA", (".safetensors",))
-    parameters = {}
-    for component, state in read_transformer_lora(file, networks, model.name).items():
+    states: dict[str, Mapping[str, torch.Tensor]] = {}
+    for component, state in read_transformer_lora(file, networks, model_name).items():
         names = _EXPERTS[options.expert or "both"] if component == TRANSFORMER else (component,)
-        count = sum(tensor.numel() for tensor in state.values())
-        parameters |= {name: count for name in names if name in networks}
-    return Lora(file, options.strength, parameters)
+        states |= {name: state for name in names if name in networks}
+    return Lora(file, options.strength, states)

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import diffusers
 import torch
 from diffusers.utils import is_accelerate_available
 
@@ -20,8 +21,8 @@ from demo_t2v.loaders.model_folder import (
     infer_variant,
     weight_files,
 )
-from demo_t2v.model_zoo.custom_weights import apply_loras, load_transformers
-from demo_t2v.model_zoo.model import ModelInfo
+from demo_t2v.loaders.single_file import SingleFile, load_single_file
+from demo_t2v.model_zoo.custom_weights import Lora, apply_loras
 from demo_t2v.model_zoo.offloading import enable_group_offload
 from demo_t2v.pipeline import DemoPipeline
 
@@ -79,27 +80,32 @@ def load_folder(
 
 
 def load_backbone(
-    model: ModelInfo,
+    folder: Path,
+    kind: str,
     device: str,
     precision: str,
     offload: str,
     without: Sequence[str],
+    *,
+    loras: Sequence[Lora],
+    files: Mapping[str, SingleFile],
     vae_tiling: bool,
     fp8: bool,
 ) -> Any:
     """Load a third-party pipeline on the CPU, with its transformer files and LoRAs."""
     if offload != "none":
         _check_offload(offload, device)
-    files = model.single_files
     has_fp8_file = any(file.quantized_bytes and not file.is_gguf for file in files.values())
     if (fp8 or has_fp8_file) and device.startswith("mps"):
         raise ModelError("Device mps does not support fp8 weights. Use a GGUF transformer instead.")
     silence_library_logs()
-    transformers = load_transformers(model, getattr(torch, precision))
-    pipeline = load_folder(
-        model.folder, None, model.kind, device, precision, offload, without, transformers
-    )
-    apply_loras(pipeline, model)  # before casting, or peft would store the LoRAs in fp8 too
+    transformer_class = getattr(diffusers, get_spec({"_class_name": kind}).denoiser_class)
+    transformers = {
+        name: load_single_file(file, transformer_class, folder / name, getattr(torch, precision))
+        for name, file in files.items()
+    }
+    pipeline = load_folder(folder, None, kind, device, precision, offload, without, transformers)
+    apply_loras(pipeline, loras)  # before casting, or peft would store the LoRAs in fp8 too
     for name, transformer in pipeline.transformers.items() if fp8 else ():
         if name in files and files[name].quantized_bytes:
             log_once(f"--fp8 has no effect on {files[name].path}, which is already quantized.")

@@ -315,13 +315,13 @@ def _describe_network(model: ModelInfo, name: str, kind: str) -> ComponentInfo:
         quantized_parameters=sum(sizes[key] for key in quantized),
         quantized_bytes=sum(quantized.values()),
         is_gguf=file is not None and file.is_gguf,
-        lora_parameters=sum(lora.parameters.get(name, 0) for lora in model.loras),
+        lora_parameters=sum(lora.count_parameters(name) for lora in model.loras),
     )
 
 
 def _read_tensor_sizes(folder: Path) -> dict[str, int]:
     """Return the element count of each tensor of a component, reading only the file headers."""
-    sizes = {}
+    sizes: dict[str, int] = {}
     files = weight_files(folder, infer_variant(folder.parent))
     for file in (file for file in files if file.suffix == ".safetensors"):
         check_weight_file(file, ModelError)

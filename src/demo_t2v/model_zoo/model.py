@@ -6,7 +6,7 @@ This covers DEMO models and the diffusers backbones in `backbones.specs`.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, Self
@@ -36,7 +36,6 @@ from demo_t2v.loaders.model_folder import (
     ModelError,
     base_folder,
     get_pipeline_class_name,
-    iter_components,
     read_adapted_defaults,
 )
 from demo_t2v.model_zoo.fingerprint import fingerprint
@@ -106,14 +105,10 @@ class ModelInfo:
         """
         if self.is_demo or not (config.loras or config.transformer_files):
             return self
-        from demo_t2v.model_zoo.custom_weights import attach_custom_weights  # imports torch
+        from demo_t2v.model_zoo.custom_weights import find_custom_weights  # imports torch
 
-        return attach_custom_weights(self, config)
-
-    @property
-    def transformers(self) -> list[str]:
-        """The names of the transformer components. Wan 2.2 A14B has two."""
-        return [name for name, _, _ in iter_components(self.index) if name in TRANSFORMERS]
+        loras, files = find_custom_weights(self.name, self.folder, self.index, config)
+        return replace(self, loras=loras, single_files=files)
 
     @property
     def components(self) -> Path:
@@ -342,7 +337,13 @@ class ModelInfo:
                 without,
             )
         else:
-            pipeline = load_backbone(self, device, precision, offload, without, vae_tiling, fp8)
+            pipeline = load_backbone(
+                *(self.folder, self.kind, device, precision, offload, without),
+                loras=self.loras,
+                files=self.single_files,
+                vae_tiling=vae_tiling,
+                fp8=fp8,
+            )
         if on_device:
             move_to_device(pipeline, device, offload)
         return pipeline
