@@ -170,7 +170,7 @@ class InferenceConfig(StrictConfig):
         ONE_OR_MANY,
         BeforeValidator(unwrap_single),
         Option(
-            "LoRA scale; 0 disables the LoRA. Pass one for all LoRAs, or one per --lora.",
+            "LoRA scale: one for all LoRAs, or one per --lora.",
             metavar="FLOAT",
         ),
     ] = 1.0
@@ -204,12 +204,12 @@ class InferenceConfig(StrictConfig):
     ] = None
     scheduler: Annotated[
         SchedulerName | None,
-        Option("Scheduler (sampler).", shapes_video=True, default=_MODEL_DEFAULT),
+        Option("Sampler to use.", shapes_video=True, default=_MODEL_DEFAULT),
     ] = None
     flow_shift: Annotated[
         Annotated[float, Field(gt=0, allow_inf_nan=False)] | None,
         Option(
-            "Timestep shift for Wan; higher values spend more steps at high noise.",
+            "Timestep shift for Wan.",
             shapes_video=True,
             default=_MODEL_DEFAULT,
         ),
@@ -264,7 +264,7 @@ class InferenceConfig(StrictConfig):
     ] = 0.0
     guidance_order: Annotated[
         Literal["content", "motion"],
-        Option("Prompt to guide first.", shapes_video=True),
+        Option("Order in which CFG is applied.", shapes_video=True),
     ] = "content"
     guidance_interval: Annotated[
         Interval | None,
@@ -375,7 +375,7 @@ class InferenceConfig(StrictConfig):
     window_stride: Annotated[
         Annotated[int, Field(ge=1, le=256)] | None,
         Option(
-            "Frames between windows.",
+            "Sliding window stride in frames.",
             shapes_video=True,
             default="half a window",
         ),
@@ -425,10 +425,7 @@ class InferenceConfig(StrictConfig):
     ] = "auto"
     offload: Annotated[
         Offload,
-        Option(
-            "Offload whole models (model), transformer blocks (group) or single layers "
-            "(sequential) to the CPU."
-        ),
+        Option("Offload whole models, transformer blocks or single layers to the CPU."),
     ] = "none"
     max_memory: Annotated[
         Annotated[int, BeforeValidator(parse_size), Field(gt=0)] | None,
@@ -442,8 +439,8 @@ class InferenceConfig(StrictConfig):
         PathOrName | None,
         BeforeValidator(none_if_off),
         Option(
-            "GGUF or safetensors file that replaces the transformer of a Wan or LTX model (the "
-            "high-noise expert of Wan 2.2 A14B).",
+            "GGUF or safetensors file to use as the transformer (the high-noise expert of Wan 2.2 "
+            "A14B).",
             metavar="FILE|HUB_FILE",
             shapes_video=True,
             section="Wan and LTX",
@@ -453,7 +450,7 @@ class InferenceConfig(StrictConfig):
         PathOrName | None,
         BeforeValidator(none_if_off),
         Option(
-            "File that replaces the low-noise expert of Wan 2.2 A14B.",
+            "Low-noise expert of Wan 2.2 A14B.",
             metavar="FILE|HUB_FILE",
             shapes_video=True,
         ),
@@ -479,14 +476,14 @@ class InferenceConfig(StrictConfig):
     vae_tiling: Annotated[
         bool,
         Option(
-            "Run the VAE of a Wan or LTX model in tiles. Saves memory; changes the output.",
+            "Run the VAE in tiles to save memory (lossy).",
             shapes_video=True,
         ),
     ] = False
     fp8: Annotated[
         bool,
         Option(
-            "Store the transformer of a Wan or LTX model in fp8. Saves memory; changes the output.",
+            "Store the transformer in fp8 (lossy).",
             shapes_video=True,
         ),
     ] = False

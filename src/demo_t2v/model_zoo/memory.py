@@ -196,7 +196,7 @@ def find_fastest_plan(
     raise ModelError(
         f"`max_memory` is {format_size(limit)}, but this model needs at least "
         f"{format_size(minimum)} for {request.batch} videos of {request.frames} frames at "
-        f"{request.height}x{request.width}. Reduce batch_size, num_frames, height or width."
+        f"{request.height}x{request.width}. Reduce `batch_size`, `num_frames`, `height` or `width`."
     )
 
 
