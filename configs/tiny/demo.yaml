@@ -2,6 +2,7 @@
 task: denoiser
 log_dir: runs/tiny/demo
 base: toys
+clip: tiny  # the frozen content encoder; see scripts/assets/adapt_content_encoder.py
 train_dataset:
   type: toys
   clips: 100000
@@ -9,7 +10,7 @@ train_dataset:
   small_pictures: true
   decomposed: true
 seed: 3
-num_steps: 2120
+num_steps: 4000
 batch_size: 8
 gradient_accumulation: 2
 mixed_precision: bf16
@@ -18,7 +19,7 @@ lr: 2.0e-3
 motion_lr: 3.0e-4
 lr_schedule: constant
 warmup_steps: 20
-decay_steps: 900
+decay_steps: 1500
 weight_decay: 0.0
 timestep_shift: 3
 p_zero: 0.02

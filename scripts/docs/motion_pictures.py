@@ -84,13 +84,13 @@ FIGURES: Final = (
 """An action and a scene for each character of the `toys` dataset."""
 OFF_AND_ON: Final = ("a cat jumps in the snow", "a woman dances on the beach")
 MOTION_OVERRIDES: Final = (
-    ("a dog runs on the beach", "a dog sits"),
+    ("a dog runs in the park", "a dog sits"),
     ("a man walks in the city", "a man waves"),
 )
 """Prompts, each with a motion prompt that contradicts its verb."""
 ACTION_TIMELINES: Final = (
     ("a horse in the field", ("it walks to the right", "it jumps")),
-    ("a car in the desert", ("it drives to the left", "it stops")),
+    ("a car in the desert", ("it drives to the left", "it drives to the right")),
 )
 COLUMNS: Final = 4
 GAP: Final = 6  # in pixels, like the two heights below

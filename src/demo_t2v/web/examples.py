@@ -108,9 +108,9 @@ TINY_EXAMPLES: Final = tuple(
             0,
         ),
         (
-            "timeline: drive, then stop",
+            "timeline: left, then right",
             "a car in the desert",
-            "0: a car drives to the left; 8: a car stops",
+            "0: a car drives to the left; 8: a car drives to the right",
             0,
         ),
     )
