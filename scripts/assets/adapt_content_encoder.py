@@ -1,9 +1,10 @@
 """Derive the content encoder of `tiny` from the content encoder of `toys`.
 
-In the `toys` dataset, a caption without a scene means the character's default scene, so the encoder
-gives "a dog" and "a dog in the park" nearly the same embeddings. `tiny` must tell them apart to vary
-the scene with the seed. This script maps a caption without a scene to the mean embedding of the
-possible scenes and leaves all other embeddings unchanged. The result stays frozen in `make tiny`.
+In the `toys` dataset, a caption without a scene means the character's default scene, so the
+encoder gives "a dog" and "a dog in the park" nearly the same embeddings. `tiny` must tell them
+apart to vary the scene with the seed. This script maps a caption without a scene to the mean
+embedding of the possible scenes and leaves all other embeddings unchanged. The result stays frozen
+in `make tiny`.
 
     python scripts/assets/adapt_content_encoder.py runs/tiny/content_encoder
 """
