@@ -49,9 +49,9 @@ def download(
 
     requested = models or [OfficialModel.demo]
     files: dict[str, tuple[str, ...]] = {}
-    for model in requested:
-        if model is not OfficialModel.raft:
-            for repository, names in HUB_FILES[model.value].items():
+    for model, repositories in HUB_FILES.items():
+        if OfficialModel(model) in requested:
+            for repository, names in repositories.items():
                 files[repository] = tuple(dict.fromkeys((*files.get(repository, ()), *names)))
     for line in describe_licenses(files):
         typer.echo(line, err=True)

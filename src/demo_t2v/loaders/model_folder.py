@@ -218,7 +218,7 @@ def load_network(kind: Any, folder: Path, **options: Any) -> Any:
 
 def _find_saved_class(kind: Any, folder: Path) -> Any:
     file = folder / "config.json"
-    name = json.loads(file.read_bytes()).get("_class_name") if file.is_file() else None
+    name = json.loads(file.read_bytes()).get("_class_name", "") if file.is_file() else ""
     saved = getattr(import_module(CUSTOM_CLASSES[name]), name) if name in CUSTOM_CLASSES else kind
     return saved if saved is not kind and issubclass(saved, kind) else kind
 

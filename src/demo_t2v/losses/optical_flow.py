@@ -206,7 +206,7 @@ class Raft(nn.Module):
             estimate = partial(checkpoint, estimate, use_reentrant=False, preserve_rng_state=False)
             max_pixels = _RAFT_CHUNK_PIXELS_WITH_GRAD
         chunk_size = max(1, max_pixels // math.prod(size))
-        chunks = zip(first.split(chunk_size), second.split(chunk_size), strict=True)
+        chunks = zip(torch.split(first, chunk_size), torch.split(second, chunk_size), strict=True)
         return torch.cat([estimate(*chunk, size) for chunk in chunks])
 
     def _estimate(self, first: Tensor, second: Tensor, size: tuple[int, int]) -> Tensor:

@@ -338,7 +338,7 @@ class ModelInfo:
             )
         else:
             pipeline = load_backbone(
-                *(self.folder, self.kind, device, precision, offload, without),
+                *(self.folder, self.pipeline_class_name, device, precision, offload, without),
                 loras=self.loras,
                 files=self.single_files,
                 vae_tiling=vae_tiling,
