@@ -162,7 +162,7 @@ def test_text_motion_loss_works_with_rendered_latents() -> None:
     assert metrics["text_motion"] != 0
     expected = metrics["diffusion"] + 0.1 * metrics["video_motion"] + 0.01 * metrics["text_motion"]
     assert loss.item() == pytest.approx(expected, rel=1e-5)
-    with pytest.raises(ConfigError, match="Set regularization_weight: 0"):
+    with pytest.raises(ConfigError, match="Set `regularization_weight: 0`"):
         make_task(tiny_recipe("regularization_weight=0.1"))
 
 
@@ -174,7 +174,7 @@ def test_distractor_changes_only_the_noise() -> None:
     assert torch.equal(plain.latents, distracted.latents)
     assert torch.equal(plain.timesteps, distracted.timesteps)
     assert not torch.equal(plain.noise, distracted.noise)
-    with pytest.raises(ConfigError, match="p_distractor requires a toys dataset with decomposed"):
+    with pytest.raises(ConfigError, match="p_distractor requires a toys dataset with `decomposed"):
         make_task(tiny_recipe("train_dataset.decomposed=false"))
 
 

@@ -195,11 +195,11 @@ def _uses_rendered_latents(config: DenoiserTrainConfig) -> bool:
             f"has {channels}."
         )
     elif config.sample_latents:
-        problem = "The latents are rendered without a VAE posterior. Set sample_latents: false."
+        problem = "The latents are rendered without a VAE posterior. Set `sample_latents: false`."
     elif has_motion_branch(config) and config.regularization_weight:
         problem = (
             "The regularization loss needs full-resolution frames, which this dataset does not "
-            "provide. Set regularization_weight: 0."
+            "provide. Set `regularization_weight: 0`."
         )
     else:
         return True
@@ -222,8 +222,8 @@ def distractor_feature(config: DenoiserTrainConfig) -> Feature:
         if not (dataset.type == "toys" and dataset.decomposed and dataset.small_pictures):
             key = "p_distractor" if config.p_distractor else "p_pure_noise"
             raise ConfigError(
-                f"{key} requires a toys dataset with decomposed: true and "
-                f"small_pictures: true. Set these options or remove {key}."
+                f"{key} requires a toys dataset with `decomposed: true` and `small_pictures: "
+                f"true`. Set these options or remove {key}."
             )
 
     def get_distractor(clip: CaptionedClip) -> Tensor:
@@ -349,8 +349,8 @@ def image_feature(config: DenoiserTrainConfig) -> Feature:
     file = folder / "config.json"
     if not file.is_file() or read_json(file).get("model_type") != "clip":
         raise ConfigError(
-            f"regularization_weight requires a CLIP image encoder, but there is none in {folder}. "
-            "Set regularization_weight: 0."
+            "`regularization_weight` requires a CLIP image encoder, but there is none in "
+            f"{folder}. Set `regularization_weight: 0`."
         )
     cache_key = hash_model_folder(folder)
     sizes = CLIPConfig.from_pretrained(folder).to_dict()
@@ -358,7 +358,7 @@ def image_feature(config: DenoiserTrainConfig) -> Feature:
     if width != hidden_size:
         raise ConfigError(
             f"{folder}: projection_dim ({width}) must equal the text encoder's hidden_size "
-            f"({hidden_size}). Retrain CLIP with matching sizes or set regularization_weight: 0."
+            f"({hidden_size}). Retrain CLIP with matching sizes or set `regularization_weight: 0`."
         )
 
     def load() -> Compute:
