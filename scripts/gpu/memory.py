@@ -140,7 +140,7 @@ def main() -> None:
         "--max-memory", nargs="+", default=[], metavar="SIZE", help="run only the selected plans"
     )
     parser.add_argument("--lora", metavar="FILE")
-    parser.add_argument("--fp8", action="store_true")
+    parser.add_argument("--fp8", action="store_true", help="needs real RAM for the fp8 weights")
     parser.add_argument("--vae-tiling", action="store_true")
     parser.add_argument("--json", action="store_true", help="print JSON Lines, with sizes in bytes")
     args = parser.parse_args()
