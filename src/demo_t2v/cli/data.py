@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from demo_t2v.data.clips import CaptionedClip
 
 data = typer.Typer(no_args_is_help=True, help="Create and preprocess training data.")
+_REQUIRED: Any = ...  # marks a required Typer option that follows an optional one
 
 
 @data.command()
@@ -45,13 +46,16 @@ def sprites(
 
 @data.command()
 def shards(
-    *,
     csv: Annotated[
         Path | None,
         typer.Option(metavar="FILE", help="Caption table. Default: the captions in --videos."),
     ] = None,
-    videos: Annotated[Path, typer.Option(metavar="DIR", help="Folder that contains the videos.")],
-    out: Annotated[Path, typer.Option(metavar="DIR", help="Output folder. Must not exist yet.")],
+    videos: Annotated[
+        Path, typer.Option(metavar="DIR", help="Folder that contains the videos.")
+    ] = _REQUIRED,
+    out: Annotated[
+        Path, typer.Option(metavar="DIR", help="Output folder. Must not exist yet.")
+    ] = _REQUIRED,
     path_column: Annotated[
         str | None, typer.Option(help="Video path column. Default: detected.")
     ] = None,

@@ -57,7 +57,7 @@ def _make_score_command(default_model: str, fallback: DatasetName | None) -> Cal
                 metavar="NAME|FOLDER|HUB_ID", show_default=False, help="Model to evaluate."
             ),
         ] = None,
-        dataset: Annotated[
+        world: Annotated[
             DatasetName | None,
             typer.Option(
                 "--dataset",
@@ -114,7 +114,7 @@ def _make_score_command(default_model: str, fallback: DatasetName | None) -> Cal
             )
         model = model or default_model
         needs_weights = videos is None and write_prompts is None
-        dataset = dataset or _infer_dataset(model, fallback, needs_weights)
+        dataset = world or _infer_dataset(model, fallback, needs_weights)
         prompts = get_prompts(dataset, trained, held_out)
         if write_prompts is not None:
             if write_prompts.exists():

@@ -42,6 +42,29 @@ def train(
             help="Train on the captioned videos in this folder. By default, this trains a LoRA.",
         ),
     ] = None,
+    name: Annotated[
+        str | None,
+        typer.Option(
+            help="Name of the run, which is saved to runs/NAME. Default: the --clips folder name."
+        ),
+    ] = None,
+    model: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME|FOLDER|HUB_ID",
+            help="Base model for --clips. Default: tiny, or the model of an existing run.",
+        ),
+    ] = None,
+    resume: Annotated[
+        str,
+        typer.Option(
+            metavar="auto|PATH|none",
+            help="Checkpoint to resume from: auto uses the latest, none starts from scratch.",
+        ),
+    ] = "auto",
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print each log record as a line of JSON.")
+    ] = False,
     captions: Annotated[
         Path | None,
         typer.Option(metavar="FILE", help="Caption table for --clips. Default: detected."),
@@ -69,29 +92,6 @@ def train(
         float | None,
         typer.Option(help="Time budget for --from-scratch (default: 30) or --recipe."),
     ] = None,
-    name: Annotated[
-        str | None,
-        typer.Option(
-            help="Name of the run, which is saved to runs/NAME. Default: the --clips folder name."
-        ),
-    ] = None,
-    model: Annotated[
-        str | None,
-        typer.Option(
-            metavar="NAME|FOLDER|HUB_ID",
-            help="Base model for --clips. Default: tiny, or the model of an existing run.",
-        ),
-    ] = None,
-    resume: Annotated[
-        str,
-        typer.Option(
-            metavar="auto|PATH|none",
-            help="Checkpoint to resume from: auto uses the latest, none starts from scratch.",
-        ),
-    ] = "auto",
-    as_json: Annotated[
-        bool, typer.Option("--json", help="Print each log record as a line of JSON.")
-    ] = False,
 ) -> None:
     """Train a LoRA, fine-tune a model, or train a new model from scratch.
 
