@@ -21,7 +21,7 @@ from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.toys.captions import CaptionWriter, load_words
 from demo_t2v.synthetic.toys.decomposed import OPEN_SCENES
 from demo_t2v.synthetic.toys.renderer import CHARACTERS, get_default_scene
-from demo_t2v.synthetic.toys.sampling import sample_acts, sample_scene
+from demo_t2v.synthetic.toys.sampling import sample_action_segments, sample_scene
 
 BATCH_SIZE = 24
 LEARNING_RATE = 6e-4
@@ -30,10 +30,11 @@ LEARNING_RATE = 6e-4
 def sample_caption(rng: np.random.Generator) -> tuple[str, list[str]]:
     """Return a caption and, if it names no scene, one completed caption per possible scene."""
     character = str(rng.choice(list(CHARACTERS)))
-    acts = sample_acts(character, 16, rng, (0.8, 0.2), (0, 1, 0)) if rng.random() < 0.8 else ()
+    has_action = rng.random() < 0.8
+    acts = sample_action_segments(character, 16, rng, (0.8, 0.2), (0, 1, 0)) if has_action else ()
     default = get_default_scene(character, ())
     scene = ("", default, sample_scene(character, acts, rng))[rng.integers(3)]
-    caption = CaptionWriter(rng).caption(character, acts, scene, night=rng.random() < 0.2)
+    caption = CaptionWriter(rng).write_caption(character, acts, scene, night=rng.random() < 0.2)
     phrases = [] if scene else [load_words().scenes[name][0] for name in OPEN_SCENES[default]]
     return caption, [f"{caption} {phrase}" for phrase in phrases]
 
@@ -55,14 +56,14 @@ def main() -> None:
     rng = np.random.default_rng(0)
     for step in range(1, args.steps + 1):
         captions, completions = zip(*(sample_caption(rng) for _ in range(BATCH_SIZE)), strict=True)
-        ids = text.tokens(list(captions))
+        ids = text.tokenize(list(captions))
         with torch.no_grad():
             target = encode_penultimate_hidden_states(teacher, ids)  # (B, L, D)
-            for row, end in enumerate(text.eot_index(ids)):
+            for row, end in enumerate(text.find_eot_index(ids)):
                 if completions[row]:
                     # The padding tokens summarize the whole caption.
                     states = encode_penultimate_hidden_states(
-                        teacher, text.tokens(completions[row])
+                        teacher, text.tokenize(completions[row])
                     )
                     target[row, end:] = states[:, -1].mean(0)
         loss = (encode_penultimate_hidden_states(student, ids) - target).square().sum(-1).mean()

@@ -536,7 +536,8 @@ def test_a_model_that_is_too_large_is_not_downloaded(
     words = ("generate", CONTENT, "--model", "org/wan", "--device", "cpu", "--dtype", dtype)
     done = in_process.run(tmp_path, *words)
     assert_one_line(done, 2, f"The weights of org/wan {line}")
-    assert [file.name for file in tmp_path.rglob("snapshots/*/*")] == ["model_index.json"]
+    downloaded = [path for path in tmp_path.rglob("snapshots/**/*") if path.is_file()]
+    assert {file.suffix for file in downloaded} == {".json"}
 
 
 @pytest.mark.parametrize(

@@ -153,7 +153,7 @@ NO_WORD = "not a valid motion token file"
 @pytest.mark.parametrize(
     ("changes", "line"),
     [
-        ({"vectors": torch.zeros(2, 8), "null_state": torch.ones(8)}, "width 8"),
+        ({"vectors": torch.zeros(2, 8), "null_state": torch.ones(8)}, "embedding dimension 8"),
         ({"null_state": -torch.arange(24.0)}, "was learned with another model"),
         ({"vectors": torch.zeros(15, 24)}, "15 vectors, but a prompt is limited to 14"),
         ({"vectors": torch.zeros(24)}, "vectors of shape"),

@@ -70,14 +70,14 @@ def shards(
 ) -> None:
     """Shuffle videos and captions and pack them into WebDataset shards."""
     from demo_t2v.data.clips import VideoClips
-    from demo_t2v.data.clips.shards import write_shards
+    from demo_t2v.data.clips.shards import check_shard_options, write_shards
 
     columns: dict[str, Any] = drop_none(path_column=path_column, caption_column=caption_column)
     if caption_column:
         columns.setdefault("path_column", None)  # so that `name` is not taken for WebVid's default
     source = VideoClips(csv or videos, videos, **columns, **drop_none(max_bad_share=max_bad_share))
-    if not out.exists():  # otherwise `write_shards` fails at once
-        typer.echo(source.pairing, err=True)
+    check_shard_options(out, **drop_none(megabytes=megabytes))
+    typer.echo(source.pairing, err=True)
     written = write_shards(source, out, **drop_none(megabytes=megabytes, seed=seed))
     _print_skipped([f"{key}: {reason}" for key, reason in source.bad.reasons.items()])
     typer.echo(f"{written} videos", err=True)

@@ -43,6 +43,14 @@ _PROMPT_FIELDS: Final = ("content_caption", "motion_caption")
 """JSON fields for the `content` and `motion` columns. Other tools use `motion` for a score."""
 
 
+def check_shard_options(folder: Path, megabytes: float = 1) -> None:
+    """Raise ClipError if the output folder exists or the shard size is not positive."""
+    if not 0 < megabytes < math.inf:
+        raise ClipError(f"`megabytes` must be positive, but got {megabytes:g}.")
+    if path_exists(folder):
+        raise ClipError(f"{folder} already exists. Delete it or choose a new folder.")
+
+
 def write_shards(clips: VideoClips, folder: Path, *, megabytes: float = 64, seed: int = 0) -> int:
     """Pack videos and captions into `folder/00000.tar`, `folder/00001.tar`, and so on.
 
@@ -61,10 +69,7 @@ def write_shards(clips: VideoClips, folder: Path, *, megabytes: float = 64, seed
         ClipError: If `folder` exists, too many videos are missing, or `megabytes` is not positive.
         OSError: If a shard cannot be written.
     """
-    if not 0 < megabytes < math.inf:
-        raise ClipError(f"`megabytes` must be positive, but got {megabytes:g}.")
-    if path_exists(folder):
-        raise ClipError(f"{folder} already exists. Delete it or choose a new folder.")
+    check_shard_options(folder, megabytes)
     make_folder(folder.parent)
     written = 0
     with atomic_write(folder, new_folder=True) as partial:
