@@ -26,6 +26,7 @@ nav:
       - Web UI: web_page.md
       - Serving: serving.md
       - Distributed inference: scaling.md
+      - Your own footage: from_scratch.md
       - Training: training.md
       - Datasets: own_dataset.md
       - Evaluation: evaluation.md

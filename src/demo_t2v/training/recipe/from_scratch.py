@@ -64,7 +64,7 @@ from demo_t2v.training.run_lock import lock_run
 RECIPE_FILE: Final = Path("configs", "recipe.yaml")
 """Path of the recipe in the folder of a run."""
 DEFAULT_MINUTES: Final = 30.0
-MIN_CORE_MINUTES: Final = 10
+MIN_CORE_MINUTES: Final = 20
 """With less compute than this, videos stay blurry and mostly ignore their prompts."""
 MIN_VIDEOS: Final = 8
 DECODING_FRACTION: Final = 0.15
