@@ -17,7 +17,7 @@ _MIN_VARIANCE: Final = 1e-4
 """Lower bound on the variance of a component, so that flat frames do not amplify noise."""
 
 
-class LinearAutoencoder(AutoencoderKL):
+class LinearAutoencoder(AutoencoderKL):  # type: ignore[misc]
     """Projects each square patch of a frame onto its principal components (PCA).
 
     On a small dataset, this reconstructs frames better than a convolutional VAE that was trained
@@ -35,7 +35,7 @@ class LinearAutoencoder(AutoencoderKL):
 
     _supports_gradient_checkpointing = False
 
-    @register_to_config
+    @register_to_config  # type: ignore[untyped-decorator]
     def __init__(
         self,
         block_out_channels: Sequence[int] = (3, 12, 48, 192),

@@ -103,7 +103,7 @@ class DecodedClips:
         with self._file.open("rb", buffering=0) as stream:
             for frame, position in zip(frames, indices, strict=True):
                 stream.seek((segment.start + position) * frame.nbytes)
-                if stream.readinto(frame) != frame.nbytes:
+                if stream.readinto(frame.data) != frame.nbytes:
                     raise ClipError(f"{self._file} is truncated. Decode the videos again.")
         caption = segment.captions[rng.integers(len(segment.captions))]
         return CaptionedClip(

@@ -118,7 +118,9 @@ class TimeBudget:
         # An explicit step count replaces the time slot. The other phases are scaled to match.
         config = self._recipe.load_stage(stage)
         schedule = self._recipe.defaults[stage.name].scale_to_steps(config.num_steps)
-        explicit = {key: getattr(config, key) for key in _PHASES if key in overridden}
+        explicit: dict[str, int] = {
+            key: getattr(config, key) for key in _PHASES if key in overridden
+        }
         return self._save(stage, schedule, explicit)
 
     def update(

@@ -132,9 +132,9 @@ def _resolve_key(override: str) -> str:
 
 def _load_request(clips: Path, out: Path, overrides: Sequence[str]) -> DenoiserTrainConfig:
     """Validate the preparation overrides. `autoencoder` and `clip` default to `out`."""
-    dataset = {"type": "folder", "folder": clips, "repeat_frames": True}
+    videos = {"type": "folder", "folder": clips, "repeat_frames": True}
     defaults = {"task": "denoiser", "log_dir": out, "autoencoder": out, "clip": out}
-    defaults |= {"train_dataset": dataset, "num_steps": 1, "batch_size": 1, "lr": 1}
+    defaults |= {"train_dataset": videos, "num_steps": 1, "batch_size": 1, "lr": 1}
     request: DenoiserTrainConfig = load(DenoiserTrainConfig, None, overrides, defaults)
     (dataset,) = request.datasets
     unsupported = {"aspect_ratio_buckets", "frame_buckets"} & dataset.model_fields_set
@@ -339,7 +339,9 @@ def fit_linear_vae(stills: DecodedClips, resolution: int) -> LinearAutoencoder:
     """Fit the smallest linear VAE that reconstructs the frames well."""
     frames = stack_stills(sample_stills(stills, max(64, 512 * 64**2 // max(64, resolution) ** 2)))
     for channels in LATENT_CHANNELS:
-        vae = LinearAutoencoder.fit(to_pixels(frames), 8 if resolution >= 64 else 4, channels)
+        vae: LinearAutoencoder = LinearAutoencoder.fit(
+            to_pixels(frames), 8 if resolution >= 64 else 4, channels
+        )
         if measure_psnr(vae, frames) >= TARGET_PSNR:
             break
     return vae
