@@ -261,7 +261,7 @@ def test_saving_does_not_overwrite_different_results(
         ("tiny.yaml i3d=text --out new", ["text is not a TorchScript file"]),
         ("tiny.yaml num_frames=6 i3d=i3d.pt --out new", ["real/0.mp4", "has 5 frames"]),
         ("sprites.yaml --frames 4", ["at least 8 frames, but got 4"]),
-        ("up.yaml", ["up.yaml: name: must contain only a-z, 0-9, dots and dashes"]),
+        ("up.yaml", ["up.yaml: name: The name must contain only a-z, 0-9, dots and dashes"]),
         ("without.yaml", ["without has no prompts. Pass prompts=FILE"]),
     ],
 )

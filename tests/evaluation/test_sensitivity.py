@@ -30,7 +30,7 @@ class OneHot:
 
     name, fingerprint = "one-hot", ""
 
-    def states(self, prompts):
+    def encode_prompts(self, prompts):
         words = {"content": LISTS.content["noun"], "motion": LISTS.motion["verb"]}
         found = {
             name: [[float(word in prompt) for word in seen] for prompt in prompts]

@@ -289,7 +289,7 @@ def test_summary_can_access_videos_by_result_key():
 
 def test_negative_similarities_are_clamped():
     """For 1, -1, -1, the cosines are -1, 1 to the previous frame and -1, -1 to the first."""
-    network = SimpleNamespace(frames=lambda _: torch.tensor([[1.0], [-1.0], [-1.0]]))
+    network = SimpleNamespace(embed_frames=lambda _: torch.tensor([[1.0], [-1.0], [-1.0]]))
     assert subject_consistency(clip(moving_texture(1)), network) == pytest.approx(1 / 4)
 
 
