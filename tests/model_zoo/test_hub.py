@@ -63,7 +63,7 @@ def test_existing_path_is_never_looked_up_on_the_hub(
         monkeypatch.setattr(function, ask)
     (tmp_path / "org" / "folder").mkdir(parents=True)
     (tmp_path / "org" / "link").symlink_to("nowhere")
-    (tmp_path / "org" / "file").touch()
+    (tmp_path / "org" / "file").write_text("{}")
     monkeypatch.chdir(tmp_path)
     if name == "org/file" and find in (find_lora_file, find_motion_token_file, config_file):
         assert find(name) == Path(name)  # its content is read later
@@ -182,7 +182,7 @@ def test_official_download_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     damaged = cached.resolve()
     damaged.write_bytes(b"")
     line = f". Delete {damaged} and run `demo-t2v download`"
-    assert_one_line(in_process.run(tmp_path, *generate), 2, "demo.pth is corrupt", line)
+    assert_one_line(in_process.run(tmp_path, *generate), 2, "demo.pth is empty", line)
     damaged.unlink()
     assert in_process.run(tmp_path, "download", "demo").returncode == 0
     assert cached.stat().st_size > 0
