@@ -1,1 +1,1 @@
-"""Backward compatibility: import aliases, and shims that only older programs use."""
+"""Import aliases and shims that keep code written for earlier releases working."""

@@ -1,4 +1,4 @@
-"""The import finder that applies the alias table, without warnings."""
+"""An import finder that keeps old import paths working, without deprecation warnings."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def install() -> None:
 
 
 class AliasFinder(MetaPathFinder):
-    """Resolves old module paths, and attaches hooks for old names to current modules."""
+    """Resolves old module paths, and patches current modules so that old names still work."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -77,7 +77,7 @@ def _is_submodule(package: str, name: str) -> bool:
 
 
 def _resolve_module(module: str) -> str | tuple[str, ...] | None:
-    """Resolve a module's alias, falling back to that of its nearest aliased package."""
+    """Resolve an old module path using its own alias or its nearest parent package's alias."""
     if module in MODULES:
         return MODULES[module]
     package, _, child = module.rpartition(".")
@@ -86,7 +86,7 @@ def _resolve_module(module: str) -> str | tuple[str, ...] | None:
 
 
 class _AliasLoader(Loader):
-    """Loads an old path as the current module object."""
+    """Makes an old import path return the module that replaced it."""
 
     def __init__(self, target: str) -> None:
         self._target = target
@@ -98,7 +98,10 @@ class _AliasLoader(Loader):
 
 
 class _SplitLoader(Loader):
-    """Loads a module that was split as an empty module that forwards attribute lookups."""
+    """Recreates a module that has since been split into several modules.
+
+    The recreated module is empty and forwards attribute lookups to the new modules.
+    """
 
     def __init__(self, parts: tuple[str, ...]) -> None:
         self._parts = parts

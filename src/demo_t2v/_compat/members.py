@@ -221,8 +221,8 @@ MEMBERS: Final[Mapping[str, Mapping[str, str]]] = {
 def add_member_aliases(cls: type, renames: Mapping[str, str]) -> None:
     """Make the old names work on `cls` and on all of its current and future subclasses.
 
-    Both names of a method refer to the same function in every class. A subclass can therefore
-    override either name and call either name through `super()`.
+    The old and the new name of a method refer to the same function in every class. A subclass can
+    therefore override either name and call either name through `super()`.
     """
     inherited = {old: new for old, new in renames.items() if hasattr(cls, new)}
     for old in renames.keys() - inherited.keys():
@@ -245,7 +245,7 @@ def add_member_aliases(cls: type, renames: Mapping[str, str]) -> None:
 
 
 def _sync_names(cls: type, renames: Mapping[str, str]) -> None:
-    """Bind both names of each member to its most derived definition, which may be in a mixin."""
+    """Bind the old and new name of each member to the first definition found in the MRO."""
     for names in renames.items():
         namespace = next(vars(base) for base in cls.__mro__ if vars(base).keys() & names)
         defined = [name for name in names if name in namespace]

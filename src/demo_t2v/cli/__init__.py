@@ -78,7 +78,7 @@ def __getattr__(name: str) -> Any:
 
 
 class _Package(ModuleType):
-    """A module type that resolves command names to functions instead of same-named submodules."""
+    """A module type that keeps submodules from shadowing the command functions of the same name."""
 
     def __setattr__(self, name: str, value: Any) -> None:
         is_command = isinstance(value, ModuleType) and name.replace("_", "-") in LazyCommands.names
@@ -186,7 +186,7 @@ def main() -> None:
     gc.set_threshold(50_000)
     if "OMP_WAIT_POLICY" not in os.environ:
         # Idle OpenMP threads spin for milliseconds, which makes PyTorch three times slower when
-        # another process is busy. A shorter spin costs nothing on an idle machine.
+        # another process is busy. Reducing the spin count does not slow down an idle machine.
         os.environ.setdefault("GOMP_SPINCOUNT", "2000")
     protect_standard_streams()
     escape_unencodable_output()  # must run before stderr is redirected

@@ -114,7 +114,7 @@ def convert(
 
 
 def _complete_checkpoint(source: Path, base: Path | None) -> Path:
-    """Return a complete model folder for a checkpoint that describes one, or else `source`."""
+    """Resolve a training checkpoint to a complete model folder, or return `source` unchanged."""
     try:
         found = find_latest_weights(source)
     except ModelError:  # the exporter reports what is missing

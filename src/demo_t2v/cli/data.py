@@ -74,7 +74,7 @@ def shards(
 
     columns: dict[str, Any] = drop_none(path_column=path_column, caption_column=caption_column)
     if caption_column:
-        columns.setdefault("path_column", None)  # so that `name` is not taken for WebVid's default
+        columns.setdefault("path_column", None)  # detect it instead of assuming WebVid's layout
     source = VideoClips(csv or videos, videos, **columns, **drop_none(max_bad_share=max_bad_share))
     check_shard_options(out, **drop_none(megabytes=megabytes))
     typer.echo(source.pairing, err=True)

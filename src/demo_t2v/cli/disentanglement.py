@@ -25,9 +25,9 @@ if TYPE_CHECKING:
     from demo_t2v.evaluation.synthetic.disentanglement import DistanceSummary, Variant
 
 _MOTION_KEYS: Final = ("motion", "motion_prompt")
-"""Options that the grid sets for each video."""
+"""Options that the evaluation sets itself for each video in the grid."""
 _HIDDEN_KEYS: Final = {"height", "width", "format", *_MOTION_KEYS, *IMPLIED_SETTINGS}
-"""Generation options that have no flag because the grid sets or ignores them."""
+"""Generation options that are not exposed as flags, because this command sets or ignores them."""
 
 
 @add_config_options(

@@ -31,7 +31,7 @@ Row = tuple[str, str]
 
 
 def format_help(command: Any, ctx: Any, formatter: Any) -> None:
-    """Write the help of `command` to a Click formatter. Replaces `Command.format_help`."""
+    """Write a command's help text to a Click formatter. Replaces `Command.format_help`."""
     width = max(_MIN_WIDTH, min(shutil.get_terminal_size().columns, _MAX_WIDTH))
     usage = " ".join([ctx.command_path, *get_usage_parts(command, ctx)])
     blocks = [_wrap(usage, width, "Usage: ", " " * len("Usage: "))]
@@ -121,7 +121,7 @@ def _format_rows(rows: Sequence[Row], width: int) -> Iterator[str]:
 
 
 def _format_epilog(epilog: str, width: int) -> Iterator[str]:
-    """Yield headings and examples. Long commands wrap so that they can still be pasted."""
+    """Yield the lines of the epilog, wrapping long commands with shell line continuations."""
     for line in filter(None, map(str.strip, epilog.splitlines())):
         if line.endswith(":"):
             yield _format_heading(line)

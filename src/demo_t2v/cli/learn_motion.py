@@ -95,7 +95,10 @@ def learn_motion(
 def _choose_model_and_content(
     base: InferenceConfig, config: MotionTokenTrainConfig, clips: list[Path]
 ) -> tuple[InferenceConfig, MotionTokenTrainConfig]:
-    """Choose a built-in model from the content prompt, or use the one that generated the clips."""
+    """Choose a built-in model and adapt the content prompt to that model.
+
+    If there is no content prompt, the model that generated the clips is used, when it is known.
+    """
     from demo_t2v.training.motion_tokens import has_interrupted_run  # imports torch
 
     # Before version 0.6, every run without --model used the fallback model.

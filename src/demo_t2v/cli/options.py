@@ -45,12 +45,12 @@ def add_config_options(
     Use `collect_explicit_options` to select the flags that the user actually set.
 
     Args:
-        *keys: Dotted keys of the options to add. If no options are named, all of them are added and
-            the help lists the common ones first.
+        *keys: Dotted keys of the options to add. If the call specifies no options, every inference
+            option is added, and `--help` lists the common options first.
         more: Options from another schema, listed before the `InferenceConfig` options.
         default_model: The default to show for `--model`, if the command does not choose a model for
             each prompt as `generate` does.
-        **defaults: Additional options to add, with defaults that override the schema's defaults.
+        **defaults: Further options to add. Each value replaces the option's default in the schema.
     """
 
     def decorate(command: Command) -> Command:

@@ -41,8 +41,8 @@ _FLAG: Final = re.compile("[-\u2013\u2014]+[a-z]")
 def run_interactive(context: Any, settings: InferenceConfig, overwrite: bool) -> None:
     """Generate a video for each line that the user enters, stopping at an empty line.
 
-    Options of `generate` may follow a prompt and carry over to later prompts. A line with only
-    options repeats the last prompt. `context` is the command's Typer context.
+    A prompt can be followed by `generate` options, which stay in effect for later prompts. A line
+    with only options repeats the last prompt. `context` is the command's Typer context.
     """
     with suppress(ImportError):  # line editing and history; unavailable on Windows
         import_module("readline")
@@ -86,7 +86,7 @@ def _parse_line(context: Any, line: str, settings: InferenceConfig) -> Inference
 def _generate(
     settings: InferenceConfig, overwrite: bool, loaded: dict[str, Runner], initial: InferenceConfig
 ) -> None:
-    """Generate the videos, adding any options that differ from `first` to their file names."""
+    """Generate the videos, adding any options that differ from `initial` to the file names."""
     label = "-".join(
         f"{get_flag(key).removeprefix('--')}-{getattr(settings, key)}"
         for key, (_, option) in inference_options().items()

@@ -28,7 +28,7 @@ def train_from_scratch(
     overrides: Sequence[str],
     report: TextIO | None = None,
 ) -> None:
-    """Train a complete model on a folder of clips, then print how to use the model."""
+    """Train a complete model on a folder of clips, then print a command that uses the model."""
     start = time.monotonic()
     from demo_t2v.training.lora_config import RUNS, choose_run_name
     from demo_t2v.training.recipe.from_scratch import prepare_from_scratch
@@ -53,10 +53,10 @@ def train_recipe(
     spent: float = 0.0,
     report: TextIO | None = None,
 ) -> None:
-    """Run a recipe with one progress bar for all stages, or with log lines if there is no terminal.
+    """Run a training recipe and show a single progress bar for all of its stages.
 
-    If `report` is given, each log record is written to it as JSON. See `run_recipe` for the other
-    arguments.
+    Outside a terminal, progress is printed as log lines. If `report` is given, each log record is
+    written to that stream as JSON. See `run_recipe` for `minutes`, `processes` and `spent`.
     """
     from demo_t2v.training.recipe.runner import run_recipe
 

@@ -36,7 +36,7 @@ def report_progress(
     finish: Callable[[], Mapping[str, str]] = dict,
     quiet: bool = False,
 ) -> Iterator[Observer]:
-    """Show progress while the block generates videos, then print a report.
+    """Show progress while videos are generated inside the `with` block, then print a report.
 
     `finish` is called on rank 0 once all videos exist. The callback writes any additional files and
     returns a mapping from report keys to file paths. The command exits with code 1 if any video

@@ -95,10 +95,11 @@ class _EscapedTable:
 
 
 class _WarningHandler(logging.Handler):
-    """A log handler that prints the first few similar warnings and counts the rest.
+    """A log handler that prints only the first few of a series of similar warnings.
 
-    Warnings are similar if they come from the same source line. Exact duplicates are printed once.
-    Records with an `each` attribute are always printed.
+    Warnings count as similar if they come from the same source line. Suppressed warnings are
+    counted, and `flush` reports the counts. Exact duplicates are printed once. Records with an
+    `each` attribute are always printed.
     """
 
     def __init__(self) -> None:
@@ -131,7 +132,7 @@ class _WarningHandler(logging.Handler):
 
 @contextmanager
 def limit_repeated_warnings() -> Iterator[None]:
-    """Limit similar warnings to three, and report the number of suppressed warnings on exit.
+    """Print at most three warnings of each kind, and report on exit how many were suppressed.
 
     This only affects warnings that no other logging handler processes.
     """
@@ -170,8 +171,8 @@ def _redirect_to_null(fd: int) -> None:
 def protect_standard_streams() -> None:
     """Keep the process running if a standard stream is closed or stderr is a broken pipe.
 
-    Closed streams are reopened on the null device, so that the next file to be opened does not
-    reuse the descriptor and receive the stream's output.
+    Closed streams are reopened on the null device. Otherwise, the next file to be opened would
+    reuse the stream's descriptor and receive output that was meant for the stream.
     """
     for fd, name in enumerate(("stdin", "stdout", "stderr")):
         if getattr(sys, name) is None:
@@ -255,7 +256,7 @@ def _describe_usage_error(error: Any) -> str:
 
 
 def _suggest_usage_fix(error: Any) -> str:
-    """Suggest a fix for usage errors that Typer has no hint for."""
+    """Suggest a fix for a usage error when Typer does not offer a hint of its own."""
     if "unexpected extra argument" in error.message:
         return "; put quotes around arguments that contain spaces"
     if "No such option" not in error.message or error.ctx is None:

@@ -60,8 +60,8 @@ def generate_videos(
 ) -> Workload:
     """Generate any missing videos and print a summary.
 
-    `loaded` caches runners as in `Workload.prepare`. `label` is appended to the ID in each file
-    name.
+    `loaded` caches runners as in `Workload.prepare`. `label` is appended to each job's ID, and
+    therefore appears in the file names.
     """
     with progress_bar("reading the prompts", None, quiet):  # prompt files can have 100,000 rows
         jobs = _build_jobs(settings)

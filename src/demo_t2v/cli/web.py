@@ -48,7 +48,7 @@ def web(
     config: InferenceConfig = load(InferenceConfig, None, (), collect_explicit_options(options))
     check_certificates()
     login = None if auth is None else _parse_auth(auth)
-    # Imports torch. An unavailable device is reported before anything is downloaded.
+    # Report an unavailable device before downloading anything. This call imports torch.
     resolve_device(config.device, config.dtype)
     model_selector = False
     if "model" not in config.model_fields_set:

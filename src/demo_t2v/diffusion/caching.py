@@ -22,8 +22,10 @@ if TYPE_CHECKING:
 
 CacheName = Literal["deep", "forecast"]
 MIN_FORECAST_INTERVALS: Final = 8
-"""Minimum ratio of denoising steps to cache interval for `forecast`. Features do not change
-linearly over longer stretches of the noise schedule.
+"""The minimum number of cache intervals that a run must span to use the `forecast` mode.
+
+With fewer intervals, each interval covers too much of the noise schedule for linear extrapolation
+to be accurate.
 """
 
 
@@ -71,7 +73,7 @@ class CacheConfig:
 
 
 class PassCache:
-    """Feature cache for a single UNet forward pass that recurs at every denoising step."""
+    """Caches the features of one of the UNet forward passes that repeat at every step."""
 
     def __init__(self, config: CacheConfig) -> None:
         self._interval = config.interval
@@ -110,14 +112,15 @@ class StepCache:
     """Cached features for all forward passes of one pipeline call.
 
     A step can run the UNet several times: once per window of a long video, and again without the
-    motion branch. Each pass has a separate cache. A pass that did not occur in the previous step,
-    for example when guidance turns on or off, runs the full model.
+    motion branch. Each pass has a separate cache. If a pass has no counterpart in the previous
+    step, for example because guidance has just turned on or off, there are no cached features and
+    the full model runs.
     """
 
     def __init__(self, config: CacheConfig) -> None:
         self._config = config
         self._step = -1
-        # Keyed by (index among the passes with the same key, key).
+        # Keyed by (n, key), where n counts the earlier passes in the step with the same key.
         self._passes: dict[tuple[int, Hashable], PassCache] = {}
         self._previous: dict[tuple[int, Hashable], PassCache] = {}
 

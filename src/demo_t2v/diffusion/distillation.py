@@ -1,11 +1,12 @@
 """Distillation of a guided teacher into a few-step student that needs no guidance.
 
-The student takes N steps at its scheduler's timesteps t_1 > ... > t_N. Given latents x at t_i, it
-learns to predict the clean latents for which one DDIM step to t_{i+1} matches the teacher's
-solution of the probability flow ODE. This is single-stage progressive distillation (arXiv
-2202.00512, sec. 3) with a guided teacher (arXiv 2210.03142). Teacher and student start from the
-same x, so the target is a deterministic function of the input and the squared error does not
-average over different videos.
+The student takes N steps at its scheduler's timesteps t_1 > ... > t_N. Given latents x at t_i, the
+teacher solves the probability flow ODE from t_i to t_{i+1}. The student learns to predict clean
+latents such that a single DDIM step from x reaches the teacher's solution. This is single-stage
+progressive distillation (arXiv 2202.00512, sec. 3) with a guided teacher (arXiv 2210.03142).
+The teacher and the student start from the same x, so the target is a deterministic function of the
+input. Minimizing the squared error therefore does not push the student toward an average of
+different videos.
 
 Notation: a = sqrt(alpha_bar) and s = sqrt(1 - alpha_bar) at a given timestep.
 """
@@ -29,8 +30,8 @@ def make_student_scheduler(
     """Create a DDIM scheduler (arXiv 2010.02502) on a truncated copy of the noise schedule.
 
     Latents at the highest timesteps are pure noise, so a step there would be wasted. The scheduler
-    keeps the lowest `highest_noise_level` fraction of the timesteps in `config`, rounded down to a
-    multiple of `steps`.
+    keeps only the timesteps up to `highest_noise_level`, given as a fraction of the schedule in
+    `config`. The number of timesteps kept is rounded down to a multiple of `steps`.
 
     Raises:
         ValueError: If the truncated schedule cannot be expressed as a diffusers beta schedule.
@@ -86,7 +87,8 @@ def compute_distillation_target(
 def distillation_loss(clean: Tensor, target: Tensor, alpha_bar: Tensor) -> Tensor:
     """Compute the mean squared error of the clean latents, weighted by 1 / s^2 = SNR + 1.
 
-    This equals the mean squared error of the velocity (arXiv 2202.00512, sec. 4).
+    The weighted loss equals the mean squared error of the predicted velocity (arXiv 2202.00512,
+    sec. 4).
     """
     return (clean.float() - target).square().mean() / (1 - alpha_bar)
 

@@ -79,7 +79,7 @@ _UNIT_SCALE: Final = GuidanceScale(1.0)
 
 
 class Condition(NamedTuple):
-    """Selects the prompt (True) or the negative prompt (False) for each text encoder."""
+    """Specifies whether each text encoder gets the prompt (True) or the negative prompt (False)."""
 
     content: bool
     motion: bool
@@ -105,14 +105,15 @@ class ContentMotionGuidance:
     only two predictions.
 
     Bypass guidance adds s_b [eps(c, m) - eps(c, m) without the motion branch]. As in spatiotemporal
-    skip guidance (arXiv 2411.18664), the weak model is the same model with some layers skipped.
+    skip guidance (arXiv 2411.18664), this term steers away from a weaker prediction, which is
+    obtained by skipping some of the model's layers.
 
     Args:
         content: The content guidance scale s_c.
         motion: The motion guidance scale s_m.
         bypass: The bypass guidance scale s_b.
-        first: The prompt that is applied in the first bracket. `"motion"` swaps the roles of the
-            two prompts in the formula.
+        first: The prompt whose guidance term comes first in the formula. `"motion"` swaps the roles
+            of the two prompts in the formula.
     """
 
     content: GuidanceScale = _UNIT_SCALE
@@ -152,8 +153,8 @@ class ContentMotionGuidance:
     ) -> Tensor:
         """Compute the guided prediction (B, C, F, H, W) at a noise level in [0, 1].
 
-        `predict` is called once and must return one prediction per condition. Predictions that
-        would cancel out in the sum are skipped.
+        `predict` is called once and must return one prediction per condition. Conditions whose
+        terms cancel out in the guidance formula are not evaluated.
         """
         content = self.content.value_at(noise_level, neutral=1.0)
         motion = self.motion.value_at(noise_level, neutral=1.0)
@@ -173,13 +174,13 @@ class ContentMotionGuidance:
 
     @property
     def _intermediate_condition(self) -> Condition:
-        """The intermediate condition: (c, nm), or (nc, m) if `first` is "motion"."""
+        """The condition with one negative prompt: (c, nm), or (nc, m) if `first` is "motion"."""
         return Condition(self.first == "content", self.first == "motion")
 
     def _required_conditions(
         self, negatives: bool, one_prompt: bool, bypass: bool
     ) -> list[Condition]:
-        """List the required conditions in the order in which they appear in the sum."""
+        """List the required conditions in the order of their terms in the guidance formula."""
         needed = {
             NEGATIVES: negatives,
             self._intermediate_condition: one_prompt,

@@ -1,4 +1,4 @@
-"""A denoiser that runs the UNet with guidance on the prompt embeddings of one pipeline call."""
+"""A denoiser that combines the UNet, the prompt embeddings and the guidance settings."""
 
 from __future__ import annotations
 

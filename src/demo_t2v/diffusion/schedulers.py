@@ -48,7 +48,10 @@ _CONFIG_OVERRIDES: Final[dict[str, Any]] = {
     "final_sigmas_type": "zero",
     "lower_order_final": True,
 }
-"""Overrides that `make_scheduler` applies if the class or the saved config has the option."""
+"""Config overrides for `make_scheduler`.
+
+Each override applies only if the scheduler class or the saved config has that option.
+"""
 _NOISE_PROCESS_KEYS: Final = (
     "prediction_type",
     "num_train_timesteps",
@@ -64,9 +67,9 @@ class ModelScopeDDIMScheduler(DDIMScheduler, SchedulerMixin):
     """DDIM with the timestep spacing of ModelScopeT2V and DEMO (arXiv 2308.06571, 2410.24219).
 
     With `stride = num_train_timesteps // num_inference_steps`, the timesteps are 1, 1 + stride, ...
-    up to `num_train_timesteps`, in descending order. If the division has a remainder, there are
-    more timesteps than requested, and they start higher than in diffusers. For example, 30 steps
-    yield 31 timesteps starting at 991.
+    up to `num_train_timesteps`, in descending order. If the number of steps does not divide
+    `num_train_timesteps` evenly, there are more timesteps than requested, and the first timestep is
+    higher than in diffusers. For example, 30 steps yield 31 timesteps starting at 991.
     """
 
     def set_timesteps(
@@ -86,8 +89,9 @@ class ModelScopeDDIMScheduler(DDIMScheduler, SchedulerMixin):
 class TrailingFlowMatchEulerScheduler(FlowMatchEulerDiscreteScheduler):
     """An Euler scheduler with Wan's noise levels: 1, (N - 1) / N, ..., 1 / N before shifting.
 
-    diffusers spaces the N levels from 1 to almost 0. With 4 steps and a shift of 5, that gives the
-    timesteps 1000, 910, 717 and 24, whereas few-step LoRAs expect 1000, 937.5, 833.3 and 625.
+    The diffusers scheduler instead spaces its N noise levels evenly from 1 to almost 0. With 4
+    steps and a shift of 5, that spacing gives the timesteps 1000, 910, 717 and 24, whereas few-step
+    LoRAs expect 1000, 937.5, 833.3 and 625.
     """
 
     def set_timesteps(
@@ -197,8 +201,8 @@ def get_noise_process_config(scheduler: Any) -> dict[str, Any]:
 def check_scheduler(scheduler: Any, noise: Mapping[str, Any] | None = None) -> None:
     """Raise ValueError if the scheduler uses the wrong noise process or would clip the latents.
 
-    `noise` is the model's process, from `get_noise_process_config`. If `noise` is None, any
-    variance-preserving process is accepted.
+    `noise` describes the noise process that the model was trained with, as returned by
+    `get_noise_process_config`. If `noise` is None, any variance-preserving process is accepted.
     """
     name, config = type(scheduler).__name__, scheduler.config
     prediction_type = config.get("prediction_type")
@@ -267,10 +271,11 @@ def set_timesteps(
 
 
 def _make_ddim_timesteps(steps: int, count: int) -> torch.Tensor:
-    """Return `steps` descending DDIM timesteps, `count // steps` apart, ending at stride - 1.
+    """Return `steps` descending DDIM timesteps, with a stride of `count // steps`.
 
-    DDIM in diffusers always steps by this stride. If the division has a remainder, the default
-    trailing timesteps are more than one stride apart, which leaves residual noise.
+    The last timestep is `stride - 1`. DDIM in diffusers always advances by exactly one stride. If
+    `steps` does not divide `count` evenly, the default trailing timesteps can be more than one
+    stride apart, which leaves residual noise in the video.
 
     Raises:
         ValueError: If the first timestep would be too far from pure noise.

@@ -7,11 +7,11 @@ FreeNoise (arXiv 2310.15169) generates F > N frames with an N-frame model, using
 - Window-based attention fusion computes temporal attention in windows of N frames with stride S,
   and averages the outputs for each frame with weights that peak at the window center.
 
-This module applies the same weights to the model's predictions instead of its attention outputs, as
-in MultiDiffusion (arXiv 2302.08113) and Gen-L-Video (arXiv 2305.18264). Every layer therefore sees
-exactly N frames, including the temporal convolutions, the group norms and the frame index
-embedding, which restarts at 0 in each window. Activation memory does not depend on F, and each
-additional window costs one more forward pass.
+This module uses FreeNoise's window weights, but averages the model's predictions instead of its
+attention outputs, as in MultiDiffusion (arXiv 2302.08113) and Gen-L-Video (arXiv 2305.18264). Every
+layer therefore sees exactly N frames, including the temporal convolutions, the group norms and the
+frame index embedding, which restarts at 0 in each window. Activation memory does not depend on F,
+and each additional window costs one more forward pass.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ def split_windows(
     """Split a video into windows of `window_frames` frames, `window_stride` frames apart.
 
     The stride defaults to half a window. The last window is aligned with the end of the video, so
-    it may overlap more. A video of at most `window_frames` frames forms a single window.
+    it may overlap the previous window more than the others do. A video of at most `window_frames`
+    frames forms a single window.
 
     Raises:
         ValueError: If `window_frames` is less than 1, or the stride is not in [1, window_frames].

@@ -22,7 +22,7 @@ from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.model import ModelInfo
 
 _SPEED_FACTORS: Final = {"": 1.0, "slowly": 0.5, "quickly": 2.0}
-"""Speed of each adverb in the training clips of `tiny` and `toys`, relative to no adverb."""
+"""The factor by which each adverb scales the speed in the training clips of `tiny` and `toys`."""
 _MAX_PIXELS_PER_FRAME: Final = 8
 _SPEED_PHRASE: Final = re.compile(
     r"\s*\b(very )?(slowly|quickly|fast|rapidly|gently|in slow motion)\b", re.IGNORECASE
@@ -53,9 +53,10 @@ def warn_about_size(model: ModelInfo, config: ResolvedConfig) -> None:
 def convert_speed_to_adverb(
     jobs: Sequence[Job], model: ModelInfo, config: ResolvedConfig
 ) -> Sequence[Job]:
-    """Turn `speed` into "slowly" or "quickly" for built-in models without a speed calibration.
+    """Express each job's `speed` by adding "slowly" or "quickly" to its prompt.
 
-    Jobs for any other model are returned unchanged.
+    This conversion applies only to built-in models that have no speed calibration. For all other
+    models, the jobs are returned unchanged.
 
     Raises:
         SpeedError: If the speed is malformed, or a job has no action that travels across the frame.

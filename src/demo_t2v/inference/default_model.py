@@ -1,7 +1,7 @@
 """Choose a built-in model for a prompt, and find the closest prompt that the model supports.
 
-Both decisions apply only when the user does not specify a model. They depend only on the text and
-do not import torch. `inference.routing` applies them to the jobs of a command.
+These functions are used only when the user does not specify a model. They work on the prompt text
+alone and do not import torch. `inference.routing` applies them to each generation job.
 """
 
 from __future__ import annotations
@@ -57,13 +57,15 @@ def choose_model(
 ) -> ModelChoice:
     """Choose the built-in model for a prompt.
 
-    If `config` has a LoRA or motion token, its base model is used. Without either, the choice
-    depends on the prompt's subject. If both models support the subject, the default model is used
-    unless only `sprites` supports the requested motion or option.
+    If `config` sets a LoRA or motion token, the model that it was trained on is chosen. Otherwise,
+    the choice depends on the prompt's subject. If the default model and `sprites` both know the
+    subject, the default model is chosen, unless only `sprites` supports the requested motion or
+    option.
 
     Args:
         prompt: The content prompt.
-        motion: A motion prompt or timeline, or a sequence of them that one model must all support.
+        motion: A motion prompt or timeline, or a sequence of them. The chosen model must support
+            every item in a sequence.
         config: The generation settings. The `model` field is ignored.
 
     Returns:
@@ -102,8 +104,8 @@ def choose_model(
 def choose_base_model(config: InferenceConfig) -> ModelChoice | None:
     """Return the base model of the LoRA or motion token in `config`, or None if there is neither.
 
-    If the base is not a built-in model, the default model is returned, and loading the file will
-    report the mismatch.
+    If the base model is not built in, the default model is returned. The mismatch is reported
+    later, when the LoRA or motion token is loaded.
     """
     if config.loras:
         source = config.loras[0].source
@@ -159,7 +161,7 @@ def substitute_prompt(
 
 
 def get_built_in_model_option(name: str) -> str:
-    """Return the `model` option that selects a built-in model even if a local folder shadows it."""
+    """Return a `model` value that selects the built-in model `name`, not a same-named folder."""
     return name if built_in_folder(name) else str(BUILT_IN[name])
 
 

@@ -1,8 +1,8 @@
 """Grids that combine every content prompt with every motion prompt.
 
-DEMO (arXiv 2410.24219) encodes content and motion separately, so the motion of one prompt can be
-combined with the content of another. Each column of a grid has one content prompt and one seed, and
-each row has one motion prompt or timeline.
+DEMO (arXiv 2410.24219) encodes content and motion separately, so the motion described by one prompt
+can be combined with the content described by another. Each column of a grid has one content prompt
+and one seed, and each row has one motion prompt or timeline.
 """
 
 from __future__ import annotations
@@ -78,9 +78,9 @@ class Grid:
 def read_grid(contents: Sequence[str], motions: Sequence[str]) -> Grid:
     """Build a grid from two lists, each holding either prompts or the path of one prompt file.
 
-    Files are read with `read_prompts`. The rows use a file's `motion` column, falling back to
-    `prompt` for empty cells. Raises UserError if a prompt or file is invalid, or the grid is too
-    large.
+    Files are read with `read_prompts`. In a file of motion prompts, the `motion` column is used, or
+    the `prompt` column if the `motion` cell is empty. Raises UserError if a prompt or file is
+    invalid, or the grid is too large.
     """
     columns = [row.without_motion for row in _read_rows(contents, "content")]
     rows = [(name, motion[-1]) for name, *motion in _read_rows(motions, "motion")]
@@ -112,7 +112,7 @@ def _read_rows(values: Sequence[str], option: str) -> list[PromptRow]:
 
 
 def get_sheet_path(folder: OutputFolder, jobs: Sequence[Job]) -> Path:
-    """Return the contact sheet's path, which includes the seed if the video file names do."""
+    """Return the contact sheet's path, adding a seed suffix if the video file names have one."""
     video_format, seed_suffix = folder.settings["format"], f"-seed-{folder.settings.get('seed')}"
     has_seed = folder.file(jobs[0]).name.removesuffix(f".{video_format}").endswith(seed_suffix)
     name = SHEET + seed_suffix * has_seed

@@ -32,9 +32,10 @@ def attach_image_metadata(
 ) -> Sequence[Job]:
     """Return the jobs with their image hashes and video sizes filled in.
 
-    Each video keeps the aspect ratio of its image and has about as many pixels as the size in
-    `complete`, unless `config` sets the height or width explicitly. Cropping is logged. Raises
-    ConfigError if an image cannot be read, or if the model requires an image and a job has none.
+    Each video keeps the aspect ratio of its input image and has roughly the same area as the
+    resolution in the resolved config `complete`, unless `config` sets the height or width
+    explicitly. A warning is logged if an image has to be cropped. Raises ConfigError if an image
+    cannot be read, or if the model requires an image and a job has none.
     """
     if not model.accepts_image:
         if any(job.image for job in jobs):

@@ -44,8 +44,8 @@ class Job:
     Attributes:
         id: The ID of the prompt, used as the prefix of the file name.
         prompt: The content prompt as the user typed it.
-        repeat: The zero-based index of this sample among the samples for the same prompt.
-        seed: The seed of this sample.
+        repeat: The zero-based index of this video among those generated from the same prompt.
+        seed: The seed of this video.
         motion: The motion prompt or timeline as one string, or None to use `prompt`.
         negative_prompt: The negative prompt, or None for the model's default.
         row_seed: The seed given in the prompt file, from which `seed` was derived.
@@ -89,7 +89,7 @@ class Job:
 
     @property
     def text_inputs(self) -> Texts:
-        """The fields that determine the input of the text encoders."""
+        """The prompt, motion prompt, negative prompt and speed that determine the text inputs."""
         job = self.effective
         return job.prompt, job.motion, job.negative_prompt, job.speed
 
@@ -122,7 +122,7 @@ class Failure:
 
     @property
     def entry(self) -> dict[str, Any]:
-        """The job's fields plus a single-line `reason`."""
+        """The job's fields, plus a `reason` field with the error message on one line."""
         reason = " ".join(str(self.error).split()) or type(self.error).__name__
         return {**self.job.entry, "reason": reason}
 
@@ -142,7 +142,7 @@ def split_batches(items: Sequence[Item], size: int) -> list[Sequence[Item]]:
 def batch_by_size(jobs: Sequence[Job], size: int) -> list[Sequence[Job]]:
     """Split jobs into batches of at most `size` jobs that have the same resolution.
 
-    Jobs with an input image are never batched with jobs that have no input image.
+    Image-to-video jobs and text-to-video jobs never share a batch.
     """
     groups = groupby(jobs, lambda job: (job.size, job.image is None))
     return [batch for _, group in groups for batch in split_batches([*group], size)]

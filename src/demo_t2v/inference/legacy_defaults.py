@@ -16,11 +16,11 @@ from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.model_zoo.model import ModelInfo
 
 FLOW_SHIFT = "flow_shift"
-"""The setting whose absence marks a manifest record as written by an older version."""
+"""A manifest record that lacks this setting was written by an older version."""
 
 
 def uses_legacy_defaults(folder: OutputFolder, config: InferenceConfig) -> bool:
-    """Return True if the folder has legacy videos from this model and `flow_shift` is not set."""
+    """Return True if an older version used this model in `folder` and `flow_shift` is unset."""
     if config.flow_shift is not None:
         return False
     return any(

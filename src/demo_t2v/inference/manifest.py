@@ -87,7 +87,7 @@ def _parse_record(line: bytes) -> dict[str, Any] | None:
 def get_record_settings(entry: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a record's settings under their canonical names.
 
-    Options that were added after the video was generated get their default values.
+    Options that did not exist yet when the video was generated are filled in with their defaults.
     """
     settings = entry.get("settings")
     if not isinstance(settings, dict):  # old records mix settings with job fields such as seed

@@ -19,8 +19,9 @@ if TYPE_CHECKING:
 class MixedWorkload(Workload):
     """A workload that runs one `Workload` per model in sequence and combines the results.
 
-    `jobs` and `missing` cover all parts, and `config.model` lists their models. The other inherited
-    fields are copied from the first part.
+    The per-model workloads are stored in `parts`. `jobs` and `missing` combine the jobs of all
+    parts, and `config.model` lists the names of all models. The other inherited fields are copied
+    from the first part.
     """
 
     parts: Sequence[Workload] = ()
@@ -32,7 +33,10 @@ class MixedWorkload(Workload):
         overwrite: bool = False,
         loaded: dict[str, Runner] | None = None,
     ) -> Workload:
-        """Prepare a workload for `(model, job)` pairs, or a plain `Workload` for one model."""
+        """Prepare a workload from `(model, job)` pairs.
+
+        If all jobs use the same model, a plain `Workload` is returned.
+        """
         groups: dict[str, list[Job]] = {}
         for model, job in assignments:
             groups.setdefault(model, []).append(job)
@@ -97,7 +101,10 @@ class _CumulativeObserver:
     observer: Observer
     finished: ProgressCounts
     step_scale: float
-    """Ratio of the first part's step count, which the progress bar uses, to this part's count."""
+    """Steps per video in the first part divided by steps per video in the current part.
+
+    The progress bar is sized for the first part, so step counts are multiplied by this factor.
+    """
 
     def accumulate(self, counts: ProgressCounts) -> ProgressCounts:
         return ProgressCounts(
@@ -120,7 +127,7 @@ class _CumulativeObserver:
 
 
 def _make_scoped_coordinator(coordinator: Coordinator, prefix: str) -> Coordinator:
-    """Return a coordinator for the same processes with a separate key space in their store."""
+    """Return a copy of `coordinator` that adds `prefix` to its keys in the shared store."""
     if coordinator.shared is None:
         return Coordinator()
     from torch.distributed import PrefixStore  # type: ignore[attr-defined]

@@ -1,16 +1,16 @@
-"""Output folders: name the videos and determine which ones are missing.
+"""Name the videos in an output folder and determine which still need to be generated.
 
 An output folder contains videos named `<id>-<slug of prompt>-<repeat>.<format>` and a
 `manifest.jsonl`, to which one record is appended per finished video.
 
 A video is finished if its file matches the hash in its latest record, and the record has the
-requested prompt, seed, model and settings. Finished videos are skipped. Corrupt files are
-regenerated, as are files without a record, which a crash can leave behind.
+requested prompt, seed, model and settings. Finished videos are skipped. A video is regenerated if
+its file is corrupt or has no record, which can happen after a crash.
 
-If a name is taken by a video with a different seed, the new name includes the seed. If the existing
-video has a different prompt (`a frog` and `A frog!` have the same slug), the new name includes a
-hash. If the existing video was generated with a different model or different settings, an error is
-raised unless `overwrite` is set.
+A new video's file name may already be in use. If the existing video has a different seed, the seed
+is appended to the new name. If the existing video has a different prompt (`a frog` and `A frog!`
+have the same slug), a hash is appended instead. If the existing video was generated with a
+different model or different settings, an error is raised unless `overwrite` is set.
 
 Several commands can write to one folder concurrently. If their file names collide, the first video
 to finish keeps the name, and later videos get their seed or a hash appended.
@@ -101,7 +101,7 @@ class OutputFolder:
     names: dict[Job, str] = field(default_factory=dict)
     """File names of the jobs that do not use their default name."""
     new: dict[Job, bool] = field(default_factory=dict)
-    """Maps each job with no recorded video to whether a file with the job's name already exists."""
+    """For each job that has no recorded video, True if its file name is already taken."""
 
     def with_settings(self, **settings: Any) -> Self:
         """Return a view of the same folder with these settings changed."""
@@ -133,7 +133,7 @@ class OutputFolder:
         """
         missing: list[Job] = []
         taken: dict[str, Job] = {}
-        files = self._files()  # listed first, since other commands may finish videos meanwhile
+        files = self._files()  # list before reading the manifest, as other runs may add videos
         self._fetch_manifest()
         with open_manifest(self.path) as manifest:
             for job in dict.fromkeys(jobs):
@@ -158,7 +158,8 @@ class OutputFolder:
     ) -> None:
         """Warn if prompts have moved to different rows since their videos were generated.
 
-        A prompt without an id uses its row number as the id, and the seed depends on the id.
+        A prompt without an ID uses its row number as the ID. Because the seed is derived from the
+        ID, moving such a prompt changes its seed.
         """
         numbered = {(job.prompt, job.repeat) for job in missing if job.id.isdecimal()}
         if not numbered:
@@ -182,8 +183,9 @@ class OutputFolder:
     def _list_candidate_names(self, job: Job) -> tuple[str, str, str, str, str]:
         """Return the candidate file names for a job.
 
-        The first candidate is the default name. The others append, in order: the seed, a hash of
-        the ID and prompt, both of these, and a hash of everything that affects the video.
+        The first candidate is the default name. The other four add a suffix: (1) the seed, (2) a
+        hash of the ID and prompt, (3) both that hash and the seed, or (4) a hash of everything that
+        affects the video.
         """
         stem, extension = _make_stem(job), _get_extension(self.settings["format"])
         hashed = f"{stem}-{short_hash(f'{job.id}/{job.prompt}')[:8]}"
@@ -353,7 +355,7 @@ class OutputFolder:
         device: str,
         audio: Audio | None = None,
     ) -> dict[str, Any]:
-        """Write only the video, and return the record to append to the manifest.
+        """Write a video and return its manifest record, without adding it to the manifest.
 
         If another command has taken the job's file name since `missing` was called, the video gets
         a different name, which is stored in `names`.
@@ -387,7 +389,7 @@ class OutputFolder:
         """Move a complete video to its final name, and return the path and hash."""
         file, sha256 = self.file(job), digest(partial)
         had_file = self.new.pop(job, None)
-        if had_file:  # left by a killed command, unless its record has appeared since
+        if had_file:  # a file that still has no record was left behind by a killed run
             had_file = self._read_record(file) is None
         if had_file is False:
             _, with_seed, _, with_both, unique = self._list_candidate_names(job)
@@ -415,8 +417,9 @@ class OutputFolder:
     def _get_hash_if_same_video(self, job: Job, file: Path, sha256: str) -> str:
         """Return the hash of `file` if another process wrote it for the same job, otherwise "".
 
-        The record may appear shortly after the file. A killed process leaves no record, in which
-        case the contents are compared.
+        The other process writes the manifest record after the file, so this method waits briefly
+        for the record. If no record appears, as when that process was killed, the file's hash is
+        compared with `sha256` instead.
         """
         entry = None
         with suppress(FileNotFoundError):
@@ -446,7 +449,10 @@ class OutputFolder:
         append_line(self.path / MANIFEST, line)
 
     def finish(self) -> None:
-        """Ensure that the manifest is stored with the videos. Raises OSError if writing fails."""
+        """Do nothing for a local folder. Remote folders override this to upload the manifest.
+
+        Raises OSError if the upload fails.
+        """
 
 
 def _collect_conditioning(entry: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
@@ -467,6 +473,9 @@ def _has_seed(entry: Mapping[str, Any], job: Job) -> bool:
 
 
 def _has_same_hash(key: str, requested: Mapping[str, Any], made: Mapping[str, Any]) -> bool:
-    """Return True if two names, such as `mine` and `mine/`, refer to the same model or LoRA."""
+    """Return True if the requested and recorded model or LoRA have the same hash.
+
+    The names may still differ, as with `mine` and `mine/`.
+    """
     known = requested.get(f"{key}_hash")
     return bool(known) and made.get(f"{key}_hash") == known

@@ -1,4 +1,4 @@
-"""Adapt the runner's calls to the pipeline type: DEMO, or diffusers with motion prompts."""
+"""Helpers that let the runner call DEMO pipelines and diffusers pipelines in the same way."""
 
 from __future__ import annotations
 
@@ -47,8 +47,8 @@ def configure_pipeline(pipeline: Any, config: ResolvedConfig) -> None:
 
 
 def set_sampler(pipeline: Any, config: InferenceConfig) -> None:
-    """Set the configured scheduler and cache. By default, the model's scheduler is kept."""
-    if get_spec_for_pipeline(pipeline).flow_matching:  # the config has no cache here
+    """Apply the scheduler and cache options. If no scheduler is set, keep the current one."""
+    if get_spec_for_pipeline(pipeline).flow_matching:  # these models do not support caching
         if config.scheduler is not None:
             pipeline.scheduler = make_flow_scheduler(
                 config.scheduler, pipeline.scheduler, config.timestep_spacing
@@ -76,7 +76,11 @@ def check_steps(pipeline: Any, config: ResolvedConfig) -> None:
 
 
 def _warn_about_lora_schedule(pipeline: Any, config: ResolvedConfig) -> None:
-    """Warn if the noise schedule does not suit a few-step LoRA or skips a LoRA's expert."""
+    """Warn if the noise schedule is a poor match for the loaded LoRAs.
+
+    A few-step LoRA expects specific noise levels, and a LoRA for the low-noise expert has no effect
+    if the schedule never reaches that expert.
+    """
     steps = config.num_inference_steps
     is_linspace = type(pipeline.scheduler) is FlowMatchEulerDiscreteScheduler
     if is_linspace and config.scheduler is None and steps <= _MAX_DISTILLED_STEPS:
@@ -149,7 +153,8 @@ def get_audio(pipeline: Any, output: Any) -> list[Audio]:
 def decode(pipeline: Any, output: Any, chunk: int) -> Iterator[NDArray[np.float32]]:
     """Yield the frames (H, W, 3) in [0, 1] of all videos in a pipeline output, in order.
 
-    DEMO latents are decoded `chunk` frames at a time. Other pipelines return decoded frames.
+    DEMO latents are decoded `chunk` frames at a time. The output of any other pipeline is already
+    decoded, so its frames are yielded unchanged.
     """
     if not get_spec_for_pipeline(pipeline).decodes_in_chunks:
         for video in output:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from demo_t2v.pipeline import DemoPipeline
 
 PromptEmbeds = tuple["TextEmbeddings", "TextEmbeddings | None"]
-"""A prompt's `prompt_embeds` and `negative_prompt_embeds`, one row each."""
+"""The `prompt_embeds` and `negative_prompt_embeds` of one prompt, each with a batch size of 1."""
 
 
 def encode_prompts(

@@ -41,7 +41,7 @@ _INVISIBLE: Final = re.compile("[\0\x1a\xad\u200b\u2060\ufeff]")
 _FOREIGN_OPTIONS: Final = re.compile(
     r"(?<=\s)--[a-z][a-z_-]*(?=[ =]\S|$)|\|\s*(seed\W*)?-?\d+\s*(?=\||$)"
 )
-"""Matches per-line options of other tools, such as `--d 42` or a seed after `|`."""
+"""Matches options that other tools allow in a prompt line, such as `--d 42` or a seed after `|`."""
 _log = logging.getLogger(__name__)
 
 
@@ -54,8 +54,8 @@ def read_prompts(file: Path) -> list[PromptRow]:
 
     `motion` holds a motion prompt or a timeline in any `conditioning.motion_text` syntax.
     `seed`, `negative_prompt` and `image` apply to all videos of their row, and `image` paths are
-    relative to the file's folder. A missing ID defaults to the row number, counting from 1 below
-    the header. Duplicate IDs get a numeric suffix and trigger a warning.
+    relative to the file's folder. A missing ID defaults to the row number, where the first row
+    after the header is row 1. Duplicate IDs get a numeric suffix and trigger a warning.
 
     Args:
         file: The path of the file, or `-` for standard input.
@@ -100,7 +100,7 @@ def read_prompt_records(file: Path, warn_unused: bool = True) -> list[tuple[Prom
 
 
 def _warn_about_foreign_options(prompts: Sequence[tuple[str, str]]) -> None:
-    """Warn if any of the (location, prompt) pairs contains options meant for another tool."""
+    """Warn if any prompt contains options for another tool. Accepts (location, prompt) pairs."""
     found = [(where, match) for where, text in prompts if (match := _FOREIGN_OPTIONS.search(text))]
     if found and rank() == 0:
         where, match = found[0]

@@ -1,4 +1,4 @@
-"""Assign each job of a command to a built-in model when the user does not specify a model.
+"""Assign a built-in model to each generation job when the user has not specified a model.
 
 `inference.default_model` chooses the model for a single prompt. This module also takes existing
 videos in the output folder into account, groups the jobs by model, and logs the choices to stderr.
@@ -84,8 +84,9 @@ def route_jobs(
 ) -> list[Route]:
     """Choose the model and prompts of each job, given the `records` of the output manifest.
 
-    A prompt that is already in the manifest uses the recorded model. A video that is already in the
-    manifest also uses exactly the recorded prompts, so that an interrupted run resumes unchanged.
+    If a job's prompt is already in the manifest, the job uses the model recorded there. If the
+    job's video is in the manifest too, the job also reuses the recorded substitute prompts, so that
+    an interrupted run resumes with the same inputs.
     """
     records = [record for record in records if str(record.get("model")) in _BUILT_IN_NAMES]
     by_video = {_make_video_key(record): record for record in records}
@@ -178,5 +179,5 @@ def _get_recorded_model(record: Mapping[str, Any]) -> ModelChoice:
 
 
 def _make_video_key(record: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return the fields that identify a video, regardless of its model and substitute prompts."""
+    """Return a key that identifies a video, ignoring its model and substitute prompts."""
     return tuple(str(record.get(key)) for key in ("id", "prompt", "repeat", "seed", "motion"))

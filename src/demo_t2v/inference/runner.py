@@ -78,7 +78,7 @@ class StepState:
     number: int
     """The step number, starting at 1."""
     total: int
-    """The number of scheduler steps, which can exceed the requested number."""
+    """The total number of scheduler steps, which can exceed `num_inference_steps`."""
     latents: Tensor
     """The input of the next step, of shape (B, C, F, h, w)."""
     clean: Tensor
@@ -88,9 +88,10 @@ class StepState:
 OnStep = Callable[[StepState], None]
 """Called after each step of a batch. It can raise CancelledError to stop the run."""
 OnProgress = Callable[[int], None]
-"""Called with the number of requested steps completed, summed over the videos in the batch.
+"""Called with the number of newly completed steps, summed over the videos in the batch.
 
-The number is negative when the steps of a failed batch are subtracted from the total.
+Steps are counted so that each video totals `num_inference_steps`. If a batch fails, the callback
+receives a negative number that cancels the progress reported for that batch.
 """
 
 
@@ -126,7 +127,7 @@ class Runner:
     lockstep: bool = False
     """True if all processes must call the model together, which disables retries."""
     pictures: dict[str, str] = field(default_factory=dict)
-    """Local paths of conditioning images, keyed by `Job.image`, for images that were copied."""
+    """Maps `Job.image` to a local copy of the conditioning image, if a copy was made."""
 
     def __post_init__(self) -> None:
         self.config = get_model_info(self.pipeline).resolve_config(self.config)
@@ -148,8 +149,8 @@ class Runner:
             model: The model to load.
             config: The generation settings.
             plan: The memory plan. By default, the whole model stays in memory.
-            jobs: The jobs to run. If the plan drops the text encoders, these prompts are encoded
-                first, and the encoders are freed before the denoiser is loaded.
+            jobs: The jobs to run. If the plan unloads the text encoders, the prompts of these jobs
+                are encoded first, and the encoders are freed before the denoiser is loaded.
 
         Returns:
             A runner that is ready to generate.
@@ -360,9 +361,9 @@ class Runner:
     def decode(self, latents: Tensor) -> list[NDArray[np.uint8] | ArithmeticError]:
         """Decode latents (B, C, F, h, w) into uint8 frames (F, H, W, 3) for each video.
 
-        A video with non-finite values is returned as an ArithmeticError. Frames are decoded
-        `decode_chunk_size` at a time, or fewer after an out-of-memory error, and only one chunk is
-        held in floating point.
+        If a video contains non-finite values, its entry in the list is an ArithmeticError. Frames
+        are decoded `decode_chunk_size` at a time, or fewer after an out-of-memory error, and only
+        one chunk is held in floating point.
         """
         size = self.config.decode_chunk_size
         while True:
@@ -388,7 +389,7 @@ class Runner:
     def write(
         self, result: Video | Failure, folder: OutputFolder
     ) -> tuple[Outcome, Mapping[str, Any]]:
-        """Write a video and return its manifest record, or return the record of a failure."""
+        """Write `result` if it is a video, and return the outcome and its record."""
         if isinstance(result, Failure):
             return "failed", result.entry
         return "made", folder.write(
@@ -423,7 +424,7 @@ def is_out_of_memory(error: Exception) -> bool:
 
 
 def can_retry_smaller(error: Exception) -> bool:
-    """Return True if a smaller batch may succeed and the device is still usable."""
+    """Return True if the device is still usable after `error` and a smaller batch may succeed."""
     if not is_out_of_memory(error) and _KERNEL_LAUNCH_ERROR not in str(error):
         return False
     try:  # some errors leave the device unusable
@@ -435,14 +436,14 @@ def can_retry_smaller(error: Exception) -> bool:
 
 
 def _is_fatal(error: Exception) -> bool:
-    """Return True if every later batch would fail as well."""
+    """Return True if `error` should end the run, because later batches would also fail."""
     return as_device_error(error) is not None or (
         isinstance(error, _FATAL) and not can_retry_smaller(error)
     )
 
 
 def _detach_traceback(error: Exception) -> Exception:
-    """Move the traceback into a note, because its frames keep the batch's tensors alive."""
+    """Replace the traceback with a text note, so that it cannot keep the batch's tensors alive."""
     error.add_note("".join(traceback.format_tb(error.__traceback__)).rstrip())
     return error.with_traceback(None)
 

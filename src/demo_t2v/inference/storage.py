@@ -39,8 +39,8 @@ class RemoteFolder(OutputFolder):
 
     Videos are written to `path` and then uploaded. Buckets do not support appending, so the
     manifest is kept in `path` and uploaded in full once a minute and when `finish` is called. For
-    that reason, only one process per command may call `record`. Records written by other commands
-    are preserved.
+    that reason, only one process of a run may call `record`. Each upload preserves the records that
+    other runs have written to the same folder.
     """
 
     url: str = ""
@@ -73,7 +73,7 @@ class RemoteFolder(OutputFolder):
         return f"{self.url}/{file.name}"
 
     def _fetch_manifest(self) -> None:
-        """Merge the remote manifest into the local one, with local-only records last."""
+        """Merge the remote manifest into the local one, placing local-only records last."""
         manifest = self.path / MANIFEST
         self.files.invalidate_cache()  # other commands may have changed the bucket
         # A crash can leave the manifest under its temporary name.

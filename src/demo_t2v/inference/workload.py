@@ -1,7 +1,7 @@
-"""Find the missing videos of a command, generate them, and summarize the result.
+"""Find the requested videos that do not exist yet, generate them, and summarize the result.
 
 The work runs in a single process, on a Ray cluster, or in several processes started by a launcher.
-Launched processes claim batches until none are left.
+With a launcher, each process keeps claiming the next batch until none are left.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ _LOAD_TIME_OPTIONS: Final = (
 
 
 class Observer(Protocol):
-    """A listener for generation events. Its methods are called from two threads."""
+    """A listener for generation events. Its methods may be called from different threads."""
 
     def message(self, line: str) -> None:
         """Show a message to the user. Called on rank 0 only."""
@@ -79,7 +79,7 @@ class Summary:
 
 @dataclass(frozen=True)
 class Workload:
-    """Generates the videos that a command requests from one model, in one or more processes."""
+    """A set of videos to generate with a single model, in one or more processes."""
 
     model: ModelInfo
     config: ResolvedConfig
@@ -350,9 +350,10 @@ def _check_device(config: InferenceConfig) -> None:
 
 
 def check_speed(jobs: Sequence[Job], model: ModelInfo | None = None) -> None:
-    """Raise ConfigError if a speed is given as a distance for a motion that stays in place.
+    """Raise ConfigError if an absolute speed is requested for a motion that stays in place.
 
-    The dataset that `model` was trained on determines which motions stay in place.
+    An absolute speed has the unit `px` or `sides/s`. The dataset that `model` was trained on
+    determines which motions stay in place.
     """
     distances = {
         (job.speed, job.effective.motion or job.effective.prompt)

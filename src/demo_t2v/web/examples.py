@@ -33,13 +33,16 @@ COMPARE_NOTES: Final = {
     "toys": "`toys` also reads the action from the content prompt, so expect two similar videos. "
     "This is not a benchmark of the paper.",
 }
-"""What to expect from the Compare tab, for the models that need an explanation."""
+"""Model-specific notes that tell the user what to expect in the Compare tab."""
 _CHARACTER_MODELS: Final = ("tiny", "toys")
 
 
 @dataclass(frozen=True)
 class Example:
-    """A pre-generated video of a built-in model. Unlisted settings use the model's defaults."""
+    """An example video generated in advance by a built-in model.
+
+    Any setting that is not stored here uses the model's default.
+    """
 
     name: str
     prompt: str
@@ -55,7 +58,7 @@ class Example:
 
     @property
     def tab(self) -> Tab:
-        """The tab that generates this example."""
+        """The web UI tab in which this example can be reproduced."""
         return "decompose" if self.motion_prompt or self.handles else "generate"
 
     def to_request(self, limits: FormSpec) -> GenerationRequest:
@@ -90,8 +93,8 @@ EXAMPLES: Final = (
     ),
 )
 
-# The first prompt is the form's initial value. Its action is distinctive, so that Compare shows a
-# clear difference when the motion branch is off.
+# The first prompt is the form's initial value. It describes a distinctive action so that the
+# Compare tab shows a clear difference when the motion branch is turned off.
 TINY_EXAMPLES: Final = tuple(
     Example(name, prompt, seed, motion, folder=TINY_EXAMPLES_FOLDER)
     for name, prompt, motion, seed in (
@@ -159,7 +162,8 @@ PROMPTS: Final = (
     "clouds roll over a mountain range",
 )
 
-# `sprites` does not always get swinging and spinning right, and standing still is a dull example.
+# Verbs to avoid in random prompts: `sprites` renders swinging and spinning unreliably, and standing
+# still makes a dull example.
 _AVOIDED: Final = {"swings", "spins", "stands"}
 
 

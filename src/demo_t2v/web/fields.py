@@ -102,7 +102,7 @@ class ChoiceField:
 
 @dataclass(frozen=True)
 class ImageField:
-    """A field that holds the path of an uploaded image, which is required if `needed` is True."""
+    """A field that holds the path of an uploaded image. If `needed` is True, it cannot be empty."""
 
     needed: bool
     start: None = None
@@ -125,7 +125,7 @@ class IntervalField:
     start: Interval
 
     def check(self, name: str, value: Any) -> Interval:
-        """Parse the text into the lowest and highest noise level."""
+        """Parse the text into a (low, high) pair of noise levels."""
         key = "guidance_interval"
         try:
             interval: Interval = getattr(load(InferenceConfig, None, (), {key: value or ""}), key)

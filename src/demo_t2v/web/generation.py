@@ -1,4 +1,4 @@
-"""Runs one web UI request and writes its videos, previews and figures."""
+"""Run one web UI request and write its videos, previews and figures."""
 
 from __future__ import annotations
 
@@ -139,8 +139,8 @@ class Generation:
     def _compute_motion_attention(self, step: StepState) -> NDArray[np.float32]:
         """Compute the next step's motion attention (F, h, w) in an extra forward pass without CFG.
 
-        Passing `output_attention` to the pipeline instead would change the video through rounding
-        and would rule out feature caching.
+        The extra pass avoids passing `output_attention` to the pipeline, which would slightly
+        change the video because of rounding differences and is incompatible with feature caching.
         """
         pipeline, maps = self.pipeline, list[Tensor]()
         embeddings, _ = pipeline.encode_prompt(self.request.prompt)

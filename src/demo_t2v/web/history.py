@@ -17,7 +17,7 @@ HISTORY_LENGTH: Final = 24
 
 @dataclass(frozen=True)
 class VideoFiles:
-    """The files of one video. Examples have no GIF."""
+    """The MP4 and GIF files of one video. `gif` is None for the bundled example videos."""
 
     mp4: Path
     gif: Path | None = None

@@ -1,4 +1,4 @@
-"""The Gradio components of the web UI, in reading order."""
+"""The Gradio components of the web UI, in the order in which they appear on the page."""
 
 from __future__ import annotations
 
@@ -269,7 +269,7 @@ def _create_submit_button(text: str) -> gr.Button:
 
 
 def _create_preset_selector(limits: FormSpec) -> gr.Radio:
-    """Create the preset selector, with the preset that matches the initial settings selected."""
+    """Create the preset selector and preselect the preset that matches the initial settings."""
     _, option = inference_options()["preset"]
     fields = limits.fields
     return gr.Radio(
@@ -284,7 +284,10 @@ def _create_preset_selector(limits: FormSpec) -> gr.Radio:
 
 
 def _create_settings(limits: FormSpec, image: gr.Image) -> tuple[dict[str, Any], gr.Button]:
-    """Create the shared settings. Returns their components by name and the "Last seed" button."""
+    """Create the settings controls that all tabs share.
+
+    Returns the components, keyed by option name, and the "Last seed" button.
+    """
     seeds = limits.fields["seed"]
     with gr.Row():
         seed = gr.Number(

@@ -1,4 +1,4 @@
-"""Connects the web UI's components to a generation session."""
+"""Connect the web UI's components to a generation session."""
 
 from __future__ import annotations
 
@@ -175,7 +175,8 @@ class Page:
     def connect_reload_events(self, blocks: gr.Blocks) -> None:
         """Restore the UI after a reload, for example after a lost connection.
 
-        The browser tab stores the form and the visitor key. The server stores all other state.
+        The browser stores the form values and the key that identifies the visitor. The server
+        stores all other state.
         """
         layout = self.layout
         form = [
@@ -241,7 +242,7 @@ class Page:
         return [escape_html(text) or motion, gr.Button(visible=bool(text))]
 
     def _preview_routing(self, prompt: str, motion_prompt: str, selection: str | None) -> str:
-        """Render a preview of the model choice and prompt substitutions for these prompts."""
+        """Render HTML that shows which model and which substitute prompts would be used."""
         limits = self.session.get_model(selection).limits
 
         def render(motion: str) -> str:
@@ -252,7 +253,8 @@ class Page:
             except UserError:  # the user may still be typing
                 return ""
 
-        # The motion prompt applies only while it is visible, so CSS picks one of the two versions.
+        # The motion prompt applies only while its text box is visible. Render the preview both with
+        # and without the motion prompt, and let the style sheet show the matching version.
         without_motion = render("")
         with_motion = render(motion_prompt) if motion_prompt else without_motion
         return (
@@ -366,7 +368,7 @@ class Page:
         return self.load_example(examples[event.target._id], selection)
 
     def _load_form(self, request: GenerationRequest) -> list[Any]:
-        """Fill the form with a request as the user entered it."""
+        """Fill the form with the values that the user originally submitted for `request`."""
         request = request.submitted or request
         limits = self.session.get_model(request.model).limits
         prompt, motion_prompt, *values = limits.to_form_values(request)
@@ -406,8 +408,9 @@ class Page:
                 *(get_example_grid(model.config) if grid in grids else grid),
             ]
 
-        # `change` also fires after a reload or a click in the history, which restore their own
-        # settings. Only `input`, which fires on a click on the selector, resets the settings.
+        # `change` also fires when a page reload or a history entry restores saved settings, which
+        # must not be overwritten. The defaults are therefore loaded on `input`, which fires only
+        # when the user clicks the selector.
         descriptions = [layout.model_note, layout.compare_text]
         layout.model.change(
             show_model,
@@ -509,7 +512,7 @@ class Page:
         )
 
     def _on_submit(self, tab: Tab, key: str) -> list[Any]:
-        """Open the submitted tab and show the request as queued."""
+        """Switch to the tab that the request belongs to, and show the request as queued."""
         self.visitors[key].waits = True
         return [gr.Tabs(selected=tab), *_show_prompts(tab), *self.layout.results.show_queued()]
 

@@ -1,4 +1,4 @@
-"""Bypasses the environment's HTTP proxies for Gradio's requests to its own server."""
+"""Bypass any configured HTTP proxy when Gradio sends requests to its own server."""
 
 from __future__ import annotations
 

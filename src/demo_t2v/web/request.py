@@ -1,4 +1,4 @@
-"""Validates the web UI's form, builds generation requests and formats them as CLI commands."""
+"""Validate the web UI's form, build generation requests and format them as CLI commands."""
 
 from __future__ import annotations
 
@@ -92,7 +92,8 @@ class FormSpec:
     def from_pipeline(cls, pipeline: Any, config: InferenceConfig) -> FormSpec:
         """Build the form for a pipeline, allowing up to twice its default length and resolution.
 
-        Initial values come from `config`. Options that it does not set use the model's defaults.
+        Initial values come from `config`. Options that `config` does not set use the model's
+        defaults.
         """
         model = get_model_info(pipeline)
         defaults, latent, explicit = (
@@ -189,8 +190,8 @@ class FormSpec:
         """Validate the form values and build a request.
 
         Args:
-            tab: The submitted tab. The motion controls apply only to `decompose`, and the number of
-                videos only to `generate`.
+            tab: The tab from which the form was submitted. The motion controls apply only to
+                `decompose`, and the number of videos applies only to `generate`.
             prompt: The prompt. For `grid`, up to `MAX_GRID_SIZE` prompts, one per line.
             motion_prompt: The motion prompt for `decompose`, or one per line for `grid`.
             *others: The values of `fields`, in order.
@@ -249,7 +250,7 @@ class FormSpec:
 
 
 def _get_supported_tabs(model: ModelInfo) -> Collection[Tab]:
-    """Return the tabs that a model supports. Some require motion prompts or a motion branch."""
+    """Return the tabs available for a model. Some tabs need motion prompts or a motion branch."""
     if not model.has_motion:
         return TABS[:1]
     return (
@@ -314,7 +315,7 @@ class GenerationRequest:
 
     @property
     def grid(self) -> Grid | None:
-        """The grid of a Grid tab request, with the same prompt ids as in `demo-t2v grid`."""
+        """The requested grid, or None outside the Grid tab. Prompt IDs match `demo-t2v grid`."""
         if self.tab != "grid":
             return None
         columns, rows = (
@@ -330,7 +331,7 @@ class GenerationRequest:
 
     @property
     def strengths(self) -> list[float]:
-        """The motion strengths to generate: two for the Compare tab and one for other tabs."""
+        """The motion strengths to use: 0 and 1 in the Compare tab, and a single value elsewhere."""
         return [0.0, 1.0] if self.tab == "compare" else [self.options.get("motion_strength", 1.0)]
 
     def config(self, base: InferenceConfig, strength: float) -> InferenceConfig:
@@ -379,7 +380,10 @@ class GenerationRequest:
 
 
 def _escape_prompt(prompt: str) -> str:
-    """Add a leading space if the prompt looks like a flag, key or file. The CLI strips it."""
+    """Add a leading space if the CLI could mistake the prompt for a flag, config key or file.
+
+    The CLI strips the space before using the prompt.
+    """
     return f" {prompt}" if _AMBIGUOUS.match(prompt) else prompt
 
 
@@ -428,7 +432,8 @@ def _read_lines(name: str, text: Any, motion_words: Collection[str] | None = Non
 def _read_text(name: str, text: Any, motion_words: Collection[str] | None = None) -> str:
     """Normalize whitespace and reject overlong text, control characters and unknown tags.
 
-    `motion_words` is None for a content prompt, which is also joined into a single line.
+    For a content prompt, pass `motion_words=None`. The lines of a content prompt are joined into a
+    single line, whereas a motion prompt keeps its line breaks.
     """
     lines = [" ".join(line.split()) for line in str(text or "").splitlines()]
     separator, max_length = (

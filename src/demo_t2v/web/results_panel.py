@@ -98,7 +98,7 @@ class ResultsPanel:
 
     @property
     def outputs(self) -> list[gr.blocks.Block]:
-        """The components that all other methods update, in order."""
+        """All components of the panel, in the order in which the `show_*` methods update them."""
         videos = [output for video in self.videos for output in video.outputs]
         return [*self.status_outputs, *videos, self.picture, self.command]
 
@@ -160,8 +160,8 @@ class ResultsPanel:
     def show_queue_full(self, status: str) -> Updates:
         """Show that the queue was full.
 
-        Gradio reports a full queue and a canceled request as the same failure, so the current
-        `status` HTML is used to distinguish them.
+        Gradio reports a full queue and a canceled request as the same failure, so this method shows
+        the error only if the current `status` HTML still says that the request is queued.
         """
         if _QUEUED not in status:
             return [gr.skip()] * len(self.outputs)

@@ -1,8 +1,8 @@
-"""Adapts requests to the built-in models offered by the model selector.
+"""Adapt requests to the built-in models offered by the model selector.
 
 Model choice and prompt substitution follow the same rules as the CLI (`inference.default_model`).
-The adapted request contains the model and prompts that are actually used, so its command line
-reproduces the video.
+The adapted request contains the model and prompts that are actually used, so the CLI command built
+from that request reproduces the video.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from demo_t2v.web.fields import RequestError
 from demo_t2v.web.request import FormSpec, GenerationRequest
 
 AUTO: Final = "auto"
-"""The selector entry that picks a model for each prompt."""
+"""The entry in the model selector that chooses a model automatically for each prompt."""
 SELECTABLE_MODELS: Final = tuple(MODEL_NOTES)
 
 
@@ -36,7 +36,7 @@ def route_request(
         limits: The form limits of each selectable model.
 
     Returns:
-        The request to generate. Its `notes` explain every change.
+        The adapted request, whose `notes` explain each change to the user.
 
     Raises:
         RequestError: If a setting is invalid for the automatically chosen model.
@@ -96,7 +96,7 @@ def _transfer_settings(
 def _substitute_grid(
     request: GenerationRequest, model: str, config: InferenceConfig
 ) -> tuple[str, str, Sequence[str]]:
-    """Return a grid's content prompts and motion prompts after substitution, and the notes."""
+    """Return a grid's substituted content and motion prompts, plus notes on the changes."""
     prompts, motions = request.prompt.splitlines(), request.motion_prompt.splitlines()
     columns = [substitute_prompt(model, prompt, motions[0], config).prompt for prompt in prompts]
     rows, notes = [], []
@@ -104,7 +104,7 @@ def _substitute_grid(
         substitutes = [
             substitute_prompt(model, column, motion, config).motion for column in columns
         ]
-        # All columns share the row, so keep the motion if any column's subject can perform it.
+        # A row uses one motion for all columns, so keep the motion if any subject can perform it.
         row = motion if motion in substitutes else substitutes[0] or motion
         rows.append(row)
         notes += [

@@ -1,4 +1,4 @@
-"""Runs the web UI's server until it receives SIGINT or SIGTERM."""
+"""Run the web UI's server until it receives SIGINT or SIGTERM."""
 
 from __future__ import annotations
 
@@ -63,7 +63,10 @@ def open_session(
 
 
 def _load_model(config: InferenceConfig) -> ServedModel:
-    """Load a model with its default scheduler and no feature cache. Each request sets both."""
+    """Load a model with its default scheduler and no feature cache.
+
+    The scheduler and the cache are configured later, separately for each request.
+    """
     model = resolve_for_config(config)
     runner = Runner.load(model, config.model_copy(update={"scheduler": None, "cache": None}))
     return ServedModel.from_pipeline(runner.pipeline, config)

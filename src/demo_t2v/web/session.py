@@ -1,4 +1,4 @@
-"""Holds the loaded models and runs one generation at a time for all visitors."""
+"""The session that holds the loaded models and serves visitors' requests one at a time."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ class ServedModel:
 
     @classmethod
     def from_pipeline(cls, pipeline: Any, config: InferenceConfig) -> ServedModel:
-        """Wrap a pipeline whose scheduler has not been replaced yet."""
+        """Wrap a pipeline, saving its current scheduler as the model's default scheduler."""
         return cls(pipeline, config, FormSpec.from_pipeline(pipeline, config), pipeline.scheduler)
 
     @property
@@ -93,8 +93,8 @@ class GenerationSession:
             scheduler and cache.
         config: The model, device and dtype, and the initial values of the form.
         folder: An existing folder in which each result gets a subfolder.
-        decorate: Wraps the generation function, as ZeroGPU's `spaces.GPU` does. Errors are then
-            raised as `gr.Error`.
+        decorate: Wraps the generation function, as ZeroGPU's `spaces.GPU` does. If a wrapper is
+            given, errors are raised as `gr.Error`.
         selectable: The models offered by the model selector, by name, including the default
             model. If omitted, the session serves only `pipeline` and uses prompts as typed.
     """
@@ -122,7 +122,7 @@ class GenerationSession:
         self._generate_function = decorate(self._generate_in_worker) if decorate else self._generate
 
     def get_model(self, selection: str | None) -> ServedModel:
-        """Return the model for a selector entry. `AUTO` and None give the default model."""
+        """Return the model for a selector entry, or the default model for `AUTO` and None."""
         return self.selectable.get(selection or "", self._default)
 
     def route(self, request: GenerationRequest, selection: str | None) -> GenerationRequest:

@@ -24,7 +24,8 @@ _WRITE_TIMELINE: Final = """(text, ...cells) => cells.flatMap((frame, i) => {
     const motion = cells[i + 1];
     return i % 2 || (frame === null && !motion) ? [] : [`${frame ?? ''}: ${motion ?? ''}`];
 }).join('; ') || text"""
-# The first row starts as a copy of the prompt. Copies are updated unless the prompt is empty.
+# The first row starts as a copy of the prompt. When the prompt changes, rows that still hold the
+# copied text are updated to match, unless the new prompt is empty.
 _SYNC_PROMPT_COPIES: Final = """(prompt, copied, ...cells) => prompt ? [prompt, ...cells.map(
     (cell, i) => i % 2 && copied && cell === copied ? prompt : cell
 )] : []"""

@@ -16,7 +16,7 @@ Update = StepUpdate | GenerationResult
 _UPDATE_INTERVAL: Final = 0.5
 """Seconds between UI updates. More frequent updates slow down the generation."""
 _DISCONNECT_TIMEOUT: Final = 60.0
-"""Seconds for which a generation continues after its browser tab disconnects."""
+"""How long a generation keeps running after its browser tab disconnects, in seconds."""
 _VISITOR_LIFETIME: Final = 3600.0
 """Seconds after which the state of a closed browser tab is discarded."""
 

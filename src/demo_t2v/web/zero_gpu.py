@@ -1,4 +1,4 @@
-"""Estimates GPU time for ZeroGPU, the shared GPU pool of Hugging Face Spaces."""
+"""Estimate GPU time for ZeroGPU, the shared GPU pool of Hugging Face Spaces."""
 
 from __future__ import annotations
 
@@ -19,17 +19,19 @@ _STEP_SECONDS: Final = 0.1
 _THROUGHPUT: Final = 1.5e16
 """Assumed throughput in parameters times pixels per second. This value has not been measured.
 
-The official UNet has 1.7B parameters and needs 5.9 TFLOP for 16 frames at 256x256. The rate
-corresponds to 50 TFLOP/s, a fifth of the peak of half an RTX Pro 6000 Blackwell.
+The official UNet has 1.7B parameters and needs 5.9 TFLOP for 16 frames at 256x256. For that model,
+the assumed throughput corresponds to 50 TFLOP/s. This is about 20% of the peak performance of half
+an RTX Pro 6000 Blackwell GPU.
 """
 
 
 def estimate_gpu_seconds(model: ModelInfo, request: GenerationRequest) -> int:
     """Estimate the GPU time to request from ZeroGPU, in seconds.
 
-    ZeroGPU may abort a request that exceeds its estimate, rejects estimates above the visitor's
-    remaining quota, and prioritizes short requests. The estimate is not capped, because the maximum
-    duration depends on the account. A model chosen in the selector takes precedence over `model`.
+    If the estimate is too low, ZeroGPU may abort the request. If it is too high, the request gets a
+    lower priority, or is rejected when the estimate exceeds the visitor's remaining quota. The
+    estimate is not capped, because the maximum duration depends on the account. A model chosen in
+    the selector takes precedence over `model`.
     """
     if request.model:
         model = ModelInfo.read(request.model, BUILT_IN[request.model])

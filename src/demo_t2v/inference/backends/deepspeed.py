@@ -37,7 +37,7 @@ def shard_denoiser(pipeline: DemoPipeline, config: InferenceConfig) -> bool:
     network.requires_grad_(False)
     if sharded:  # shard layer by layer, so the full model never has to fit on one device
         deepspeed.zero.Init(module=network, config_dict_or_path=settings)
-    # The returned engine is not needed, because it works through hooks on the model's layers.
+    # The returned engine is not needed, because DeepSpeed installs hooks on the model's layers.
     deepspeed.initialize(model=network, config=settings)
     network.eval()
     return sharded

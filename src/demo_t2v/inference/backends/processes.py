@@ -39,7 +39,7 @@ _POLL_INTERVAL: Final = 0.2
 
 
 class OtherProcessError(UserError):
-    """Raised to exit silently when another process is reporting the error."""
+    """Raised to make this process exit silently when another process reports the error."""
 
     def __init__(self) -> None:
         super().__init__("")
@@ -77,7 +77,7 @@ class Coordinator:
     timeout: float = TIMEOUT
     """Seconds to wait for the other processes before giving up."""
     begun: list[tuple[OutputFolder, Sequence[Job]]] = field(default_factory=list)
-    """The folders prepared by `find_missing`, each with its missing jobs."""
+    """The folders prepared by `find_missing`, each paired with the jobs that remain to be run."""
 
     @classmethod
     def join(cls) -> Self:
@@ -172,10 +172,11 @@ class Coordinator:
         return [jobs[index] for index in work["missing"]]
 
     def assign(self, count: int, lockstep: bool = False) -> Iterator[int | None]:
-        """Yield this process's batch indices. Each index in `range(count)` goes to one process.
+        """Yield the indices of the batches that this process should run, out of `count` batches.
 
-        With `lockstep`, all processes run the same number of rounds, as sharded models require. A
-        process with no batch left in the last round receives None.
+        Each batch is assigned to exactly one process. With `lockstep`, all processes run the same
+        number of rounds, as sharded models require. A process with no batch left in the last round
+        receives None.
         """
         if lockstep:
             for first in range(0, count, self.world):
@@ -214,7 +215,7 @@ class Coordinator:
             self._collect_names()
 
     def _collect_names(self) -> None:
-        """On rank 0, adopt the file names that all processes chose for their videos."""
+        """On rank 0, update the output folders with the file names that each process used."""
         for folder, jobs in self.begun if self.is_main else ():
             folder.update_names(jobs, self.records("made"))
 
