@@ -3,8 +3,8 @@
 DEMO (arXiv 2410.24219) conditions motion on the embeddings of a single prompt. Summing the
 embeddings of several prompts mixes their motions, as compel (github.com/damian0815/compel) does for
 images. A weight can ramp linearly from the first frame to the last, which interpolates between
-motions over the clip. Weights are not normalized. Weights that sum to 1 preserve the scale of the
-embeddings, and a negative weight steers away from a prompt.
+motions over the clip. The weights are not normalized, so the scale of the embeddings is preserved
+only if they sum to 1. A negative weight steers the motion away from a prompt.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Blend:
 
     Raises:
         MotionPromptError: If a prompt is empty, if a weight is not finite, if all weights are zero,
-            or if the numbers of prompts and weights differ.
+            or if there is not exactly one weight per prompt.
     """
 
     prompts: tuple[str, ...]
@@ -91,7 +91,10 @@ class Blend:
         )
 
     def weights_at(self, times: Tensor) -> Tensor:
-        """Return the weights (T, P) at `times` (T,), from 0 (first frame) to 1 (last frame)."""
+        """Return the weights of the P prompts at each of the T `times`, with shape (T, P).
+
+        Time runs from 0 at the first frame to 1 at the last frame.
+        """
         ends = times.new_tensor(self.endpoint_weights)  # (P, 2)
         return ends[:, 0] + times[:, None] * (ends[:, 1] - ends[:, 0])
 
@@ -100,9 +103,9 @@ def parse_blend(text: str) -> Blend:
     """Parse a blend such as `falls:0.7 + rises:0.3` or `falls:1->0 + rises:0->1`.
 
     Text with parts separated by plus signs is a blend if any part ends in `:NUMBER`, or if all
-    parts end in `:WORD`. A single part is a blend only if the colon directly follows a letter and
-    directly precedes the weight, so `falls:0.5` is a blend but `it is 10:30` and `a score: 3` are
-    not. Any other text is returned as one prompt with weight 1.
+    parts end in `:WORD`. Text without a plus sign is a blend only if its colon comes directly
+    between a letter and the weight. For example, `falls:0.5` is a blend but `it is 10:30` and
+    `a score: 3` are not. Any other text is returned as one prompt with weight 1.
 
     Raises:
         MotionPromptError: If the text is a malformed blend.
@@ -131,7 +134,10 @@ def parse_blend(text: str) -> Blend:
 
 
 def _split_weight(part: str) -> tuple[str, str, str | None] | None:
-    """Split `falls:1->0` into (prompt, first weight, last weight). Return None if unweighted."""
+    """Split a part such as `falls:1->0` into its prompt, start weight and end weight.
+
+    Returns None if the part has no weight.
+    """
     prompt, colon, weight = part.rpartition(":")
     first, arrow, last = (text.strip() for text in weight.partition("->"))
     if not colon or len(first.split()) != 1 or len(last.split()) > 1:
@@ -140,7 +146,7 @@ def _split_weight(part: str) -> tuple[str, str, str | None] | None:
 
 
 def make_fade(first: Blend, last: Blend) -> Blend:
-    """Create a blend that fades from `first` to `last`, which must both have constant weights."""
+    """Create a blend that fades from `first` to `last`. Both must have constant weights."""
     for blend in (first, last):
         if any(start != end for start, end in blend.endpoint_weights):
             raise MotionPromptError(

@@ -39,7 +39,7 @@ class Grammar:
         return name if name in self.characters else self.character_fallbacks.get(name)
 
     def default_character(self, motions: Sequence[Motion], scene: str) -> str:
-        """Choose a character that suits the motions and scene, for prompts without a character."""
+        """Choose a character that suits the motions and scene when the prompt does not name one."""
         candidates = [*filter(None, [self.scene_characters.get(scene)]), *self.default_characters]
         actions = {motion.action for motion in motions} - {"move"}
         capable = (name for name in candidates if actions <= self.characters[name].keys())
@@ -76,7 +76,7 @@ class Grammar:
     def write_caption(
         self, character: str, motions: Sequence[Motion], scene: str = "", night: bool = False
     ) -> str:
-        """Compose a training-style caption. The motions must come from `nearest_motion`."""
+        """Write a caption in the style of the training data, with motions from `nearest_motion`."""
         article = "an" if character[0] in "aeiou" and character != "ufo" else "a"
         actions = ", then ".join(map(self._write_motion, motions))
         on_land = next(iter(self.characters[character])) not in ("swim", "fly")
@@ -108,6 +108,6 @@ def load_grammar(family: str) -> Grammar:
 
 
 def get_grammar(model: str) -> Grammar:
-    """Return the grammar of a built-in model, or that of `tiny` if its family has none."""
+    """Return the grammar of a built-in model's family, falling back to the `tiny` grammar."""
     family = model.partition("-")[0]
     return load_grammar(family if (ASSETS / family / "grammar.yaml").is_file() else "tiny")

@@ -45,7 +45,7 @@ def correct_typo(word: str, role: Role) -> Meaning | None:
     """Correct a misspelled `word` and return its meaning, or None if there is no close match."""
     if len(word) < _MIN_TYPO_LENGTH:
         return None
-    # Typos rarely affect the first or last letter, whereas different words often differ there.
+    # A typo rarely changes the first or last letter, whereas distinct words often differ there.
     candidates = _build_typo_index().get((role, word[0], word[-1]), [])
     matches = get_close_matches(word, candidates, n=1, cutoff=_MIN_TYPO_SIMILARITY)
     return Meaning(look_up((matches[0],))[role].concept) if matches else None

@@ -19,7 +19,7 @@ def get_segment_texts(motion: MotionPrompt) -> list[str]:
 
 
 def rewrite_segments(motion: MotionPrompt, rewrite: Callable[[str], str]) -> str:
-    """Apply `rewrite` to each plain prompt, and return a string that `read_motion` accepts."""
+    """Apply `rewrite` to each prompt in `motion` and return a string for `read_motion`."""
     if isinstance(motion, str):
         return rewrite(motion)
     if isinstance(motion, Blend):
@@ -27,6 +27,7 @@ def rewrite_segments(motion: MotionPrompt, rewrite: Callable[[str], str]) -> str
     assert isinstance(motion, Timeline)
     texts = [rewrite_segments(part, rewrite) for part in motion.prompts]
     entries = list(zip(motion.starts, texts, strict=True))
-    if any(re.search(r"[;|\n\[]", text) for text in texts):  # these would split an entry
+    # Use JSON if a prompt contains a character that would be parsed as a separator.
+    if any(re.search(r"[;|\n\[]", text) for text in texts):
         return json.dumps(entries, ensure_ascii=False)
     return "; ".join(f"{start}: {text}" for start, text in entries)

@@ -45,7 +45,10 @@ def as_motion_prompts(
 
 
 def split_motion_prompts(motion_prompt: Any, count: int) -> list[Any]:
-    """Split `motion_prompt` into unparsed items, repeating a single item `count` times."""
+    """Split `motion_prompt` into one unparsed item per prompt.
+
+    A single item is repeated `count` times.
+    """
     if isinstance(motion_prompt, str | Blend | Timeline | Mapping):
         return [motion_prompt] * count
     motions = list(motion_prompt)

@@ -1,10 +1,10 @@
 """Learned motion tokens, which motion prompts refer to as `<name>`.
 
 As in textual inversion (arXiv 2208.01618), a token consists of a few input embeddings learned for a
-frozen text encoder. Only DEMO's motion encoder (arXiv 2410.24219) receives them, so the token
-controls the subject's motion while the content prompt controls its appearance.
+frozen text encoder. Only DEMO's motion encoder (arXiv 2410.24219) receives these embeddings, so the
+token controls the subject's motion while the content prompt controls its appearance.
 `training.motion_tokens` learns the embeddings from clips, and `loaders.motion_token_files` loads
-and saves them.
+and saves the tokens.
 """
 
 from __future__ import annotations
@@ -77,8 +77,8 @@ def check_motion_tokens(
 def extract_plain_text(motion: MotionPrompt, names: Collection[str]) -> str:
     """Join all text in a motion prompt, removing the motion tokens in `names`.
 
-    The pronoun in phrases such as `it rises` is also removed, since it only refers to the subject
-    of the content prompt.
+    The pronoun in phrases such as `it rises` is also removed, because the pronoun merely refers to
+    the subject of the content prompt.
     """
     text = " ".join(_iter_texts(motion))
     for name in names:
@@ -87,7 +87,7 @@ def extract_plain_text(motion: MotionPrompt, names: Collection[str]) -> str:
 
 
 def _iter_texts(motion: MotionPrompt) -> Iterator[str]:
-    """Yield every text in a motion prompt, blend or timeline."""
+    """Yield each prompt string in a motion prompt, blend or timeline."""
     if isinstance(motion, str):
         yield motion
     else:

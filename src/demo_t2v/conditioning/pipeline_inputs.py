@@ -100,8 +100,8 @@ def count_prompts(
     """Validate the text prompts or prompt embeddings and return the number of prompts.
 
     Raises:
-        ValueError: If there is no prompt, if list lengths differ, or if text and embeddings are
-            mixed.
+        ValueError: If there is no prompt, if the prompt lists differ in length, or if text and
+            embeddings are mixed.
     """
     if prompt_embeds is None:
         prompts = [] if prompt is None else as_list(prompt)

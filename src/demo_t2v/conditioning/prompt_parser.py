@@ -77,7 +77,8 @@ def parse_prompt(text: str) -> ParsedPrompt:
     tokens = list(_tokenize(text))
     matches = _match_phrases(tokens)
     characters = [match for match in matches if match.role == "character"]
-    # "under a tree, a dog sits" is about the dog; "a deer in the snow" names its scene after "in".
+    # A noun after a preposition is not the subject. The subject of "under a tree, a dog sits" is
+    # the dog, and in "a deer in the snow", the noun after "in" is the scene.
     subject = _find_head_noun(
         [match for match in characters if not match.after_preposition] or characters
     )
@@ -107,9 +108,9 @@ def _tokenize(text: str) -> Iterator[tuple[str, int]]:
 
 
 def _match_phrases(tokens: Sequence[tuple[str, int]]) -> list[_Match]:
-    """Match the longest lexicon phrase at each position, then try typo correction.
+    """Match the longest lexicon phrase at each position, then try to correct typos.
 
-    Typo correction is used only for roles that have no exact match.
+    Typos are corrected only for roles, such as character or action, that have no exact match.
     """
     words = [word for word, _ in tokens]
     matches: list[_Match] = []
@@ -163,14 +164,15 @@ def _choose_role(
     after_preposition: bool,
     has_subject: bool,
 ) -> Role | None:
-    """Disambiguate words such as "fly", "train" and "trees" by their position."""
+    """Choose the role of an ambiguous word, such as "fly" or "train", based on its position."""
     if "modifier" in meanings:
         return "modifier"
     if "scene" in meanings and (after_preposition or has_subject or "character" not in meanings):
         return "scene"
     action, character = meanings.get("action"), meanings.get("character")
     is_participle = _PARTICIPLE.search(word) is not None
-    if after_article and not is_participle:  # "a swing" is a noun, "a dancing dog" is not
+    # In "a swing", "swing" is a noun, but in "a dancing dog", "dancing" is still an action.
+    if after_article and not is_participle:
         action = None
     if action and character:
         is_verb = is_participle or (has_subject and word.endswith("s"))

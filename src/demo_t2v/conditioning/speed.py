@@ -1,10 +1,11 @@
 """Control the speed of a motion with a calibrated scalar.
 
-This scalar, called the knob, interpolates the motion embeddings linearly: -1 gives the embeddings
-of the prompt with "slowly", 0 the plain prompt, and 1 the prompt with "quickly". The direction
-between the embeddings of two prompts controls an attribute continuously, much as Concept Sliders
-(arXiv 2311.12092) do in weight space. A calibration stores the measured speed of a model's videos
-at several knob values, and the knob for a requested speed is interpolated from them.
+This scalar, called the knob, interpolates the motion embeddings linearly: -1 corresponds to the
+prompt with "slowly" added, 0 to the plain prompt, and 1 to the prompt with "quickly" added. Moving
+from one prompt's embeddings toward another's changes an attribute continuously, much as Concept
+Sliders (arXiv 2311.12092) do in weight space. A calibration stores the measured speed of a model's
+videos at several knob values, and the knob value for a requested speed is interpolated from these
+measurements.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ NAMED_SPEEDS: Final = {"slow": -1.0, "slowly": -1.0, "fast": 1.0, "quickly": 1.0
 _SPEED: Final = re.compile(r"(\d+\.?\d*|\.\d+)\s*(px|sides/s|x)", re.ASCII)
 
 _RANGE_TOLERANCE: Final = 0.005
-"""Relative tolerance, so that the three-digit rounded limits in error messages are accepted."""
+"""Relative tolerance, so that the rounded speed limits shown in error messages are accepted."""
 
 
 class SpeedError(UserError):
@@ -99,7 +100,7 @@ class SpeedAdverbs:
 
 @dataclass(frozen=True)
 class SpeedCalibration:
-    """Measured speeds of a model's videos at several knob values, using its default settings.
+    """The speeds measured in a model's videos at several knob values, with default settings.
 
     A pipeline exposes its calibration as `pipe.speed_calibration`:
 
@@ -108,7 +109,8 @@ class SpeedCalibration:
         pipe(prompt, motion_prompt=speeds.words.apply_speed(prompt, knob))
 
     Raises:
-        SpeedError: If the sequences differ in length, or are not finite and strictly increasing.
+        SpeedError: If there is not exactly one speed per knob value, or if either sequence is not
+            finite and strictly increasing.
     """
 
     words: SpeedAdverbs
@@ -116,13 +118,13 @@ class SpeedCalibration:
     sides_per_frame: tuple[float, ...]
     """For each knob value, the speed of an object crossing the frame, in frame widths per frame."""
     factors: tuple[float, ...]
-    """For each knob value, the speed of all other motions relative to a knob value of 0."""
+    """For each knob value, the speed of any other motion relative to its speed at knob 0."""
 
     def __post_init__(self) -> None:
         curves = (self.knobs, self.sides_per_frame, self.factors)
         if len(self.knobs) < 2 or len(set(map(len, curves))) > 1:
             raise SpeedError("The lists must have the same length, with at least 2 values each.")
-        import numpy as np  # kept off the `--help` path
+        import numpy as np  # imported lazily to keep `--help` fast
 
         if not np.isfinite(curves).all() or not (np.diff(curves) > 0).all():
             raise SpeedError("Knob values and speeds must be finite and strictly increasing.")

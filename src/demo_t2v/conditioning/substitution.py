@@ -1,4 +1,4 @@
-"""Rewrite unsupported prompts into the closest prompt that a built-in model was trained on.
+"""Replace an unsupported prompt with the closest one that a built-in model was trained on.
 
 The small text encoders of the built-in models turn unfamiliar prompts into shapeless blobs. A
 prompt is left unchanged if it contains only known words and names one character with an action that
@@ -64,7 +64,7 @@ class PromptRewriter:
         names_character = subject is not None and subject.known and subject.concept == character
         new_prompt = prompt
         if not self._is_usable(prompt, character, reasons) or not names_character:
-            # The content prompt needs no action if a motion prompt supplies one.
+            # The content prompt does not need an action if the motion prompt supplies one.
             needs_action = motion is None and bool(self.grammar.default_scene)
             motions = content.motions or (Motion(),) * needs_action
             scene = content.scene or self.grammar.default_scene

@@ -91,9 +91,9 @@ class Timeline:
         return begun - torch.cat([begun[:, 1:], torch.zeros(num_frames, 1)], dim=1)
 
     def text_weights(self, num_frames: int, crossfade: float = 0.0) -> tuple[list[str], Tensor]:
-        """Return the N texts of all segments and their per-frame weights (F, N).
+        """Return the N prompts used across all segments and their per-frame weights (F, N).
 
-        Each weight is the product of the text's blend weight and the segment weight from
+        Each weight is the product of the prompt's blend weight and the segment weight from
         `frame_weights`. A ramped blend weight runs from the first to the last frame of its segment.
         """
         import torch
@@ -113,11 +113,11 @@ class Timeline:
     def latent_weights(
         self, latents: int, frames_per_latent: int, crossfade: float = 0.0
     ) -> tuple[list[str], Tensor]:
-        """Return the texts and their weights (latents, N) for a temporally compressed model.
+        """Return the N prompts and their weights per latent frame, with shape (latents, N).
 
-        The first latent frame covers one video frame, and each subsequent latent frame covers
-        `frames_per_latent` video frames. A latent frame uses the weights of its middle video frame,
-        so segment boundaries snap to the nearest latent frame.
+        In a temporally compressed model, the first latent frame covers one video frame, and each
+        subsequent latent frame covers `frames_per_latent` video frames. A latent frame uses the
+        weights of its middle video frame, so segment boundaries snap to the nearest latent frame.
 
         Raises:
             MotionPromptError: If a segment is too short to cover a latent frame.

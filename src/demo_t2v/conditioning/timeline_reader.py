@@ -99,7 +99,10 @@ class TimelineReader:
         return text
 
     def read_json(self, text: str) -> str | Timeline:
-        """Parse a JSON timeline or a FizzNodes schedule, which has no braces and implies fades."""
+        """Parse a JSON timeline or a FizzNodes schedule.
+
+        A FizzNodes schedule has no enclosing braces, and each of its motions fades into the next.
+        """
         text = text if '"' in text else re.sub(_QUOTE, '"', text)
         if text[0] != '"':
             return self.read_value(_parse_json(text))
@@ -209,9 +212,9 @@ class TimelineReader:
     ) -> Timeline:
         """Build a timeline from (time, motion prompt) pairs.
 
-        Frames not covered by an entry use the fallback motion prompt `rest`. Without a fallback,
-        the last motion continues to the end of the clip and, if `fills` is True, the first motion
-        starts at frame 0.
+        Frames not covered by an entry use the fallback motion prompt `rest`. If there is no
+        fallback, the last motion continues to the end of the clip. In that case, setting `fills`
+        also extends the first motion back to frame 0.
         """
         starts: list[int] = []
         prompts: list[Any] = []
@@ -326,7 +329,7 @@ def _read_entry(text: str) -> tuple[str, str]:
 
 
 def _find_malformed_entry(entries: Sequence[str]) -> str:
-    """Return the first entry that looks like a malformed timeline entry, or an empty string."""
+    """Return the first item that looks like a malformed timeline entry, or "" if there is none."""
     found = []
     for entry in entries:
         start = _NEAR_MISS.match(entry)

@@ -23,7 +23,7 @@ _log = logging.getLogger(__name__)
 
 FILE: Final = "vocabulary.json"
 MAX_WORDS: Final = 2000
-"""Maximum vocabulary size. Models trained on more words may generalize, so they store none."""
+"""Maximum vocabulary size. Models trained on more words may generalize and store no vocabulary."""
 MAX_PROMPTS: Final = 600
 _MAX_WORDS_SHOWN: Final = 8
 _MAX_WARNINGS: Final = 5
@@ -124,7 +124,7 @@ class Vocabulary:
 
     @cached_property
     def _known_texts(self) -> dict[str, set[str]]:
-        """One set of words for each known prompt and for each phrase in `parts`."""
+        """Maps each known prompt and each phrase in `parts` to the set of its words."""
         return {text: set(tokenize(text)) for text in chain(self.prompts, *self.parts)}
 
     @cached_property
@@ -144,14 +144,14 @@ class Vocabulary:
     def find_nearest_prompt(self, prompt: str) -> tuple[str, bool]:
         """Find the known prompt that is most similar to `prompt`.
 
-        Candidates are the stored `prompts` and combinations of `parts`. Characters carry the most
-        weight, followed by rare words. Stop words are ignored.
+        Candidates are the stored `prompts` and combinations of `parts`. Character names carry the
+        most weight in the comparison, followed by rare words. Stop words are ignored.
 
         Args:
             prompt: Any text.
 
         Returns:
-            The known prompt, and a flag that is True if it shares a word with `prompt`.
+            The known prompt, and a flag that is True if the two prompts have a word in common.
         """
         characters = {clip[0] for clip in self._subject_actions}
         counts = Counter(chain(*self._known_texts.values()))
@@ -169,7 +169,7 @@ class Vocabulary:
         return best, similarity(best) > 0
 
     def _find_equivalents(self, token: str) -> Iterator[str]:
-        """Yield known words that are equivalent to a word (such as `frog's`) or to an emoji."""
+        """Yield the known words that can stand in for an emoji or for a word such as `frog's`."""
         names = re.findall(r"\w+", token) or unicodedata.name(token, "").lower().split()
         for name in names:
             singular = name.removesuffix("s")
@@ -184,7 +184,8 @@ class Vocabulary:
     def find_unseen_combination(self, prompt: str) -> list[str]:
         """Return the known words in `prompt` that never occur together in a training caption.
 
-        This detects multiple characters, and actions that the character cannot perform.
+        This detects prompts that name several characters or an action that the character cannot
+        perform.
         """
         wanted = {word for token in tokenize(prompt) for word in self._find_equivalents(token)}
         characters = {clip[0] for clip in self._subject_actions} & wanted

@@ -47,7 +47,7 @@ _DTYPE_ALIASES: Final = {
 """Aliases for dtype names, including those used in training configs."""
 _MODEL_DEFAULT: Final = "per model"
 TRANSFORMERS: Final = ("transformer", "transformer_2")
-"""The transformer components, which are also the options that replace their weights."""
+"""Names of the transformer components, and of the options that replace their weights."""
 IMPLIED_SETTINGS: Final[Mapping[str, Any]] = {
     **dict.fromkeys(("lora_expert", *TRANSFORMERS)),
     "timestep_spacing": "linspace",
@@ -73,7 +73,7 @@ Expert = Literal["high", "low", "both"]
 
 @dataclass(frozen=True)
 class LoraOptions:
-    """One `--lora` with its strength and expert."""
+    """A LoRA passed with `--lora`, along with its strength and the expert it applies to."""
 
     source: str
     strength: float

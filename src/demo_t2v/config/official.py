@@ -1,8 +1,8 @@
 """Translation of config files from the official code (github.com/PR-Ryan/DEMO).
 
 `t2v_inference_deepspeed.yaml` and `t2v_train_deepspeed.yaml` load without changes. Their model and
-diffusion settings must match the official weights, and other values are rejected. Omitted keys use
-the official defaults. A top-level `pretrained` key specifies all weight files at once.
+diffusion settings must match the official weights; settings that do not match are rejected. Omitted
+keys use the official defaults. A top-level `pretrained` key specifies all weight files at once.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _USED_WITHOUT_DEEPSPEED: Final = {"optimizer.params.lr", "optimizer.params.weigh
 """Optimizer keys in a DeepSpeed config that also apply when training without DeepSpeed."""
 _RECIPE_BATCH: Final = {"train_micro_batch_size_per_gpu": 4, "gradient_accumulation_steps": 4}
 _RECIPE_LR: Final = 5e-5
-"""Values of the official DeepSpeed config, which fill in for missing or "auto" values."""
+"""Defaults from the official DeepSpeed config, used for settings that are missing or "auto"."""
 _TASKS: Final = {"inference_t2v_deepspeed": "generate", "train_t2v_deepspeed": "train"}
 _OFFICIAL_SECTIONS: Final = {
     *("TASK_TYPE", "Pretrain", "embedder", "motion_encoder", "clip_visual", "auto_encoder"),
@@ -136,17 +136,20 @@ def merge_overrides(
 ) -> None:
     """Move the overrides that need translation from `overrides` into the official config `tree`.
 
-    They are then treated as if they had been set in the file. The remaining overrides are applied
-    after `translate`.
+    The moved overrides are treated as if they had been set in the file. The remaining overrides are
+    applied after `translate`.
     """
     is_training = "train_dataset" in fields
-    if "Pretrain.resume_checkpoint" in overrides:  # the shorthand would take precedence
+    # Drop the shorthand key, which would otherwise take precedence over this override.
+    if "Pretrain.resume_checkpoint" in overrides:
         tree.pop("pretrained" if is_training else "model", None)
     if is_training and isinstance(overrides.get("resolution"), list):
         overrides["resolution"] = _get_square_size(resolve_scalars(overrides["resolution"]))
     for key in list(overrides):
         value = resolve_scalars(overrides[key])
-        if key == "deepspeed_config":  # with null, training still uses the file's JSON settings
+        # If this key is overridden with null, training still uses the settings in the JSON file
+        # that the config names.
+        if key == "deepspeed_config":
             is_set = none_if_off(overrides[key]) is not None
             needs_translation = is_set and (is_training or _expand(value).is_file())
             value = str(value)
@@ -257,7 +260,8 @@ def _translate_inference(flat: dict[str, Any], given: Collection[str]) -> dict[s
     fp16_flags = [flat.pop("use_fp16", None), settings.get("fp16.enabled")]
     if fp16_flags != [None, None]:
         translated["dtype"] = "float32" if False in fp16_flags else "auto"
-    if settings.get("zero_optimization.stage") == 3:  # otherwise the weights are not sharded
+    # Keep DeepSpeed for ZeRO stage 3, because the weights would not be sharded without it.
+    if settings.get("zero_optimization.stage") == 3:
         translated["deepspeed_config"] = name
     if "log_dir" in flat:
         name = flat.pop("model_name", None)
@@ -313,7 +317,7 @@ _STEP_COUNT_KEYS: Final = ("num_steps", "save_ckp_interval", "log_interval")
 
 
 def _step_count_warnings(tree: Tree, translated: Tree) -> list[str]:
-    """Return a warning about the step counts that were converted, if there are any."""
+    """Return a warning that lists the converted step counts, if any were converted."""
     changed = [
         key for key in _STEP_COUNT_KEYS if key in translated and translated[key] != float(tree[key])
     ]
@@ -348,8 +352,9 @@ def _translate_dataset(flat: dict[str, Any]) -> dict[str, Any]:
 def _pop_weight_files(flat: dict[str, Any], key: str) -> list[str]:
     """Pop the paths of the UNet, VAE and OpenCLIP weights, plus the motion encoder for DEMO.
 
-    Unspecified paths are returned as "". The value of `key` replaces the UNet path and may itself
-    list all files. Raises ConfigError if the paths are inconsistent.
+    Unspecified paths are returned as "". If `key` is set in `flat`, its value replaces the UNet
+    path. That value may also be a list of all the weight files. Raises ConfigError if the paths are
+    inconsistent.
     """
     keys = ("Pretrain.resume_checkpoint", "auto_encoder.pretrained", "embedder.pretrained")
     denoiser, autoencoder, clip = (flat.pop(key, "") for key in keys)
@@ -371,8 +376,9 @@ def _pop_weight_files(flat: dict[str, Any], key: str) -> list[str]:
 def check_weight_paths(names: str) -> str:
     """Validate and return a `pretrained` value. Raises ConfigError if a custom path is missing.
 
-    The default paths are not checked, because the official files may also be in a clone of their
-    repository or in the Hub cache. Values that do not look like paths may be model names.
+    The default paths are not checked, because the official files may also be in a clone of the
+    repository that hosts them, or in the Hub cache. Values that do not look like paths may be model
+    names.
     """
     for path in map(Path, names.split(",")):
         is_path = path.suffix in (".pth", ".bin") or path.parts[:1] == ("models",)
@@ -394,7 +400,8 @@ def _join_paths(files: list[str]) -> str:
     first = Path(str(files[0]))
     has_official_files = any(first.glob("*.pth")) or any(first.glob("*/*.pth"))
     if not (first.suffix in (".pth", ".bin") or has_official_files):
-        return str(files[0])  # a model or a training checkpoint provides all components
+        # A model or training checkpoint already contains all components.
+        return str(files[0])
     return ",".join(map(str, files)).rstrip(",")
 
 
@@ -406,8 +413,9 @@ def _sets_learning_rate(settings: Tree) -> bool:
 def _read_deepspeed_settings(name: Any, needed: bool, has_batch_size: bool) -> dict[str, Any]:
     """Return the training settings that the official code reads from its DeepSpeed config.
 
-    If neither config sets the batch size or the learning rate, the official recipe's values are
-    used. Raises UserError if the file is required but cannot be read.
+    If the batch size or the learning rate is set in neither the YAML config nor the DeepSpeed
+    config, the value from the official recipe is used. Raises UserError if the file is required but
+    cannot be read.
     """
     if not isinstance(name, str) or not (needed or _expand(name).is_file()):
         return {}
@@ -457,7 +465,7 @@ def _expand(name: Any) -> Path:
 
 
 def _read_json(name: str) -> dict[str, Any]:
-    """Read a JSON object from a file, or return an empty dict for any other JSON value."""
+    """Read a JSON object from a file. Return an empty dict if the file holds another JSON type."""
     settings = read_json(_expand(name))
     return settings if isinstance(settings, dict) else {}
 

@@ -29,7 +29,7 @@ class Option:
         metavar: Placeholder for the value in `--help`.
         shapes_video: Whether the option affects the video and is therefore stored in the manifest.
         label: Label in the web UI. Derived from the flag by default.
-        section: Title of a new `--help` group, which contains this option and the following ones.
+        section: Title of a new `--help` group, which starts at this option.
         default: Description of the default, shown instead of the field's default value.
         common: Whether `generate --help` lists the option among the common options at the top.
     """
@@ -120,7 +120,8 @@ def canonicalize_keys(
         The renamed tree, and a mapping from each field name to the key that the user wrote.
 
     Raises:
-        ConfigError: If a field is set under two names, or a pair is not a two-element list.
+        ConfigError: If a field is set under two names, or a key that sets two fields is not given a
+            two-element list.
     """
     names = build_key_map(kind)
     canonical: dict[str, Any] = {}

@@ -50,7 +50,7 @@ def format_validation_error(problem: ErrorDetails, key: str, kind: Any) -> str:
 
 
 def _suggest_key(key: str, tag: str | int, kind: Any) -> str:
-    """Suggest a similar key or list the valid keys, using the union member that `tag` selects."""
+    """Suggest a similar key, or list the valid keys, for the union member that `tag` selects."""
     models = get_models(kind)
     tagged = [
         model

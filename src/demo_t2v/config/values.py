@@ -71,8 +71,9 @@ def split_motion_entries(value: Any) -> Any:
     """Normalize the value of the `motion` option to a list of strings.
 
     Timelines are split into `FRAME: PROMPT` entries. A mapping is converted to such entries too,
-    unless one of its prompts contains a separator character. The output format must not change,
-    because the result is stored in manifests and a video is regenerated if the value differs.
+    unless one of its prompts contains a separator character. The output format must not change: the
+    result is stored in manifests, and a video is regenerated if the new value differs from the
+    stored one.
     """
     if isinstance(value, str):
         texts = _NEXT_ENTRY.split(value) if _TIMELINE.match(value) else [value]

@@ -26,7 +26,10 @@ _NEEDS_QUOTES: Final = re.compile(r"""\s*(- )?[\w-]+:\s+(["'@%*&!`].|.*:\s)""")
 
 
 class _Loader(yaml.SafeLoader):
-    """A loader that yields `UnquotedScalar`s, and None for `null`, `None` and empty values."""
+    """A YAML loader that returns unquoted scalars as `UnquotedScalar` objects.
+
+    `null`, `None` and empty values are returned as None.
+    """
 
     yaml_implicit_resolvers = {  # noqa: RUF012 (overrides a PyYAML attribute)
         letter: [(tag, pattern) for tag, pattern in resolvers if tag.endswith((":null", ":merge"))]

@@ -1,8 +1,8 @@
 """Atomic, durable writes of files and folders, and error messages for unusable paths.
 
 The file system only needs to support creating and renaming files. Network and cluster file systems
-often lack locks, permissions, timestamps, directory syncs or renaming over an existing file, so
-none of these are required.
+often do not support locks, permissions, timestamps, directory syncs or renaming over an existing
+file, so this module does not rely on any of these features.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _DISK_ERRORS: Final = (errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 _EXISTS_ERRORS: Final = (errno.EEXIST, errno.ENOTEMPTY, errno.ENOTDIR)
 """Error codes that indicate that the target of a rename already exists."""
 _MAX_NAME_LENGTH: Final = 100
-"""Longest name, in bytes, to embed in a temporary name. Encrypted disks allow 143 in total."""
+"""Maximum bytes of a name to reuse in a temporary name. Encrypted disks allow 143-byte names."""
 
 
 def describe_broken_link(file: Path) -> str:
@@ -98,7 +98,9 @@ def unique_suffix() -> str:
 
 @contextmanager
 def temporary_path(path: Path, suffix: str = "") -> Iterator[Path]:
-    """Yield a temporary path next to `path`. Any file there is deleted on entry and on exit.
+    """Yield a temporary path next to `path`.
+
+    Any file at the temporary path is deleted on entry and on exit.
 
     `suffix` is added to the name and must differ between processes that may write `path`
     concurrently. Write failures inside the block are re-raised as an OSError that names `path`.
@@ -119,7 +121,7 @@ def temporary_path(path: Path, suffix: str = "") -> Iterator[Path]:
 
 
 def _get_write_errno(error: Exception, partial: Path) -> int:
-    """Return the errno if the error is a disk error or a failed write to `partial`, else 0."""
+    """Return the errno of a disk error or of a failed write to `partial`, or 0 for other errors."""
     if isinstance(error, OSError) and error.errno:
         code, filename = error.errno, str(error.filename or "")
     else:  # Rust libraries such as safetensors only report the errno in the message
@@ -144,7 +146,7 @@ def atomic_write(path: Path, *, new_folder: bool = False, replaced: str = "") ->
     """Yield a temporary path that is synced and renamed to `path` when the block succeeds.
 
     The block should create a file or a folder at the temporary path, which is deleted if the block
-    raises. If several processes write `path` concurrently, the last one wins.
+    raises an exception. If several processes write `path` concurrently, the last one wins.
 
     Args:
         path: The final location.
@@ -189,8 +191,8 @@ def rename(partial: Path, path: Path, replaced: str = "") -> None:
 def rename_to_new(partial: Path, path: Path) -> bool:
     """Move a file or non-empty folder to `path`, or return False if `path` already exists.
 
-    If several processes race, exactly one succeeds on any file system, because a file's destination
-    is first reserved by creating it in exclusive mode.
+    If several processes try this at once, exactly one succeeds, regardless of the file system. To
+    guarantee this when moving a file, the destination is first created in exclusive mode.
     """
     is_folder = partial.is_dir()
     try:
@@ -336,7 +338,10 @@ def _sync(descriptor: int) -> None:
 
 
 def digest(path: Path, frames: str = "*.png") -> str:
-    """Return the hex SHA-256 of a file, or of a folder's files matching `frames` in name order."""
+    """Return the hex SHA-256 of a file or folder.
+
+    For a folder, the files that match the pattern `frames` are hashed in name order.
+    """
     combined = hashlib.sha256()
     for file in sorted(path.glob(frames)) if path.is_dir() else [path]:
         with file.open("rb") as stream:

@@ -52,7 +52,8 @@ def is_extension_built(name: str) -> bool:
 
     try:
         return Path(_get_build_directory(name, verbose=False), f"{name}.so").is_file()
-    except OSError:  # torch creates the folder, which fails if the cache is read-only
+    except OSError:
+        # The lookup creates the folder, which fails if the cache is read-only.
         return False
 
 
@@ -70,7 +71,7 @@ def warn_about_build_locks() -> None:
 
 
 def announce_deepspeed_builds() -> None:
-    """Make DeepSpeed log a warning before it compiles an operator, which it does silently."""
+    """Make DeepSpeed log a warning before it compiles an operator instead of compiling silently."""
     from deepspeed.ops.op_builder.builder import OpBuilder
 
     jit_load = inspect.unwrap(OpBuilder.jit_load)  # repeated calls must not nest the wrapper

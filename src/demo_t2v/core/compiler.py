@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 _RECOMPILE_LIMIT: Final = 64
-"""Maximum number of compilations per block: one per width, resolution and batch size."""
+"""Maximum compilations per block. Each new width, resolution or batch size requires one."""
 
 
 def compile_blocks(network: Any) -> None:

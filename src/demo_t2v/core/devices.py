@@ -36,8 +36,8 @@ def resolve_device(device: str, dtype: str) -> tuple[str, str]:
     index is given, the index is derived from the local rank. The dtype `auto` selects float16 on
     accelerators and float32 on the CPU.
 
-    If `auto` falls back to the CPU although the machine has a GPU, a warning explains why. Raises
-    UserError if the device is unavailable or if this build of torch does not support it.
+    If `auto` falls back to the CPU even though the machine has a GPU, a warning explains why.
+    Raises UserError if the device is unavailable or if this build of torch does not support it.
     """
     accelerator = _get_accelerator_type()
     if device == "auto":
@@ -65,7 +65,7 @@ def resolve_device(device: str, dtype: str) -> tuple[str, str]:
 
 
 def process_device() -> str:
-    """Return this process's default device, such as `cuda:0`, or `cpu` without an accelerator."""
+    """Return this process's default device, such as `cuda:0`, or `cpu` if it has no accelerator."""
     return resolve_device("auto", "auto")[0]
 
 

@@ -15,11 +15,11 @@ class UserError(ValueError):
 
 
 class EvaluationError(UserError):
-    """Raised when a model, video, report or model card cannot be scored, read or written."""
+    """Raised when evaluation cannot read, score or write a model, video, report or model card."""
 
 
 class CommandStopped(Exception):  # noqa: N818 - not always an error
-    """Raised to end a command early with exit code `code`. An empty message is not printed."""
+    """Raised to end a command early with exit code `code`. The message, if any, is printed."""
 
     def __init__(self, message: str, code: int = 1) -> None:
         super().__init__(message)

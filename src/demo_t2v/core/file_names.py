@@ -10,8 +10,8 @@ import unicodedata
 def slugify(text: str, length: int) -> str:
     """Convert `text` to a non-empty slug of at most `length` characters (a-z, 0-9 and dashes).
 
-    If any letters are dropped or truncated, an 8-digit hash is appended to keep different texts
-    from colliding.
+    If the conversion drops any letters or truncates the text, an 8-digit hash is appended so that
+    different inputs do not produce the same slug.
     """
     letters = unicodedata.normalize("NFKD", text)  # separates accents from letters
     plain = letters.encode("ascii", "ignore").decode().lower()

@@ -61,7 +61,7 @@ class Repository:
     options: Mapping[str, Any] = field(default_factory=dict)
 
     def download(self, files: Sequence[str]) -> Path:
-        """Download the given files, skipping cached ones, and return the snapshot folder.
+        """Download any of `files` that are not cached yet, and return the snapshot folder.
 
         Errors from `huggingface_hub` are propagated.
         """
@@ -174,8 +174,8 @@ def find_cached_snapshot(name: str, options: Mapping[str, Any]) -> Path | None:
 def _record_revision(folder: Path, revision: str) -> None:
     """Record the commit that a branch points to, so that the snapshot can be found offline.
 
-    `huggingface_hub` would record the commit before downloading, so an interrupted download would
-    hide the last complete snapshot.
+    This is not left to `huggingface_hub`, which records the commit before downloading. If that
+    download were interrupted, the branch would no longer point to the last complete snapshot.
     """
     ref = folder.parents[1] / "refs" / revision
     if revision != folder.name and not (ref.is_file() and ref.read_text() == folder.name):

@@ -31,12 +31,12 @@ SIGHUP is sent when the terminal closes, and Slurm can send SIGUSR1 ahead of a j
 
 
 def rank() -> int:
-    """Return the global rank of this process, or 0 without a launcher."""
+    """Return the global rank of this process, or 0 if it was not started by a launcher."""
     return int(os.environ.get("RANK", "0"))
 
 
 def local_rank() -> int:
-    """Return the rank of this process on its node, or 0 without a launcher."""
+    """Return the rank of this process on its node, or 0 if it was not started by a launcher."""
     return int(os.environ.get("LOCAL_RANK", "0"))
 
 
@@ -46,7 +46,7 @@ def is_launched() -> bool:
 
 
 def world_size() -> int:
-    """Return the number of processes, or 1 without a launcher.
+    """Return the number of processes, or 1 if no launcher is in use.
 
     `WORLD_SIZE` alone is not trusted, because some clusters set it even when no launcher is used.
     """
@@ -56,7 +56,7 @@ def world_size() -> int:
 def set_default_environment() -> None:
     """Fill in single-process defaults for the distributed variables that DeepSpeed requires.
 
-    A single process gets a free port, so that several runs can share a machine.
+    A single-process run is assigned a free port, so that several runs can share a machine.
     """
     if not is_launched():
         os.environ.pop("WORLD_SIZE", None)

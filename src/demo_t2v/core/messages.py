@@ -65,7 +65,7 @@ def silence_library_logs() -> None:
     - Unused weights, reported when a text encoder is loaded from a full CLIP checkpoint.
     - Missing weights, which `DemoPipeline.from_pretrained` and `load_network` report as errors.
     - DeepSpeed's warning about a missing GPU, logged when saving a model imports DeepSpeed.
-    - The diffusers warning about half precision on the CPU, which `check_dtype` has already tested.
+    - The diffusers warning about half precision on the CPU (`check_dtype` already tests support).
     - The transformers notice about falling back to Pillow when torchvision is not installed.
     """
     from diffusers.utils.logging import disable_progress_bar as disable_diffusers_bars

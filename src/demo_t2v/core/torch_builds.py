@@ -44,7 +44,10 @@ class _Version(NamedTuple):
 
 
 def _read_version(package: str) -> _Version | None:
-    """Read a package's version without importing it. PyPI's metadata omits the local version."""
+    """Read a package's version without importing the package.
+
+    The metadata of PyPI wheels omits the local version, such as `+cu130`.
+    """
     spec = PathFinder.find_spec(package)  # unlike `importlib.util`, this ignores `sys.modules`
     if spec is None or spec.origin is None:
         return None
@@ -78,13 +81,13 @@ def disable_broken_torchvision() -> None:
     """Treat torchvision as not installed if it was built for another torch and fails to import.
 
     transformers imports torchvision whenever it is installed, so the mismatch would otherwise break
-    every model with an unrelated error. torch is imported only if the versions differ.
+    every model with a seemingly unrelated error. torch is imported only if the versions differ.
     """
     if "torchvision" in sys.modules or not (mismatch := find_torchvision_mismatch()):
         return
     try:
         importlib.import_module("torchvision")
-    except Exception:  # the type depends on the versions
+    except Exception:  # the exception type depends on the installed versions
         for name in [name for name in sys.modules if name.startswith("torchvision.")]:
             del sys.modules[name]
         sys.modules["torchvision"] = None  # type: ignore[assignment]
@@ -92,7 +95,7 @@ def disable_broken_torchvision() -> None:
 
 
 def diagnose_unused_gpu() -> str | None:
-    """Explain why torch cannot see this machine's NVIDIA GPU, or return None if there is none.
+    """Explain why torch cannot see the NVIDIA GPU, or return None if the machine has no such GPU.
 
     Call this function only if torch has found no accelerator.
     """
@@ -134,7 +137,8 @@ def diagnose_unsupported_gpu(index: int) -> str | None:
         return None
     capability = 10 * major + minor
     targets = re.findall(r"(sm|compute)_(\d+)", " ".join(torch.cuda.get_arch_list()))
-    # Binary kernels (sm) run within one major version, and PTX (compute) on any later GPU.
+    # Binary kernels (sm) run only on GPUs of the same major compute capability, whereas PTX kernels
+    # (compute) also run on any later GPU.
     if not targets or any(
         int(target) <= capability and (kind == "compute" or int(target) // 10 == major)
         for kind, target in targets

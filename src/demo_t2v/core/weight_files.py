@@ -83,7 +83,7 @@ def find_weight_file(
 
 
 def check_weight_file(file: Path, error: type[UserError]) -> None:
-    """Raise `error` if a weight file was not downloaded correctly."""
+    """Raise the exception class `error` if a weight file was not downloaded correctly."""
     if problem := diagnose_download(file):
         is_pointer = "Git LFS" in problem
         fix = "Run `git lfs pull` in its repository, or download" if is_pointer else "Download"
@@ -137,7 +137,7 @@ def _find_latest_trained_folder(path: Path, names: Sequence[str]) -> Path | None
 
 
 def _find_first_existing(folder: Path, names: Sequence[str]) -> Path:
-    """Return the first of `names` that exists in `folder`, defaulting to the first name."""
+    """Return the path of the first of `names` that exists in `folder`, or else of `names[0]`."""
     return next((folder / name for name in names if (folder / name).is_file()), folder / names[0])
 
 

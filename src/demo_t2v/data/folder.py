@@ -109,8 +109,8 @@ def get_media_type(file: Path) -> MediaType | None:
 def find_clips(files: Sequence[Path]) -> list[Path]:
     """Select the videos and images from `files`, excluding video thumbnails.
 
-    Files with common extensions come first, so their feature cache indices stay stable regardless
-    of which other files are recognized.
+    Files with common extensions are listed first, so that their indices in the feature cache do not
+    depend on which files with uncommon extensions are recognized.
     """
     videos = {file.with_suffix("") for file in files if file.suffix.lower() in VIDEO_EXTENSIONS}
 
@@ -125,8 +125,9 @@ def find_clips(files: Sequence[Path]) -> list[Path]:
 def find_frame_folders(folder: Path, files: Iterable[Path], videos: Collection[Path]) -> set[Path]:
     """Find the subfolders of `folder` that each contain the frames of one uncaptioned video.
 
-    Images next to videos or named after videos are previews, and a single image is not a video.
-    Formats other than PNG count only if they are numbered and there are no video files.
+    Images that are stored next to videos or named after videos are treated as previews, not frames.
+    A subfolder with a single image does not count as a video. Images in formats other than PNG
+    count as frames only if they are numbered and the dataset has no video files.
     """
     with_videos, video_names = {video.parent for video in videos}, {video.stem for video in videos}
     images: dict[Path, list[Path]] = {}

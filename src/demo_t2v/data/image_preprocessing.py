@@ -33,7 +33,7 @@ class ImagePreprocessing:
 
     @classmethod
     def read(cls, folder: Path, side: int) -> ImagePreprocessing:
-        """Load the folder's `preprocessor_config.json`, falling back to `plain(side)`.
+        """Load the folder's `preprocessor_config.json`, falling back to `from_resolution(side)`.
 
         Raises UserError if the configured size is not square.
         """

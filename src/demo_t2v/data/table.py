@@ -43,7 +43,7 @@ _MEDIA_FILE_NAME: Final = re.compile(
 _UNQUOTED_PAIR: Final = re.compile(r'.*\|\|\||[^,;"]+\.\w{3,4},[^"]*, ')
 """Matches `file|||text`, or a file name followed by a sentence with unquoted commas."""
 _DECLARED_DELIMITER: Final = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
-"""Matches the line with which Excel declares the delimiter."""
+"""Matches the `sep=` line that Excel uses to declare the delimiter."""
 _IN_QUOTES: Final = re.compile(
     r"""(?:"((?:[^"]|"")+)"|'([^']+)'|[\u201c\u201e\xab]([^\u201c-\u201e\xab\xbb]+)[\u201c\u201d\xbb]),?"""
 )
@@ -224,14 +224,14 @@ class Table:
             yield Record(f"{self.name}, row {number}", values, number, header, indices[header])
 
     def _unwrap_records(self, rows: Iterator[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-        """Yield records, unwrapping any outer object that stores them by list, column or ID."""
+        """Yield records, unwrapping any outer object that holds them by list, column or ID."""
         first = next(rows, {})
         found = _select_cells([*first.values()], self._find_columns(first))
         pairs = zip(self.columns, found, strict=True)
         is_row = all(isinstance(cell, str) for column, cell in pairs if column.required)
         following = [*islice(rows, 1)]
         rows = chain(following, rows)
-        # In a caption table, the keys of a lone object may be file names without extensions.
+        # If a caption table is a single JSON object, its keys may be file names without extensions.
         any_key = self.any_header and not following and self._find_columns(first).count(None) > 1
         if first and not any(found) and all(_is_named_row(*i, any_key) for i in first.items()):
             for named in chain([first], rows):
@@ -239,7 +239,7 @@ class Table:
                 values = as_rows(cells, self.name)
                 yield from ({"id": key} | row for key, row in zip(named, values, strict=True))
             return
-        # A list of captions is a cell, unless the other cells are lists too.
+        # Treat a list of captions as a single cell, unless the other cells are lists too.
         is_row |= (
             self.any_header
             and any(isinstance(cell, str) for cell in first.values())
@@ -253,7 +253,7 @@ class Table:
             yield from as_rows(lists[0], self.name)
         elif len(lists) == len(first) and len(set(map(len, lists))) == 1:
             yield from (dict(zip(first, cells, strict=True)) for cells in zip(*lists, strict=True))
-        else:  # COCO-style annotations have several lists, only one of which has the texts
+        else:  # COCO-style annotations have several lists, and only one holds the captions
             nested = [
                 cells
                 for cells in filter(_is_record_list, lists)
@@ -292,7 +292,7 @@ class Table:
                 yield from self._parse_list([*head, *text])
                 return
             index, delimiter, header = guess
-        # a sentence, not a column name
+        # A single cell that contains spaces is a sentence rather than a column name.
         is_text = _count_filled(header) == 1 and " " in "".join(header).strip()
         if index is None and (self.listed or (self.free and is_text)):
             if not self.listed and rank() == 0:
@@ -321,7 +321,7 @@ class Table:
                 continue
             if delimiter == "|" and _HEADER_SEPARATOR.match(record[0]):
                 continue
-            # header repeated in concatenated files
+            # Concatenated files repeat the header.
             if header[-1] in cells[-1] and [*map(normalize_column_name, cells)] == names:
                 comments.append(line)
                 continue
@@ -367,8 +367,9 @@ class Table:
     def _find_header(self, lines: Sequence[str]) -> tuple[int | None, str, list[str]]:
         """Find the header and return its line index, delimiter and column names.
 
-        If no line has all required names, the index is None and the names are a best guess. A
-        headerless table of (file, text) rows gets index -1 and the requested column names.
+        If no line contains all the required column names, the index is None and the returned names
+        are a best guess. For a headerless table of (file, text) rows, the index is -1 and the
+        requested column names are returned.
         """
         delimiters, names = [*_SEPARATORS], [""]
         for index, line in enumerate(lines):
@@ -395,10 +396,11 @@ class Table:
         return None, ",", names
 
     def _guess_header(self, lines: Sequence[str]) -> tuple[int, str, list[str]] | None:
-        """Find a header that lacks required names, or return None if the text is a plain list.
+        """Guess the header when no line contains all the required column names.
 
         The header is the first line with a known column name or, failing that, the first line with
-        as many cells as the next line. In a `.txt` file, only tabs can delimit unknown names.
+        as many cells as the next line. In a `.txt` file, a header of unknown column names must be
+        tab-delimited. Returns None if the text is a plain list.
         """
         filled = [(n, line) for n, line in enumerate(lines) if not _NON_DATA.match(line)]
         filled = [(n, line) for n, line in filled if line.strip(' \t\r\n,;"')]
@@ -476,7 +478,10 @@ def warn_about_sheet_error(where: str, error: str) -> None:
 
 
 def _is_named_row(key: Any, value: Any, any_key: bool) -> bool:
-    """Return True if a JSON entry is a row: an object, or text keyed by number or file name."""
+    """Return True if a JSON entry is a table row.
+
+    An entry is a row if its value is an object, or if it maps a number or file name to text.
+    """
     if isinstance(value, dict):
         return True
     texts = [value] if isinstance(value, str) else value

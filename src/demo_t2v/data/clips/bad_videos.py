@@ -26,8 +26,8 @@ _EVIDENCE_THRESHOLD: Final = 20.0
 class BadVideoTracker:
     """Tracks how many videos this process has tried to read, and why each failure occurred.
 
-    Each video is counted once, even if it is sampled repeatedly. The limit is enforced from the
-    100th sample onward.
+    Each video is counted once, even if it is sampled repeatedly. The `max_share` limit is enforced
+    from the 100th sample onward.
 
     Attributes:
         where: Name of the dataset in messages.
@@ -65,7 +65,10 @@ class BadVideoTracker:
                 self._known.add(key)
 
     def add(self, key: str, error: OSError | ValueError) -> str:
-        """Record an unusable video and return its message. Raises ClipError over the limit."""
+        """Record an unusable video and return a message that describes the failure.
+
+        Raises ClipError if too many videos are unusable.
+        """
         self.reasons[key] = describe_failure(error)
         line = f"{key}: {self.reasons[key]}"
         if self.on_bad:
@@ -86,9 +89,9 @@ class BadVideoTracker:
     def _exceeds_limit(self) -> bool:
         """Test whether the failure rate exceeds the limit by more than sampling noise.
 
-        By the Chernoff bound, if a fraction q of the dataset is bad, a sample of n videos has a bad
-        fraction p > q with probability at most exp(-n KL(p, q)). See Hoeffding (1963), Theorem 1
-        and, for sampling without replacement, Section 6.
+        By the Chernoff bound, if a fraction q of the dataset is unusable, the probability that a
+        random sample of n videos contains an unusable fraction p > q is at most exp(-n KL(p, q)).
+        See Hoeffding (1963), Theorem 1 and, for sampling without replacement, Section 6.
         """
         total = self.tried if self._draws > _FULL_COVERAGE_ATTEMPTS * self.tried else self.total
         if total is not None and self.failed > self.max_share * total:
@@ -109,5 +112,5 @@ class BadVideoTracker:
 
 
 def describe_failure(error: OSError | ValueError) -> str:
-    """Return the reason why a video is unusable, without the file name."""
+    """Return the reason a video is unusable, omitting the file name."""
     return error.strerror if isinstance(error, OSError) and error.strerror else str(error)

@@ -2,7 +2,7 @@
 
 All clips in a batch must have the same shape, but a square crop removes the edges of portrait and
 landscape videos. Each bucket instead approximates one aspect ratio at roughly the same pixel count
-as the square (SDXL, arXiv 2307.01952, Sec. 2.3).
+as the square crop (SDXL, arXiv 2307.01952, Sec. 2.3).
 """
 
 from __future__ import annotations
@@ -57,10 +57,10 @@ class Buckets:
         return self.select_shape(self.read_metadata(file))
 
     def read_metadata(self, file: Path, *, with_aspect: bool = False) -> VideoMetadata:
-        """Read the metadata of a video, image or frame folder. Raises VideoError or OSError.
+        """Read the metadata of a video, image or frame folder.
 
         If all clips have the same shape, the aspect ratio is reported as 1 unless `with_aspect` is
-        set.
+        set. Raises VideoError or OSError if the file cannot be read.
         """
         if file.is_dir():
             return VideoMetadata(*probe_frame_folder(file), Fraction(self.sampling.fps))
@@ -77,7 +77,7 @@ class Buckets:
 
     @cached_property
     def sizes(self) -> list[tuple[int, int]]:
-        """All (height, width) buckets: the square and the largest size for each short edge."""
+        """All (height, width) buckets: the square, plus the largest size per short-edge length."""
         side, step = self.sampling.resolution, self.multiple
         shorter = range(step, side, step) if step else ()
         wide = [(short, side**2 // short // step * step) for short in shorter]
@@ -92,8 +92,9 @@ class Buckets:
     def select_num_frames(self, total: int, rate: Fraction) -> int:
         """Return the longest clip length that a video of `total` frames at `rate` fps can fill.
 
-        A length qualifies if the clip needs no frame rate above `sampling.fps`. If the video is too
-        short for every length, the shortest length is returned.
+        A length qualifies if the video can supply that many frames without being sampled faster
+        than `sampling.fps`. If the video is too short for every length, the shortest length is
+        returned.
         """
         lengths = sorted({*self.lengths, self.sampling.frames})
         rates = {n: replace(self.sampling, frames=n).clip_rate(total, rate) for n in lengths}

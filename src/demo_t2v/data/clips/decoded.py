@@ -50,7 +50,7 @@ class Segment:
     key: str
     """Identifier of the source video."""
     captions: list[str]
-    """Alternative captions, of which each clip uses one."""
+    """Alternative captions. Each clip uses one of them."""
     content: str
     motion: str
     start: int
@@ -63,12 +63,12 @@ class Segment:
 class DecodedClips:
     """A clip source that reads a folder written by `decode_videos`.
 
-    Each segment provides as many clips as it takes to cover the segment. Still images are used only
-    if a clip has a single frame. Frames are read on demand, so memory does not grow with the
-    dataset.
+    Each segment contributes enough clips to cover its full length. Still images are used only when
+    sampling single-frame clips. Frames are read on demand, so memory usage does not grow with the
+    size of the dataset.
 
     Raises:
-        UserError: If the folder is not a decoded dataset or does not fit `sampling`.
+        UserError: If the folder is not a decoded dataset or is incompatible with `sampling`.
     """
 
     def __init__(self, folder: Path, sampling: Sampling) -> None:
@@ -181,7 +181,7 @@ def _iter_segments(videos: VideoClips, row: int) -> _Segments:
         fps = rate / stride
         length = math.ceil(CLIPS_PER_SEGMENT * sampling.frames * max(1, fps / sampling.fps))
         segment = replace(sampling, frames=length, fps=float(fps))
-        # Without a random offset, piece 0 of a long video is the same as piece 1.
+        # Skip segment 0: without a random offset, it is identical to segment 1 in a long video.
         pieces = np.random.default_rng(row).permutation(
             range(1, segment.count_segments(total, rate))
         )

@@ -12,8 +12,8 @@ from demo_t2v.data.video.sampling import ClipShape
 class SegmentedClips:
     """A flat index over all segments of `videos`, with each video's segments stored consecutively.
 
-    The segments of a long video cover the whole video in every epoch, at a different offset each
-    time. Construction reads the metadata of every file.
+    In every epoch, the segments of a long video cover the entire video, but their boundaries shift
+    by a different offset. The constructor reads the metadata of every file.
     """
 
     def __init__(self, videos: VideoClips) -> None:

@@ -102,7 +102,8 @@ def _group_samples(clips: VideoClips, seed: int, limit: int) -> Iterator[list[tu
             clips.bad.add(clips.get_display_name(row), error)
             continue
         if len(captions := clips.get_captions(row)) > 1:
-            caption = json.dumps(captions, ensure_ascii=False)  # the field must have one type
+            # Store the list as JSON, because the `caption` field must always be a string.
+            caption = json.dumps(captions, ensure_ascii=False)
         fields = {"key": key, "caption": caption}
         if any(clips.prompts(row)):
             fields |= zip(_PROMPT_FIELDS, clips.prompts(row), strict=True)
@@ -137,8 +138,8 @@ def list_shard_files(folder: Path) -> list[Path]:
 class ShardedClips:
     """A resumable stream of clips from local WebDataset shards.
 
-    Iterating yields the remainder of the current epoch. Unusable videos are skipped and tracked as
-    in `VideoClips`. Nothing is downloaded.
+    Iterating over the stream yields the remaining clips of the current epoch. Unusable videos are
+    skipped and tracked as in `VideoClips`. Nothing is downloaded.
 
     Each node reads a subset of the samples. If the number of shards is a multiple of `world_size`,
     a node opens only the shards assigned to it. Subsets may differ in length by a few clips, so
@@ -149,7 +150,7 @@ class ShardedClips:
         frames: Number of frames per clip.
         fps: Frame rate at which clips are sampled.
         resolution: Height and width of the clips in pixels.
-        seed: Determines the sample order and clip offsets, together with the epoch number.
+        seed: Combined with the epoch number to determine the sample order and clip offsets.
         rank: Index of this node.
         world_size: Number of nodes.
         threads: Number of decoding threads. A few clips are prefetched, but `state_dict` counts
@@ -211,7 +212,7 @@ class ShardedClips:
         self.epoch, self._position = self.epoch + 1, None
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the JSON-serializable position after the last yielded clip."""
+        """Return the stream's position after the last yielded clip, in a JSON-serializable form."""
         return {"epoch": self.epoch, "place": self._position}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -258,7 +259,10 @@ def _get_key(sample: Mapping[str, Any]) -> str:
 
 
 def _open_stream(files: list[str], seed: int, rank: int, world_size: int) -> IterableDataset:
-    """Open this node's samples, keyed by file extension, with shards shuffled by `seed`."""
+    """Open a stream of this node's samples, with the shard order shuffled by `seed`.
+
+    Each sample is a dict keyed by file extension.
+    """
     try:
         from datasets import Features, Value, load_dataset
         from datasets.distributed import split_dataset_by_node
@@ -276,5 +280,6 @@ def _open_stream(files: list[str], seed: int, rank: int, world_size: int) -> Ite
         streaming=True,
         features=Features({"__key__": text, "json": fields, "txt": text, "mp4": video}),
     )
-    # A shuffle buffer would be lost on resume, and `write_shards` already shuffles the samples.
+    # No shuffle buffer is used, because its contents would be lost on resume and `write_shards` has
+    # already shuffled the samples.
     return split_dataset_by_node(stream.shuffle(seed, buffer_size=1), rank, world_size)

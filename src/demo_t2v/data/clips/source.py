@@ -27,7 +27,7 @@ class CaptionedClip:
         distractor: Latents of a competing clip of the same subject, for `p_distractor`.
         content: Caption that describes only the appearance, or "" if the dataset has none.
         motion: Caption that describes only the motion, or "" if the dataset has none.
-        alternatives: All captions of a video that has several, of which `caption` is one.
+        alternatives: All of the video's captions, including `caption`, if it has more than one.
     """
 
     frames: NDArray[np.uint8]

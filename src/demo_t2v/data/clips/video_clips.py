@@ -45,9 +45,9 @@ class VideoClips:
     `pair_videos` detects the layout, and the `pairing` attribute describes the result. An image
     is a one-frame clip, and a folder of frames is a video at `fps`. No files are kept open.
 
-    Missing, corrupt and too-short videos are deterministically replaced with other videos. `bad`
-    tracks corrupt and too-short videos per process, and `describe_missing()` reports missing
-    videos.
+    Missing, corrupt and too-short videos are deterministically replaced with other videos. The
+    `bad` attribute tracks corrupt and too-short videos per process, and `describe_missing()`
+    reports missing videos.
 
     Args:
         captions: A caption table, or a folder that contains both videos and captions.
@@ -55,10 +55,11 @@ class VideoClips:
         frames: Number of frames per clip.
         fps: Frame rate at which clips are sampled.
         resolution: Height and width of square clips in pixels.
-        path_column: Column with the video paths. `page_dir/videoid` joins two columns. The
-            column is detected if the value is None, or if the default names no files.
-        caption_column: Column with the captions. The column is detected if the value is None, or
-            if the default is absent.
+        path_column: Column with the video paths. `page_dir/videoid` joins two columns. The column
+            is detected automatically if this argument is None or the default column does not refer
+            to any files.
+        caption_column: Column with the captions. The column is detected automatically if this
+            argument is None or the table lacks the default column.
         max_bad_share: Maximum allowed fraction of unusable videos.
         repeat_frames: Pad short videos by repeating frames instead of skipping them.
         multiple: If positive, enables aspect ratio buckets whose height and width are multiples of
@@ -91,7 +92,7 @@ class VideoClips:
         self.buckets = Buckets(self.sampling, multiple, lengths)
         self.split = split
         self._metadata: dict[int, VideoMetadata] = {}
-        """Cached metadata of the usable videos that `look` inspected."""
+        """Cached metadata of the usable videos that `inspect_videos` opened."""
         self._shapes: dict[int, ClipShape] = {}
         self._segment_counts: dict[int, int] = {}
         """Segment counts of the videos that have more than one segment."""
@@ -127,11 +128,11 @@ class VideoClips:
         return key, find_video(self.folder, key), caption
 
     def get_captions(self, index: int) -> list[str]:
-        """Return the alternative captions of a row, or one empty string if it has no caption."""
+        """Return all captions of a row, or a single empty string if the row has no caption."""
         return self._captions[index].split(_CAPTION_SEPARATOR)
 
     def prompts(self, index: int) -> tuple[str, str]:
-        """Return the `content` and `motion` captions of a row. A missing caption is empty."""
+        """Return the `content` and `motion` captions of a row, using "" for a missing caption."""
         return self._prompts.get(index, ("", ""))
 
     def get_display_name(self, index: int) -> str:
@@ -141,7 +142,8 @@ class VideoClips:
     def describe_missing(self) -> str | None:
         """Return a message that summarizes the missing videos, or None if all are present.
 
-        Long tables are checked at evenly spaced rows. Raises ClipError if every video is missing.
+        For long tables, only an evenly spaced subset of the rows is checked. Raises ClipError if
+        every video is missing.
         """
         rows = self._select_rows_to_check(range(len(self)))
         keys = [self._keys[row] for row in rows]
@@ -163,7 +165,7 @@ class VideoClips:
     def versions(self, rows: range) -> dict[str, list[int]]:
         """Map each existing video in `rows` to its size and modification time in seconds.
 
-        Long tables are checked at evenly spaced rows.
+        For long tables, only an evenly spaced subset of the rows is checked.
         """
         found = {}
         for row in self._select_rows_to_check(rows):
@@ -186,9 +188,10 @@ class VideoClips:
     def inspect_videos(self, samples: int) -> list[tuple[str, VideoMetadata]]:
         """Inspect the dataset before training and return the usable videos' captions and metadata.
 
-        Long tables are checked at evenly spaced rows. Unusable videos are reported to `bad.on_bad`,
-        but corruption in the middle of a video is not detected. Raises ClipError if a run of
-        `samples` clips would abort because too many videos are unusable.
+        For long tables, only an evenly spaced subset of the rows is checked. Unusable videos are
+        reported to `bad.on_bad`, but corruption in the middle of a video is not detected. Raises
+        ClipError if a training run that reads `samples` clips would abort because too many videos
+        are unusable.
         """
         share = self.bad.max_share if samples >= MIN_TRIED else 1.0
         bad = BadVideoTracker(self.bad.where, share, on_bad=self.bad.on_bad, total=self.bad.total)
@@ -217,7 +220,7 @@ class VideoClips:
         return usable
 
     def get_sibling_indices(self, index: int) -> range:
-        """Return the rows that use the same video as row `index`, which is only that row."""
+        """Return a range that contains only `index`, since each row counts as its own video."""
         return range(index, index + 1)
 
     def count_segments(self, row: int) -> int:
@@ -232,7 +235,7 @@ class VideoClips:
         return self._segment_counts.get(row, 1)
 
     def _cache_row_layout(self, row: int) -> None:
-        """Compute and cache the shape and number of a row's clips."""
+        """Compute and cache a row's clip shape and number of segments."""
         if row not in self._shapes:
             found = self._metadata.get(row) or self.buckets.read_metadata(self.get_video(row)[1])
             self._shapes[row] = self.buckets.select_shape(found)
@@ -356,12 +359,13 @@ class VideoClips:
         sampling = replace(self.sampling, frames=shape.frames, size=size, piece=piece)
         if file.is_dir():
             return sample_frame_folder(file, sampling, rng)
-        if shape.frames == 1 and not is_video_file(file):  # decided by content, not by extension
+        # The file's content, not its extension, determines whether it is an image.
+        if shape.frames == 1 and not is_video_file(file):
             return read_image_as_clip(file, size)
         return sample_video(file, sampling, rng)
 
     def _iter_candidate_rows(self, index: int, seed: int) -> Iterator[int]:
-        """Yield `index`, then random rows, so that no replacement row is oversampled."""
+        """Yield `index`, then replacement rows chosen at random so that none is oversampled."""
         if not 0 <= index < len(self):
             raise IndexError(f"Row {index} is out of range for a dataset with {len(self)} rows.")
         yield index
@@ -371,7 +375,10 @@ class VideoClips:
 
 
 def read_version(clip: Path) -> list[int]:
-    """Return the size and modification time in seconds of a file or of a folder's files."""
+    """Return the size and modification time, in seconds, of a file or folder.
+
+    For a folder, these are the total size and the latest modification time of its files.
+    """
     stats = [file.stat() for file in (clip.iterdir() if clip.is_dir() else [clip])]
     return [sum(stat.st_size for stat in stats), int(max(stat.st_mtime for stat in stats))]
 

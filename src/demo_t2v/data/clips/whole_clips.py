@@ -110,13 +110,16 @@ def _load_image(image: Path | Frames) -> Image.Image:
 
 
 def probe_frame_folder(folder: Path) -> tuple[float, int]:
-    """Return the aspect ratio and frame count of a folder of frames. Raises VideoError."""
+    """Return the aspect ratio and frame count of a folder of frames, or raise VideoError."""
     frames = list_frames(folder)
     return read_image_aspect(frames[0]), len(frames)
 
 
 def sample_frame_folder(folder: Path, sampling: Sampling, rng: np.random.Generator) -> Frames:
-    """Sample consecutive frames from a folder, which has no frame rate. Raises VideoError."""
+    """Sample consecutive frames from a folder of images, since a folder has no frame rate.
+
+    Raises VideoError on failure.
+    """
     return _sample_images(list_frames(folder), sampling, Fraction(sampling.fps), rng)[0]
 
 

@@ -18,7 +18,7 @@ PATH_COLUMNS: Final = (
 )
 CAPTION_COLUMNS: Final = (
     *("caption", "text", "sentence", "prompt", "description", "name"),
-    "short_caption",  # the only caption of MiraData that fits in CLIP's 77 tokens
+    "short_caption",  # the only MiraData caption column that fits in CLIP's 77 tokens
 )
 """Conventional column names in order of preference. Other names are recognized by their values."""
 WEBVID_PATH: Final = "videoid"
@@ -33,16 +33,19 @@ Columns = Mapping[str, Sequence[Any]]
 
 
 class PathColumn(NamedTuple):
-    """A candidate for the path column. Several `names` are joined with slashes."""
+    """A candidate for the path column.
+
+    If `names` lists several columns, their values are joined with slashes to form the path.
+    """
 
     names: tuple[str, ...]
     match: Match
     rivals: tuple[str, ...] = ()
-    """Other columns that name existing videos, but not the same ones."""
+    """Other columns that also refer to existing videos, but disagree with this column."""
 
 
 def format_path(cell: Any) -> str:
-    """Convert a cell to a path. Spreadsheets store integer IDs as floats."""
+    """Convert a cell to a path, restoring integer IDs that a spreadsheet stored as floats."""
     if isinstance(cell, str):
         return cell.strip()
     if isinstance(cell, float) and cell.is_integer():
@@ -60,10 +63,11 @@ def choose_path_column(
 ) -> PathColumn | None:
     """Choose the column whose values match existing files.
 
-    If no sampled value matches a file, the column is chosen by its name or file extensions, since a
-    partial download may start later in the table. Returns None if no column looks like paths.
+    If no sampled value matches a file, the column is chosen by its name or by the file extensions
+    in its values, because the videos of a partially downloaded dataset may all be listed after the
+    sampled rows. Returns None if no column appears to contain paths.
 
-    With `probe`, the folder is listed only if no column holds valid paths, because listing
+    If `probe` is set, the folder is listed only if no column holds valid paths, because listing
     millions of files is slow.
     """
     paths = {name: [*map(format_path, cells)] for name, cells in columns.items()}
@@ -122,7 +126,8 @@ def _choose_best(
     videos = [c for c in found if not all(map(is_image, c.match.files.values()))]
     contenders = videos or [*found]
     if found[0].names == (preferred,):
-        # Only full file names outweigh a conventional column, and only if it holds bare IDs.
+        # A column with a conventional name is preferred. It loses only if it holds bare IDs and
+        # another column holds full file names.
         contenders = [found[0], *(c for c in videos if c.names[-1] in with_extension)]
         if preferred in with_extension or preferred == requested:
             rivals = [c.names[-1] for c in contenders if _have_conflicting_matches(c, found[0])]
@@ -130,7 +135,7 @@ def _choose_best(
     best = max(contenders, key=_count_files)
     rivals = [column.names[-1] for column in contenders if _have_conflicting_matches(column, best)]
     for column in contenders:
-        # A few missing files do not decide between two columns of full file names.
+        # If both columns hold full file names, a few missing files are not enough to rule one out.
         margin = 2 if {column.names[-1], best.names[-1]} <= {*with_extension} else 1
         if _have_conflicting_matches(column, best) and _count_files(
             column
@@ -170,7 +175,7 @@ def _has_extensions(values: Sequence[str]) -> bool:
 
 
 def _is_id(name: str, values: Sequence[str]) -> bool:
-    """Return True if a column could identify videos, unlike a frame rate or a seed."""
+    """Return True if a column's values could be video IDs rather than frame rates or seeds."""
     is_distinct = len({*values}) > 1 or len(values) == 1
     if all(value.replace(".", "").isdecimal() for value in values):
         is_distinct = len({*values}) == len(values) or (is_distinct and name.endswith("id"))

@@ -31,7 +31,7 @@ class Match(NamedTuple):
     files: dict[int, str]
     """The file that each row names, for the rows that name an existing file."""
     lookup: Lookup | None = None
-    """Resolves further values. None if the values are valid paths as they are."""
+    """Resolves the column's remaining values. None if the values are already valid paths."""
 
 
 class VideoFinder:
@@ -68,7 +68,7 @@ class VideoFinder:
 
     @cached_property
     def frame_folders(self) -> dict[str, list[str]]:
-        """The images in each possible frame folder (several images and no videos)."""
+        """Maps each possible frame folder (one with several images and no videos) to its images."""
         folders: dict[str, list[str]] = {}
         for clip in self.clips:
             folders.setdefault(clip.rpartition("/")[0], []).append(clip)
@@ -97,7 +97,7 @@ class VideoFinder:
         return self._is_folder[value]
 
     def is_valid_path(self, value: str, matches: Sequence[str]) -> bool:
-        """Return the result of `exists` for a matched value, usually without disk access."""
+        """Return `exists(value)`, using the files in `matches` to avoid disk access if possible."""
         if value in matches or f"{value}.mp4" in matches:
             return True
         folder = posixpath.dirname(value.replace("\\", "/"))
@@ -105,7 +105,7 @@ class VideoFinder:
         return (is_home or (bool(folder) and self.is_folder(folder))) and self.exists(value)
 
     def find_used(self, key: str) -> Sequence[str]:
-        """Return the listed file, or the frames of the folder, that a resolved key refers to."""
+        """Return the files that a resolved key refers to: a single file or a folder's frames."""
         if key not in self._clip_set:
             key = key if not os.path.isabs(key) else os.path.relpath(key, self.folder)  # noqa: PTH117
             key = next(iter(self._find_by_path(key)), key)
@@ -126,14 +126,15 @@ class VideoFinder:
     def search(self, values: Sequence[str]) -> Match:
         """Match values to files, using the strictest strategy that finds at least one file.
 
-        The values are tried as relative paths, then as names in any subfolder, and then without
-        their common prefix, such as a folder on another machine.
+        The values are tried as relative paths, then as names in any subfolder, and finally with
+        their common prefix removed, since that prefix may be a folder on another machine.
         """
         for lookup in self._iter_lookups(values):
             files = {row: found[0] for row, value in enumerate(values) if (found := lookup(value))}
             if files:
                 return Match(files, lookup)
-            # The listing omits files behind symlinks and outside the folder.
+            # The folder listing omits files that are reached through symlinks or lie outside the
+            # folder.
             may_be_unlisted = lookup == self._find_by_path and not self.is_restricted
             if may_be_unlisted and (files := self.probe(values).files):
                 return Match(files, lookup)
@@ -157,7 +158,7 @@ class VideoFinder:
 
     @cached_property
     def _clips_by_path(self) -> dict[str, Sequence[str]]:
-        """The clips by their path relative to the folder or to their deepest common subfolder."""
+        """The clips, indexed by path relative to the folder and to their common subfolder."""
         clips = [*self.clips, *self.frame_folders]
         common = posixpath.commonpath({*map(posixpath.dirname, self.clips)} or {""})
         index: dict[str, Sequence[str]] = {}
@@ -169,7 +170,7 @@ class VideoFinder:
 
     @cached_property
     def _clips_by_suffix(self) -> dict[str, Sequence[str]]:
-        """The clips by each trailing part of their path. Videos take precedence over images."""
+        """The clips, indexed by every suffix of their paths. Videos take precedence over images."""
         images = [*filter(is_image, self.clips)]
         videos = [clip for clip in self.clips if not is_image(clip)]
         index: dict[str, Sequence[str]] = {}
@@ -203,7 +204,7 @@ def _list_name_variants(path: str) -> set[str]:
 
 
 def _look_up(index: dict[str, Sequence[str]], value: str) -> Sequence[str]:
-    """Look up a value, which a spreadsheet may have turned from `11` into `11.0`."""
+    """Look up a value, allowing for a spreadsheet having turned `11` into `11.0`."""
     name = normalize_name(value)
     return index.get(name) or index.get(name.removesuffix(".0"), ())
 

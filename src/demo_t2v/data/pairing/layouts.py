@@ -63,9 +63,10 @@ def pair_videos(
     Args:
         folder: Folder that contains the videos. If None, the columns of `texts` are chosen by name
             only.
-        texts: A table or a list of texts. If None, the texts are searched for in `folder`.
+        texts: A table or list of captions or prompts. If None, `folder` is searched for them.
         options: Explicit settings that override auto-detection.
-        clips: Pair only these paths, relative to `folder`, and allow some to have no text.
+        clips: If given, only these paths (relative to `folder`) are paired, and they are not
+            required to have a caption.
         records: The rows of `texts`, if the caller has already parsed the file.
 
     Returns:
@@ -73,8 +74,8 @@ def pair_videos(
         unless `clips` is given.
 
     Raises:
-        AmbiguityError: If two interpretations are equally plausible.
-        ClipError: If the texts cannot be found or read.
+        AmbiguityError: If there are two equally plausible ways to match the videos to captions.
+        ClipError: If the captions cannot be found or read.
     """
     options = options or PairingOptions()
     finder = None if folder is None else VideoFinder(folder, clips)
@@ -92,7 +93,7 @@ def _pair_file(
     records: Iterable[Record] | None = None,
     probe: bool = False,
 ) -> Pairing:
-    """Pair videos with a caption file, using its paths or, failing that, the video names."""
+    """Pair videos with a caption file, using its path column or else the videos' file names."""
     rows = iter(read_records(file, options) if records is None else records)
     sample = [*islice(rows, SAMPLE_ROWS)]
     if not sample:
@@ -116,7 +117,7 @@ def _is_list(records: Sequence[Record]) -> bool:
 def _pair_list(
     file: Path, lines: Sequence[Record], finder: VideoFinder | None, options: PairingOptions
 ) -> Pairing:
-    """Pair videos with a plain list of texts."""
+    """Pair videos with a plain list of captions or prompts."""
     if all(strip_media_extension(line.values[0]) != line.values[0] for line in lines):
         raise ClipError(f"{file} lists files but no captions. Pass the file with the captions.")
     is_numbered = options.first_number is not None
@@ -219,7 +220,9 @@ def _pair_folder(finder: VideoFinder, options: PairingOptions) -> Pairing:
         return pairing
     if _is_complete(files) or not any(files.values()):
         if unmatched:
-            return unmatched[0]  # a partial download may begin after the sampled rows
+            # In a partially downloaded dataset, the existing videos may all be listed after the
+            # sampled rows.
+            return unmatched[0]
         if errors:
             raise errors[0]
     return pair_sidecars(finder, files, options)
@@ -244,7 +247,8 @@ def _list_tables(finder: VideoFinder) -> list[str]:
             extension in TABLE_EXTENSIONS or extension == ".txt"
         ) and stem not in _HF_METADATA_FILES:
             tables.append(file)
-    return tables + sidecars * (len(sidecars) == 1)  # `train.json` may be the table of `train/`
+    # A lone sidecar may be a table instead: `train.json` may describe the videos in `train/`.
+    return tables + sidecars * (len(sidecars) == 1)
 
 
 def _rank_table(table: str) -> int:
@@ -279,7 +283,8 @@ def _choose_table(
             is_likely = _is_likely_table(table)
             try:
                 records = None
-                if not is_likely:  # such a text file must name the videos itself
+                # A text file that is unlikely to be a table is used only if it lists video names.
+                if not is_likely:
                     lines = [*read_records(file, options)]
                     if not (records := split_lines(lines) if _is_list(lines) else lines):
                         continue
@@ -330,7 +335,7 @@ def _report_unused(pairs: Iterable[Pair], table: str, finder: VideoFinder) -> It
 
 
 def _find_splits(finder: VideoFinder, tables: Sequence[str]) -> list[str]:
-    """Return the subfolders that have their own tables, provided that they contain all clips.
+    """Return the subfolders that have their own caption tables, if they contain all the clips.
 
     Hugging Face datasets store their splits this way.
     """

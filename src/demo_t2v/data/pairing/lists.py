@@ -1,4 +1,4 @@
-"""Pair videos with a list of texts that has no path column."""
+"""Pair videos with a list of captions or prompts that has no path column."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ _FILE_AND_TEXT: Final = re.compile(
 _MAX_SIBLINGS: Final = 20
 """Maximum number of text files that are searched for a list of paths."""
 _MIN_PREFIX: Final = 20
-"""Number of characters from which a file name counts as a truncated prompt."""
+"""Minimum length in characters for a file name to count as a truncated prompt."""
 
 
 def split_lines(lines: Sequence[Record]) -> list[Record] | None:
-    """Split lines into a file and a text, or return None if most lines are plain text."""
+    """Split each line into a file name and a caption, or return None if most lines lack a name."""
     matches = [_FILE_AND_TEXT.fullmatch(line.values[0]) for line in lines]
     if 2 * sum(map(bool, matches)) <= len(lines):
         return None
@@ -95,16 +95,17 @@ def pair_with_path_list(file: Path, lines: Sequence[Record], finder: VideoFinder
 def pair_by_file_name(
     name: str, texts: Mapping[int, Pair], finder: VideoFinder, first_number: int | None
 ) -> Pairing:
-    """Pair clips with texts, using file names that contain the text or its index.
+    """Pair clips with prompts, using file names that contain either the prompt or its index.
 
     Args:
         name: Name of the list in messages.
-        texts: The texts in order, by row number. Their keys are ignored.
-        finder: The clips. Unless it is restricted, a numbering must cover every clip and text.
-        first_number: Number of the video that belongs to the first text, if known.
+        texts: Maps row numbers to prompts, in list order. The `key` of each pair is ignored.
+        finder: Provides the clips. Unless the finder is restricted to specific clips, matching by
+            number must account for every clip and every prompt.
+        first_number: The number in the file name of the first prompt's video, if known.
 
     Raises:
-        AmbiguityError: If the numbers can be mapped to the list in several ways.
+        AmbiguityError: If the numbers in the file names can be mapped to the list in several ways.
     """
     clips, pairs = finder.clips, [*texts.values()]
     if not finder.is_restricted:
@@ -184,13 +185,15 @@ def _iter_numberings(
         for start in ((0, 1) if first is None else (first,))
     }
     if first is None:
-        starts["row number"] = numbers  # differs if the list has comments
+        # Row numbers differ from list positions if the list contains comments.
+        starts["row number"] = numbers
     fields = _find_number_fields(stems)
     for method, sequence in starts.items():
         positions = {number: row for row, number in enumerate(sequence)}
         for field in fields:
             rows = {clip: positions[n] for clip, n in field.items() if n in positions}
-            # Of several varying numbers, only one that covers the whole list is not a sample index.
+            # If the names contain several varying numbers, a number counts as the prompt index only
+            # if it covers the whole list. The others are sample indices.
             if len(fields) == 1 or len({*rows.values()}) == count:
                 yield method, rows
 

@@ -35,7 +35,7 @@ class PairingOptions:
     Attributes:
         path_column: Column with the video paths. `page_dir/videoid` joins two columns.
         caption_column: Column with the captions.
-        first_number: Number of the video that belongs to the first prompt of a list.
+        first_number: The number in the file name of the video for the first prompt in a list.
     """
 
     path_column: str | None = None
@@ -62,7 +62,8 @@ class Pairing:
 
     Attributes:
         method: Where the captions came from and how they were matched to the videos.
-        pairs: The pairs in dataset order. Long tables are streamed, so iterate only once.
+        pairs: The pairs in dataset order. Long tables are streamed, so iterate over the pairs only
+            once.
         example: A pair whose video exists, or None if no such pair was found.
     """
 
@@ -112,7 +113,7 @@ def _parse_string(literal: str) -> str:
 
 
 def choose_caption(count: int, key: str, seed: int) -> int:
-    """Select one of a video's captions by index, given the video's key and the epoch seed."""
+    """Select the index of one of a video's captions, given the video's key and the epoch seed."""
     if count == 1:
         return 0
     checksum = zlib.crc32(key.encode("utf-8", "surrogatepass"))

@@ -39,9 +39,9 @@ class SidecarFinder:
         self._loose = {normalize_name(stem): file for stem, file in self._exact.items()}
 
     def find_adjacent(self) -> dict[str, str]:
-        """Map clips to the files next to them: `dog.txt`, `dog.mp4.txt` or `dog.txt.txt`.
+        """Map clips to adjacent caption files, such as `dog.txt`, `dog.mp4.txt` or `dog.txt.txt`.
 
-        The last two names result from hidden file extensions.
+        Users create the last two names by accident when their file manager hides extensions.
         """
         found = {clip: self._find_adjacent_file(clip) for clip in self._finder.clips}
         return {clip: file for clip, file in found.items() if file}
@@ -54,10 +54,11 @@ class SidecarFinder:
         return next((self._loose[name] for name in names if name in self._loose), None)
 
     def find_all(self) -> dict[str, str | None]:
-        """Map every clip to its caption file, which may also be in another folder, or to None.
+        """Map every clip to its caption file, or to None if it has none.
 
-        A folder of images is one clip if it has a caption and its images have none. Uncaptioned
-        images that are named after a video are treated as previews and skipped.
+        The caption file may be in a different folder than the clip. A folder of images counts as
+        one clip if the folder has a caption and the individual images do not. Uncaptioned images
+        that are named after a video are treated as previews and skipped.
         """
         finder, adjacent = self._finder, self.find_adjacent()
         clips = [*finder.clips, *finder.frame_folders]
@@ -92,7 +93,7 @@ class SidecarFinder:
     def _find_in_other_folders(
         self, clips: Sequence[str], taken: Collection[str]
     ) -> dict[str, str]:
-        """Find files in a parallel folder such as `captions/`, or in a clip's own folder."""
+        """Find captions in a parallel folder such as `captions/`, or in a clip's own folder."""
         free = [file for file in self._files if file not in taken]
         by_suffix: dict[str, list[str]] = {}
         for file in free:
@@ -155,7 +156,10 @@ def _group_by_folder(paths: Iterable[str]) -> dict[str, list[str]]:
 
 
 def list_uncaptioned(clips: Iterable[str], captioned: Collection[str]) -> list[str]:
-    """List the clips that need a caption. Files with uncommon extensions are optional."""
+    """List the clips that still need a caption.
+
+    Files with uncommon extensions need one only if no clip has a common extension.
+    """
     clips = [*clips]
     missing = [clip for clip in clips if clip not in captioned]
     if missing and any(has_common_extension(Path(clip)) for clip in clips):

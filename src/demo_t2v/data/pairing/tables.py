@@ -43,9 +43,9 @@ from demo_t2v.data.table import (
 )
 
 SAMPLE_ROWS: Final = 1000
-"""Number of leading rows from which the columns are chosen."""
+"""Number of rows at the top of a table that are used to choose the columns."""
 _MAX_ERROR_LENGTH: Final = 32
-"""Longer cells cannot be spreadsheet errors such as `#REF!`."""
+"""Maximum length of a spreadsheet error such as `#REF!`."""
 
 
 def read_records(file: Path, options: PairingOptions) -> Iterator[Record]:
@@ -194,7 +194,10 @@ class RowReader:
             )
 
     def _find_indices(self, header: Sequence[str]) -> list[int]:
-        """Locate the columns in a header. JSON records may use different conventional names."""
+        """Return the indices of the chosen columns in a header.
+
+        A JSON record may use a different conventional name for the same column.
+        """
         names: list[str | None] = [*_normalize_header(header)]
         *folders, path = self._path or [""]
         choices: list[Sequence[str | None]] = [
@@ -229,7 +232,8 @@ def _resolve_keys(
             exact = [clip for clip in found if clip == pair.key and "/" in clip]
             yield from (pair._replace(key=clip) for clip in exact or found)
         elif not found or finder.is_valid_path(pair.key, found):
-            yield pair  # unchanged, because feature caches identify videos by their keys
+            # Keep the key unchanged, because feature caches identify videos by their keys.
+            yield pair
         elif len(found) == 1:
             yield pair._replace(key=found[0])
         else:

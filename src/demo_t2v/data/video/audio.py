@@ -42,7 +42,8 @@ def add_audio_stream(
     format: str,  # noqa: A002
 ) -> list[av.Packet[av.AudioStream]]:
     """Add an audio stream to a container, and return the encoded packets for the caller to mux."""
-    import av  # loads FFmpeg, which code that only passes audio along does not need
+    # Imported lazily, because code that only passes audio along does not need to load FFmpeg.
+    import av
 
     rate = _OPUS_SAMPLE_RATE if format == "webm" else audio.sample_rate
     stream = container.add_stream(AUDIO_CODECS[format], rate=rate, layout=audio.layout)

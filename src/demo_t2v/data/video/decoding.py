@@ -54,8 +54,9 @@ def compute_mean_fps(
 ) -> Fraction | None:
     """Compute the mean frame rate, given the time in seconds between the first and last frame.
 
-    Containers round timestamps to multiples of `tick` seconds, so the `stated` rate or the nearest
-    integer is preferred if it is consistent with the timestamps. A single frame uses `stated`.
+    Containers round timestamps to multiples of `tick` seconds, so the computed rate is inexact. The
+    `stated` rate or the nearest integer rate is therefore returned if it is consistent with the
+    timestamps. For a single-frame video, `stated` is returned.
     """
     if frames < 2 or not seconds:
         return stated
@@ -89,7 +90,8 @@ def open_video(source: Path | BinaryIO) -> tuple[InputContainer, av.VideoStream]
 
 def is_video_file(file: Path) -> bool:
     """Return whether a file's content is a video, as opposed to a still image or text."""
-    # The first bytes identify the format. By default, FFmpeg would probe 1 MB of unknown files.
+    # The first few bytes identify the format. By default, FFmpeg would probe 1 MB of any file that
+    # it does not recognize.
     options = {"formatprobesize": "4096"}
     try:
         with av.open(to_ffmpeg_path(file), "r", container_options=options) as container:
@@ -100,7 +102,10 @@ def is_video_file(file: Path) -> bool:
 
 
 def create_decoder(stream: av.VideoStream) -> av.VideoCodecContext:
-    """Return a decoder for the stream. FFmpeg's native VP8 and VP9 decoders drop transparency."""
+    """Return a transparency-preserving decoder for the stream.
+
+    FFmpeg's native VP8 and VP9 decoders drop the alpha channel.
+    """
     name = {"vp8": "libvpx", "vp9": "libvpx-vp9"}.get(stream.codec_context.name)
     if not name or stream.metadata.get("alpha_mode") != "1":
         return stream.codec_context
@@ -270,7 +275,7 @@ class VideoReader:
         return max(time for time in map(self._get_timestamp, before) if time is not None)
 
     def _decode_before(self, ticks: list[int]) -> Iterator[tuple[int, av.VideoFrame]]:
-        """Yield (timestamp, frame) pairs, starting at or before the first tick."""
+        """Yield (timestamp, frame) pairs, starting at or before the first timestamp in `ticks`."""
         second = int(1 / self.time_base)
         for lead in (0, second, 10 * second, None):
             frames = self._decode(ticks, None if lead is None else ticks[0] - lead)
@@ -298,7 +303,8 @@ class VideoReader:
                 shown = (self._get_timestamp(packet) or 0) - interval
             context.skip_frame = "DEFAULT"
             if packet.pts is not None and not packet.is_discard and not self._uses_decode_order:
-                # Stored durations can be wrong, so assume a frame lasts until the next frame.
+                # Stored durations can be wrong, so assume that each frame lasts until the next one
+                # begins.
                 until = min((time for time in times if time > packet.pts), default=None)
                 tick = bisect_left(ticks, packet.pts)
                 if until is not None and (tick == len(ticks) or ticks[tick] >= until):

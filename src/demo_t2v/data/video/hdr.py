@@ -38,7 +38,10 @@ def to_sdr(frame: NDArray[np.uint8], curve: int) -> NDArray[np.uint8]:
 
 @cache
 def _build_linear_lut(curve: int) -> NDArray[np.float32]:
-    """Build a 256-entry table of linear light: scene-referred for HLG, relative to white for PQ."""
+    """Build a 256-entry lookup table from signal values to linear light.
+
+    The result is scene-referred for HLG, and relative to reference white for PQ.
+    """
     value = np.linspace(0, 1, 256)
     if curve == HLG:
         light = np.where(

@@ -114,7 +114,7 @@ class AnimatedImageReader:
         return self.frames_at(self.times)
 
     def frames_at(self, ticks: list[int]) -> Iterator[av.VideoFrame]:
-        """Yield the frame displayed at each timestamp in `ticks`. All must be >= `first`."""
+        """Yield the frame displayed at each timestamp in `ticks`. Timestamps must be >= `first`."""
         for tick in ticks:
             with _convert_pillow_errors():
                 self._image.seek(bisect_right(self.times, tick) - 1)
@@ -146,8 +146,8 @@ def _to_display_rgb(image: Image.Image) -> Image.Image:
 def _guess_white_level(mode: str, gray: NDArray[np.float64]) -> float:
     """Guess the white level of a 32-bit grayscale image, which the file does not store.
 
-    Common ranges are [0, 1] and those of 8-, 16- and 32-bit integers. Floating-point values may
-    exceed the white level.
+    Pixel values commonly span [0, 1] or the range of an 8-, 16- or 32-bit integer. Floating-point
+    values may exceed the white level.
     """
     headroom, scales = (
         (8, (1.0, 2.0**8, 2.0**16)) if mode == "F" else (1, (2.0**8, 2.0**16, 2.0**31))

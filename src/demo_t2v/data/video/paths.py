@@ -9,7 +9,7 @@ from demo_t2v.data.file_types import IMAGE_EXTENSIONS
 
 
 def find_video(folder: Path, key: str) -> Path:
-    """Resolve a caption table path, with or without `.mp4`, to a clip under `folder`.
+    """Resolve a path from a caption table, with or without `.mp4`, to a clip under `folder`.
 
     Backslashes are treated as Windows separators unless a file has that literal name. Extensions
     may be uppercase, and names may be in NFC or NFD form (as on macOS). A clip may also be a folder

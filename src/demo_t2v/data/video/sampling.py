@@ -60,12 +60,14 @@ class Sampling:
     ) -> list[int]:
         """Choose the clip's frame indices in a video of `total` frames at `rate` fps.
 
-        Frames are 1/fps seconds apart, rounded down to an index. If the video is too short for this
-        spacing, the frames are spread over the whole video. If the video's frame rate is below
-        `fps`, consecutive frames are used. The start frame is random, or 0 if `rng` is None.
+        Frames are sampled 1/fps seconds apart, and each sample time is rounded down to a frame
+        index. If the video is too short for this spacing, the frames are spread over the whole
+        video. If the video's frame rate is below `fps`, consecutive frames are used. The start
+        frame is random, or 0 if `rng` is None.
 
-        Frames are repeated, evenly, only if the video has fewer frames than a clip and
-        `repeat_frames` is set. Without `repeat_frames`, such a video raises VideoError.
+        If the video has fewer frames than a clip, its frames are repeated evenly when
+        `repeat_frames` is set, and VideoError is raised otherwise. Frames are never repeated in any
+        other case.
         """
         if total < (1 if self.repeat_frames else self.frames):
             raise VideoError(
@@ -81,7 +83,7 @@ class Sampling:
         return [start + int(number * step) for number in range(self.frames)]
 
     def count_segments(self, total: int, rate: Fraction) -> int:
-        """Return how many segments to split a video into (1 if at most two clips long)."""
+        """Return the number of segments for a video, or 1 if it is at most two clips long."""
         length = self.frames * max(rate / Fraction(self.fps), Fraction(1))
         return math.ceil(total / length) + 1 if total > 2 * length else 1
 

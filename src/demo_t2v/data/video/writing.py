@@ -21,7 +21,7 @@ from demo_t2v.data.video.palette import apply_palette, compute_palette
 
 Format = Literal["mp4", "webm", "gif", "png"]
 
-# Encoder, pixel format and encoder options. The quality settings are visually lossless.
+# The encoder, pixel format and options for each format. The quality is visually lossless.
 _CODECS: Final[dict[str, tuple[str, str, dict[str, str]]]] = {
     # x264's macroblock tree is nondeterministic on CPUs with AVX-512.
     "mp4": ("libx264", "yuv420p", {"crf": "18", "mbtree": "0"}),
