@@ -14,7 +14,7 @@ from typing import Any, Final
 TEXT_COMPONENTS: Final = ("content_encoder", "motion_encoder")
 DENOISING_COMPONENTS: Final = ("unet", "vae")
 TEXT_ENCODER: Final = "text_encoder"
-"""The text encoder component of the third-party backbones."""
+"""The component name of the text encoder in third-party pipelines."""
 ITEM_BYTES: Final[Mapping[str, int]] = {"float32": 4, "bfloat16": 2, "float16": 2}
 _WAN_TILES: Final = (256, 192)
 _LTX_TILES: Final = (512, 448)
@@ -31,10 +31,10 @@ class ComponentInfo:
     largest: int
     config: Mapping[str, Any]
     blocks: int = 0
-    """The number of transformer blocks, which have `block_parameters` parameters in total."""
+    """The number of transformer blocks. `block_parameters` is their total parameter count."""
     block_parameters: int = 0
     quantized_parameters: int = 0
-    """The number of parameters that stay quantized, in a total of `quantized_bytes` bytes."""
+    """The number of parameters that stay quantized. `quantized_bytes` is their total size."""
     quantized_bytes: int = 0
     is_gguf: bool = False
     lora_parameters: int = 0
@@ -52,8 +52,8 @@ class BatchSpec:
     `height` and `width` are in pixels, and `item` is the size of one tensor element in bytes.
 
     `predictions` is the number of denoiser predictions per video and step (2 with CFG). The
-    denoiser sees at most `window` frames at once, or all frames if `window` is None. A feature
-    cache stores the deep features of `cached` frames per prediction.
+    denoiser sees at most `window` frames at once, or all frames if `window` is None. `cached` is
+    the number of frames per prediction whose deep features are stored in the feature cache.
     """
 
     batch: int
@@ -98,8 +98,8 @@ def estimate_demo_activations(
     chunk = min(decode_chunk_size, request.batch * request.frames)
     active["vae"] = chunk * pixels * (4 * first + second + 1)
     sizes = {name: count * request.item for name, count in active.items()}
-    # The chunk exists twice in the model's dtype and twice in float32. All finished frames are kept
-    # as uint8.
+    # Each decoded chunk is held twice in the model's dtype and twice in float32. All finished
+    # frames are kept as uint8.
     sizes["vae"] += chunk * pixels * 3 * (2 * request.item + 8)
     sizes["vae"] += request.batch * request.frames * pixels * 3
     return sizes
@@ -109,7 +109,8 @@ def estimate_wan_activations(
     networks: ComponentInfos, request: BatchSpec, _decode_chunk_size: int
 ) -> dict[str, int]:
     """Estimate the activation memory of each Wan component, in bytes."""
-    vae = networks["vae"].config  # Wan 2.1 lacks the keys that are read with `get`
+    # Wan 2.1 configs lack some keys, so those keys are read with `get`.
+    vae = networks["vae"].config
     stride = vae.get("scale_factor_spatial", 8) * networks["transformer"].config["patch_size"][1]
     channels = (vae.get("decoder_base_dim") or vae["base_dim"]) / (vae.get("patch_size") or 1) ** 2
     # The VAE decodes one latent frame at a time.
@@ -147,13 +148,16 @@ def estimate_ltx2_activations(
 
 
 def _count_vae_values(request: BatchSpec, per_pixel: float, tiles: tuple[int, int]) -> int:
-    """Return the peak number of values in the VAE decoder. `per_pixel` applies without tiling."""
+    """Return the peak number of activation values in the VAE decoder.
+
+    `per_pixel` is the number of values per pixel when tiling is disabled.
+    """
     size, stride = tiles
     pixels = request.batch * request.height * request.width
     if not request.vae_tiling or max(request.height, request.width) <= size:
         return int(pixels * per_pixel)
     tile = request.batch * min(request.height, size) * min(request.width, size)
-    # All decoded tiles are kept, including their overlap, and are then concatenated and clamped.
+    # All decoded tiles, including overlaps, stay in memory to be concatenated and clamped.
     video = 3 * request.frames * pixels
     decoded = video * (size / stride) ** 2
     return int(decoded + max(tile * per_pixel, 3 * video))
@@ -188,8 +192,9 @@ def _estimate_dit_activations(
 def _count_peak_unet_values(config: Mapping[str, Any]) -> int:
     """Return the peak number of activation values per latent position in a UNet forward pass.
 
-    The peak is at full resolution: either in the feed-forward layer of the first transformer, or in
-    a feed-forward or residual block at the end of the up path, which also holds skip connections.
+    The peak occurs at full resolution, either in the feed-forward layer of the first transformer or
+    in a feed-forward or residual block at the end of the up path, where the skip connections are
+    also in memory.
     """
     first, second = _get_first_two_widths(config)
     layer = 21 if config["attention"][0] else 8

@@ -20,7 +20,7 @@ TextInputs = dict[str, Tensor]
 `encoder_attention_mask` (B, N*L). N is 1 or the number of latent frames, with L tokens each.
 """
 _SHARED_CACHES: Final = (FasterCacheConfig, PyramidAttentionBroadcastConfig)
-"""diffusers caches that do not keep a separate state per cache context."""
+"""The diffusers caches that share a single state across all cache contexts."""
 
 
 class FrameTextProcessor:
@@ -41,10 +41,10 @@ class FrameTextProcessor:
         attention_mask: Tensor | None = None,
         rotary_emb: Any = None,
     ) -> Tensor:
-        """Attend from hidden states (B, N*h*w, D) to tokens (B, I+N*L, D) with mask (B, 1, N*L).
+        """Apply cross-attention from hidden states (B, N*h*w, D) to tokens (B, I+N*L, D).
 
-        The first I tokens are image tokens, which all latent frames attend to. The output has the
-        shape of the hidden states.
+        The first I tokens are image tokens, which all latent frames attend to. The mask (B, 1, N*L)
+        covers the text tokens. The output has the same shape as the hidden states.
         """
         count = hidden_states.shape[1]
         first, total = self._locate_tokens(count)
@@ -102,8 +102,9 @@ def use_per_frame_texts(transformer: nn.Module, frames: int, length: int) -> Ite
 class GuidedTransformer:
     """A wrapper that makes a pipeline's transformer return guided predictions.
 
-    The transformer runs once per condition requested by the guider, with that condition's `inputs`
-    and a separate cache context. All other attributes are forwarded to the transformer.
+    The transformer runs once for each condition that the guider requests, using that condition's
+    `inputs` and a separate cache context. Attributes that the wrapper does not define are looked up
+    on the transformer.
 
     Raises:
         ValueError: If the transformer uses a cache that shares its state across conditions.
@@ -132,12 +133,12 @@ class GuidedTransformer:
 
     @contextmanager
     def cache_context(self, _name: str, **options: Any) -> Iterator[None]:
-        """Record the loop's cache options, to be applied to each condition's cache context."""
+        """Record the denoising loop's cache options for use in each condition's cache context."""
         self._cache_options = options
         yield
 
     def __call__(self, **call: Any) -> tuple[Tensor]:
-        """Return the guided prediction in float32, because guidance amplifies rounding errors."""
+        """Return the guided prediction, in float32 because guidance amplifies rounding errors."""
         noise_level = float(call["timestep"].max()) / 1000
         return (self.guider(partial(self._predict, call), noise_level),)
 

@@ -47,9 +47,9 @@ class _LTXMixin(MotionPromptMixin):
     def decode(self, latents: Tensor, given: Mapping[str, Any]) -> Any:
         """Decode normalized latents (B, C, F, h, w) into the pipeline output.
 
-        diffusers samples the decoder noise with a single on-device generator and expects the VAE to
-        have the transformer's dtype. This version also accepts lists of generators, CPU generators
-        and any VAE dtype.
+        The diffusers implementation samples the decoder noise with a single on-device generator and
+        expects the VAE to have the same dtype as the transformer. This method also supports lists
+        of generators, CPU generators and any VAE dtype.
         """
         vae, pipeline = self.vae, cast(Any, self)
         latents = pipeline._denormalize_latents(
@@ -148,7 +148,7 @@ def _call_ltx_condition(self: LTXConditionMotionPipeline, **kwargs: Any) -> Any:
     )
     indices = [getattr(condition, "frame_index", 0) for condition in conditions] + indices
     if isinstance(self.transformer, GuidedTransformer) and any(indices):
-        # Such conditions prepend tokens, which would misalign the per-frame texts.
+        # Conditions on later frames prepend tokens, which would misalign the per-frame texts.
         raise ValueError("`frame_index` must be 0 when `motion_prompt` or `guider` is given.")
     if isinstance(kwargs["image"], list):
         kwargs["image"] = [kwargs["image"]]  # a single condition with one image per video
@@ -166,8 +166,8 @@ def _call_ltx_condition(self: LTXConditionMotionPipeline, **kwargs: Any) -> Any:
 class LTXConditionMotionPipeline(_LTXMixin, LTXConditionPipeline):  # type: ignore[misc]
     """diffusers' `LTXConditionPipeline` (LTX-Video 0.9.7 and later) with motion prompts.
 
-    `image` may be a list with one image per prompt. `conditions` works as in diffusers, but must
-    refer to frame 0 when a motion prompt is given.
+    `image` may be a list with one image per prompt. `conditions` works as in diffusers, except that
+    every condition must apply to frame 0 when a motion prompt is given.
     """
 
     diffusers_class = "LTXConditionPipeline"

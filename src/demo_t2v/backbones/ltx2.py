@@ -5,8 +5,9 @@ layer runs once per text, on the query tokens that use that text, and the output
 
     output[q] = sum over t of weights[latent frame of q, t] * attention(q, text t)
 
-Wan and LTX-Video mix text embeddings instead, so blends and cross-fades work differently there.
-The denoising loop and all guidance terms come from diffusers unchanged.
+The Wan and LTX-Video pipelines mix text embeddings rather than attention outputs, so their blends
+and cross-fades behave differently. The diffusers denoising loop and all of its guidance terms are
+used unchanged.
 """
 
 from __future__ import annotations
@@ -66,8 +67,9 @@ _NO_SEPARATE_GUIDANCE: Final = (
 class _TextAttention:
     """A proxy for an attention layer that runs only the text-specific computation.
 
-    The queries are already projected, the output projection is skipped, and the keys and values
-    are taken from `cache` if present. All other attributes are forwarded to the layer.
+    The proxy expects queries that are already projected and skips the output projection. It reuses
+    the keys and values in `cache` when they are available. Attributes that the proxy does not
+    define are looked up on the wrapped layer.
     """
 
     to_out: Final = (nn.Identity(), nn.Identity())
@@ -91,11 +93,11 @@ class TimelineProcessor:
 
     Args:
         processor: The attention processor to wrap.
-        get_queries: A function of the query count and the device. It returns one list per video
-            with one `(indices, weights)` pair per text. `indices` (n,) selects the queries that
-            attend to the text, and `weights` (n, 1) scales their outputs.
+        get_queries: A function that takes the number of queries and the device, and returns one
+            list per video with one `(indices, weights)` pair per text. `indices` (n,) selects the
+            queries that attend to the text, and `weights` (n, 1) scales their outputs.
         length: The number of tokens L per text.
-        use_cache: Keep the keys and values of each text until `cache` is cleared.
+        use_cache: Whether to keep the keys and values of each text until `cache` is cleared.
     """
 
     def __init__(
@@ -118,10 +120,11 @@ class TimelineProcessor:
         attention_mask: Tensor,
         *rotary_embeddings: Any,
     ) -> Tensor:
-        """Attend from queries (R, Q, D) to texts (R, T*L, D') with a mask (R, 1, T*L).
+        """Apply cross-attention from queries (R, Q, D) to texts (R, T*L, D').
 
-        The last B rows are the videos. With CFG, they are preceded by B rows that use only their
-        first text, the negative prompt.
+        The mask has shape (R, 1, T*L). The last B of the R rows are the conditional inputs, one per
+        video. With CFG, they are preceded by B unconditional rows, which attend only to their first
+        text, the negative prompt.
         """
         projected = attn.to_q(hidden_states)
         output = torch.zeros_like(projected)
@@ -152,7 +155,7 @@ class TimelineProcessor:
 
 
 class _LTX2Mixin(MotionPromptMixin):
-    """Timelines and the official sampling settings, shared by the LTX-2 pipelines."""
+    """Adds timeline support and the official sampling settings to the LTX-2 pipelines."""
 
     diffusers_class = "LTX2Pipeline"  # text-to-video and image-to-video share one checkpoint
     listed_components_only = True
@@ -188,10 +191,10 @@ class _LTX2Mixin(MotionPromptMixin):
 
     @contextmanager
     def concatenate_texts(self, videos: Sequence[WeightedTexts], length: int) -> Iterator[None]:
-        """Temporarily make the connectors return all texts of each video, concatenated.
+        """Temporarily make the connectors return each video's concatenated text embeddings.
 
-        The connectors attend over their whole input, so concatenating the texts any earlier would
-        let one text change the embeddings of another.
+        The connectors apply attention across their entire input. If the texts were concatenated
+        before the connectors ran, one text would affect the embeddings of another.
         """
         # Encode all texts now, so that an offloaded text encoder moves to the GPU only once.
         encoded = {}
@@ -223,13 +226,14 @@ class _LTX2Mixin(MotionPromptMixin):
     def apply_timelines(
         self, weights: Sequence[Tensor], length: int, fps: float, use_cache: bool
     ) -> Iterator[None]:
-        """Temporarily make all tokens attend to the texts of their latent frame.
+        """Temporarily make each video and audio token attend to the texts of its latent frame.
 
         Args:
             weights: For each video, the weights (N, T) of its T texts in its N latent frames.
             length: The number of tokens per text.
             fps: The frame rate, which aligns the audio tokens with the latent frames.
-            use_cache: Reuse the keys and values of each text for as long as they stay the same.
+            use_cache: Whether to reuse each text's keys and values for as long as they remain
+                valid.
         """
         latents = max(map(len, weights))
         cached_queries: dict[tuple[str, torch.device], list[list[tuple[Tensor, Tensor]]]] = {}
@@ -272,12 +276,15 @@ class _LTX2Mixin(MotionPromptMixin):
             if hasattr(self.transformer, "prompt_adaln"):  # the timestep modulates the texts
                 hook = self.transformer.register_forward_pre_hook(clear_cache_on_new_step)
                 stack.enter_context(hook)
-            if self.vae is not None:  # free the memory for decoding
+            if self.vae is not None:  # clear the cache to free memory before decoding
                 stack.enter_context(self.vae.decoder.register_forward_pre_hook(clear_cache))
             yield
 
     def can_cache_text_projections(self, given: Mapping[str, Any]) -> bool:
-        """Return True if caching keys and values would help this call and fit in memory."""
+        """Return True if caching text keys and values would speed up this call.
+
+        Returns False for an offloaded transformer, to save memory.
+        """
         block = self.transformer.transformer_blocks[0]
         if next(block.parameters()).device != self._execution_device:  # the model is offloaded
             return False
@@ -304,7 +311,9 @@ def _add_timeline_support(call: Callable[..., Any]) -> Callable[..., Any]:
         guider: ContentMotionGuidance | None = None,
         **options: Any,
     ) -> Any:
-        """Generate videos with audio. Without the arguments below, this is the diffusers call.
+        """Generate videos with audio, optionally guided by motion prompts.
+
+        If none of the named arguments below is passed, the call behaves as in diffusers.
 
         Args:
             self: The pipeline.
@@ -315,9 +324,10 @@ def _add_timeline_support(call: Callable[..., Any]) -> Callable[..., Any]:
             fps: An alias of `frame_rate`.
             distilled: Use the 8 noise levels of the distilled models, unshifted, and disable all
                 guidance. This overrides the number of steps and the guidance scales.
-            cache_text_projections: Keep the keys and values of a timeline's texts between forward
-                passes, which takes 1.1 GiB per text in bfloat16. By default, they are kept unless
-                the transformer is offloaded. Pass False if a callback changes the weights.
+            cache_text_projections: Whether to cache the keys and values of a timeline's texts
+                between forward passes, which takes 1.1 GiB per text in bfloat16. By default, they
+                are cached unless the transformer is offloaded. Pass False if a callback changes the
+                model weights.
             guider: An alternative to `guidance_scale`. Only standard CFG is supported.
             **options: The keyword arguments of the diffusers pipeline.
 
@@ -394,7 +404,7 @@ def _check_motion_arguments(given: Mapping[str, Any]) -> None:
 
 
 def _merge_repeated_texts(texts: list[str], weights: Tensor) -> WeightedTexts:
-    """Return the distinct texts and their summed weights (N, T)."""
+    """Merge duplicate texts, and return the T distinct texts and their summed weights (N, T)."""
     distinct = list(dict.fromkeys(texts))
     columns = torch.tensor([distinct.index(text) for text in texts])
     return distinct, torch.zeros(len(weights), len(distinct)).index_add_(1, columns, weights)
@@ -413,7 +423,8 @@ def _repeat(items: Sequence[Any], copies: int) -> list[Any]:
 def _expand_batch(kwargs: dict[str, Any]) -> None:
     """Replace `num_videos_per_prompt` with repeated prompts and images.
 
-    With several prompts, diffusers repeats the embeddings and their masks in different orders.
+    This works around a problem in diffusers: given several prompts, it repeats the embeddings in
+    one order and their masks in another.
     """
     copies, kwargs["num_videos_per_prompt"] = kwargs["num_videos_per_prompt"], 1
     for name in ("prompt", "negative_prompt", "image"):
@@ -426,7 +437,7 @@ def _expand_batch(kwargs: dict[str, Any]) -> None:
 
 @wraps(LTX2ImageToVideoPipeline.__call__)
 def _call_image_to_video(self: LTX2ImageToVideoMotionPipeline, **kwargs: Any) -> Any:
-    """Run the diffusers pipeline, which by itself accepts only one image for the whole batch."""
+    """Run the diffusers pipeline, adding support for a different image for each prompt."""
     if isinstance(images := kwargs["image"], list):
         prompts = kwargs["prompt_embeds"] if kwargs["prompt"] is None else as_list(kwargs["prompt"])
         check_length(len(prompts), "image", images)
@@ -447,7 +458,7 @@ class LTX2ImageToVideoMotionPipeline(_LTX2Mixin, LTX2ImageToVideoPipeline):  # t
     __call__ = _add_timeline_support(_call_image_to_video)
 
     def prepare_latents(self, image: Tensor | None, batch_size: int, *args: Any) -> Any:
-        """Prepare the latents as in diffusers, which needs one image per generator."""
+        """Prepare the latents as in diffusers, providing the one image per generator it expects."""
         if image is not None and len(image) == 1 and any(isinstance(arg, list) for arg in args):
             image = image.expand(batch_size, -1, -1, -1)
         return super().prepare_latents(image, batch_size, *args)

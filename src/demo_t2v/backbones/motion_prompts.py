@@ -2,8 +2,8 @@
 
 These models have one text encoder and were not trained on separate motion prompts. Each latent
 frame is therefore conditioned on the content prompt followed by that frame's motion prompt, and
-motion guidance contrasts this combined text with the content prompt alone. The denoising loop and
-everything else come from diffusers unchanged.
+motion guidance contrasts this combined text with the content prompt alone. The rest of the
+diffusers pipeline, including the denoising loop, is used unchanged.
 """
 
 from __future__ import annotations
@@ -64,7 +64,9 @@ _CONFLICTING_ARGUMENTS: Final = {
 }
 """diffusers arguments that conflict with motion prompts, each with a suggested fix."""
 _WORD_AT_END: Final = re.compile(r"[0-9A-Za-z\u00c0-\u0dff]+$")
-"""Matches the last word in space-separated languages. Chinese text can be truncated anywhere."""
+"""Matches the last word of a text in a language that separates words with spaces. Chinese text can
+be truncated at any character.
+"""
 
 
 class MotionPromptMixin(DownloadMixin):
@@ -104,7 +106,7 @@ class MotionPromptMixin(DownloadMixin):
 
     @property
     def frames_per_latent(self) -> int:
-        """The number of video frames per latent frame. The first latent frame is an exception."""
+        """The number of video frames in each latent frame after the first."""
         raise NotImplementedError
 
     def count_latent_frames(self, num_frames: int) -> int:
@@ -116,7 +118,7 @@ class MotionPromptMixin(DownloadMixin):
         raise NotImplementedError
 
     def get_call_arguments(self, _config: ResolvedConfig, /) -> dict[str, Any]:
-        """Return any extra call arguments that the CLI and web UI derive from their settings."""
+        """Return the backbone-specific call arguments for the given CLI or web UI settings."""
         return {}
 
     def as_image_to_video(self) -> Any:
@@ -131,7 +133,7 @@ class MotionPromptMixin(DownloadMixin):
         return pipeline
 
     def encode_condition_images(self, _first: list[Any], _last: list[Any] | None, /) -> TextInputs:
-        """Return the extra transformer inputs for each video's first and last image."""
+        """Return the extra transformer inputs that encode each video's first and last frames."""
         return {}
 
     @contextmanager
@@ -187,7 +189,7 @@ class MotionPromptMixin(DownloadMixin):
         file = Path(json_file_path)
         text = file.read_text(encoding="utf-8")
         file.write_text(text.replace(type(self).__name__, self.diffusers_class), encoding="utf-8")
-        # The weights are written before the index.
+        # diffusers saves the weights before the index, so the weight files already exist.
         make_readable(file.parent.glob("*/*.safetensors"))
 
     def build_weighted_texts(
@@ -215,8 +217,8 @@ class MotionPromptMixin(DownloadMixin):
             motions = as_motion_prompts(motion_prompt, fps, num_frames, prompts)
         check_length(len(prompts), "motion_prompt", motions)
         check_length(len(prompts), "negative_prompt", negatives)
-        # DemoPipeline's default motion prompt is the prompt itself, which must not be repeated
-        # here.
+        # As in DemoPipeline, the motion prompt defaults to the prompt. In that case, use an empty
+        # motion text so that the prompt does not appear twice in the combined text.
         motion_only = [
             self.split_motion_prompt("" if motion == prompt else motion, num_frames, crossfade)
             for prompt, motion in zip(prompts, motions, strict=True)
@@ -238,7 +240,7 @@ class MotionPromptMixin(DownloadMixin):
         }
 
     def truncate_prompt(self, prompt: str, motions: Sequence[str], length: int) -> str:
-        """Truncate `prompt` so that it and the longest motion prompt fit in `length` tokens.
+        """Truncate `prompt` to leave room for the longest motion prompt within `length` tokens.
 
         A warning lists the removed words.
 
@@ -311,8 +313,8 @@ def add_motion_prompt_support(call: Callable[..., Any]) -> Callable[..., Any]:
     - `motion_prompt`: a string, blend or timeline, or a list with one per prompt.
     - `motion_crossfade`, `fps`: the cross-fade length in video frames, and the frame rate used to
       convert timestamps. `fps` defaults to the model's frame rate.
-    - `content_guidance_scale`, `motion_guidance_scale`: separate guidance scales. `guider` replaces
-      both of them and `guidance_scale`.
+    - `content_guidance_scale`, `motion_guidance_scale`: separate guidance scales for the content
+      and motion prompts. Passing `guider` replaces both scales as well as `guidance_scale`.
     - `flow_shift`: overrides the shift in the scheduler config.
     - `image`, `last_image`: where supported, these may be lists with one image per prompt.
 
@@ -382,7 +384,7 @@ def add_motion_prompt_support(call: Callable[..., Any]) -> Callable[..., Any]:
                 _PIPELINE_ARGUMENT_NAMES[name]: value[:1] for name, value in image_inputs.items()
             }
         kwargs |= {"prompt": None, "negative_prompt": None, "num_videos_per_prompt": 1}
-        # Pass the combined embeddings through the loop, so that callbacks can modify them.
+        # Pass the combined embeddings to the denoising loop, so that callbacks can modify them.
         for name in ("encoder_hidden_states", "encoder_attention_mask"):
             if name in inputs[PROMPTS]:
                 kwargs[_PIPELINE_ARGUMENT_NAMES[name]] = inputs[PROMPTS].pop(name)

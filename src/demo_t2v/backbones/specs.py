@@ -33,9 +33,9 @@ _WAN_NEGATIVE_PROMPT: Final = (
 )
 """Wan's negative prompt: overexposed, static, blurry, subtitles, deformed hands, and so on."""
 _CAMERA_SHAKE: Final = "镜头晃动，"
-"""Prepended to the negative prompt by Wan 2.1 I2V."""
+"""The text that Wan 2.1 I2V prepends to the negative prompt."""
 _LTX_NEGATIVE_PROMPT: Final = "worst quality, inconsistent motion, blurry, jittery, distorted"
-"""From `ltx_video/inference.py` in github.com/Lightricks/LTX-Video."""
+"""The negative prompt from `ltx_video/inference.py` in github.com/Lightricks/LTX-Video."""
 _LTX2_NEGATIVE_PROMPT: Final = (
     "blurry, out of focus, overexposed, underexposed, low contrast, washed out colors, excessive "
     "noise, grainy texture, poor lighting, flickering, motion blur, distorted proportions, "
@@ -51,7 +51,9 @@ _LTX2_NEGATIVE_PROMPT: Final = (
     "camera, flat lighting, inconsistent tone, cinematic oversaturation, stylized filters, or AI "
     "artifacts."
 )
-"""`DEFAULT_NEGATIVE_PROMPT` of `diffusers.pipelines.ltx2.utils`, a module that imports torch."""
+"""A copy of `DEFAULT_NEGATIVE_PROMPT` from `diffusers.pipelines.ltx2.utils`. The constant is copied
+because that module imports torch.
+"""
 _WAN_1_3B_WIDTH: Final = 1536
 """Hidden size of the Wan 2.1 1.3B transformer (5,120 in the 14B model)."""
 _DEMO_OPTIONS: Final = (
@@ -92,7 +94,7 @@ class ModelDefaults:
     """Flow shift at 480p, if it differs from `flow_shift`."""
 
     def flow_shift_at(self, height: int, width: int) -> float | None:
-        """Return the flow shift for 480x832 or 720x1280, whichever is closer in pixel count."""
+        """Return the flow shift of the closer resolution by pixel count, 480x832 or 720x1280."""
         is_small = height * width < (480 * 832 + 720 * 1280) / 2
         return self.flow_shift_480p if is_small and self.flow_shift_480p else self.flow_shift
 
@@ -101,7 +103,8 @@ class ModelDefaults:
 class BackboneSpec:
     """Describes one pipeline class: its components, defaults, constraints and memory use.
 
-    Properties that vary between checkpoints of one class are functions of the checkpoint's configs.
+    Properties that vary between checkpoints of the same class are stored as functions that take the
+    checkpoint's configs.
     """
 
     pipeline_class: str
@@ -113,7 +116,8 @@ class BackboneSpec:
     motion_pipeline: str | None
     """Name of the subclass in `demo_t2v.motion_pipelines`, or None for `DemoPipeline`."""
     min_versions: tuple[tuple[str, str], ...] = ()
-    """Packages and their minimum versions, where these exceed the requirements of this package."""
+    """Minimum package versions for this backbone, if they exceed this package's own requirements.
+    """
 
     # Components
     denoiser: str
@@ -126,7 +130,9 @@ class BackboneSpec:
     has_audio: bool = False
     """True if the pipeline also returns `audio`, at the sample rate of its `vocoder`."""
     has_motion_encoder: bool = False
-    """If False, the motion prompt is appended to the prompt and shares its text encoder."""
+    """True if the motion prompt has its own text encoder. If False, the motion prompt is appended
+    to the content prompt and both are encoded together.
+    """
     float32_components: tuple[str, ...] = ()
     """Components that stay in float32 regardless of `--dtype`."""
     half_dtype: str = "bfloat16"
@@ -134,9 +140,13 @@ class BackboneSpec:
 
     # Default settings
     defaults: Callable[[Config, Config, Config, Config], ModelDefaults]
-    """Returns the default settings, given the index and the denoiser, VAE and scheduler configs."""
+    """Returns the default settings, given `model_index.json` and the denoiser, VAE and scheduler
+    configs.
+    """
     call_defaults: ModelDefaults | None = None
-    """Defaults of the diffusers pipeline's `__call__`, if versions before 0.5 used them."""
+    """The defaults of the diffusers pipeline's `__call__`. Set only for backbones for which this
+    package used those defaults before version 0.5.
+    """
     fps: Callable[[Config], int]
     """Returns the training frame rate, given `model_index.json`."""
 
@@ -156,11 +166,15 @@ class BackboneSpec:
     schedulers: tuple[str, ...] = ("dpm++", "unipc", "euler", "heun")
     """Valid values of `--scheduler`."""
     check_denoiser: Callable[[str, Config], None] = lambda _name, _denoiser: None
-    """Takes a model name and denoiser config, and raises ModelError if the CLI cannot run it."""
+    """Takes a model name and a denoiser config, and raises ModelError if the CLI cannot run the
+    model.
+    """
 
     # Memory
     decodes_in_chunks: bool = False
-    """If False, the pipeline call encodes the prompts and decodes the whole video itself."""
+    """True if the video can be decoded in chunks. If False, a single pipeline call encodes the
+    prompts, denoises the latents and decodes the whole video.
+    """
     activation_bytes: Callable[[ComponentInfos, BatchSpec, int], dict[str, int]]
     """Estimates each component's activation memory in bytes, given the decode chunk size."""
 
@@ -245,7 +259,7 @@ def _check_wan_denoiser(name: str, transformer: Config) -> None:
 
 
 def is_ltx_2_0(transformer: Config) -> bool:
-    """Return True for LTX-2.0. Later versions modulate their text cross-attention."""
+    """Return True for LTX-2.0, which unlike later versions does not modulate cross-attention."""
     return not transformer.get("cross_attn_mod")
 
 
@@ -348,7 +362,7 @@ LTX2: Final = BackboneSpec(
     defaults=_ltx2_defaults,
     fps=lambda _index: 24,
     size_multiple=lambda _transformer, _vae: 32,
-    min_size=64,  # the VAE's reflection padding needs two latents per side
+    min_size=64,  # the VAE's reflection padding needs at least 2x2 latents
     temporal_ratio=8,
     supports_image=lambda _index: True,
     unsupported_options=(

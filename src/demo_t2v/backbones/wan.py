@@ -59,13 +59,13 @@ class WanImageToVideoMotionPipeline(_WanMixin, WanImageToVideoPipeline):  # type
     def encode_condition_images(self, first: list[Any], last: list[Any] | None, /) -> TextInputs:
         if self.image_encoder is None:  # Wan 2.2 conditions on the image through the latents only
             return {}
-        # The transformer treats two consecutive image embeddings as one video's first and last
-        # frame.
+        # The transformer treats each pair of consecutive image embeddings as the first and last
+        # frames of one video.
         pairs = first if last is None else chain(*zip(first, last, strict=True))
         return {"encoder_hidden_states_image": self.encode_image([*pairs])}
 
     def check_inputs(self, prompt: Any, negative_prompt: Any, image: Any, *args: Any) -> None:
-        """Validate the inputs as in diffusers, using the first image of a list."""
+        """Validate the inputs as in diffusers. If `image` is a list, check its first item."""
         height, width, states, negative_states, embeds, *rest = args
         if isinstance(image, list):
             image, embeds = image[0], None

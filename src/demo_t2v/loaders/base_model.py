@@ -1,9 +1,10 @@
 """Identify the base model that a LoRA or a motion token was trained on, without importing torch.
 
-Files record their base in the safetensors metadata under `METADATA_KEY`: the name of a built-in
-model, or `CUSTOM` for any other model. Files written before version 0.6 record nothing, so the base
-of such a LoRA is inferred from its tensor shapes. Motion tokens have the same width in all built-in
-models and are identified by their stored embedding of the empty prompt instead.
+LoRA and motion token files record their base model in the safetensors metadata under
+`METADATA_KEY`. The value is the name of a built-in model, or `CUSTOM` for any other model. Files
+written before version 0.6 have no such record, so their base model is inferred. For a LoRA, it is
+inferred from the tensor shapes. Motion tokens have the same width in all built-in models, so their
+base model is inferred from the empty-prompt embedding stored in the file.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ METADATA_KEY: Final = "demo_t2v_base_model"
 CUSTOM: Final = "custom"
 """The name recorded for a custom base model. For privacy, the model's path is never stored."""
 NAME_FILE: Final = "built_in.txt"
-"""The file in which a cached, self-contained copy of a built-in model stores the model's name."""
+"""The file that records the model name in a cached, self-contained copy of a built-in model."""
 MIN_COSINE: Final = 0.99
 """Minimum cosine similarity at which two empty-prompt embeddings count as coming from the same
 model. The margin allows for bfloat16 rounding.
@@ -35,8 +36,9 @@ model. The margin allows for bfloat16 rounding.
 
 _BASE_MODEL_ATTRIBUTE: Final = "_demo_t2v_base_model"
 _FILE_NAMES: Final = (WEIGHT_NAME, "adapter_model.safetensors", TOKEN_WEIGHT_NAME)
-# `tiny` has the shapes of `toys`, but it is newer than every file without a recorded base. The
-# layers of `sprites-base` are a subset of the layers of `sprites`, so it is tried first.
+# `tiny` is omitted: it has the same shapes as `toys`, but all files without a recorded base predate
+# it. `sprites-base` is tried before `sprites` because its layers are a subset of those in
+# `sprites`.
 _LEGACY_LORA_BASES: Final = ("toys", "sprites-base", "sprites")
 _LEGACY_TOKEN_BASES: Final = ("toys", "sprites")
 _LORA_KEY: Final = re.compile(r"(?P<layer>.+)\.lora[._](?P<matrix>A|B|down|up)\.weight")
@@ -61,15 +63,16 @@ def find_built_in_base(path: Path) -> str | None:
         path: A LoRA or motion token file, or a folder or checkpoint that contains one.
 
     Returns:
-        A key of `BUILT_IN`, or None if the base is not built in or the file is missing or
-        unreadable. Nothing is downloaded, and invalid files are reported later by the loaders.
+        A key of `BUILT_IN`, or None if the base model is not built in or the file is missing or
+        unreadable. This function never downloads files and leaves it to the loaders to report
+        invalid ones.
     """
     base = read_base(path)
     return base.name if base is not None and base.name in BUILT_IN else None
 
 
 def read_base(path: Path) -> BaseModelRecord | None:
-    """Read or infer the base model of a LoRA or motion token. Returns None for an unknown base."""
+    """Read or infer the base model of a LoRA or motion token, or return None if it is unknown."""
     with suppress(OSError, ValueError, LookupError, TypeError, AttributeError, struct.error):
         if path.is_dir():
             path = next((path / name for name in _FILE_NAMES if (path / name).is_file()), path)
@@ -100,7 +103,7 @@ def identify_folder(folder: Path) -> str:
 
 
 def set_base_model(unet: Any, folder: Path) -> None:
-    """Tag a UNet with the name of its source model, which saved LoRAs record as their base."""
+    """Tag a UNet with its model's name, so that LoRAs saved from it can record their base model."""
     setattr(unet, _BASE_MODEL_ATTRIBUTE, identify_folder(folder))
 
 
@@ -117,8 +120,9 @@ def base_metadata(name: str | None) -> dict[str, str]:
 def is_base_mismatch(base: BaseModelRecord | None, model: str | None) -> bool:
     """Return True if `base` is known to differ from the loaded `model`.
 
-    A few-step variant such as `sprites-fast` counts as the model it is derived from. An inferred
-    base never conflicts with a custom model, which may have the same shapes.
+    A few-step variant such as `sprites-fast` is treated as the model it was derived from. A base
+    that was inferred rather than recorded is never reported as a mismatch with a custom model,
+    because the custom model may have the same tensor shapes.
     """
     if base is None or model is None or (model == CUSTOM and not base.recorded):
         return False

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from demo_t2v.core.hub import Repository
 
 PEFT_CONFIG: Final = "adapter_config.json"
-"""The file next to a peft LoRA that stores its alpha."""
+"""The name of the config file that accompanies a peft LoRA and stores its alpha."""
 _REPOSITORY: Final = r"(?P<repository>[\w-][\w.-]*/[\w-][\w.-]*)"
 _HUB_PATH: Final = re.compile(rf"{_REPOSITORY}(/(?P<file>.+))?")
 _HUB_URL: Final = re.compile(
@@ -28,8 +28,8 @@ def find_file(source: str, what: str, suffixes: Sequence[str]) -> Path:
     """Return the local path of a weight file, downloading only that file if it is on the Hub.
 
     Args:
-        source: A file, `org/name/path/to/file`, the file's Hub URL, or a folder or repository that
-            contains exactly one such file.
+        source: A local file, a Hub path such as `org/name/path/to/file`, a Hub URL, or a folder or
+            repository that contains exactly one file with an accepted extension.
         what: The kind of file, for error messages.
         suffixes: The accepted file extensions.
 

@@ -43,8 +43,8 @@ from demo_t2v.models.state_dicts import (
 )
 from demo_t2v.models.unet import DemoUNet
 
-# The peft config keys that are read from a file. Other keys could modify the base model or import
-# code.
+# Only these peft config keys are read from a file, because other keys could modify the base model
+# or import code.
 _CONFIG_KEYS: Final = ("r", "lora_alpha", "rank_pattern", "alpha_pattern", "use_rslora")
 
 
@@ -56,7 +56,7 @@ def add_lora(
     alpha: float | None = None,
     adapter_name: str = "default",
 ) -> None:
-    """Add a new LoRA to the `target` layers and freeze all other weights of both models.
+    """Add a new LoRA to the `target` layers and freeze all other UNet and motion encoder weights.
 
     An untrained LoRA does not change the output. Its weight update is scaled by `alpha / rank`, and
     `alpha` defaults to `rank`.
@@ -125,9 +125,10 @@ def write_lora(
 ) -> None:
     """Save a LoRA to `folder`. The same LoRA always produces the same bytes.
 
-    `networks` maps component names to the models that contain the LoRA. If `weights` is given, it
-    is saved instead of the models' current weights, and its keys must start with the component
-    name. The file records the base model if the UNet was tagged by `base_model.set_base_model`.
+    `networks` maps component names to the models that contain the LoRA. If `weights` is given,
+    those tensors are saved instead of the models' current weights, and each key must start with a
+    component name. The file records the base model if the UNet was tagged by
+    `base_model.set_base_model`.
     """
     from peft.utils import get_peft_model_state_dict
 
@@ -156,8 +157,8 @@ def load_lora(
 ) -> None:
     """Load a LoRA into `networks`, which maps component names to models or None.
 
-    `options` are forwarded to `lora_files.find_lora_file`. Logs a warning if the LoRA fits but was
-    trained on another base model.
+    `options` are forwarded to `lora_files.find_lora_file`. Logs a warning if the LoRA has
+    compatible shapes but was trained on a different base model.
 
     Raises:
         UserError: If tensors are missing, unexpected or have the wrong shape. No model is modified
@@ -210,7 +211,7 @@ def require_peft() -> None:
 def _build_peft_config(
     module: nn.Module, tensors: Mapping[str, Tensor], settings: Mapping[str, Any]
 ) -> tuple[Any, dict[str, Shape]]:
-    """Return a component's peft config and the expected shapes, computed on the meta device."""
+    """Return a component's peft config and its expected LoRA shapes, using the meta device."""
     from peft import LoraConfig
     from peft.utils import get_peft_model_state_dict
 

@@ -1,4 +1,4 @@
-"""Read LoRA files in the formats of several tools.
+"""Read LoRA files in the formats used by diffusers, peft, kohya and T2V-Turbo.
 
 Every format is converted to `<component>.<layer>.lora_A.weight` and `lora_B.weight` tensors plus
 peft settings. DemoUNet uses the same layer names as diffusers' `UNet3DConditionModel`.
@@ -51,8 +51,9 @@ def find_lora_file(
 ) -> Path:
     """Return the local path of the LoRA file in `source`, downloading it if necessary.
 
-    The file names of MCM and T2V-Turbo are recognized too. `subfolder` is relative to the folder or
-    Hub repository, and `options` are forwarded to `core.hub.download`.
+    The file names used by MCM and T2V-Turbo are recognized in addition to the diffusers name.
+    `subfolder` is relative to the folder or Hub repository, and `options` are forwarded to
+    `core.hub.download`.
 
     Raises:
         UserError: If the LoRA does not exist.
@@ -75,7 +76,7 @@ def read_lora(
     unet: DemoUNet | None = None,
     **options: Any,
 ) -> tuple[str, dict[str, Tensor], dict[str, Any]]:
-    """Read a LoRA and return a label for messages, its tensors and its peft settings.
+    """Read a LoRA and return its display name, its tensors and its peft settings.
 
     The kohya and T2V-Turbo formats need `unet` to recover the layer names. `options` are forwarded
     to `find_lora_file`.
@@ -108,7 +109,10 @@ def read_lora(
 
 
 def _read_peft_settings(file: Path, saved_by_diffusers: bool) -> dict[str, Any]:
-    """Read a peft file's `adapter_config.json`, which diffusers may put one level up or omit."""
+    """Read the peft settings from the `adapter_config.json` next to a LoRA file.
+
+    If diffusers saved the LoRA, the settings file may be in the parent folder or may not exist.
+    """
     settings_file = file.with_name(_PEFT_SETTINGS)
     if saved_by_diffusers and not settings_file.is_file():
         settings_file = file.parent.absolute().with_name(_PEFT_SETTINGS)
@@ -125,7 +129,7 @@ def _read_peft_settings(file: Path, saved_by_diffusers: bool) -> dict[str, Any]:
 
 
 def _convert_kohya_keys(tensors: Mapping[str, Tensor], unet: DemoUNet) -> dict[str, Tensor]:
-    """Convert kohya keys to diffusers keys, keeping unknown layer names."""
+    """Convert kohya keys to diffusers keys, leaving unrecognized layer names unchanged."""
     with torch.device("meta"):
         layers = list_adaptable_layers(type(unet).from_config(unet.config))
     names = {_KOHYA_PREFIX + layer.replace(".", "_"): f"unet.{layer}" for layer in layers}
@@ -163,8 +167,8 @@ def _infer_settings(
 def _build_settings(ranks: Mapping[str, int], alphas: Mapping[str, float]) -> dict[str, Any]:
     """Build peft settings from per-layer ranks and alphas.
 
-    Only layers that differ from the most common value are listed, because peft matches every
-    pattern against every layer.
+    The rank and alpha patterns list only the layers whose value differs from the most common one.
+    Short lists load faster, because peft matches every pattern against every layer.
     """
     settings = dict[str, Any]()
     for key, pattern, values in (
@@ -194,8 +198,8 @@ def _read_t2v_turbo_lora(file: Path, unet: DemoUNet) -> tuple[dict[str, Tensor],
 def _name_tensors(tensors: Sequence[Tensor], unet: DemoUNet) -> dict[str, Tensor]:
     """Assign UNet layer names to a T2V-Turbo tensor list, or raise StateDictError.
 
-    DemoUNet has no guidance scale embedding, so the tensors of that layer are skipped with a
-    warning.
+    T2V-Turbo also adapts a guidance scale embedding layer that DemoUNet does not have. The tensors
+    for that layer are skipped with a warning.
     """
     layers = _get_diffusers_layer_shapes(unet)
     if len(tensors) != 2 * len(layers):

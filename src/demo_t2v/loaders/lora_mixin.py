@@ -21,8 +21,9 @@ class LoraMixin(LoraBaseMixin):
     """Adds the diffusers LoRA API to a pipeline.
 
     `set_adapters(names, weights)`, `enable_lora`, `disable_lora`, `delete_adapters`,
-    `unload_lora_weights` and `get_list_adapters` work as in diffusers. A weight of 0 gives the base
-    model, and 1 applies the LoRA as trained.
+    `unload_lora_weights` and `get_list_adapters` work as in diffusers. An adapter weight of 0
+    reproduces the base model, and a weight of 1 applies the LoRA at the strength it was trained
+    with.
     """
 
     _lora_loadable_modules = ["unet", "content_encoder", "motion_encoder"]  # noqa: RUF012
@@ -37,9 +38,10 @@ class LoraMixin(LoraBaseMixin):
     ) -> None:
         """Load a LoRA and activate it with weight 1, deactivating previously loaded LoRAs.
 
-        Use `set_adapters` to activate several at once, and load LoRAs before enabling sequential
-        offloading. The diffusers, peft (MCM), kohya and T2V-Turbo formats are supported. A LoRA
-        that fits but was trained on another base model is loaded with a warning.
+        Use `set_adapters` to activate several LoRAs at once. Load all LoRAs before enabling
+        sequential offloading. The diffusers, peft (MCM), kohya and T2V-Turbo formats are supported.
+        If a LoRA has compatible shapes but was trained on a different base model, it is loaded with
+        a warning.
 
         Args:
             source: A file, folder, Hub repository or state dict. For a state dict, alpha defaults
@@ -77,7 +79,9 @@ class LoraMixin(LoraBaseMixin):
         adapter_name: str | None = None,
         weight_name: str = WEIGHT_NAME,
     ) -> None:
-        """Save a LoRA with all its components, recording the base model's name if it is built in.
+        """Save a loaded LoRA, including its weights for every component that it adapts.
+
+        If the base model is built in, its name is recorded in the file.
 
         Args:
             save_directory: The folder to write to.
@@ -118,7 +122,11 @@ class LoraMixin(LoraBaseMixin):
             self.unload_lora_weights()
 
     def save_pretrained(self, *args: Any, **options: Any) -> None:
-        """Save the model. Raises UserError if LoRAs are loaded, since peft renames the weights."""
+        """Save the model.
+
+        Raises UserError if any LoRAs are loaded, because peft renames the weights of the adapted
+        layers.
+        """
         networks = [getattr(self, name) for name in self._lora_loadable_modules]
         keys = (key for net in networks if net is not None for key in net.state_dict())
         if any(".base_layer." in key for key in keys):

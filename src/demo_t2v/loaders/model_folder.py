@@ -1,7 +1,7 @@
 """The layout of model folders, and checks that a folder is complete.
 
 diffusers and transformers silently replace missing weights with random values, and a missing
-tokenizer with an empty tokenizer. The functions in this module raise ModelError instead.
+tokenizer with an empty one. The functions in this module raise ModelError in these cases.
 """
 
 from __future__ import annotations
@@ -25,14 +25,15 @@ _ASSETS: Final = Path(__file__).parent.parent / "assets"
 BUILT_IN: Final[Mapping[str, Path]] = {
     "tiny": _ASSETS / "tiny" / "model",
     "toys": _ASSETS / "toys" / "model",
-    "toys-fast": _ASSETS / "toys" / "model",  # `toys` needs no distillation for 4 steps
+    "toys-fast": _ASSETS / "toys" / "model",  # `toys` runs in 4 steps without distillation
     "sprites": _ASSETS / "sprites" / "model",
     "sprites-fast": _ASSETS / "sprites" / "fast",  # 4-step distilled model
     "sprites-base": _ASSETS / "sprites" / "base",  # baseline without a motion branch
 }
 """The built-in models by name."""
 _SHARED_WEIGHTS: Final = {BUILT_IN["sprites-base"] / "vae": Path("..", "model", "vae")}
-"""Maps built-in components that share weights to the weights' path, relative to the model folder.
+"""Maps each built-in component that reuses another model's weights to the location of those
+weights, relative to the model folder.
 """
 DEFAULT_MODEL: Final = "tiny"
 CUSTOM_CLASSES: Final[Mapping[str, str]] = {
@@ -45,7 +46,7 @@ CUSTOM_CLASSES: Final[Mapping[str, str]] = {
 MODEL_FILES: Final = ("model_index.json", "*/*.json", "*/*.safetensors", "*/*.txt", "*/*.model")
 """Patterns of the files that make up a model folder."""
 EXTRA_FILES: Final = (SPEED_FILE, VOCABULARY_FILE)
-"""Model files that belong to no component. They are excluded from fingerprints."""
+"""Files in a model folder that are not part of any component. Fingerprints exclude these files."""
 COMPONENT_FILES: Final = ("*.json", "*.safetensors", "*.bin", "*.txt", "*.model")
 """Patterns of the files in a single-component folder."""
 AUTOENCODER: Final = ("AutoencoderKL", "LinearAutoencoder")
@@ -69,10 +70,10 @@ DTYPE: Final = "torch_dtype" if OLD_DIFFUSERS else "dtype"
 
 
 def built_in_folder(name: str) -> Path | None:
-    """Return the folder of the built-in model `name`, or None if `name` refers to another model.
+    """Return the folder of the built-in model `name`, or None if `name` is not a built-in model.
 
-    A local model folder named `tiny` takes precedence, because it was a valid `--model` before the
-    built-in model of that name existed.
+    For backward compatibility, a local model folder named `tiny` takes precedence over the built-in
+    `tiny` model: `--model tiny` referred to such a folder before the built-in model was added.
     """
     if name == DEFAULT_MODEL and (Path(name) / "model_index.json").is_file():
         return None
@@ -98,9 +99,9 @@ class ModelError(UserError):
 def base_folder(folder: Path, index: Mapping[str, Any]) -> Path | None:
     """Return the base model folder of an adapted model, or None for a complete model.
 
-    An adapted model stores a LoRA (arXiv 2106.09685) in `unet` instead of full weights, plus a DDIM
-    scheduler. Its `model_index.json` holds the default call arguments and `base_model`, the path of
-    the base relative to the folder.
+    An adapted model stores a DDIM scheduler and, in its `unet` folder, a LoRA (arXiv 2106.09685)
+    instead of full weights. Its `model_index.json` holds the default call arguments and
+    `base_model`, which is the path of the base model relative to `folder`.
 
     Raises:
         ModelError: If the base is not a complete model.
@@ -125,9 +126,10 @@ def read_adapted_defaults(folder: Path, index: Mapping[str, Any]) -> dict[str, A
 
 
 def get_pipeline_class_name(index: Mapping[str, Any]) -> str:
-    """Return the pipeline class in an index, where it is stored as a string or as [file, class].
+    """Return the name of the pipeline class in `model_index.json`.
 
-    Motion pipelines, as listed in server exports, map to their parent class: `WanMotionPipeline`
+    The class may be stored as a string or as a [file, class] list. Motion pipeline classes, which
+    appear in server exports, are mapped to their parent class. For example, `WanMotionPipeline`
     becomes `WanPipeline`.
     """
     name = index.get("_class_name", "(none)")
@@ -135,9 +137,10 @@ def get_pipeline_class_name(index: Mapping[str, Any]) -> str:
 
 
 def check_files(folder: Path, index: Mapping[str, Any], without: Collection[str] = ()) -> None:
-    """Raise ModelError if a component that is not listed in `without` lacks required files.
+    """Raise ModelError if any component lacks required files, ignoring those in `without`.
 
-    Without its files, transformers builds an empty tokenizer that encodes all prompts identically.
+    If the tokenizer files are missing, transformers builds an empty tokenizer that encodes all
+    prompts identically.
     """
     for name, _, kind in iter_components(index):
         if name in without:
@@ -226,13 +229,14 @@ def _find_saved_class(kind: Any, folder: Path) -> Any:
 def get_init_arguments(network: Any) -> dict[str, Any]:
     """Return the constructor arguments of a diffusers model, for building a modified copy.
 
-    Private entries are dropped, because `_use_default_values` would reset the modified arguments.
+    Private config entries are dropped, because one of them, `_use_default_values`, would reset the
+    modified arguments to their defaults.
     """
     return {key: value for key, value in network.config.items() if not key.startswith("_")}
 
 
 def infer_variant(folder: Path) -> str | None:
-    """Return a variant such as `fp16` if one of the model's components has no other weights."""
+    """Return a variant such as `fp16` if any component has weights only in that variant."""
     return _find_sole_variant(_group_weights(network.glob("*")) for network in folder.glob("*/"))
 
 
@@ -289,7 +293,7 @@ def _has_all_shards(files: Sequence[Path]) -> bool:
 
 def _select_files(weights: _Weights, variant: str | None) -> list[Path]:
     files = weights.get(variant) or weights.get(None, [])
-    # Lightricks/LTX-2 has a second copy of its text encoder, under the file names of diffusers.
+    # Lightricks/LTX-2 contains a second copy of its text encoder with diffusers-style file names.
     files = [f for f in files if not f.match("text_encoder/diffusion_pytorch_model*")] or files
     return [file for file in files if file.suffix == ".safetensors"] or files
 
@@ -297,7 +301,7 @@ def _select_files(weights: _Weights, variant: str | None) -> list[Path]:
 def files_to_load(
     names: Collection[str], patterns: Iterable[str], variant: str | None = None
 ) -> list[str]:
-    """Return the repository files that match `patterns`, excluding `list_unused_weights`."""
+    """Return the repository files that match `patterns`, excluding unused weight files."""
     unused = set(list_unused_weights(names, variant))
     return [
         name
@@ -310,16 +314,17 @@ def files_to_load(
 def drop_unlisted_folders(
     names: Iterable[str], index: Mapping[str, Any], without: Collection[str] = ()
 ) -> list[str]:
-    """Keep only files from the components that are listed in `index` and not in `without`.
+    """Keep only the files of components listed in `index`, excluding those in `without`.
 
-    Repositories may also hold alternative transformers or the models of other pipelines.
+    This filter is needed because a repository may also contain alternative transformers or
+    components of other pipelines.
     """
     folders = {name for name, _, _ in iter_components(index)} - {*without}
     return [name for name in names if "/" not in name or name.partition("/")[0] in folders]
 
 
 def list_unused_weights(names: Iterable[str], variant: str | None = None) -> list[str]:
-    """Return the repository's weight files that are not loaded: other variants and formats.
+    """List a repository's weight files in variants and formats that will not be loaded.
 
     If `variant` is None, it is inferred as in `infer_variant`.
     """
@@ -361,7 +366,8 @@ def first_line(error: Exception) -> str:
 def iter_components(index: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
     """Yield the name, module and class of each non-null component in an index.
 
-    Lists of numbers, such as `guidance_interval`, are skipped.
+    Entries that are lists of numbers, such as `guidance_interval`, are not components and are
+    skipped.
     """
     for name, value in index.items():
         if isinstance(value, list | tuple) and name != "_class_name" and isinstance(value[0], str):

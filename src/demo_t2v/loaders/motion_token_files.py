@@ -1,7 +1,8 @@
 """Read and write motion token files (see `conditioning.motion_tokens`).
 
-A file is in safetensors format and holds `vectors` (K, D) and `null_state` (D,). Its metadata has
-the token name, the width D, the vector count K, the format version and, if known, the base model.
+A motion token file is a safetensors file that holds `vectors` (K, D) and `null_state` (D,). Its
+metadata records the token name, the width D, the vector count K, the format version and, if known,
+the base model.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ _VERSION: Final = "1"
 class MotionToken:
     """A learned motion token.
 
-    Raises MotionTokenError if the name is invalid or a tensor is not finite or has the wrong shape.
+    Raises MotionTokenError if the name is invalid, or if a tensor has non-finite values or the
+    wrong shape.
     """
 
     name: str
@@ -141,8 +143,9 @@ def check_model(
 ) -> None:
     """Raise MotionTokenError if a motion token was learned with a different motion encoder.
 
-    `base` is the token's base model and `model` is the name of the loaded model. If the two are
-    different built-in models with identical shapes, a warning is logged instead.
+    `base` is the token's base model and `model` is the name of the loaded model. If these are two
+    different built-in models with identical weight shapes, this function logs a warning instead of
+    raising an error.
     """
     expected = null_state(encode)
     same_width = expected.shape == word.null_state.shape

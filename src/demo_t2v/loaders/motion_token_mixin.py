@@ -26,8 +26,8 @@ class MotionTokenMixin:
     ) -> None:
         """Load a learned motion token for use as `<name>` in motion prompts.
 
-        A token learned on another built-in model with the same architecture is loaded with a
-        warning.
+        If the token was trained on a different built-in model with the same architecture, it is
+        loaded with a warning.
 
         Args:
             source: A token file, or a folder or Hub repository that contains `weight_name`.
@@ -68,7 +68,7 @@ class MotionTokenMixin:
             names: The tokens to unload. Defaults to all of them.
 
         Raises:
-            KeyError: If a name is not loaded.
+            KeyError: If no token with one of the given names is loaded.
         """
         for name in list(self.motion_words) if names is None else names:
             del self.motion_words[name]

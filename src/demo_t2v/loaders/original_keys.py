@@ -14,13 +14,16 @@ _EXTRA_RENAMES: Final = {
     "text_embedding_projection.": "connectors.",
     "aggregate_embed": "text_proj_in",
 }
-"""LTX-2 names that diffusers converts in LoRAs, but not in single-file checkpoints."""
+"""LTX-2 key names that diffusers converts when loading a LoRA, but not when loading a single-file
+checkpoint.
+"""
 
 
 def convert_keys(transformer: nn.Module, keys: Iterable[str]) -> dict[str, str]:
     """Map original state dict keys to diffusers keys, omitting those that diffusers discards."""
     convert = SINGLE_FILE_LOADABLE_CLASSES[type(transformer).__name__]["checkpoint_mapping_fn"]
-    # The converters rename a state dict, so each key is traced through a placeholder tensor.
+    # The converters expect a state dict, so give each key a placeholder tensor and use that tensor
+    # to find the key's new name.
     placeholders = {key: torch.empty(1, 1, 1, 1) for key in keys}
     sources = {id(tensor): key for key, tensor in placeholders.items()}
     names = {}

@@ -1,8 +1,8 @@
 """Load a third-party transformer from one GGUF or safetensors file.
 
-The file may use the key names of diffusers or of the model's authors (as ComfyUI does). The
-architecture always comes from the model's `config.json`, because diffusers would otherwise guess it
-from the tensor shapes and mistake Wan 2.2 for Wan 2.1.
+The file may use either the diffusers key names or the original ones, as ComfyUI files do. The
+architecture is always read from the model's `config.json`, because diffusers would otherwise guess
+it from the tensor shapes and mistake Wan 2.2 for Wan 2.1.
 """
 
 from __future__ import annotations
@@ -26,9 +26,11 @@ from demo_t2v.loaders.original_keys import convert_keys
 from demo_t2v.models.float8 import FLOAT8_DTYPES, Float8Linear
 
 _PREFIX: Final = re.compile(r"(model\.)?diffusion_model\.")
-"""Marks the transformer in checkpoints that may also hold a VAE and other components."""
+"""Matches the key prefix of the transformer's tensors in checkpoints that may also contain a VAE
+and other components.
+"""
 _SCALE: Final = "_scale"
-"""Appended to the key of a weight to form the key of its scale."""
+"""The suffix that is appended to a weight's key to form the key of its scale."""
 _METADATA_KEYS: Final = ("scaled_fp8", ".scale_input", ".input_scale", ".comfy_quant")
 """Entries of ComfyUI's fp8 files that are not needed to restore the weights."""
 

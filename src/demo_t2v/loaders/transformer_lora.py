@@ -1,7 +1,8 @@
 """Read LoRAs for third-party transformers, check them against the model, and load them with peft.
 
-diffusers loads a LoRA with unknown key names as a no-op and silently drops some tensors. This
-module therefore matches each layer itself. The supported key layouts are:
+When diffusers loads a LoRA, it silently drops some tensors, and a LoRA with unknown key names has
+no effect at all. This module therefore matches the LoRA's layers to the model itself. The supported
+key layouts are:
 
 - diffusers: `transformer.blocks.0.attn1.to_q.lora_A.weight`, with alpha in the metadata.
 - ComfyUI, lightx2v and Lightricks: `diffusion_model.blocks.0.self_attn.q.lora_down.weight` or
@@ -42,7 +43,7 @@ _PARTS: Final = {"lora.": "lora_", "_down": "_A", "_up": "_B", ".default": ""}
 _DOWN, _UP, _BIAS = "lora_A.weight", "lora_B.weight", "lora_B.bias"
 _BLOCK: Final = re.compile(r"\w*blocks\.\d+")
 _KOHYA_SEPARATOR: Final = re.compile(r"_(?=\d)|(?<=\d)_|(?<=attn)_|(?<=^head)_|(?<=^img_emb)_")
-"""The underscores in a kohya layer name that replace dots in Wan's original names."""
+"""Matches the underscores in a kohya layer name that stand for dots in Wan's original name."""
 
 Parts = dict[str, Tensor]
 """The tensors of one layer, such as `lora_A.weight` and `alpha`."""
@@ -153,7 +154,7 @@ def _read_file(file: Path) -> tuple[dict[str, Tensor], dict[str, dict[str, Any]]
 
 
 def _group_by_layer(tensors: Mapping[str, Tensor]) -> tuple[dict[str, Parts], dict[str, Tensor]]:
-    """Return the tensors of each layer under peft's names, and the unrecognized tensors."""
+    """Group the tensors by layer, using peft's names, and return unrecognized ones separately."""
     layers: dict[str, Parts] = defaultdict(dict)
     unknown = {}
     for key, tensor in tensors.items():
@@ -170,7 +171,7 @@ def _group_by_layer(tensors: Mapping[str, Tensor]) -> tuple[dict[str, Parts], di
 def _match_layers(
     names: Collection[str], networks: Mapping[str, Any]
 ) -> dict[str, tuple[str, str]]:
-    """Map the layer names in a file to the component and path of an adaptable layer."""
+    """Map each layer name in a LoRA file to the component and path of the matching model layer."""
     known = {}
     for component, network in networks.items():
         prefix = "" if component == TRANSFORMER else f"{component}."
@@ -190,13 +191,13 @@ def _match_layers(
 
 def _convert_layer(parts: Parts, layer: Any, settings: Mapping[str, Any], path: str) -> Parts:
     """Return a layer's scaled peft weights, or raise ValueError if they do not fit `layer`."""
-    if not parts.keys() & {_DOWN, _UP}:  # a weight difference is a LoRA of full rank
+    if not parts.keys() & {_DOWN, _UP}:  # treat a weight difference as a full-rank LoRA
         parts = parts | {_DOWN: parts["diff"], _UP: torch.eye(len(parts["diff"]))}
     if not parts.keys() >= {_DOWN, _UP}:
         raise ValueError("one of the two LoRA matrices is missing")
     down, up = parts[_DOWN], parts[_UP]
     is_linear = isinstance(layer, nn.Linear)
-    # Quantized weights do not have their logical shape.
+    # Quantized weights are stored packed, so `weight.shape` may not be the layer's actual shape.
     expected = [layer.out_features, layer.in_features] if is_linear else [*layer.weight.shape]
     shape = [*up.shape[:1], *down.shape[1:]]
     if shape != expected or up.shape[1:2] != down.shape[:1]:

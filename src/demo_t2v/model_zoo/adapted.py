@@ -32,7 +32,7 @@ def save_adapted_model(pipeline: DemoPipeline, folder: Path, base: Path) -> None
 
 
 def materialize_adapted_model(model: ModelInfo) -> Path:
-    """Return a cached copy of an adapted model with its LoRA merged, for training to load."""
+    """Return a cached copy of an adapted model with its LoRA merged in, for use in training."""
 
     def write(complete: Path) -> None:
         pipeline = DemoPipeline.from_pretrained(model.folder, dtype=torch.float32)
@@ -46,7 +46,7 @@ def materialize_adapted_model(model: ModelInfo) -> Path:
     folder = get_cached_folder(model.fingerprint, write)
     name = identify_folder(model.folder)
     if name != identify_folder(folder) and name != CUSTOM:
-        # Written separately, because earlier versions cached the folder without this file.
+        # Write this file separately, because folders cached by earlier versions do not have it.
         with suppress(OSError), atomic_write(folder / NAME_FILE) as partial:
             partial.write_text(name, encoding="utf-8")
     return folder

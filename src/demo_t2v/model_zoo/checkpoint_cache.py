@@ -27,8 +27,10 @@ from demo_t2v.model_zoo.training_runs import Checkpoint, Source, list_checkpoint
 _VERSION: Final = 1  # increment when the conversion output changes
 _PREFIX: Final = "checkpoint-"
 _MAX_UNUSED_SECONDS: Final = 24 * 3600
-"""Copies made for inference are deleted after this long without use, because each is as large as
-the model. Copies that a training run starts from are kept."""
+"""How long an unused copy that was made for inference stays in the cache. Such copies expire
+because each one is as large as the model. Copies used as the starting point of a training run never
+expire.
+"""
 
 
 def get_cached_checkpoint(
@@ -38,12 +40,13 @@ def get_cached_checkpoint(
 
     Args:
         checkpoint: A checkpoint that describes a pipeline.
-        resolve: Returns the folder for the name of a source that is not in its recorded location.
-        to_train: Include CLIP's image tower, if the run had one.
-        base: Another place to look for the sources.
+        resolve: A function that maps the name of a source model to its folder. It is called if the
+            source model is no longer at its recorded path.
+        to_train: Whether to include CLIP's image tower, if the training run used one.
+        base: An additional path to search for the source models.
 
     Raises:
-        ModelError: If a source is missing or has changed.
+        ModelError: If a source model is missing or has changed since training.
     """
     sources = read_sources(checkpoint.state)
     hashes = [fingerprint_weights(file, ()) for file in checkpoint.files]

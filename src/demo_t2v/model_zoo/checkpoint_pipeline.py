@@ -1,4 +1,4 @@
-"""Describe a pipeline for a training checkpoint, and rebuild the pipeline from that checkpoint."""
+"""Record a pipeline's structure in a training checkpoint, and rebuild the pipeline from it."""
 
 from __future__ import annotations
 
@@ -51,8 +51,8 @@ def describe_pipeline(
     Args:
         unet: The UNet that is being trained, with its LoRA if there is one.
         tokenizer: The tokenizer.
-        components: Maps each pretrained component to the config key of its source and to its
-            subfolder in that source.
+        components: Maps the name of each pretrained component to a pair: the config key of its
+            source model, and its subfolder within that model.
         settings: The pipeline's `scheduler` and its default call arguments.
         vocabulary: The vocabulary of the trained model.
         keeps_speed: Whether the speed calibration of `base` also applies to the trained model.
@@ -73,8 +73,8 @@ def describe_pipeline(
 def load_checkpoint(checkpoint: Checkpoint, locate: Callable[[str], Path]) -> DemoPipeline:
     """Build a float32 pipeline from a checkpoint. A LoRA is merged into the weights.
 
-    `locate` returns the folder of the source with a given config key. Raises ModelError if a source
-    is unavailable or the weights are incomplete.
+    `locate` takes the config key of a source model and returns that model's folder. Raises
+    ModelError if a source model is unavailable or the weights are incomplete.
     """
     silence_library_logs()
     model = checkpoint.state["model"]
@@ -129,7 +129,7 @@ def save_copy(folder: Path, out: Path, dtype: str) -> None:
 
 
 def copy_image_encoder(source: Path, folder: Path) -> None:
-    """Copy the CLIP model in `source`, which the regularization loss needs, if there is one."""
+    """Copy the CLIP model from `source`, if present, for use by the regularization loss."""
     clip = component_folder(source, "clip")
     if (clip / "config.json").is_file():
         shutil.copytree(clip, folder / "clip")

@@ -29,7 +29,9 @@ _ADAPTED_VERSION: Final = 2  # increment when the way adapted models are merged 
 _MIN_CACHED_BYTES: Final = 32 << 20
 """Hashes are cached for files of at least this many bytes."""
 _MIN_AGE_SECONDS: Final = 2.0
-"""Minimum age in seconds of a file whose hash is cached. Rapid writes may share an mtime."""
+"""Minimum age in seconds that a file must reach before its hash is cached. This delay is needed
+because writes in quick succession may leave the modification time unchanged.
+"""
 
 
 def get_cache_root() -> Path:
@@ -63,9 +65,9 @@ def fingerprint(folder: Path, base: Path | None = None, replaced: Collection[str
     """Return the first 16 hex digits of the SHA-256 hash of a model's files.
 
     For an adapted model, `base` is the folder of its base model. Hashes of large files are cached
-    by path, size and modification time. A merged model in the cache reports the fingerprint of its
-    source. Of the components in `replaced`, only the config is hashed, because their weights may or
-    may not have been downloaded. Raises ModelError if a file cannot be read.
+    by path, size and modification time. A merged model in the cache has the same fingerprint as its
+    source. For the components in `replaced`, only the config is hashed, because their weights might
+    not have been downloaded. Raises ModelError if a file cannot be read.
     """
     if base is not None:
         return short_hash(f"{_ADAPTED_VERSION} {fingerprint(folder)} {fingerprint(base)}")
@@ -86,8 +88,8 @@ def fingerprint(folder: Path, base: Path | None = None, replaced: Collection[str
 def fingerprint_weights(path: Path, components: Sequence[str]) -> str:
     """Return a hash of a weight file, or of the weights of some components in a model folder.
 
-    Unlike `fingerprint`, this ignores configs, which contain paths and library versions. Raises
-    ModelError if a file cannot be read.
+    Unlike `fingerprint`, this function ignores config files, which contain paths and library
+    versions. Raises ModelError if a file cannot be read.
     """
     if path.is_file():
         return short_hash(_hash_files([path]))
@@ -100,7 +102,10 @@ def fingerprint_weights(path: Path, components: Sequence[str]) -> str:
 
 
 def _read_stored_fingerprint(folder: Path) -> str | None:
-    """Return the fingerprint stored in a cache folder. A copy elsewhere may have been modified."""
+    """Return the fingerprint stored in a cached model folder, or None if there is none.
+
+    Folders outside the cache also yield None, because their files may have been modified.
+    """
     stored = folder / FINGERPRINT
     if stored.is_file() and folder.resolve().parent == get_cache_root().resolve():
         return stored.read_text(encoding="utf-8")

@@ -38,7 +38,7 @@ def check_local_layout(name: str, path: Path) -> None:
 
 
 def check_repository_layout(name: str, files: Collection[str]) -> None:
-    """Raise ModelError for a repository with GGUF files, or with Wan in the original layout."""
+    """Raise ModelError if a repository holds GGUF files or a Wan model in the original layout."""
     if gguf_files := sorted(file for file in files if file.endswith(".gguf")):
         raise ModelError(
             f"{name} contains only transformers. Pass one with --transformer {name}/"
@@ -50,7 +50,7 @@ def check_repository_layout(name: str, files: Collection[str]) -> None:
 
 
 def _infer_wan_name(path: Path, files: Collection[str], config: Mapping[str, Any]) -> str:
-    """Return the official name of a Wan model, from its path or else from its contents."""
+    """Infer the official name of a Wan model from its path, falling back to its contents."""
     if match := _WAN_NAME.search(str(path)):
         return match[0]
     task = "I2V" if config.get("model_type") == "i2v" else "T2V"

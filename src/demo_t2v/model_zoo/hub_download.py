@@ -32,7 +32,7 @@ from demo_t2v.model_zoo.readers import read_json_object
 
 _log = logging.getLogger(__name__)
 _LARGE_DOWNLOAD_BYTES: Final = 1 << 30
-"""Size in bytes above which a download is logged."""
+"""Downloads larger than this many bytes are logged."""
 
 
 def download(
@@ -45,11 +45,11 @@ def download(
 ) -> Path:
     """Download a Hub repository's model and return its folder in the Hub cache.
 
-    `checks` maps the files that may describe the model (`model_index.json` for a pipeline,
-    `config.json` for a single component) to validators. A validator receives the file's contents
-    before any weights are downloaded and raises ModelError for an unsuitable model. `inspect`
-    validates the folder in the same way, once it holds the component configs. Of the components in
-    `replaced`, only the config is downloaded.
+    `checks` maps each file that may describe the model (`model_index.json` for a pipeline,
+    `config.json` for a single component) to a validator. The validator receives the file's contents
+    before any weights are downloaded, and raises ModelError if the model is unsuitable. `inspect`
+    is a similar validator that receives the folder once the component configs have been downloaded.
+    For the components in `replaced`, only the config is downloaded.
 
     Raises:
         ModelError: If the repository has no suitable model, or the weights do not fit on disk or in
@@ -80,7 +80,8 @@ def download(
         if inspect is not None:
             inspect(repository.download([config, *configs]))
         weights = [file for file in files if file.endswith((".safetensors", ".bin"))]
-        if is_complete(folder):  # possibly a variant that was requested from Python
+        # The cached weights may be a variant downloaded through the Python API.
+        if is_complete(folder):
             return [file for file in files if file not in weights]
         _check_resources(repository, weights, resolve_device(device, dtype)[1])
         return files
@@ -92,7 +93,7 @@ def download(
     except RepositoryError as error:
         raise ModelError(str(error)) from None
     config = next(file for file in checks if (folder / file).is_file())
-    checks[config](read_json_object(folder / config))  # not validated yet when offline
+    checks[config](read_json_object(folder / config))  # in offline mode, this check has not run yet
     return folder
 
 

@@ -39,8 +39,8 @@ def load_folder(
 ) -> Any:
     """Load the pipeline in `folder` on the CPU, skipping the components in `without`.
 
-    `base` is the base folder of an adapted model, and `kind` is the pipeline class in the index.
-    `loaded` holds components to use instead of those in the folder.
+    `base` is the base model folder of an adapted model, and `kind` is the pipeline class named in
+    `model_index.json`. `loaded` holds preloaded components to use instead of those in the folder.
     Raises UserError if the model cannot be read or the device does not support `precision` or
     `offload`.
     """
@@ -144,7 +144,7 @@ def _check_offload(offload: str, device: str) -> None:
 
 
 def _check_safetensors(folder: Path, variant: str | None, without: Sequence[str]) -> None:
-    """Raise ModelError for pickled weights, which fingerprints do not cover."""
+    """Raise ModelError if any weights are pickled, because fingerprints ignore such files."""
     for part in (part for part in folder.glob("*/") if part.name not in without):
         files = weight_files(part, variant)
         if files and files[0].suffix == ".bin":

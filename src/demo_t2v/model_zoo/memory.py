@@ -40,12 +40,13 @@ RESERVE: Final[Mapping[str, int]] = {"cpu": 512 << 20, "gpu": 768 << 20}
 about 400 MiB. The GPU value, for the driver context and library workspaces, is an unmeasured guess.
 """
 OVERHEAD: Final[Mapping[str, float]] = {"cpu": 2.3, "gpu": 1.15}
-"""Ratio of device memory usage to the size of the live tensors. On the CPU, convolutions reorder
-tensors and the allocator retains memory, so the ratio for `sprites` is 2.2 for workloads from 4
-frames at 64x64 up to four 16-frame videos at 128x128. The GPU value is a guess.
+"""Ratio of device memory usage to the total size of the live tensors. On the CPU, convolutions make
+reordered copies of tensors and the allocator retains freed memory. The ratio measured for `sprites`
+is 2.2, on workloads ranging from 4 frames at 64x64 to four 16-frame videos at 128x128. The GPU
+value is a guess.
 """
 _DEQUANTIZATION_BYTES: Final = 8
-"""Temporary bytes per element of a quantized weight while its layer runs."""
+"""Temporary memory needed while a quantized layer runs, in bytes per weight element."""
 _BLOCK: Final = re.compile(r"\w*blocks\.\d+(?=\.)")
 """Matches the name of a transformer block at the start of a state dict key."""
 _LOSSY_OPTIONS: Final = {"vae_tiling": "VAE tiling", "fp8": "fp8 weights"}
@@ -54,7 +55,7 @@ _LOSSY_OPTIONS: Final = {"vae_tiling": "VAE tiling", "fp8": "fp8 weights"}
 
 @dataclass(frozen=True)
 class Plan:
-    """An execution plan: the offloading strategy and the other ways in which memory is saved."""
+    """An execution plan, consisting of an offloading strategy and other memory-saving options."""
 
     decode_chunk_size: int
     drop_text: bool = False
@@ -77,7 +78,7 @@ class Plan:
         return f"{description}, {frames} decoded at once"
 
     def enable(self, vae_tiling: bool, fp8: bool) -> Self:
-        """Return the plan with the options that are True switched on."""
+        """Return a copy of the plan that also enables VAE tiling and fp8, if requested."""
         return replace(self, vae_tiling=self.vae_tiling or vae_tiling, fp8=self.fp8 or fp8)
 
 
@@ -98,10 +99,11 @@ def iter_plans(
 ) -> Iterator[Plan]:
     """Yield all plans that decode at most `decode_chunk_size` frames at once, best first.
 
-    Plans that leave the output unchanged come first, from fastest to slowest. Third-party backbones
-    then have plans with VAE tiling and fp8 weights. Devices that share memory with the CPU have no
-    offloading plans. No plan uses half precision to save memory, because it is much slower on CPUs
-    without native support.
+    Plans that leave the output unchanged come first, ordered from fastest to slowest. For
+    third-party backbones, they are followed by plans that use VAE tiling and fp8 weights.
+    Offloading plans are omitted for devices that share memory with the CPU. No plan switches to
+    half precision to save memory, because half precision is much slower on CPUs that lack native
+    support for it.
     """
     kind = device.partition(":")[0]
     chunks = [decode_chunk_size, *(size for size in (4, 1) if size < decode_chunk_size)]
@@ -182,9 +184,10 @@ def find_fastest_plan(
     vae_tiling: bool = False,
     fp8: bool = False,
 ) -> tuple[Plan, int]:
-    """Return the first of `iter_plans` that fits in `limit` bytes, and its estimated peak memory.
+    """Return the first plan from `iter_plans` that fits in `limit` bytes, with its peak memory.
 
-    `vae_tiling` and `fp8` enable these options in every plan. Raises ModelError if no plan fits.
+    The peak memory is an estimate. If `vae_tiling` or `fp8` is True, that option is enabled in
+    every plan. Raises ModelError if no plan fits.
     """
     plans = iter_plans(decode_chunk_size, device, networks)
     candidates = (plan.enable(vae_tiling, fp8) for plan in plans)
@@ -201,9 +204,10 @@ def find_fastest_plan(
 
 
 def select_plan(model: ModelInfo, config: ResolvedConfig, videos: int) -> tuple[Plan, str]:
-    """Return the plan for generating `videos` videos, and a summary if `max_memory` is set.
+    """Select an execution plan for generating `videos` videos.
 
-    The summary says whether the plan changes the output.
+    Returns the plan and, if `max_memory` is set, a summary that says whether the plan changes the
+    output.
 
     Raises:
         ModelError: If no plan fits.
@@ -229,7 +233,7 @@ def select_plan(model: ModelInfo, config: ResolvedConfig, videos: int) -> tuple[
 
 
 def get_plan_settings(plan: Plan, config: InferenceConfig) -> dict[str, str]:
-    """Return the manifest settings for output-changing options that only the planner enabled."""
+    """Return manifest entries for lossy options enabled by the planner rather than by the user."""
     added = (key for key in _LOSSY_OPTIONS if getattr(plan, key) and not getattr(config, key))
     return dict.fromkeys(added, CHOSEN_BY_PLANNER)
 
@@ -239,7 +243,7 @@ def limit_memory_to_device(model: ModelInfo, config: ResolvedConfig, videos: int
 
     The config is returned unchanged if it already controls memory use or if no plan fits.
     """
-    has_demo_lora = config.lora is not None and model.is_demo  # which cannot be offloaded
+    has_demo_lora = config.lora is not None and model.is_demo  # DEMO LoRAs prevent offloading
     is_set = config.max_memory is not None or config.deepspeed_config is not None
     if config.offload != "none" or config.compile or has_demo_lora or is_set:
         return config
@@ -248,13 +252,13 @@ def limit_memory_to_device(model: ModelInfo, config: ResolvedConfig, videos: int
     candidates = [
         plan.enable(config.vae_tiling, config.fp8)
         for plan in iter_plans(config.decode_chunk_size, device, networks)
-        # System memory can be swapped, so exceeding it does not justify a different output.
+        # System memory can be swapped to disk, so skip lossy plans on devices that use it.
         if device.partition(":")[0] not in SHARED_MEMORY or not (plan.vae_tiling or plan.fp8)
     ]
     needs = [estimate_peak_memory(networks, request, plan, device) for plan in candidates]
     memory, overlap = get_name_and_memory(device)[1], 0.0
     if model.spec.decodes_in_chunks and videos > request.batch:
-        # Without a limit, a batch is decoded while the next one is denoised.
+        # Without a memory limit, one batch is decoded while the next is being denoised.
         active = estimate_activation_bytes(networks, request, candidates[0])
         overhead = OVERHEAD["cpu" if device == "cpu" else "gpu"]
         overlap = min(active[name] for name in DENOISING_COMPONENTS) * overhead

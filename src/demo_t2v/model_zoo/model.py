@@ -1,6 +1,6 @@
 """`ModelInfo`: a model's files, default settings and capabilities, available without loading it.
 
-This covers DEMO models and the diffusers backbones in `backbones.specs`.
+`ModelInfo` supports both DEMO models and the diffusers backbones in `backbones.specs`.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 Dtype = Literal["auto", "float32", "bfloat16", "float16"]
 
 _IGNORED_OPTIONS: Final = ("motion_strength", "decode_chunk_size")
-"""Options that only cause a warning when the model does not support them."""
+"""Options that cause a warning rather than an error when the model does not support them."""
 _SPACED_SCHEDULERS: Final = ("euler", "heun")
 """The flow-matching schedulers whose noise levels depend on `timestep_spacing`."""
 _CONVERTER_FLOW_SHIFT: Final = 3.0
@@ -67,9 +67,9 @@ class ModelInfo:
     """The configs of the denoiser and the VAE."""
     name: str = ""
     folder: Path = Path()
-    """Unset for a pipeline that was built in Python."""
+    """The model folder. It is not set for a pipeline that was built in Python."""
     base: Path | None = None
-    """For an adapted model, the base folder that holds its components."""
+    """For an adapted model, the folder of the base model, which holds the components."""
     scheduler: Mapping[str, Any] = field(default_factory=dict)
     """The scheduler config of a flow-matching model."""
     loras: Sequence[Lora] = ()
@@ -96,7 +96,7 @@ class ModelInfo:
         return cls(index, unet, vae, name, folder, base, scheduler)
 
     def with_custom_weights(self, config: InferenceConfig) -> ModelInfo:
-        """Return the model with the LoRAs and transformer files of `config`, after validating them.
+        """Validate the LoRAs and transformer files in `config`, and return a copy that uses them.
 
         A DEMO model is returned unchanged, because `DemoPipeline` loads LoRAs itself.
 
@@ -227,8 +227,8 @@ class ModelInfo:
     def _resolve_flow_shift(self, config: ResolvedConfig) -> float | None:
         """Return the flow shift to apply, or None to keep the scheduler's value.
 
-        A scheduler whose shift differs from the converter's default was tuned on purpose and is
-        kept.
+        If the scheduler's shift differs from the value that the diffusers conversion script writes,
+        it is assumed to be deliberately tuned and is not replaced by the model's default.
         """
         key = "shift" if "FlowMatch" in str(self.scheduler.get("_class_name")) else "flow_shift"
         stored, shift = self.scheduler.get(key), config.flow_shift
@@ -247,7 +247,7 @@ class ModelInfo:
                     "options."
                 )
         if config.preset != "balanced" and self.defaults.guidance <= 1:
-            if self.base is not None:  # a distilled LoRA only works at its trained step count
+            if self.base is not None:  # a distilled LoRA needs the step count it was trained for
                 raise ConfigError(
                     f"{config.model} is distilled for {self.defaults.steps} steps and does not "
                     f"support --preset {config.preset}. Remove the option."
@@ -308,7 +308,8 @@ class ModelInfo:
             offload: Keep components (`model`), transformer blocks (`group`) or layers
                 (`sequential`) in CPU memory until the GPU needs them.
             without: Components to skip.
-            on_device: If False, leave the pipeline on the CPU, in the target device's dtype.
+            on_device: Whether to move the pipeline to the target device. If False, the pipeline
+                stays on the CPU but uses the dtype selected for the target device.
             vae_tiling: Run the VAE of a third-party backbone in tiles.
             fp8: Store the unquantized transformers of a third-party backbone in fp8.
 
@@ -360,7 +361,7 @@ def get_model_info(pipeline: Any) -> ModelInfo:
 
 
 def accepts_image(index: Mapping[str, Any]) -> bool:
-    """Return True if the model with this index accepts an input image."""
+    """Return True if the model described by `model_index.json` accepts an input image."""
     return get_spec(index).supports_image(index)
 
 
@@ -372,8 +373,8 @@ def check_pipeline_class(
 ) -> None:
     """Raise ModelError if the pipeline class in a model's index is not supported.
 
-    `demo_only` additionally requires a DEMO model, and `from_image` requires image-to-video
-    support.
+    If `demo_only` is True, the model must also be a DEMO model. If `from_image` is True, it must
+    support image-to-video generation.
     """
     spec = get_spec(index, name)
     if from_image and not spec.supports_image(index):
@@ -388,7 +389,7 @@ def check_pipeline_class(
 
 def check_options(spec: BackboneSpec, config: InferenceConfig) -> None:
     """Raise ConfigError if `config` sets an option that the backbone does not support."""
-    if isinstance(config, ResolvedConfig):  # already checked, and now holds the model's defaults
+    if isinstance(config, ResolvedConfig):  # already checked before the defaults were filled in
         return
     for key in spec.unsupported_options:
         is_set = getattr(config, key) != InferenceConfig.model_fields[key].default

@@ -16,7 +16,8 @@ if TYPE_CHECKING:
 OFFICIAL_REPOSITORIES: Final = ("ali-vilab/modelscope-damo-text-to-video-synthesis", "Ryan-PR/DEMO")
 """The Hub repositories of the official weights: the base model and DEMO."""
 HUB_ID: Final = re.compile(r"(?!(models|datasets|spaces)/)[\w-][\w.-]*/[\w-][\w.-]*", re.ASCII)
-"""Matches a Hub repository ID. The Hub reserves the excluded names, so `models/demo` is a folder.
+"""Matches a Hub repository ID. The Hub reserves the prefixes `models/`, `datasets/` and `spaces/`,
+so a name such as `models/demo` is treated as a local folder.
 """
 
 

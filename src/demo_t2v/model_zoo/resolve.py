@@ -61,11 +61,11 @@ def resolve(
             `log_dir` of a training run, which resolves to the run's latest weights. For official
             weights, also a folder of `.pth` files, the UNet file, or a comma-separated list of
             files (see `OfficialFiles.find`).
-        to_train: Add what training needs: motion transformers, CLIP's image tower, and the merged
-            weights of an adapted model. Implies `demo_only`.
+        to_train: Whether to prepare the model for training by adding motion transformers and CLIP's
+            image tower, and by merging the LoRA of an adapted model. Implies `demo_only`.
         demo_only: Reject Wan and LTX-Video models.
         device: The target device, used to check before downloading that the model fits in memory.
-        dtype: The target precision, used for the same check.
+        dtype: The target precision, also used to check that the model fits in memory.
         from_image: Reject models that do not accept an input image.
 
     Raises:
@@ -87,7 +87,7 @@ def resolve_for_config(config: InferenceConfig) -> ModelInfo:
     """Look up the model of an inference config, together with its LoRAs and transformer files.
 
     The options, LoRAs and transformer files of a third-party backbone are validated before its
-    weights are downloaded, and replaced transformers are not downloaded at all.
+    weights are downloaded. Transformers that are replaced by a file are not downloaded at all.
 
     Args:
         config: The generation settings.
@@ -96,7 +96,8 @@ def resolve_for_config(config: InferenceConfig) -> ModelInfo:
         The model, without any weights loaded.
 
     Raises:
-        UserError: If the model or a file does not exist, or if they do not fit the options.
+        UserError: If the model or one of the requested files does not exist or is incompatible with
+            the options in `config`.
         ConnectionError: If the Hub is unreachable.
     """
     name, inspected = config.model, dict[Path, ModelInfo]()
@@ -169,8 +170,8 @@ def resolve_training_output(path: Path, to_train: bool = False, base: Path | Non
 
     Args:
         path: A path for which `is_training_output` is true.
-        to_train: Include CLIP's image tower, if the run had one.
-        base: Another place to look for the model that the run started from.
+        to_train: Whether to include CLIP's image tower, if the training run used one.
+        base: An additional path to search for the model that the run started from.
 
     Raises:
         ModelError: If the checkpoint is corrupt or is not a model, or its base model is missing.
@@ -206,7 +207,7 @@ def _convert_disk_full_error(name: str) -> Iterator[None]:
 
 
 def _convert_cached(name: str, to_train: bool) -> Path:
-    """Return the converted copy of official weights, reconverting if a source file has changed."""
+    """Return a converted copy of the official weights, rebuilding it if a source file changed."""
     from demo_t2v.model_zoo.convert.download import find_downloaded_files, resolve_official_paths
     from demo_t2v.model_zoo.convert.files import OfficialFiles
     from demo_t2v.model_zoo.convert.importer import convert

@@ -1,7 +1,8 @@
 """Export a model for servers that expect the pipeline class as a plain string.
 
-SGLang and vLLM-Omni look up `_class_name` as a string. A regular saved folder stores the list
-[file, class] instead, which `DiffusionPipeline` needs to find `pipeline.py`.
+SGLang and vLLM-Omni expect `_class_name` in `model_index.json` to be a string. In a regular saved
+folder it is a [file, class] list, because `DiffusionPipeline` needs that form to find
+`pipeline.py`.
 """
 
 from __future__ import annotations

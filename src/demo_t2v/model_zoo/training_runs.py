@@ -1,8 +1,9 @@
 """Find the checkpoints of a training run and the models they depend on, without importing torch.
 
-A checkpoint stores only the trained weights. Its `state.json` also records `sources`, the models
-that the run started from, and `model`, the description from which `checkpoint_pipeline` rebuilds a
-complete pipeline. Checkpoints from before version 0.6 have neither.
+A checkpoint stores only the trained weights. Its `state.json` has two additional fields: `sources`
+lists the models that the run started from, and `model` is the description that
+`checkpoint_pipeline` uses to rebuild a complete pipeline. Checkpoints written before version 0.6
+have neither field.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ class Source:
     """A pretrained model that a training run depends on. The fields are stored in `state.json`."""
 
     name: str
-    """The value in the training config, such as a built-in name or an official `.pth` file."""
+    """The model as named in the training config, such as a built-in name or an official `.pth`
+    file.
+    """
     folder: str
     """The absolute path that the name was resolved to."""
     components: Sequence[str]
@@ -101,7 +104,7 @@ class Checkpoint:
 
 
 def read_sources(state: Mapping[str, Any]) -> dict[str, Source]:
-    """Return the sources in the contents of `state.json`, by config key."""
+    """Return the source models recorded in `state.json`, indexed by config key."""
     return {key: Source(**fields) for key, fields in state.get("sources", {}).items()}
 
 
@@ -130,9 +133,9 @@ def is_training_output(path: Path) -> bool:
 def find_latest_weights(path: Path, prefer_checkpoint: bool = False) -> Checkpoint | Path:
     """Return the checkpoint at `path`, or the latest weights of the run at `path`.
 
-    For a run, the result is the `final` model folder unless the run was continued after that folder
-    was written. With `prefer_checkpoint`, an equivalent checkpoint is returned instead. Corrupt
-    checkpoints are skipped with a warning.
+    For a run, the result is the `final` model folder, unless training was resumed after that folder
+    was written. If `prefer_checkpoint` is True, a checkpoint with the same weights is preferred
+    over `final`. Corrupt checkpoints are skipped with a warning.
 
     Raises:
         ModelError: If there is no readable checkpoint and no final model.

@@ -5,8 +5,8 @@
   DEMO adds this type.
 - temporal: two layers of temporal self-attention at each position, as in the base model.
 
-All frames and positions of a sample share the same text embeddings, so cross-attention treats their
-queries as a single sequence.
+All frames and positions of a sample share the same text embeddings, so cross-attention treats all
+of the sample's queries as a single sequence.
 """
 
 from __future__ import annotations
@@ -22,15 +22,18 @@ from torch.nn import functional as F
 TransformerKind = Literal["content", "motion", "temporal"]
 
 FEED_FORWARD_CHUNK_SIZE: Final = 1024
-"""Chunk size, in rows, for feed-forward layers on CPU. At this size the widest layers read their
-weights only once, and the activations of narrow layers fit in the CPU cache.
+"""Number of rows that a feed-forward layer processes at a time on the CPU. At this chunk size, the
+widest layers read their weights only once, and the activations of narrow layers fit in the CPU
+cache.
 """
 
 MAX_ATTENTION_BATCH_SIZE: Final = 65_535
 """Maximum batch size that the CUDA attention kernels accept in one call."""
 
 MAX_MATMUL_ATTENTION_KEYS: Final = 64
-"""Up to this many keys, bf16 training on CPU is faster with plain matrix multiplications."""
+"""Maximum number of keys for which plain matrix multiplications are faster than fused attention in
+bf16 training on the CPU.
+"""
 
 
 def is_eager_cpu(x: Tensor) -> bool:
@@ -46,12 +49,12 @@ def has_onednn() -> bool:
 class Linear(nn.Linear):
     """A linear layer that flattens its input and runs a single matrix multiplication.
 
-    Flattening avoids a slow path: without gradients, PyTorch copies the weight once per batch
-    element if the input is non-contiguous and has more than two dimensions.
+    Flattening avoids a slow path in PyTorch: when gradients are disabled and the input is
+    non-contiguous with more than two dimensions, the weight is copied once per batch element.
 
-    In fp32 on CPU, the layer runs as a 1x1 convolution so that it uses oneDNN. PyTorch sends fp32
-    matrix multiplications to MKL, which is up to twice as slow on AMD CPUs. Quantized weights, such
-    as torchao's, keep their custom kernels.
+    In fp32 on the CPU, the layer runs as a 1x1 convolution so that it uses oneDNN. PyTorch would
+    otherwise send the matrix multiplication to MKL, which is up to twice as slow on AMD CPUs.
+    Layers with quantized weights, such as those from torchao, keep using their custom kernels.
     """
 
     def forward(self, x: Tensor) -> Tensor:
@@ -76,9 +79,9 @@ class Linear(nn.Linear):
 def scaled_dot_product_attention(query: Tensor, keys: Tensor, values: Tensor) -> Tensor:
     """Compute attention from queries (N, heads, T, D) to keys and values (N, heads, L, D).
 
-    This uses the active diffusers attention backend. The default is PyTorch's native backend, which
-    can be changed with `set_attention_backend` on any model, the `attention_backend` context
-    manager or the DIFFUSERS_ATTN_BACKEND environment variable.
+    This function uses the active diffusers attention backend, which defaults to PyTorch's native
+    attention. To select another backend, call `set_attention_backend` on any model, use the
+    `attention_backend` context manager, or set the DIFFUSERS_ATTN_BACKEND environment variable.
 
     On GPU, the batch is split into chunks of `MAX_ATTENTION_BATCH_SIZE` sequences. On CPU, bf16
     training uses matrix multiplications for short sequences and fp32 attention otherwise, because
@@ -130,8 +133,8 @@ class Attention(nn.Module):
     ) -> tuple[Tensor, Tensor]:
         """Compute attention and also return the attention map of one token (DEMO, eq. 3).
 
-        Given x (B, T, C) and `token_index` (B,), this returns the output (B, T, C) and the
-        head-averaged map (B, T). Both are computed from the same softmax.
+        Given x (B, T, C) and `token_index` (B,), this method returns the output (B, T, C) and the
+        attention map (B, T), averaged over heads. Both are computed from the same softmax.
         """
         query, keys, values = self._project_qkv(x, states)
         scores = query * query.shape[-1] ** -0.5 @ keys.transpose(-1, -2)

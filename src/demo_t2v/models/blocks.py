@@ -75,7 +75,7 @@ class Block(nn.Module):
     def __init__(
         self, channels: Sequence[tuple[int, int]], sizes: LayerSizes, attention: int
     ) -> None:
-        """Build one layer per (in, out) pair in `channels`.
+        """Build one layer for each pair of input and output channel counts in `channels`.
 
         Only the first `attention` layers include transformers.
         """
@@ -243,7 +243,8 @@ class TemporalConv(nn.Module):
 class FrameConv(nn.Conv3d):
     """A (k, 1, 1) convolution implemented as a 2D convolution, which is faster on most devices.
 
-    A LoRA for this layer consists of two such convolutions: k = 3, then k = 1 without padding.
+    A LoRA for this layer consists of two `FrameConv` layers: one with k = 3, followed by one with k
+    = 1 and no padding.
     """
 
     def forward(self, x: Tensor) -> Tensor:
@@ -266,8 +267,9 @@ class Upsample(nn.Module):
 def timestep_embedding(timesteps: Tensor, channels: int) -> Tensor:
     """Compute sinusoidal embeddings (B, channels) of timesteps (B,), with the cosines first.
 
-    The official weights were trained with frequencies computed by `pow`. `get_timestep_embedding`
-    in diffusers uses `exp`, and differs by up to 6e-5 at 320 channels.
+    The official weights were trained with frequencies computed by `pow`. The diffusers function
+    `get_timestep_embedding` uses `exp` instead, so its output differs by up to 6e-5 at 320
+    channels.
     """
     half = channels // 2
     steps = torch.arange(half, device=timesteps.device, dtype=torch.float32)

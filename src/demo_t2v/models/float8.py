@@ -14,9 +14,9 @@ FLOAT8_DTYPES: Final = (torch.float8_e4m3fn, torch.float8_e5m2)
 class Float8Linear(nn.Linear):
     """A linear layer that dequantizes its weight in each forward pass.
 
-    diffusers' layerwise casting has no scales, so it would round the weights a second time. The
-    weight is stored as uint8, which keeps `Module.to` from casting it and peft from casting LoRAs
-    to fp8.
+    The layerwise casting in diffusers does not support scales, so using it would round the weights
+    a second time. This layer stores its weight as uint8, which prevents `Module.to` from casting
+    the weight and prevents peft from casting LoRA weights to fp8.
 
     Args:
         weight: The fp8 weight, of shape (out_features, in_features).

@@ -14,23 +14,26 @@ from torch.nn import functional as F
 _LOG_VARIANCE: Final = -30.0
 """Log variance of the posterior. This is the lowest value that diffusers allows."""
 _MIN_VARIANCE: Final = 1e-4
-"""Lower bound on the variance of a component, so that flat frames do not amplify noise."""
+"""Lower bound on the variance of a principal component. It prevents noise from being amplified when
+the frames are nearly uniform.
+"""
 
 
 class LinearAutoencoder(AutoencoderKL):  # type: ignore[misc]
     """Projects each square patch of a frame onto its principal components (PCA).
 
-    On a small dataset, this reconstructs frames better than a convolutional VAE that was trained
-    for minutes, and encoding is cheap enough to run in every training step. The model has the
-    interface of `AutoencoderKL`, with a deterministic posterior.
+    On a small dataset, this model reconstructs frames better than a convolutional VAE trained for a
+    few minutes, and encoding is cheap enough to run in every training step. The model has the same
+    interface as `AutoencoderKL`, but its posterior is deterministic.
 
     Args:
-        block_out_channels: Channels of the frame and after each 2x space-to-depth step, such as
-            (3, 12, 48, 192) for 8x8 patches. As in `AutoencoderKL`, the length sets the
-            downsampling factor.
+        block_out_channels: Number of channels in the input frame and after each 2x space-to-depth
+            step, such as (3, 12, 48, 192) for 8x8 patches. As in `AutoencoderKL`, the number of
+            entries determines the downsampling factor.
         latent_channels: Number of principal components.
         sample_size: Height and width of the training frames.
-        scaling_factor: Multiplier for the latents. `fit` already gives them unit variance.
+        scaling_factor: Multiplier for the latents. `fit` already scales the latents to unit
+            variance.
     """
 
     _supports_gradient_checkpointing = False

@@ -107,8 +107,8 @@ def tokenize_prompts(
     """Tokenize prompts into IDs (B, L), truncated or padded to the encoder's context length."""
     length = config.max_position_embeddings
     truncated = tokenizer(list(prompts), max_length=length, truncation=True).input_ids
-    # Pad manually: OpenCLIP pads with ID 0, which also encodes "!" and so cannot be registered as
-    # the tokenizer's padding token.
+    # Pad manually, because OpenCLIP pads with ID 0. That ID also encodes "!", so it cannot be
+    # registered as the tokenizer's padding token.
     return torch.tensor([ids + [config.pad_token_id] * (length - len(ids)) for ids in truncated])
 
 
@@ -126,8 +126,8 @@ class TextConditioner:
         tokenizer: The tokenizer for both encoders.
         content_encoder: The content text encoder.
         motion_encoder: The motion text encoder, or None for a base model.
-        device: The execution device. Defaults to the device of the weights, which is not the
-            execution device when offloading is enabled.
+        device: The execution device. Defaults to the device that holds the weights. Set it
+            explicitly when offloading is enabled, because the two devices then differ.
         motion_words: Learned motion tokens, as embeddings (K, D) by name. They replace `<name>` in
             the motion encoder's input (textual inversion, arXiv 2208.01618).
     """
@@ -209,8 +209,8 @@ class TextConditioner:
         def insert_learned_embeddings(_module: Any, _inputs: Any, embedded: Tensor) -> Tensor:
             return torch.where(learned[..., None], rows.to(embedded), embedded)
 
-        # Use a hook because the encoder accepts only token IDs, and offloading moves its layers to
-        # the device only when they are called.
+        # Insert the learned embeddings with a hook, because the encoder accepts only token IDs and,
+        # with offloading, its layers move to the device only when they are called.
         hook = self.motion_encoder.embeddings.token_embedding.register_forward_hook(
             insert_learned_embeddings
         )

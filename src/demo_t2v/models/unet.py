@@ -38,7 +38,7 @@ class DemoUNetOutput(BaseOutput):
 
     `sample` is the prediction, of shape (B, C, F, H, W). If `eot_index` was passed, `eot_attention`
     holds one motion attention map (B, h, w, F) per layer. When `device_map` places the model on a
-    different device, diffusers moves this output back to the input's device.
+    different device from its input, diffusers moves this output back to the input's device.
     """
 
     sample: Tensor
@@ -74,8 +74,9 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
 
     The defaults match the official DEMO model (1,684.86M parameters). With `motion=False`, this is
     the ModelScopeT2V base model (arXiv 2308.06571, 1,411.23M parameters). With `temporal=False` as
-    well, it is an image model that denoises each frame independently. An image model can initialize
-    a base model, just as Stable Diffusion initialized ModelScopeT2V.
+    well, it is an image model that denoises each frame independently. The weights of an image model
+    can be used to initialize a base model, just as ModelScopeT2V was initialized from Stable
+    Diffusion.
 
     Args:
         sample_size: Latent height and width used in training.
@@ -94,7 +95,8 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         temporal: Whether to include temporal convolutions and temporal transformers.
         motion: Whether to include DEMO's motion transformers.
         frame_embedding: Whether to add a frame index embedding to the timestep embedding. The
-            official model has none and infers frame position from temporal convolution padding.
+            official model has no such embedding and infers each frame's position from the padding
+            of the temporal convolutions.
         patch_size: Size P of the P x P latent patches that the model treats as one position, as in
             a vision transformer.
     """
@@ -191,8 +193,9 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         if self.config.motion and not base.config.motion:
             self.init_motion_from_content()
             if not base.config.temporal:
-                # A copied transformer applies the text conditioning a second time. A video base
-                # model tolerates this, but an image model degrades, so zero the output projection.
+                # A copied transformer applies the text conditioning a second time. This is harmless
+                # if `base` is a video model but degrades the output if it is an image model, so in
+                # that case the output projection is set to zero.
                 for name, weight in self.named_parameters():
                     if "motion_attentions." in name and ".proj_out." in name:
                         nn.init.zeros_(weight)
@@ -208,7 +211,7 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         return content, motion
 
     def compile_repeated_blocks(self, *args: Any, **options: Any) -> None:
-        """Compile the repeated blocks, raising the recompile limit to cover all levels."""
+        """Compile the repeated blocks, raising the recompile limit to cover every resolution."""
         raise_recompile_limit()
         super().compile_repeated_blocks(*args, **options)
 
@@ -277,9 +280,10 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         if self.config.patch_size > 1:
             frames = F.pixel_unshuffle(frames, self.config.patch_size)
         if frames.device.type == "cpu":
-            # All layers preserve channels-last format, which turns their reshapes into views. It is
-            # not used on GPU, where group norm would copy to contiguous format, or with gradients,
-            # where it can crash the process if some weights are frozen (torch 2.13).
+            # All layers preserve the channels-last format, which turns their reshapes into views.
+            # This format is not used on the GPU, where group norm would make a contiguous copy. It
+            # is also not used with gradients, where it can crash the process if some weights are
+            # frozen (torch 2.13).
             layout = torch.contiguous_format if torch.is_grad_enabled() else torch.channels_last
             frames = frames.contiguous(memory_format=layout)
         features = [self.conv_in(frames)]
@@ -290,7 +294,8 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
                 features += down_block(features[-1], run)
             features.append(self.mid_block(features[-1], run))
             for up_block in self.up_blocks:
-                # Pass a fresh list, because DeepSpeed and FSDP2 hooks give the block a copy.
+                # Build a new list for each block. DeepSpeed and FSDP2 hooks pass the block a copy,
+                # so the block cannot pop from `features` itself.
                 inputs = [features.pop() for _ in range(len(up_block.resnets) + 1)]
                 features.append(up_block(inputs, run))
         else:

@@ -43,7 +43,9 @@ FOLDERS: Final = {
     BASE_REPOSITORY: BASE_FOLDERS,
     DEMO_REPOSITORY: ("demo", DEMO_REPOSITORY.rpartition("/")[2]),
 }
-"""Each repository's folder names: in the official code, and after `git clone`."""
+"""The two local folder names of each repository: the name that the official code uses, and the name
+that `git clone` creates.
+"""
 
 
 def get_model_key(repository: str) -> Literal["base", "demo"]:
@@ -79,7 +81,7 @@ class DownloadError(UserError, ConnectionError):
 def download(files: HubFiles) -> Iterator[Path]:
     """Download the files to the Hub cache and yield their paths, skipping completed files.
 
-    If one repository is unreachable, the other one is still downloaded.
+    If one repository is unreachable, the files from the other repository are still downloaded.
 
     Raises:
         UserError: If there is not enough disk space.
@@ -110,7 +112,7 @@ def download(files: HubFiles) -> Iterator[Path]:
 
 
 def check_disk_space(folder: Path, missing: int, remedy: str) -> None:
-    """Raise UserError if `missing` bytes do not fit on the disk, or else log the download size."""
+    """Log the download size, or raise UserError if the disk has no room for `missing` bytes."""
     while not folder.exists():
         folder = folder.parent
     free = shutil.disk_usage(folder).free
@@ -146,7 +148,10 @@ def _download(repository: str, name: str) -> Path:
 
 
 def find_downloaded_files(repository: str) -> OfficialFiles:
-    """Return a repository's model files from the Hub cache. Raises ModelError if incomplete."""
+    """Return a repository's model files from the Hub cache.
+
+    Raises ModelError if any file is missing.
+    """
     model = get_model_key(repository)
     found: dict[str, Path] = {}
     for source, names in HUB_FILES[model].items():
@@ -162,10 +167,11 @@ def find_downloaded_files(repository: str) -> OfficialFiles:
 
 
 def resolve_official_paths(files: str) -> str:
-    """Resolve missing paths in a comma-separated list to files in a Git clone or the Hub cache.
+    """Replace nonexistent paths in a comma-separated list with files from a Git clone or the cache.
 
-    This lets configs from the official code find their weights. A path is replaced only if its
-    parent folder has an official name, because other paths may refer to a different model.
+    This allows configs written for the official code to find their weights in a clone or in the Hub
+    cache. A path is replaced only if its parent folder has one of the official folder names,
+    because any other path may refer to a different model.
     """
     return ",".join(map(_find_local_copy, files.split(",")))
 

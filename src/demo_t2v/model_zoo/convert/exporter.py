@@ -49,8 +49,8 @@ def export(source: Path, out: Path, clip: Path | None = None, base: Path | None 
         clip: The path of `open_clip_pytorch_model.bin`. It supplies OpenCLIP's text head, which
             `motion_encoder.pth` includes but pipelines do not.
         base: The model folder that training started from. It supplies the frozen weights that a
-            checkpoint omits. To find them automatically, pass the result of
-            `resolve_training_output` as `source` instead.
+            checkpoint omits. To locate the base model automatically, omit `base` and pass the
+            result of `resolve_training_output` as `source`.
 
     Raises:
         ModelError: If the model's architecture or noise schedule differs from the official one.
@@ -96,7 +96,7 @@ def _read_source_weights(source: Path, base: Path | None) -> tuple[_Weights, _We
         "prediction_type epsilon and beta_end 0.012.",
         source,
     )
-    # The EMA file holds only the trained tensors, which override those of the same name.
+    # The EMA file holds only the trained tensors, which override raw weights of the same name.
     state = {name: tensor for file in files for name, tensor in read_tensors(file).items()}
     denoiser = select_component("unet", state)
     encoder = select_component("motion_encoder", state)

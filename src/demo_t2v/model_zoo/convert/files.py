@@ -45,7 +45,9 @@ MOTION_ENCODER: Final = "motion_encoder.pth"
 BASE_REPOSITORY, DEMO_REPOSITORY = OFFICIAL_REPOSITORIES
 NAMES: Final = (BASE, AUTOENCODER, CLIP, DEMO, MOTION_ENCODER)
 BASE_FOLDERS: Final = ("modelscopet2v", BASE_REPOSITORY.rpartition("/")[2])
-"""The base model's folder names: in the official code, and after `git clone`."""
+"""The two local folder names of the base model: the name that the official code uses, and the name
+that `git clone` creates.
+"""
 
 _STATE_DICT_KEYS: Final = ("unet_state_dict", "state_dict")
 
@@ -64,9 +66,13 @@ _PLACEHOLDER_GLOBALS: Final = (
     "numpy._core.multiarray.scalar",  # the NumPy 2 name of the same function
     "numpy.dtype",
 )
-"""The globals in Lightning checkpoints that torch does not allow (it allows `_codecs.encode`)."""
+"""Globals in Lightning checkpoints that torch's weights-only loader rejects. `_codecs.encode` is
+not listed because torch already allows it.
+"""
 _SAFE_GLOBALS_LOCK: Final = Lock()
-"""Held while the placeholders are registered, because torch shares them across threads."""
+"""A lock that is held while the placeholders are registered, because torch shares its list of
+allowed globals across threads.
+"""
 
 
 @dataclass(frozen=True)
@@ -82,10 +88,11 @@ class OfficialFiles:
     def find(cls, path: Path) -> OfficialFiles | None:
         """Find the files of the model at `path`, or return None if there is no UNet checkpoint.
 
-        `path` is a folder, a UNet file, or a comma-separated list in the order UNet, VAE, OpenCLIP,
-        motion encoder. Unlisted files are searched for next to the UNet, then in a `modelscopet2v`
-        folder next to the UNet's folder or in `models`. If a folder has both UNets, DEMO's is used.
-        If it has several training checkpoints, the latest is used.
+        `path` is a folder, a UNet file, or a comma-separated list of files in the order UNet, VAE,
+        OpenCLIP, motion encoder. Files that are not listed are looked up next to the UNet file, and
+        then in a `modelscopet2v` folder located next to the UNet's folder or in `models`. If a
+        folder contains both the base UNet and DEMO's UNet, DEMO's is used. If it contains several
+        training checkpoints, the latest one is used.
 
         Raises:
             ModelError: If only some of the files exist, or the UNet's contents do not match its
@@ -179,7 +186,7 @@ def _locate_companion_files(denoiser: Path) -> dict[str, Path]:
 
 
 def suggest_remedy(file: Path) -> str:
-    """Return an error message hint that explains how to replace a missing or invalid file."""
+    """Return a hint for error messages that explains how to replace a missing or invalid file."""
     present = file.is_file()
     if file.name not in NAMES:
         return " Download it again." if present else ""
@@ -215,8 +222,8 @@ def read_torch_file(file: Path) -> dict[str, Tensor]:
 def verify_checksums(file: Path, tensors: Mapping[str, Tensor]) -> None:
     """Raise ModelError unless the tensors match the CRC checksums stored in the file.
 
-    This is the only way to detect gaps left by a broken download. Files written before PyTorch 1.6
-    have no checksums.
+    Checksums are the only way to detect gaps left in a file by a failed download. Files written
+    before PyTorch 1.6 have no checksums.
     """
     if not zipfile.is_zipfile(file):
         return

@@ -26,9 +26,9 @@ _MAX_LFS_POINTER_BYTES: Final = 1024
 def download_to(parent: Path, files: HubFiles) -> Iterator[Path]:
     """Download the files to `parent/modelscopet2v` and `parent/demo`, and yield their paths.
 
-    Folders created by `git clone` are reused, and their Git LFS pointers are replaced. No other
-    file is ever overwritten. Completed files are skipped and partial ones resumed. If one
-    repository is unreachable, the other one is still downloaded.
+    Folders created by `git clone` are reused, and the Git LFS pointers in them are replaced. No
+    other file is ever overwritten. Completed files are skipped, and partial downloads are resumed.
+    If one repository is unreachable, the files from the other repository are still downloaded.
 
     Raises:
         UserError: If a different file exists at the destination, or if there is not enough disk
@@ -93,7 +93,8 @@ class _Download:
     def plan(cls, repository: str, file: Path) -> _Download:
         """Query the Hub for the file size and determine how much remains to be downloaded.
 
-        An existing file counts as complete if it has the official size, or if the Hub is offline.
+        An existing file is considered complete if its size matches the size on the Hub, or if the
+        Hub is unreachable.
         """
         has_content = file.is_file() and not _is_lfs_pointer(file)
         try:
@@ -145,11 +146,11 @@ class _Download:
                     expected_size=self.size,
                     displayed_filename=self.file.name,
                 )
-        self.check_destination()  # a download can take hours, so a file may have appeared since
+        self.check_destination()  # the destination may have been created during a long download
         self.partial.replace(self.file)
 
 
 def _is_lfs_pointer(file: Path) -> bool:
-    """Return whether `file` is the placeholder that `git clone` leaves without Git LFS."""
+    """Return True if `file` is a pointer that `git clone` leaves when Git LFS is not installed."""
     is_small = file.is_file() and file.stat().st_size < _MAX_LFS_POINTER_BYTES
     return is_small and file.read_bytes().startswith(_LFS_HEADER)

@@ -86,7 +86,9 @@ class SourceComponent:
 
 
 SourceNetworks = dict[str, SourceComponent]
-"""Keyed by component: `unet`, `vae`, `content_encoder`, `motion_encoder` and `clip`."""
+"""The components to convert, by name: `unet`, `vae`, `content_encoder`, `motion_encoder` and
+`clip`.
+"""
 
 
 def convert(
@@ -215,8 +217,8 @@ def check_convertible(name: str | Path, index: Mapping[str, Any]) -> None:
 def _open_diffusers(folder: Path) -> SourceNetworks:
     """Open the components of a `TextToVideoSDPipeline` folder (`text-to-video-ms-1.7b`).
 
-    Its text encoder lacks OpenCLIP's last layer, whose output is never used. An all-zero layer,
-    which acts as the identity, is added in its place.
+    The text encoder in such a folder lacks OpenCLIP's last layer, whose output is never used. An
+    all-zero layer, which acts as the identity, is added in place of the missing layer.
     """
     check_convertible(folder, read_json_object(folder / "model_index.json"))
     scheduler = folder / "scheduler" / "scheduler_config.json"

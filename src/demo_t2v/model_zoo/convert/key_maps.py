@@ -54,8 +54,9 @@ def convert_vae_from_official(
         for name, tensor in state.items()
         if name.startswith(AUTOENCODER_PREFIX)
     }
-    # The diffusers converter reads only one value from each kernel of the attention's 1x1
-    # convolutions. Flattening them to (C, C) lets the shape check catch other kernel sizes.
+    # The diffusers converter assumes that the attention convolutions are 1x1 and reads only one
+    # value from each kernel. Flatten the weights to (C, C) so that the shape check catches any
+    # other kernel size.
     original = {
         name: tensor.flatten(1) if ".attn_1." in name and tensor.ndim == 4 else tensor
         for name, tensor in original.items()
@@ -91,7 +92,7 @@ _LAYER_MODULES: Final = ("resnets", "attentions", "motion_attentions", "temp_att
 
 
 def has_motion(names: Iterable[str]) -> bool:
-    """Return True if the official keys are from DEMO, whose mid block has an extra module."""
+    """Return True if the official keys belong to DEMO, whose mid block has an extra module."""
     return any(name.startswith("middle_block.4.") for name in names)
 
 
@@ -111,8 +112,8 @@ def infer_unet_from_official(state: Mapping[str, Tensor]) -> DemoUNet:
 def infer_denoiser(state: Mapping[str, Tensor]) -> DemoUNet:
     """Build an untrained UNet with the official architecture that matches a DemoUNet state dict.
 
-    The official architecture has four levels. A DemoUNet with a different number of levels does not
-    fit the result, and `convert_unet_to_official` rejects it.
+    The returned UNet always has the four levels of the official architecture. A state dict with a
+    different number of levels does not match it and is rejected by `convert_unet_to_official`.
     """
     names = (
         "conv_in.weight",
@@ -167,7 +168,7 @@ def map_official_names(unet: DemoUNet) -> dict[str, str]:
     modules = _map_official_modules(unet)
     names = {}
     for name in unet.state_dict():
-        # Find the longest module prefix in the table; the rest of the name is the same in both.
+        # Find the longest module prefix in the table. The rest of the name needs no conversion.
         module = name
         while module not in modules:
             module = module.rpartition(".")[0]

@@ -48,7 +48,8 @@ def export_lora(
     ModelScopeT2V's. Layers that exist only in DEMO are skipped with a warning.
 
     Raises:
-        UserError: If the LoRA adapts only DEMO's layers or was trained on another architecture.
+        UserError: If the LoRA adapts only layers that are specific to DEMO, or if it was trained on
+            a different architecture.
     """
     if unet is None:
         with torch.device("meta"):
@@ -108,7 +109,7 @@ def _write_for_peft(
 
 
 def _compute_alpha(layer: str, rank: int, settings: Mapping[str, Any]) -> float:
-    """Return a layer's effective alpha, so that its update is scaled by alpha / rank."""
+    """Return a layer's effective alpha, for which the LoRA scale equals alpha / rank."""
     patterns = settings.get("alpha_pattern") or {}
     default = settings.get("lora_alpha", rank)
     found = (patterns[name] for name in patterns if re.fullmatch(rf"(.*\.)?({name})", layer))

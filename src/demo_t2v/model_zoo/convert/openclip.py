@@ -53,7 +53,8 @@ _MERGES: Final = 49_152 - 256 - 2  # CLIP uses only this many of the file's merg
 def clip_tokenizer() -> OpenCLIPTokenizer:
     """Build OpenCLIP's tokenizer (`clip/simple_tokenizer.py` in github.com/openai/CLIP).
 
-    It has no pad token, because OpenCLIP pads with ID 0, which also encodes `!`.
+    The tokenizer has no padding token, because OpenCLIP pads with ID 0, which is also the ID of
+    `!`.
     """
     with gzip.open(_BYTE_PAIRS, "rt", encoding="utf-8") as file:
         lines = file.read().split("\n")[1 : _MERGES + 1]
