@@ -46,7 +46,8 @@ def format_ablation(
 ) -> str:
     """Format a Markdown table of the means over seeds, with 95% confidence intervals.
 
-    `formats` maps each metric to its format specification. `%` denotes a value from 0 to 100.
+    `formats` maps each metric to its format specification. The specification `%` marks a percentage
+    from 0 to 100.
     """
     lines = [f"| {heading} | {' | '.join(formats)} |", "|---|" + "---|" * len(formats)]
     for variant, rows in results.items():
@@ -65,6 +66,6 @@ def _format_mean(values: Sequence[float], spec: str) -> str:
 
 
 def log_training(name: str, records: Iterable[Metrics]) -> None:
-    """Consume a training run and print its log records."""
+    """Run a training loop to completion and print its log records."""
     for record in records:
         print(f"{name}: step {record['step']}, loss {record.get('loss', np.nan):.4f}", flush=True)

@@ -65,7 +65,7 @@ def _iter_metric_groups(
 ) -> Iterator[tuple[str, Callable[[], VideoFeatureExtractor | None], Sequence[Metric]]]:
     """Yield a (variant, loader, metrics) tuple for each feature extractor.
 
-    The variant labels the metrics in the results if the extractor is unavailable.
+    If the extractor cannot be loaded, the variant name is used to label its metrics in the results.
     """
     cache = networks.feature_cache
     yield "", lambda: ClipEmbedder(networks.clip, cache), (clipsim.METRIC, clip_consistency.METRIC)

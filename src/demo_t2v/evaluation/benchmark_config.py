@@ -49,7 +49,7 @@ class Benchmark(StrictConfig):
         OptionalPath, Option("Prompt file, in any format that generate accepts.", metavar="FILE")
     ] = None
     num_prompts: _Count | None = None
-    """Expected number of prompts. A prompt file of a different length is rejected."""
+    """Expected number of prompts. A prompt file with a different number of prompts is rejected."""
     max_prompts: Annotated[
         _Count | None, Option("Use only the first N prompts, for a quick trial (default: all).")
     ] = None

@@ -73,7 +73,7 @@ class BenchmarkRun:
         fixed = {key: getattr(protocol, key) for key in ("seed", "num_frames", "fps")}
         merged = {**(options or {}), **fixed}
         config: InferenceConfig = load(InferenceConfig, None, overrides, merged)
-        if not protocol.sprite_score:  # the sprite score uses the schema's default model
+        if not protocol.sprite_score:  # sprite score benchmarks keep the config's default model
             config = select_default_model(config)
         model = resolve_for_config(config)
         defaults: InferenceConfig = load(InferenceConfig, None, (), fixed)
@@ -92,8 +92,8 @@ class BenchmarkRun:
 
         The file is named after the folder and any benchmark overrides. An existing file is not
         overwritten if it is unreadable, was computed with different prompts or real videos, or has
-        metrics that the new results lack. Instead, the new file name gets a suffix that describes
-        the difference.
+        metrics that the new results lack. In these cases, the results are saved under a new name
+        with a suffix that describes the conflict.
         """
         videos = self.work.folder.path
         file = videos.with_name(f"{videos.name}.json")
@@ -107,7 +107,7 @@ class BenchmarkRun:
 
     @property
     def sampling(self) -> Sampling | None:
-        """How videos are trimmed and resized before evaluation."""
+        """The settings for trimming and resizing videos before evaluation."""
         protocol = self.protocol
         if protocol.resolution is None:
             return None
@@ -116,8 +116,9 @@ class BenchmarkRun:
     def check(self, on_video: Callable[[], None] | None = None) -> None:
         """Check that evaluation will succeed before spending time on generation.
 
-        This runs every metric on a black video, frees the models, and decodes all real videos.
-        Raises EvaluationError if a video or the output shape is unusable.
+        The check runs every metric on a black video, frees the models, and decodes all real videos.
+        Raises EvaluationError if a real video, or the shape of the videos to be generated, is
+        unsuitable for the metrics.
         """
         config, resolution, first = self.work.config, self.protocol.resolution, self.work.jobs[0]
         black = np.zeros(
@@ -250,7 +251,7 @@ def _describe_conflict(results: Results, file: Path) -> str:
 
 
 def _list_real_videos(protocol: BenchmarkConfig) -> list[VideoSource]:
-    """List the benchmark's real videos. Raises EvaluationError if they are misconfigured."""
+    """List the benchmark's real videos. Raises EvaluationError if the config is invalid."""
     if protocol.real is None:
         return []
     if protocol.resolution is None:

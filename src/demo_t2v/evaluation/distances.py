@@ -1,7 +1,8 @@
 """Distribution-level statistics: Frechet distance, kernel distance and Inception Score.
 
 These functions serve as `Metric.summary` for metrics that produce `StoredFeatures`. Videos from the
-same prompt are correlated, so confidence intervals are based on groups or subsets of prompts.
+same prompt are correlated, so confidence intervals are computed by resampling whole prompts rather
+than individual videos.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ SUBSETS: Final = 100
 SUBSET_SIZE: Final = 1000
 """Feature vectors per subset, matching the published KID results."""
 SEED: Final = 2020
-"""Seed that reproduces torch-fidelity's subsets and splits for single-frame videos."""
+"""Seed that reproduces torch-fidelity's subsets and splits when each video has one frame."""
 FRECHET: Final = {
     "covariance": "divisor N - 1, float64",
     "interval": f"delete-a-group jackknife, {GROUPS} groups of videos",
@@ -71,7 +72,7 @@ def frechet_from_videos(
                 f"This metric requires at least 2 {label} samples, but got {count}."
             )
         width = features[0].shape[1]
-        if len(features) <= width:  # count videos, since their frames are highly correlated
+        if len(features) <= width:  # count videos, not frames, as frames are correlated
             notes.append(
                 f"only {len(features)} {label} videos for {width} feature dimensions, so the "
                 "value is biased upward and its extrapolation is unreliable"
@@ -102,11 +103,11 @@ def kernel_distance(
     The estimate is unbiased for any number of videos and can be negative. Each subset contains one
     video per prompt and at most half of the prompts.
 
-    The confidence interval uses Student's t. Its variance is the sum of the subset sampling
-    variance and, for each set, the variance of the per-prompt contributions divided by the number
-    of prompts (Hoeffding, "A class of statistics with asymptotically normal distribution", 1948).
-    The interval is conservative when the two distributions are equal. Raises TooFewVideosError for
-    fewer than 4 prompts.
+    The confidence interval uses Student's t. The variance of the estimate has two parts: the
+    variance from sampling the subsets and, for both the generated and the real videos, the variance
+    of the per-prompt contributions divided by the number of prompts (Hoeffding, "A class of
+    statistics with asymptotically normal distribution", 1948). The interval is conservative when
+    the two distributions are equal. Raises TooFewVideosError for fewer than 4 prompts.
     """
     video_sets = _group_by_prompt(metric, videos), _group_by_prompt(metric, real)
     num_prompts = min(map(len, video_sets))
@@ -146,9 +147,9 @@ def inception_score(
 ) -> Estimate:
     """Average the Inception Score over ten splits of the videos, given their logits.
 
-    All frames of a video go into the same split. The confidence interval is Student's t over the
-    splits. The interval is omitted if prompts repeat, because the splits are then correlated.
-    Raises TooFewVideosError if there are fewer videos than splits.
+    All frames of a video go into the same split. The confidence interval is a Student's t interval
+    over the scores of the splits. The interval is omitted if several videos share a prompt, because
+    the splits are then correlated. Raises TooFewVideosError if there are fewer videos than splits.
     """
     logits = _get_features(metric, videos)
     if len(logits) < GROUPS:
@@ -184,8 +185,8 @@ def frechet_distance(
 ) -> float:
     """Compute the Frechet distance between Gaussians with means (D,) and covariances (D, D).
 
-    tr((C1 C2)^(1/2)) equals the sum of the singular values of F1^T F2, where C = F F^T. This also
-    holds for singular covariances.
+    tr((C1 C2)^(1/2)) equals the sum of the singular values of F1^T F2, where C = F F^T. This
+    identity also holds for singular covariances.
     """
     product = _factorize_covariance(covariance).T @ _factorize_covariance(other_covariance)
     root = np.linalg.svd(product, compute_uv=False).sum()
@@ -197,12 +198,13 @@ def frechet_distance(
 def jackknife(value: float, left_out: Sequence[float]) -> tuple[tuple[float, float], float]:
     """Return a distance's 95% confidence interval and its extrapolation to infinite sample size.
 
-    `left_out` holds the distance recomputed without each of the GROUPS groups (delete-a-group
-    jackknife), and the interval uses Student's t. We avoid the bootstrap because duplicated videos
-    inflate the distance.
+    `left_out` holds GROUPS distances, each recomputed with one group of videos removed
+    (delete-a-group jackknife). The interval uses Student's t distribution. We avoid the bootstrap
+    because duplicated videos inflate the distance.
 
-    The bias is proportional to 1 / N (arXiv 1911.07023, Section 4), so we fit a line through the
-    full-sample distance and the mean of `left_out` and evaluate it at 1 / N = 0.
+    The bias of the distance is proportional to 1 / N for N samples (arXiv 1911.07023, Section 4).
+    To extrapolate, we fit a line in 1 / N through the full-sample distance and the mean of
+    `left_out`, and evaluate the line at 1 / N = 0.
     """
     values = np.array(left_out)
     fraction = (len(values) - 1) / len(values)
@@ -212,7 +214,7 @@ def jackknife(value: float, left_out: Sequence[float]) -> tuple[tuple[float, flo
 
 
 def polynomial_mmd(some: Sequence[Matrix], others: Sequence[Matrix]) -> float:
-    """Compute the unbiased squared MMD between two sets of videos, each with vectors (n, D).
+    """Compute the unbiased squared MMD between two sets of videos with features (n, D) each.
 
     The kernel is (x . y / D + 1)^3 (arXiv 1801.01401, eq. 4 and Section 4). Pairs of vectors from
     the same video are excluded because they are not independent.
@@ -284,7 +286,8 @@ def _iter_chunks(videos: Videos) -> Iterator[Matrix]:
 def _compute_moments(videos: Videos) -> Matrix:
     """Sum (1, x)^T (1, x) over all vectors x (D,), giving a (D + 1, D + 1) matrix.
 
-    The matrix holds the count, sum and second moments, so sets can be added and subtracted.
+    The matrix holds the count, sum and second moments, so feature sets can be merged or removed by
+    adding or subtracting their matrices.
     """
     with_ones = (np.pad(part, ((0, 0), (1, 0)), constant_values=1) for part in _iter_chunks(videos))
     return reduce(np.add, (part.T @ part for part in with_ones))

@@ -38,7 +38,7 @@ class MeasuredVideo(Mapping[str, Any]):
     fps: float = 0.0
     seed: int | None = None
     findings: Mapping[str, MetricOutput] = field(default_factory=dict)
-    """Outputs by metric name. Metrics that need a prompt are absent for videos without a prompt."""
+    """Outputs keyed by metric name. Metrics that need a prompt are omitted if there is none."""
 
     @cached_property
     def _values(self) -> dict[str, Any]:

@@ -58,7 +58,7 @@ class CardInfo:
 
 
 def write_card(folder: Path, info: CardInfo, overwrite: bool = False) -> list[Path]:
-    """Write a model card, and a contact sheet of any samples, into a model folder.
+    """Write a model card into a model folder, along with a contact sheet of any sample videos.
 
     Args:
         folder: The model folder.

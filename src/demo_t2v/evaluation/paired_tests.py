@@ -19,7 +19,7 @@ from demo_t2v.evaluation.statistics import ALPHA, Values, sum_by_prompt
 MCNEMAR: Final = "McNemar, exact"
 SIGN_FLIPS: Final = "sign flips"
 FLIPS: Final = 10_000
-"""Number of random sign flips. If 2^n is smaller, all 2^n flips are enumerated instead."""
+"""Number of random sign-flip patterns. If n prompts allow fewer (2^n), all of them are used."""
 _CHUNK_SIZE: Final = 500  # flips per batch
 PairedValues = tuple[Sequence[float], Sequence[float], Sequence[str]]
 """Per-video values (N,) of two models, and the prompt of each video."""
@@ -49,10 +49,11 @@ def paired_test(
     1935). It is distribution-free, because under the null hypothesis both signs are equally likely.
     The confidence interval is obtained by inverting the test.
 
-    Values in {0, 1} or {0, 100} are treated as incorrect/correct labels. If all prompts have the
-    same number of videos and each prompt's videos agree, McNemar's exact test (1947) is used
-    instead. Its interval follows Agresti & Min (2005), which adds 0.5 to each cell of the table,
-    and one bound is moved to 0 if the interval disagrees with the test.
+    Values in {0, 1} or {0, 100} are treated as incorrect/correct labels. For such labels, McNemar's
+    exact test (1947) is used instead, provided that all prompts have the same number of videos and
+    the labels agree within each prompt. The interval then follows Agresti & Min (2005), who add 0.5
+    to each cell of the contingency table. If the interval and the test disagree about significance,
+    one bound of the interval is moved to 0.
     """
     test, interval = _run_paired_test(first, second, prompts)
     return replace(test, interval=interval(ALPHA))
@@ -61,7 +62,8 @@ def paired_test(
 def run_paired_tests(pairs: Sequence[PairedValues]) -> list[PairedTest]:
     """Run `paired_test` on each pair and apply the Holm correction for multiple comparisons.
 
-    Intervals are widened to match the adjusted p-values, so they exclude 0 only if p < 0.05.
+    Intervals are widened to match the adjusted p-values, so an interval excludes 0 only if its
+    adjusted p-value is below 0.05.
     """
     comparisons = [_run_paired_test(*pair) for pair in pairs]
     adjusted = holm_correction([test.p for test, _ in comparisons])
@@ -90,7 +92,7 @@ def _run_paired_test(
 
 
 def mcnemar_test(only_first: int, only_second: int) -> float:
-    """Compute McNemar's exact two-sided p-value from the two discordant counts."""
+    """Compute McNemar's exact two-sided p-value from the two counts of discordant pairs."""
     total, smaller = only_first + only_second, min(only_first, only_second)
     term, tail = comb(total, smaller), 0
     for number in range(smaller, -1, -1):  # terms decrease and are computed by recurrence
@@ -139,9 +141,9 @@ def _invert_test(
     """Invert the sign-flip test: find the mean differences whose p-value is at least `alpha`.
 
     `flipped` (flips, 2) holds the signed sums and video counts. Each sign pattern splits the
-    prompts into two groups. For a hypothesized mean below the observed one, a pattern is extreme if
-    either group's mean is at most that value (Hartigan, "Using subsample values as typical values",
-    1969).
+    prompts into two groups. For a hypothesized mean below the observed one, a pattern counts as
+    extreme if the mean of either group is at most the hypothesized mean (Hartigan, "Using subsample
+    values as typical values", 1969).
     """
     grand_totals = np.array([sums.sum(), counts.sum()])
     totals, sizes = (
@@ -154,7 +156,7 @@ def _invert_test(
     is_sampled = 2 ** len(sums) > FLIPS
     needed = (
         ceil(alpha * (len(flipped) + is_sampled)) - is_sampled
-    )  # extreme flips needed for p >= alpha
+    )  # number of extreme patterns needed for p >= alpha
     if needed < 1:
         return None
     bounds = float(lowest[needed - 1]), float(highest[-needed])

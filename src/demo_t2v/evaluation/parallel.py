@@ -22,11 +22,12 @@ def map_in_processes(function: Callable[[T], R], items: Sequence[T], processes: 
     if processes < 2:
         yield from map(function, items)
         return
-    # Workers run faster with a single BLAS thread each.
+    # Workers run faster if each is limited to a single BLAS thread.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     pool = ProcessPoolExecutor(processes, get_context("spawn"))
     try:
-        # Workers inherit the signal mask, so Ctrl-C reaches only the parent, which stops them.
+        # Workers inherit the signal mask, so Ctrl-C reaches only the parent process, which then
+        # stops the workers.
         previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         try:
             results = pool.map(function, items)

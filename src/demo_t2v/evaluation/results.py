@@ -66,7 +66,7 @@ class Results:
     The path is saved relative to the JSON file, so the folder and the file can be moved together.
     """
     real_sha256: str = ""
-    """Hash of the sorted hashes of the real videos, or "" if none were used."""
+    """Combined hash of the real videos (from their sorted hashes), or "" if none were used."""
     notes: Sequence[str] = ()
     """Caveats that apply to all metrics, one sentence each."""
     format: int = FORMAT
@@ -87,14 +87,14 @@ def package_versions() -> dict[str, str]:
 
 
 def folder_display_name(folder: Path) -> str:
-    """Return a folder's display name, shortening absolute paths, which may reveal a username."""
+    """Return a folder's display name. Absolute paths are shortened to hide any username."""
     return (folder.is_absolute() and folder.name) or str(folder)
 
 
 def write_json(tree: Any, file: Path) -> None:
     """Write a JSON file atomically.
 
-    The output is ASCII so that escapes can preserve file names that are not valid UTF-8. Raises
+    Non-ASCII characters are escaped, which preserves file names that are not valid UTF-8. Raises
     OSError if the file cannot be written, and ValueError if `tree` contains non-finite numbers.
     """
     with atomic_write(file) as partial:

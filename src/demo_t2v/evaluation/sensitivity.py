@@ -1,9 +1,9 @@
 """Sensitivity of text encoders to each part of speech, following DEMO's pilot study.
 
-The prompts in a group differ in a single word of one part of speech. Sensitivity is the distance
-between two prompt embeddings, averaged over all pairs in a group and over all groups (arXiv
-2410.24219, Figure 1). The embedding is the [eot] hidden state of the penultimate layer after the
-final layer norm. The denoiser is conditioned on the same layer.
+The prompts in a group differ in only one word, which belongs to the part of speech being tested.
+Sensitivity is the distance between two prompt embeddings, averaged over all pairs in a group and
+over all groups (arXiv 2410.24219, Figure 1). The embedding is the [eot] hidden state of the
+penultimate layer after the final layer norm. This is the layer that conditions the denoiser.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ def measure_sensitivity(
     """Measure the sensitivity of every encoder to every part of speech.
 
     All encoders see the same prompt groups, and confidence intervals are computed over the groups.
-    `on_group` is called after each group for each model.
+    `on_group` is called each time a model finishes a group.
     """
     results = []
     for model in encoders:
@@ -134,7 +134,8 @@ def save_sensitivities(
 ) -> None:
     """Write the sensitivities and their settings to a JSON file atomically.
 
-    `words` is the name or path of `lists`. Raises OSError if the file cannot be written.
+    `words` is the built-in name or the path from which `lists` was loaded. Raises OSError if the
+    file cannot be written.
     """
     tree = {
         "words": words,

@@ -48,7 +48,7 @@ class Proportion:
     right: int
     count: int
     design_effect: float = 1.0
-    """Variance inflation factor due to shared prompts.
+    """Factor by which the variance increases because several videos share a prompt.
 
     The effective sample size is `count / design_effect`.
     """
@@ -158,9 +158,10 @@ def estimate_mean(values: Values, prompts: Sequence[str] = ()) -> Estimate:
 def mean_interval(values: Values, prompts: Sequence[str] = ()) -> tuple[float, float] | None:
     """Compute the 95% confidence interval of the mean of `values` (N,).
 
-    This is Student's t interval with a leave-one-prompt-out jackknife standard error (Tukey, 1958).
-    If all prompts have the same number of videos, it equals the t interval of the per-prompt means.
-    Returns None if there is only one prompt or all prompts have the same mean.
+    The result is a Student's t interval with a leave-one-prompt-out jackknife standard error
+    (Tukey, 1958). If all prompts have the same number of videos, the result equals the t interval
+    of the per-prompt means. Returns None if there is only one prompt or all prompts have the same
+    mean.
     """
     sums, counts = sum_by_prompt(values, prompts)
     if len(sums) < 2:
@@ -212,7 +213,8 @@ def _estimate_design_effect(correct: Values, prompts: Sequence[str]) -> float:
 
     See Rao & Scott, "A simple method for the analysis of clustered binary data", 1992. If nearly
     all videos are correct, or nearly all incorrect, the data cannot reveal the correlation within
-    prompts. We therefore add one all-correct and one all-incorrect pseudo-prompt.
+    prompts. We therefore add two pseudo-prompts, one with only correct videos and one with only
+    incorrect videos.
     """
     sums, counts = sum_by_prompt(correct, prompts)
     if len(sums) == len(correct):

@@ -47,7 +47,8 @@ DETECTRON: Final = frozenset(("object_class", "multiple_objects", "color", "spat
 VIDEOS: Final = "videos"
 """Name of the video subfolder.
 
-The subfolder must contain only videos, because VBench infers the extension from an arbitrary file.
+The subfolder must contain only videos, because VBench infers the video file extension from an
+arbitrary file in the folder.
 """
 PROMPTS: Final = "prompts.json"
 """Mapping from video names to prompts, for `vbench evaluate --prompt_file`."""
@@ -59,7 +60,7 @@ _FORBIDDEN_CHARACTERS: Final = re.compile('[\x00-\x1f\x7f<>:"/\\\\|?*\ud800-\udf
 
 @dataclass(frozen=True)
 class Coverage:
-    """How completely the exported videos cover one dimension's prompts."""
+    """Statistics on how completely the exported videos cover the prompts of one dimension."""
 
     prompts: int
     """Number of prompts in the dimension."""
@@ -95,7 +96,7 @@ class PromptSuite:
         return cls(prompts)
 
     def count_videos(self, prompt: str) -> int:
-        """Return how many videos VBench evaluates for a prompt, or 0 if it is not in the suite."""
+        """Return how many videos VBench evaluates for a prompt (0 if it is not in the suite)."""
         limits = (
             get_videos_per_prompt(name)
             for name, prompts in self.prompts.items()
@@ -132,8 +133,8 @@ class VBenchExport:
 def get_videos_per_prompt(dimension: str) -> int:
     """Return the number of videos per prompt that VBench uses for a dimension.
 
-    Temporal flickering needs 25 because VBench's static filter discards some of the videos. See
-    `prompts/README.md` in Vchitect/VBench.
+    The temporal flickering dimension needs 25 videos, because VBench's static filter discards some
+    of the videos. See `prompts/README.md` in Vchitect/VBench.
     """
     return 25 if dimension == FLICKERING else 5
 
@@ -142,7 +143,7 @@ def format_video_name(prompt: str, index: int) -> str:
     """Build the VBench file name for a prompt and sample index.
 
     If the prompt is not a valid file name, invalid characters become "_", the name is truncated to
-    255 bytes, and a hash keeps it unique. None of VBench's standard prompts needs this.
+    255 bytes, and a hash keeps it unique. All of VBench's standard prompts are valid file names.
     """
     suffix = f"-{index}.mp4"
     stem = _FORBIDDEN_CHARACTERS.sub("_", prompt)
@@ -195,7 +196,7 @@ def export_videos(
         model, model_hash = (str(first.get(key, "")) for key in ("model", "model_hash"))
         settings = first.get("settings") or {}
         export = VBenchExport(str(folder.absolute()), model, model_hash, settings, videos, coverage)
-        # Written as ASCII because VBench reads with the locale's encoding.
+        # Write ASCII, because VBench reads this file with the locale's default encoding.
         write_json({row["file"]: row["prompt"] for row in videos}, partial / PROMPTS)
         write_json(asdict(export), partial / EXPORT)
     return export
@@ -273,7 +274,7 @@ def read_export(folder: Path) -> VBenchExport:
 
 
 def list_coverage_warnings(export: VBenchExport, suite: PromptSuite) -> list[str]:
-    """List warnings about standard prompts that lack videos and videos that VBench will ignore."""
+    """List warnings for standard prompts with missing videos and for videos that VBench ignores."""
     empty = [dimension for dimension, stats in export.coverage.items() if not stats.videos]
     notes = [f"No videos for {', '.join(empty)}."] if empty else []
     notes += [

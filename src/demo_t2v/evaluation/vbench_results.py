@@ -49,7 +49,8 @@ class DimensionScore:
     videos: Mapping[str, float]
     """Scores keyed by folder and file name.
 
-    File names alone are ambiguous, because VBench's static filter reuses them for other videos.
+    File names alone are ambiguous, because VBench's static filter renumbers the videos, so the same
+    name can refer to different videos.
     """
 
 
@@ -93,10 +94,10 @@ def import_scores(
 ) -> Results:
     """Convert VBench result files to `Results`, with one row for each video in `export`.
 
-    VBench's static filter renumbers videos, so their scores cannot be matched to `export` and are
-    omitted from the rows. The files do not record the VBench version, so pass it as
-    `vbench_version`. Raises EvaluationError if `read_scores` rejects a file or a video is not part
-    of `export`.
+    VBench's static filter renumbers the videos that it keeps, so the scores of those videos cannot
+    be matched to `export` and are omitted from the rows. The files do not record the VBench
+    version, so pass it as `vbench_version`. Raises EvaluationError if `read_scores` rejects a file
+    or a video is not part of `export`.
     """
     scores = read_scores(files)
     rows = _build_video_rows(scores, export)
@@ -169,7 +170,7 @@ def _build_metric_result(
     if coverage and coverage.incomplete:
         notes.append(f"too few videos for {coverage.incomplete} of {coverage.prompts} prompts")
     videos = coverage.videos if coverage else len(export.videos) if export else 0
-    # the static filter drops videos on purpose
+    # Missing values are expected for flickering, because the static filter drops videos.
     if len(values) < videos and dimension != FLICKERING:
         notes.append(f"{videos - len(values)} of {videos} videos have no value")
     result = Estimate(score.value, interval, len(values), notes=notes)

@@ -27,16 +27,17 @@ def attach_prompts(
 ) -> list[VideoSource]:
     """Return the videos with their prompts, and log how the prompts were assigned.
 
-    Videos from `generate` are matched by the ID in their manifest, and others by `pair_videos`.
+    Videos created by `generate` are matched to prompts by their manifest ID. All other videos are
+    matched with `pair_videos`.
 
     Args:
         videos: The result of `list_videos`.
-        file: A prompt file or caption table. If None, videos without a prompt use the captions in
-            their folder, if there are any.
+        file: A prompt file or caption table. If None, videos without a prompt use any captions
+            found in the video folder.
         options: Explicit settings that override auto-detection.
 
     Raises:
-        UserError: If the file is unreadable or matches the videos ambiguously.
+        UserError: If the file is unreadable or cannot be matched to the videos unambiguously.
     """
     options, folder = options or PairingOptions(), videos[0].folder
     assert folder is not None
@@ -113,7 +114,7 @@ def _get_stem(name: str) -> str:
 
 
 def _insert_cleaned_cells(row: PromptRow, record: Record) -> Record:
-    """Replace the prompt and ID of a record with the values that `generate` uses."""
+    """Replace a record's prompt and ID with the cleaned values that `generate` would use."""
     values = [*record.values]
     for index, text in zip(record.indices, (row[1], row[0]), strict=False):
         if index is not None and index < len(values):

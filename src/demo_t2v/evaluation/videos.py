@@ -32,7 +32,7 @@ IMAGE_FOLDER_FPS: Final = 8.0
 
 @dataclass(frozen=True, eq=False)
 class VideoClip:
-    """A decoded video. `name` is used in messages, and `prompt` is empty if unknown.
+    """A decoded video. `name` appears in error messages, and `prompt` is empty if unknown.
 
     Clips compare by identity so that they can serve as cache keys.
     """
@@ -61,7 +61,7 @@ class VideoSource:
 
     @property
     def label(self) -> str:
-        """The name used in messages: the path, or `name` for in-memory frames."""
+        """The name shown in error messages: the path, or `name` for in-memory frames."""
         return str(self.source) if isinstance(self.source, Path) else self.name
 
     @property
@@ -96,7 +96,7 @@ class VideoSource:
 
 
 def find_common_model(videos: Iterable[VideoSource]) -> str:
-    """Return the hash of the model that generated all the videos, or "" if mixed or unknown."""
+    """Return the hash of the model that generated the videos, or "" if it varies or is unknown."""
     models = {video.model for video in videos}
     return models.pop() if len(models) == 1 else ""
 
@@ -117,8 +117,8 @@ def list_videos(folder: Path, prompts: Mapping[str, str] | None = None) -> list[
 
     Args:
         folder: The folder to search, or a single video file.
-        prompts: Prompts keyed by file name (without extension) or by manifest ID. Videos that are
-            not listed use the prompt from the `demo-t2v generate` manifest.
+        prompts: Prompts keyed by file name (without extension) or by manifest ID. Videos without an
+            entry use the prompt from the `demo-t2v generate` manifest.
 
     Raises:
         EvaluationError: If the folder is unreadable or contains no videos.
@@ -136,7 +136,7 @@ def _scan_folder(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
         raise EvaluationError(f"{folder} is not a folder of videos.")
     video_files = {file for file in files if get_media_type(file) == "video" and file.is_file()}
     frame_folders = find_frame_folders(folder, files, video_files)
-    if not video_files and not frame_folders:  # report single frames as too short
+    if not video_files and not frame_folders:  # single frames are later reported as too short
         frame_folders = {file.parent for file in files if file.suffix.lower() == ".png"} - {folder}
     others = {file for file in files if file.parent not in frame_folders} - video_files
     warn_about_unused_files(folder, sorted(file for file in others if not is_sheet(file.name)))

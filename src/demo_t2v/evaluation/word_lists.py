@@ -1,4 +1,4 @@
-"""Build groups of prompts that differ in one part of speech, from templates and word lists."""
+"""Use templates and word lists to build groups of prompts that differ in one part of speech."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The interface of a synthetic dataset, and lookups by name and by model folder.
+"""The synthetic dataset interface, and functions to look up a dataset by name or model folder.
 
 To add a dataset, add its name to `DatasetName` and create `synthetic/<name>/dataset.py` with a
 `SyntheticDataset` instance called `DATASET`.
@@ -25,7 +25,7 @@ from demo_t2v.synthetic import DATASET_NAMES, DatasetName
 _MIN_WORD_COVERAGE: Final = 0.8
 """Fraction of a dataset's words that a model must know to count as trained on that dataset."""
 _MAX_TOKENIZER_SIZE: Final = 10_000
-"""Vocabulary size above which a tokenizer is general-purpose and covers every dataset."""
+"""A tokenizer with more tokens than this is general-purpose and does not identify a dataset."""
 
 
 class Positions(Protocol):
@@ -66,7 +66,7 @@ class FramePair:
     frame: NDArray[np.uint8]
     """(H, W, 3)"""
     taught: NDArray[np.uint8] | NDArray[np.float32]
-    """The smaller frame (h, w, 3) for the teacher VAE, or precomputed latents (C, h, w)."""
+    """Either a smaller frame (h, w, 3) for the teacher VAE, or precomputed latents (C, h, w)."""
     background: NDArray[np.float32]
     """The frame without the character, (H, W, 3) in [0, 255]."""
     place: tuple[float, float]
@@ -78,16 +78,17 @@ class Classification:
     """The character, action and scene that a dataset's classifier recognizes in a video."""
 
     character: str | None
-    """None if no character is recognized."""
+    """The recognized character, or None if no character is recognized."""
     action: str | None
-    """None if no action is recognized."""
+    """The recognized action, or None if no action is recognized."""
     scene: str
 
 
 class SyntheticDataset(ABC):
     """A rendered dataset: clips, motion prompts, optional latents, a vocabulary and a classifier.
 
-    Released weights and feature caches depend on the exact random draws of each implementation.
+    Released weights and feature caches depend on the exact sequence of random numbers that each
+    dataset draws.
     """
 
     name: DatasetName
@@ -96,7 +97,10 @@ class SyntheticDataset(ABC):
     latent_channels: int | None = None
     """Number of channels of the precomputed latents, or None if the dataset has none."""
     has_detailed_scenes: bool = False
-    """True if the scenes would dominate a pixel loss. `sample_clip(alone=True)` omits them."""
+    """True if the scenes are detailed enough to dominate a pixel loss.
+
+    Use `sample_clip(alone=True)` to render clips without the scene.
+    """
 
     @abstractmethod
     def sample_clip(
@@ -122,7 +126,7 @@ class SyntheticDataset(ABC):
     def sample_frame_pair(
         self, rng: np.random.Generator, resolution: int, target_size: int
     ) -> FramePair:
-        """Sample a frame and its distillation target of height and width `target_size`."""
+        """Sample a frame and its distillation target, whose height and width are `target_size`."""
 
     @abstractmethod
     def open_clips(
@@ -152,12 +156,12 @@ class SyntheticDataset(ABC):
     def extract_motion_phrase(self, caption: str) -> str | None:  # noqa: ARG002
         """Return the part of a caption that describes the motion, or None if it cannot be parsed.
 
-        Datasets whose clip sources provide motion prompts do not need to implement this.
+        Datasets whose clip sources provide motion prompts do not need to implement this method.
         """
         return None
 
     def moves_in_place(self, prompt: str) -> bool:  # noqa: ARG002
-        """Return True if the prompt is known to name only in-place motions, such as spinning."""
+        """Return True if the prompt is known to describe only motion in place, such as spinning."""
         return False
 
 
@@ -183,7 +187,8 @@ def find_model_dataset(folder: Path) -> SyntheticDataset | None:
     on the dataset's captions and inherited by every fine-tune.
 
     Returns:
-        The dataset, or None for any other model, such as the official weights or Wan.
+        The dataset, or None if the model was not trained on a synthetic dataset (for example, the
+        official weights or Wan).
 
     Raises:
         VocabularyError: If `vocabulary.json` is corrupt.
@@ -229,7 +234,7 @@ def _read_tokenizer_words(folder: Path) -> list[str]:
 
 
 def _read_json_object(file: Path) -> dict[str, Any]:
-    """Read a JSON object, or return {}. Missing and corrupt files are reported at load time."""
+    """Read a JSON object, or return {} on failure. The model loader reports such errors later."""
     try:
         content = json.loads(file.read_text(encoding="utf-8"))
     except (OSError, ValueError):

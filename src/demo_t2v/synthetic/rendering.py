@@ -43,7 +43,7 @@ class Track:
 
 
 def build_pyramid(picture: Image.Image, smallest: int = 16) -> tuple[Image.Image, ...]:
-    """Build a mipmap pyramid of a square image, with premultiplied alpha and steps of sqrt(2)."""
+    """Build a premultiplied-alpha mipmap pyramid of a square image, in scale steps of sqrt(2)."""
     premultiplied, sizes = picture.convert("RGBa"), [picture.width]
     while (size := round(picture.width / _PYRAMID_RATIO ** len(sizes))) >= smallest:
         sizes.append(size)

@@ -1,4 +1,4 @@
-"""Separates a video's foreground from its background, without using the sprites."""
+"""Separates a video's foreground from its background without relying on the sprite sheet."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class Scene:
 
     @cached_property
     def ellipse_fraction(self) -> NDArray[np.float64]:
-        """Fraction of <D, D> that a solid ellipse fitted to the foreground explains, (F,)."""
+        """The fraction (F,) of the foreground energy <D, D> explained by a fitted solid ellipse."""
         mass, coords = self.opacity, _get_pixel_centers(self.opacity.shape[1])
         y, x = (coords - self.centers[:, axis, None] for axis in (0, 1))  # (F, N) each
         total = mass.sum((1, 2))
@@ -129,7 +129,7 @@ def area_weights(length: int, cells: int) -> NDArray[np.float64]:
 def average_pool(pixels: NDArray[np.float32], side: int) -> Floats:
     """Average-pool (F, H, W, C) to (F, side, side, C). `side` must divide H and W.
 
-    For integer-valued pixels the result does not depend on the summation order.
+    For integer-valued pixels the result is independent of the order of summation.
     """
     block_height, block_width = (length // side for length in pixels.shape[1:3])
     blocks = [

@@ -1,10 +1,10 @@
 """Template matching: measures how much of a frame is explained by a sprite in a given pose.
 
-A sprite with premultiplied color P and opacity a on a background B gives the frame I = B + S, where
-S = P - a B. With D = I - B, a pose explains the fraction (2<D, S> - <S, S>) / <D, D> of the
+A sprite with premultiplied color P and opacity a on a background B produces the frame I = B + S,
+where S = P - a B. With D = I - B, a pose explains the fraction (2<D, S> - <S, S>) / <D, D> of the
 foreground, which the code calls its `share`. The fraction is 1 for an exact match and 0 for a match
-that is no better than the empty background. Any other content, such as noise or a second object,
-lowers the fraction.
+that is no better than the empty background. Any content besides the sprite, such as noise or a
+second object, lowers the fraction.
 
 The score is a dot product of frame features and sprite features, so a single matrix multiplication
 evaluates thousands of poses.
@@ -25,9 +25,10 @@ from demo_t2v.synthetic.scene import (
 
 
 def compute_frame_features(scene: Scene, side: int) -> Floats:
-    """Compute frame features (F, side, side, 9) to match against `compute_sprite_features`.
+    """Compute frame features (F, side, side, 9) to match against the sprite features.
 
-    The features are already divided by <D, D>.
+    The features are normalized by the foreground energy <D, D>. See `compute_sprite_features` for
+    the sprite features.
     """
     scale = scene.energy[:, None, None, None] * (side / CLASSIFIER_RESOLUTION) ** 2
     difference = average_pool(scene.difference, side)
@@ -56,10 +57,10 @@ def compute_sprite_features(pictures: NDArray[np.uint8], side: int) -> Floats:
 
 
 def extract_windows(factors: Floats, centres: NDArray[np.float64], reach: int) -> Floats:
-    """Shift each frame (F, N, N, C) so that each of VxV candidate positions is at its center.
+    """Extract shifted copies of each frame (F, N, N, C), centered on a V x V grid of positions.
 
-    The candidates lie within `reach` pixels of `centres` (F, 2), which are (y, x) in fractions of
-    the frame size. Returns shape (F, V, V, N, N, C) with V = 2 * reach + 1.
+    The positions lie within `reach` pixels of `centres` (F, 2), which holds (y, x) coordinates as
+    fractions of the frame size. The result has shape (F, V, V, N, N, C) with V = 2 * reach + 1.
     """
     size = factors.shape[1]
     padded = np.pad(factors, ((0, 0), (size, size), (size, size), (0, 0)))

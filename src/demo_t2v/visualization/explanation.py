@@ -40,7 +40,7 @@ from demo_t2v.visualization.frame_overlays import (
 from demo_t2v.visualization.grids import GAP, draw_labeled_grid, image_grid
 
 NOISE_LEVELS: Final = (0.25, 0.5, 0.75)
-"""Timesteps at which an input video is noised, as fractions of the noise schedule."""
+"""Timesteps at which noise is added to an input video, as fractions of the noise schedule."""
 
 COLUMNS: Final = 8
 """Maximum number of frames per row of the figure."""
@@ -48,7 +48,7 @@ COLUMNS: Final = 8
 
 @dataclass(frozen=True)
 class Explanation:
-    """A video of F >= 2 frames with its motion attention and motion prompt sensitivity."""
+    """A video of F >= 2 frames, its motion attention, and its sensitivity to the motion prompt."""
 
     frames: Frames
     attention: NDArray[np.float32]
@@ -112,11 +112,11 @@ def read_clip(file: Path, config: ResolvedConfig) -> Frames:
 def explain_prompt(
     runner: Runner, job: Job, against: str | None, on_progress: OnProgress | None = None
 ) -> Explanation:
-    """Generate two videos from the same seed, with the job's motion prompt and with `against`.
+    """Generate two videos with one seed: one with the job's motion prompt, one with `against`.
 
     `against` is a motion prompt or timeline string; None selects the negative prompt. The
-    difference is computed on pixels in [0, 1] and averaged over the color channels. Errors from
-    either generation propagate to the caller.
+    difference between the two videos is computed on pixel values in [0, 1] and averaged over the
+    color channels. Errors from either generation propagate to the caller.
     """
     frames, attention = _generate_with_attention(runner, job, on_progress)
     second, _ = _generate_with_attention(runner, replace_motion_prompt(job, against), on_progress)
@@ -127,9 +127,9 @@ def explain_prompt(
 def explain_video(runner: Runner, frames: Frames, job: Job, against: str | None) -> Explanation:
     """Compute the motion attention for an existing video (F, H, W, 3), using the job's prompt.
 
-    The latents are noised to each of `NOISE_LEVELS` and denoised in a single forward pass. The
-    difference is computed between the clean latents predicted with the two motion prompts and
-    averaged over the channels.
+    For each of the `NOISE_LEVELS`, noise is added to the video's latents, which are then denoised
+    in a single forward pass. The difference map compares the clean latents predicted with the job's
+    motion prompt and with `against`, and is averaged over the channels.
     """
     pipeline = runner.pipeline
     process = NoiseProcess(pipeline.scheduler)
@@ -201,7 +201,7 @@ def draw_explanation(explanation: Explanation, title: str, against: str) -> Imag
 def _generate_with_attention(
     runner: Runner, job: Job, on_progress: OnProgress | None
 ) -> tuple[Frames, NDArray[np.float32]]:
-    """Generate the job's frames and motion attention (F, h, w)."""
+    """Generate the job's video and record its motion attention (F, h, w)."""
     output = runner.denoise([job], on_progress, output_attention=True)
     assert output.attention is not None
     attention: NDArray[np.float32] = output.attention[0].mean(dim=0).numpy()

@@ -20,7 +20,8 @@ from demo_t2v.visualization.grids import COLUMNS, GAP, image_grid
 
 HEIGHT: Final = 160
 """Default height of an enlarged frame, in pixels."""
-# The web UI scales labeled figures down to its column width, so they use few, large frames.
+# Labeled figures use a few large frames, because the web UI scales each figure down to its column
+# width.
 _FIGURE_HEIGHT: Final = 256
 _FIGURE_COLUMNS: Final = 4
 _FIGURE_FONT_SIZE: Final = 26
@@ -55,8 +56,8 @@ def draw_flow(videos: Sequence[Frames], labels: Sequence[str] = ()) -> Image.Ima
 
     Args:
         videos: Videos of shape (F, H, W, 3), with at least two frames each.
-        labels: One heading per video. With labels, the image also has frame numbers and a legend.
-            Without labels, the image is an RGBA grid with transparent gaps.
+        labels: One heading per video. If labels are given, the image also includes frame numbers
+            and a legend. Without labels, the image is an RGBA grid with transparent gaps.
     """
     if not labels:
         rows = [draw_flow_row(frames, _select_frame_indices(len(frames) - 1)) for frames in videos]
@@ -75,8 +76,9 @@ def draw_attention(
     Args:
         frames: The video, of shape (F, H, W, 3).
         attention: Attention maps of shape (F, h, w). Each row is normalized separately.
-        labels: One heading per map. With labels, the image also has frame numbers, the value range
-            of each row and a color bar. Without labels, it is an RGBA grid with transparent gaps.
+        labels: One heading per map. If labels are given, the image also includes frame numbers, the
+            value range of each row and a color bar. Without labels, the image is an RGBA grid with
+            transparent gaps.
     """
     if not labels:
         indices = _select_frame_indices(len(frames))
@@ -96,7 +98,7 @@ def draw_attention(
 def draw_flow_row(
     frames: Frames, indices: Sequence[int], height: int = HEIGHT
 ) -> list[Image.Image]:
-    """Draw the optical flow to the next frame as arrows on the frames at `indices`.
+    """Draw each frame at `indices` with arrows that show the optical flow to the next frame.
 
     The last frame has no flow, so `indices` must exclude that frame. Arrow length grows with
     the displacement, but is clamped so that arrows stay visible and do not overlap.
@@ -124,7 +126,7 @@ def draw_heatmap_row(
 
 
 def format_range(maps: NDArray[np.float32]) -> str:
-    """Format the minimum and maximum of a heatmap for its label."""
+    """Format the minimum and maximum values of a heatmap for use in its label."""
     return f"{maps.min():.4f} to {maps.max():.4f}"
 
 

@@ -74,7 +74,7 @@ def draw_labeled_grid(
 
 
 def wrap_text(text: str, width: int, most: int) -> list[str]:
-    """Wrap text to about `width` pixels, with at most `most` lines and an ellipsis if truncated."""
+    """Wrap text to about `width` pixels, truncating it with an ellipsis after `most` lines."""
     max_chars = (width - _MARGIN) // _CHAR_WIDTH
     return textwrap.wrap(text, max_chars, max_lines=most, placeholder=" \N{HORIZONTAL ELLIPSIS}")
 

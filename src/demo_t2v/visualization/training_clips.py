@@ -18,7 +18,7 @@ def write_clip_sheet(config: DenoiserTrainConfig, file: Path) -> None:
     """Save a JPEG contact sheet of up to 12 training clips with their captions.
 
     The clips are sampled evenly from the first dataset and preprocessed as in training. Nothing is
-    written for a streaming dataset of shards.
+    written if the dataset is streamed from shards.
 
     Raises:
         ClipError: If the clips cannot be read.
@@ -32,7 +32,7 @@ def write_clip_sheet(config: DenoiserTrainConfig, file: Path) -> None:
     seed = epoch_seed(dataset.data_seed, 0)
     indices = evenly_spaced_indices(len(source), min(len(source), _ROWS))
     clips = (source.clip(index, seed) for index in indices)
-    # An unreadable video is replaced by another clip, which can produce duplicates.
+    # The dataset replaces an unreadable video with another clip, which can produce duplicates.
     unique = {(clip.key, clip.caption): clip for clip in clips}
     rows = [(clip.caption, sample_thumbnails(clip.frames)) for clip in unique.values()]
     with atomic_write(file) as partial:

@@ -21,14 +21,15 @@ from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.visualization.grids import draw_labeled_grid, resize_frame
 
 MAX_GRID_RESOLUTION: Final = 4096
-"""Approximate size limit of a grid video in pixels, so that H.264 players can decode it."""
+"""Approximate maximum size of a grid video in pixels, so that H.264 players can decode it."""
 _MIN_CELL_HEIGHT: Final = 160  # smaller videos are upscaled by an integer factor
 
 
 def write_grid_video(grid: Grid, folder: OutputFolder, jobs: Sequence[Job]) -> Path:
     """Tile the jobs' videos in `folder` into one grid video and return its path.
 
-    The grid uses the folder's format and frame rate, and is named `grid.mp4` by default.
+    The grid has the same format and frame rate as the videos in the folder, and is named `grid.mp4`
+    by default.
 
     Raises:
         VideoError: If a video cannot be decoded.

@@ -74,7 +74,8 @@ class VideoFeatureExtractor(ABC):
             cache_key = json.dumps([self.name, self.sha256, self.preprocessing], sort_keys=True)
             self._cache = feature_cache / hashlib.sha256(cache_key.encode()).hexdigest()[:16]
             make_folder(self._cache)
-        # Two entries let metrics share the features of a clip and of its subsampled version.
+        # Cache two entries, so that metrics can share both a clip's features and those of its
+        # subsampled version.
         self.features = lru_cache(maxsize=2)(self._compute_features)
 
     @abstractmethod
@@ -86,7 +87,7 @@ class VideoFeatureExtractor(ABC):
 
     @property
     def depends_on(self) -> Mapping[str, Any]:
-        """JSON-serializable settings that affect the features."""
+        """The JSON-serializable settings that affect the features."""
         return {
             "extractor": self.name,
             "sha256": self.sha256,
@@ -142,14 +143,14 @@ def features(clip: VideoClip, network: VideoFeatureExtractor) -> Features:
 
 
 class ImageFeatureExtractor(VideoFeatureExtractor):
-    """Base class for transformers image encoders, which use their saved image processor."""
+    """Base class for `transformers` image encoders, each used with its saved image processor."""
 
     option: str
     """CLI option that selects the model."""
     kinds: Mapping[str, Any]
     """Supported model classes, keyed by the config's `model_type`."""
     example: str
-    """Example Hub repository, for messages."""
+    """Example Hub repository to suggest in error messages."""
 
     def __init__(self, source: str | None, feature_cache: Path | None = None) -> None:
         """Load the model from a folder or Hub repository onto the current device.
@@ -187,7 +188,7 @@ class ImageFeatureExtractor(VideoFeatureExtractor):
         super().__init__(feature_cache)
 
     def load_tokenizer(self) -> Any:
-        """Load the tokenizer from `folder`. Image-only models return None."""
+        """Load the tokenizer from `folder`, or return None if the model has no text encoder."""
 
     @abstractmethod
     def embed(self, pixels: Tensor) -> Tensor:

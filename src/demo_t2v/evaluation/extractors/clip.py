@@ -33,7 +33,8 @@ class ClipEmbedder(ImageFeatureExtractor):
     @torch.no_grad()
     def embed_prompt(self, prompt: str) -> Tensor:
         """Return the unit-norm embedding (D,) of a prompt, truncated to the context length."""
-        # SigLIP pools the last token position, so it expects the fixed length used in training.
+        # SigLIP pools the last token position, so prompts must be padded to the length used in
+        # training.
         padding = "max_length" if isinstance(self.model, SiglipModel) else False
         length = self.model.config.text_config.max_position_embeddings
         ids = self.tokenizer(

@@ -23,7 +23,7 @@ from demo_t2v.evaluation.videos import VideoClip
 from demo_t2v.losses.optical_flow import FlowEstimator, Raft, lucas_kanade, warp
 
 TOP_FLOW_FRACTION: Final = 0.05
-"""Fraction of pixels that `FlowStatistics.largest` averages over."""
+"""Fraction of pixels (those with the largest flow) averaged in `FlowStatistics.largest`."""
 _MAX_BATCH_PIXELS: Final = 1 << 18
 """Maximum number of pixels per batch, to bound memory use."""
 
@@ -39,10 +39,11 @@ class FlowStatistics:
     warp_error: NDArray[np.float64]
     """MSE between a frame and the next frame warped onto it, with colors in [0, 1].
 
-    The error is averaged over the visible pixels, or over all pixels if none is visible.
+    The error is averaged over the pixels that are visible in both frames, or over all pixels if
+    there are no such pixels.
     """
     visible: NDArray[np.float64]
-    """Fraction of visible pixels."""
+    """Fraction of the pixels that are visible in both frames."""
 
 
 class VideoFlow(VideoFeatureExtractor):
@@ -130,11 +131,12 @@ class VideoFlow(VideoFeatureExtractor):
 
 
 def compute_visibility_mask(forward: Tensor, backward: Tensor) -> Tensor:
-    """Compute a boolean mask (N, H, W) of the first-frame pixels that stay visible.
+    """Compute a boolean mask (N, H, W) of the pixels that remain visible in the second frame.
 
     `forward` and `backward` are the flows (N, 2, H, W) between the two frames. A pixel is masked
     out if it fails the forward-backward consistency check, lies on a motion boundary, or leaves the
-    frame. The first two criteria follow arXiv 1604.08610, with the flows swapped.
+    frame. The first two criteria follow arXiv 1604.08610, with the roles of the forward and
+    backward flows swapped.
     """
     height, width = forward.shape[2:]
     back = warp(backward, forward)
@@ -162,6 +164,6 @@ def _iter_frame_pairs(frames: Frames) -> Iterator[tuple[Tensor, Tensor]]:
 
 
 def _mean_of_largest(length: Tensor) -> Tensor:
-    """Average the largest values (fraction TOP_FLOW_FRACTION) of each map: (N, H, W) -> (N,)."""
+    """Average the top TOP_FLOW_FRACTION of the values in each map: (N, H, W) -> (N,)."""
     flat = length.flatten(1)
     return flat.topk(max(1, int(TOP_FLOW_FRACTION * flat.shape[1])), dim=1).values.mean(dim=1)

@@ -19,7 +19,7 @@ FILE: Final = "i3d_torchscript.pt"
 WEIGHTS: Final = (
     f"StyleGAN-V's {FILE} (https://www.dropbox.com/s/ge9e5ujwgetktms/i3d_torchscript.pt)"
 )
-"""Name and source of the weights, for messages."""
+"""Name and source of the weights, for use in error messages."""
 
 
 class I3D(VideoFeatureExtractor):

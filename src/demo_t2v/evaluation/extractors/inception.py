@@ -22,7 +22,7 @@ WEIGHTS: Final = (
     "torch-fidelity's weights-inception-2015-12-05-6726825d.pth "
     "(https://github.com/toshas/torch-fidelity/releases/tag/v0.2.0)"
 )
-"""Name and source of the weights, for messages."""
+"""Name and source of the weights, for use in error messages."""
 BATCH: Final = 32
 """Frames per forward pass."""
 
@@ -83,7 +83,10 @@ class InceptionV3(VideoFeatureExtractor):
         return features
 
     def logits(self, features: NDArray[np.float64]) -> NDArray[np.float64]:
-        """Project features (N, 2048) to logits (N, 1008). The Inception Score omits the bias."""
+        """Project features (N, 2048) to logits (N, 1008), without the bias term.
+
+        The Inception Score is computed from these bias-free logits.
+        """
         weight = self._network.fc.weight.detach().cpu().double().numpy()
         logits: NDArray[np.float64] = features @ weight.T
         return logits
@@ -105,8 +108,8 @@ def _import_inception_class() -> Any:
 def _check_weights(file: Path) -> None:
     """Raise EvaluationError unless the file contains only tensors.
 
-    torch-fidelity unpickles the file, which would execute any code in it. We do not use mmap
-    because files saved by torch < 1.6 do not support it.
+    torch-fidelity unpickles the file, which would execute any code in it. The file is not
+    memory-mapped, because files saved by torch < 1.6 do not support mmap.
     """
     with convert_read_errors(file):
         try:

@@ -23,7 +23,7 @@ WEIGHTS: Final = (
     "a transformers VideoMAE model, such as MCG-NJU/videomae-base-finetuned-ssv2 "
     "(https://huggingface.co/MCG-NJU)"
 )
-"""Description and source of the weights, for messages."""
+"""Description and source of the weights, for use in error messages."""
 IMAGENET: Final = {"image_mean": [0.485, 0.456, 0.406], "image_std": [0.229, 0.224, 0.225]}
 """Default normalization for models without a preprocessor config."""
 
@@ -31,8 +31,8 @@ IMAGENET: Final = {"image_mean": [0.485, 0.456, 0.406], "image_std": [0.229, 0.2
 class VideoMAE(VideoFeatureExtractor):
     """Extracts VideoMAE's pre-classifier features (1, D) (arXiv 2203.12602, 2404.12391).
 
-    Models without a classifier use the mean of the last hidden states. As in CD-FVD, frames are
-    resized to the model's resolution without cropping. Normalization follows
+    If the model has no classification head, the features are the mean of its last hidden states. As
+    in CD-FVD, frames are resized to the model's resolution without cropping. Normalization follows
     preprocessor_config.json.
     """
 
@@ -41,8 +41,9 @@ class VideoMAE(VideoFeatureExtractor):
     def __init__(self, source: str | Path | None, feature_cache: Path | None = None) -> None:
         """Load the model from a folder or Hub repository onto the current device.
 
-        Raises MissingWeightsError if `source` is None, EvaluationError if it is not a VideoMAE
-        model, ModelError if weights are missing, and ConnectionError if the Hub is unreachable.
+        Raises MissingWeightsError if `source` is None, EvaluationError if `source` is not a
+        VideoMAE model, ModelError if weights are missing, and ConnectionError if the Hub is
+        unreachable.
         """
         if source is None:
             raise MissingWeightsError(

@@ -18,10 +18,11 @@ FPS: Final = 8
 THRESHOLD: Final = 6 / 256
 """Flow magnitude above which a frame pair counts as moving.
 
-The value is a fraction of the shorter side of the frame and assumes a frame rate of `FPS`.
+The threshold is expressed as a fraction of the frame's shorter side and assumes a frame rate of
+`FPS`.
 """
 MOVING_PAIRS: Final = 4 / 16
-"""Required number of moving pairs, as a fraction of the frame count."""
+"""Minimum number of moving frame pairs in a dynamic video, as a fraction of the frame count."""
 
 
 def dynamic_degree(clip: VideoClip, network: VideoFlow) -> float:
@@ -38,7 +39,8 @@ def dynamic_degree(clip: VideoClip, network: VideoFlow) -> float:
     """
     target_interval = max(1, round(clip.fps / FPS))
     interval = min(target_interval, len(clip.frames) - 1)
-    # Reuse the same clip object if possible, so that its flow is shared with the other metrics.
+    # Reuse the original clip object if possible, so that its cached flow is shared with other
+    # metrics.
     subsampled = clip if interval == 1 else replace(clip, frames=clip.frames[::interval])
     flow = network.compute_statistics(subsampled).largest
     threshold = THRESHOLD * min(clip.frames.shape[1:3]) * max(1, FPS / clip.fps)

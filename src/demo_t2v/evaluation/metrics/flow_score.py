@@ -39,7 +39,7 @@ def summarize_flow_scores(
 
 
 def _get_speed_scale(fps: float, height: int, width: int) -> float:
-    """Return the factor that converts pixels per frame to shorter-side lengths per second."""
+    """Return the factor that converts pixels per frame to frame sizes (shorter side) per second."""
     return fps / min(height, width)
 
 

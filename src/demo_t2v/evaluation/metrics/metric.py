@@ -24,7 +24,7 @@ class Metric:
     name: str
     """Display name, such as `FVD (I3D)`."""
     function: Callable[..., Any]
-    """Per-video function. Accepts a `VideoClip` and, for model-based metrics, a `network`.
+    """Per-video function. Accepts a `VideoClip` and, if the metric needs one, a `network`.
 
     The function returns a scalar, a dict, or features (N, D) for `summary`. The first entry of a
     dict is the primary value, and the other entries may be strings. The function returns None if a

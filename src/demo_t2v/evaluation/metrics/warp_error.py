@@ -11,8 +11,8 @@ def warp_error(clip: VideoClip, network: VideoFlow) -> dict[str, float]:
     """Compute the MSE between each frame and the next frame warped back by the optical flow.
 
     Colors are in [0, 1], and 0 is a perfect score. The error is averaged over the pixels that are
-    visible in both frames, and `visible` reports their fraction. If no pixel is visible in both
-    frames, all pixels are used.
+    visible in both frames, and `visible` reports their fraction. If there are no such pixels, the
+    error is averaged over the whole frame.
     """
     flow = network.compute_statistics(clip)
     return {"error": float(flow.warp_error.mean()), "visible": float(flow.visible.mean())}

@@ -23,7 +23,7 @@ _REMEDIES: Final = {
 
 
 def collect_comparison_settings(results: Results) -> dict[str, Sequence[Any]]:
-    """Collect the known settings that must match for results to be comparable.
+    """Collect the recorded settings that must match for results to be comparable.
 
     Seeds, models and package versions are allowed to differ.
     """
@@ -70,9 +70,10 @@ def find_difference(one: Results, other: Results) -> str:
 def merge_comparable_results(files: Iterable[tuple[Path, Results]]) -> list[Results]:
     """Merge results for the same videos into one column, and give each column a unique name.
 
-    For example, `evaluate videos` and VBench results for one folder share a column. Duplicate names
-    get the model hash or file name as a suffix. Raises EvaluationError if the results are not
-    comparable or contain the same metric twice for the same videos.
+    For example, `evaluate videos` and VBench results for one folder share a column. If two columns
+    have the same name, the model hash or file name is appended to tell them apart. Raises
+    EvaluationError if the results are not comparable or contain the same metric twice for the same
+    videos.
     """
     columns: list[tuple[Path, Results]] = []
     for file, current in files:
@@ -84,7 +85,7 @@ def merge_comparable_results(files: Iterable[tuple[Path, Results]]) -> list[Resu
                 continue
             roles = {result.settings.get("role", "model") for result in (current, other)}
             if roles != {"model"}:
-                break  # score files may each include the same base model and real clips
+                break  # baseline and real-clip results may recur across score files
             if not current.estimates.keys() & other.estimates.keys():
                 columns[number] = first, _merge_results(other, current)
                 break

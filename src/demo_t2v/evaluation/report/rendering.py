@@ -43,7 +43,7 @@ _LATEX_ESCAPES: Final = str.maketrans(
         "|": r"\textbar{}",
         "`": r"\textasciigrave{}",
         '"': r"\textquotedbl{}",
-        "[": "{[}",  # would be parsed as an optional argument after a line break
+        "[": "{[}",  # LaTeX would parse "[" after a line break as an optional argument
         "↑": r"$\uparrow$",
         "↓": r"$\downarrow$",
     }
@@ -52,7 +52,7 @@ _LATEX_ESCAPES: Final = str.maketrans(
 
 @dataclass(frozen=True)
 class TextTable:
-    """A captioned table of strings. A cell's confidence interval is on its second line."""
+    """A table of strings with a caption. Confidence intervals go on the second line of a cell."""
 
     caption: str
     head: Sequence[str]
@@ -141,12 +141,12 @@ def render_samples(
 ) -> tuple[list[tuple[str, dict[str, str]]], list[str]]:
     """Render frame strips for up to `SAMPLES` videos that all results have in common.
 
-    If no videos are shared, the first video of each result is used. Results without a folder are
-    skipped.
+    If the results have no videos in common, the first video of each result is used. Results without
+    a folder are skipped.
 
     Returns:
-        A list of (prompt or name, {subject: data URI}) pairs, and one warning per subject whose
-        videos are missing or have changed since evaluation.
+        A list of (prompt or name, {subject: data URI}) pairs, and a warning for each subject
+        (model or folder) whose videos are missing or have changed since evaluation.
     """
     stored = [item for item in results if item.folder]
     videos = [(text, [*zip(stored, rows, strict=True)]) for text, rows in pair_videos(stored)]

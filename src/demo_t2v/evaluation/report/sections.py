@@ -37,9 +37,9 @@ class Section:
 
     title: str
     columns: Sequence[Results]
-    """Columns quoted from a publication have no videos."""
+    """The results in each column. Results quoted from a publication have no per-video values."""
     tests: Sequence[tuple[str, str, PairedTest]]
-    """(metric, `A minus B`, test result) for each pair of measured columns."""
+    """A (metric, `A minus B` label, test result) tuple for each pair of measured columns."""
     notes: Sequence[str]
     not_computed: Sequence[str]
     """Metrics that were not computed, with the reason."""
@@ -57,7 +57,7 @@ class Section:
 def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[Section]:
     """Build the report sections from result files and synthetic score files.
 
-    Paired tests are corrected for the total number of tests in the report.
+    The p-values of the paired tests are corrected for multiple comparisons across the whole report.
 
     Args:
         files: JSON files written by the `evaluate` commands.
@@ -65,7 +65,7 @@ def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[S
             produced the results, if any.
 
     Raises:
-        EvaluationError: If a file is unreadable or repeated, the results are not comparable, or
+        EvaluationError: If a file is unreadable or listed twice, the results are not comparable, or
             `benchmark` has no published results.
     """
     for number, file in enumerate(files):
@@ -101,7 +101,8 @@ def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[S
 def read_results_or_scores(file: Path) -> list[Results]:
     """Read a result file or score file written by this or an earlier release.
 
-    A score file yields one result per subject. Raises EvaluationError if the file is invalid.
+    A score file yields one result for each video source that was scored. Raises EvaluationError if
+    the file is invalid.
     """
     if is_report(file):
         return [subject.to_results() for subject in read_report(file).subjects]
@@ -179,7 +180,7 @@ def _build_section(
 
 
 def _collect_paired_values(results: Sequence[Results]) -> list[tuple[str, str, PairedValues]]:
-    """Collect paired values for every model pair and metric with at least two matched videos."""
+    """Collect paired values for each model pair and metric that has two or more matched videos."""
     pairs = [
         (f"{one.subject} minus {other.subject}", pair_videos([one, other]))
         for one, other in combinations(results, 2)

@@ -1,8 +1,8 @@
 """Measures how often a model generates the requested character and action.
 
-A fixed prompt list covers (character, action) pairs that were seen in training and pairs that were
-held out. The dataset's template-matching classifier scores each video. Ground-truth clips rendered
-for the same prompts give an upper bound on the score.
+The prompts are fixed and cover both the (character, action) pairs seen in training and the held-out
+pairs. The dataset's template-matching classifier scores each video. Ground-truth clips rendered for
+the same prompts give an upper bound on the score.
 """
 
 from __future__ import annotations
@@ -63,12 +63,12 @@ def evaluate(
     Args:
         model: Built-in name, folder or Hub repository of the model.
         world: Dataset to score on. Defaults to the dataset that the model was trained on, or to
-            `sprites` if that cannot be inferred.
+            `sprites` if the training dataset cannot be inferred.
         base: Baseline model to compare with.
-        num_trained: Number of prompts with pairs seen in training.
-        num_held_out: Number of prompts with pairs held out from training.
-        config: Generation settings. Its model and prompts are ignored. Defaults to each model's
-            default settings with seed 0.
+        num_trained: Number of prompts whose (character, action) pair was seen in training.
+        num_held_out: Number of prompts whose (character, action) pair was held out from training.
+        config: Generation settings. The model and prompts in this config are ignored. Defaults to
+            each model's default settings with seed 0.
         on_video: Called after each video is scored.
 
     Returns:
@@ -115,7 +115,7 @@ def evaluate(
 
 
 def _select_dataset(model: ModelInfo, requested: DatasetName | None) -> DatasetName:
-    """Return the requested dataset, defaulting to the model's dataset. Warn if the two differ."""
+    """Return the requested dataset or else the model's training dataset. Warn if the two differ."""
     inferred = find_model_dataset(model.folder)
     if inferred is None:
         return requested or "sprites"

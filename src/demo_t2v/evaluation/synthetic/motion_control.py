@@ -1,7 +1,8 @@
 """Test cases and scoring for `benchmarks/motion_control.py`, on the `toys` dataset.
 
-The benchmark measures which prompt controls the action: it generates videos from plain prompts,
-from contradicting content and motion prompts, with the motion branch off, and from timelines.
+The benchmark measures whether the content prompt or the motion prompt controls the action. Its test
+conditions include plain prompts, content and motion prompts that contradict each other, a disabled
+motion branch, and timelines.
 """
 
 from __future__ import annotations
@@ -31,7 +32,10 @@ from demo_t2v.synthetic.toys.sampling import (
 )
 
 ROWS: Final = ("plain", "contradiction", "branch-off", "timeline", "seeds", "then")
-"""Test conditions. `then` requests the actions of `timeline` in one prompt ("..., then ...")."""
+"""Test conditions. `then` requests the same actions as `timeline`, but in a single prompt.
+
+That prompt has the form "..., then ...".
+"""
 DEFAULT_ROWS: Final = ROWS[:-1]
 NUM_SEEDS: Final = 8
 SEEDS_PROMPT: Final = "a dog runs"
@@ -48,14 +52,14 @@ class BenchmarkCase:
 
     prompt: str
     motion_prompt: str
-    """Empty if the content prompt is also the motion prompt."""
+    """The motion prompt, or "" if the content prompt also serves as the motion prompt."""
     character: str
     acts: tuple[ActionSegment, ...]
     scene: str = ""
-    """Empty if the prompt does not specify a scene."""
+    """The expected scene, or "" if the prompt does not specify a scene."""
     night: bool = False
     distractor: str = ""
-    """The action in the content prompt, if it contradicts the motion prompt."""
+    """The action named in the content prompt, if that action contradicts the motion prompt."""
 
 
 @dataclass(frozen=True)
@@ -80,7 +84,7 @@ class CaseResult:
 
     @property
     def correct(self) -> bool:
-        """True if the character, the actions and all named directions are correct."""
+        """True if the character, the actions and any directions named in the prompt are correct."""
         return self.shows_actions and all(
             act.direction in ("", seen.act.direction)
             for act, seen in zip(self.case.acts, self.result.acts, strict=True)
@@ -98,7 +102,7 @@ class CaseResult:
 
     @property
     def shows_scene(self) -> bool:
-        """True if the scene and the time of day are the requested ones."""
+        """True if the video shows the requested scene and time of day."""
         return (self.result.scene, self.result.night) == (self.case.scene, self.case.night)
 
     def describe(self) -> str:
@@ -115,8 +119,9 @@ class CaseResult:
 def make_cases(row: str, count: int, seed: int) -> list[BenchmarkCase]:
     """Return `count` test cases for one of `ROWS`, or `NUM_SEEDS` cases for the row `seeds`.
 
-    The cases cycle through the characters and balance the actions, including the pairs held out
-    from training. `branch-off` uses the prompts of `plain`. Increasing `count` only appends cases.
+    The cases cycle through the characters and cover the actions evenly, including the
+    (character, action) pairs held out from training. The `branch-off` row uses the same prompts as
+    `plain`. Increasing `count` appends new cases without changing the earlier ones.
     """
     if row == "seeds":
         return [BenchmarkCase(SEEDS_PROMPT, "", "dog", (ActionSegment("run"),))] * NUM_SEEDS

@@ -27,9 +27,9 @@ from demo_t2v.synthetic.sprites.renderer import (
 from demo_t2v.synthetic.sprites.sampling import is_held_out_pair
 
 TRAINED: Final = 216
-"""Default number of prompts with pairs seen in training."""
+"""Default number of prompts whose (object, motion) pair was seen in training."""
 HELD_OUT: Final = 108
-"""Default number of prompts with pairs held out from training."""
+"""Default number of prompts whose (object, motion) pair was held out from training."""
 _SPEED_PROBABILITIES: Final = (0.25, 0.5, 0.25)  # in the order of SPEEDS
 
 
@@ -66,11 +66,11 @@ class SpritePrompt:
 def list_prompts(
     num_trained: int = TRAINED, num_held_out: int = HELD_OUT, seed: int = 0
 ) -> list[SpritePrompt]:
-    """Return `num_trained` prompts seen in training, followed by `num_held_out` held-out ones.
+    """Return `num_trained` prompts for trained pairs, then `num_held_out` for held-out pairs.
 
-    Each prompt has a different (object, motion) pair. Motions are balanced exactly, and objects
-    are balanced as far as the available pairs allow. Increasing either count only appends prompts
-    to that group. Raises EvaluationError if there are not enough pairs.
+    Each prompt has a different (object, motion) pair. Motions are balanced exactly, and objects are
+    balanced as far as the available pairs allow. Increasing either count appends prompts to that
+    group without changing the earlier ones. Raises EvaluationError if there are not enough pairs.
     """
     prompts: list[SpritePrompt] = []
     for label, count, default_count, is_held_out in (
@@ -78,7 +78,8 @@ def list_prompts(
         ("held-out", num_held_out, HELD_OUT, True),
     ):
         pairs = _choose_pairs(max(count, default_count), is_held_out, seed)[0]
-        # Use the generator state of the default length, so the texts do not depend on `count`.
+        # Always use the generator state reached after the default number of pairs, so that the
+        # prompt texts do not depend on `count`.
         rng = _choose_pairs(default_count, is_held_out, seed)[1]
         for number, (object_name, motion) in enumerate(pairs[:count]):
             speed = str(rng.choice(SPEEDS, p=_SPEED_PROBABILITIES))
@@ -103,7 +104,8 @@ def _choose_pairs(
 ) -> tuple[list[tuple[str, str]], np.random.Generator]:
     """Choose distinct (object, motion) pairs and return them with the random generator.
 
-    Motions are chosen round-robin, and each is paired with the least-used object.
+    Motions are chosen round-robin, and each motion is paired with the object that has been used
+    least so far.
     """
     rng = np.random.default_rng((seed, is_held_out))
     remaining = {m: [t for t in OBJECTS if is_held_out_pair(t, m) == is_held_out] for m in MOTIONS}

@@ -34,16 +34,16 @@ CRITERIA: Final = ("motion", "content", "both", "background")
 `content` requires the correct character, and `both` requires correct motion and content.
 """
 PAIRS: Final = {"trained": False, "held-out": True}
-"""Maps each split of (character, action) pairs to its `held_out` flag."""
+"""Maps the name of each split (trained or held-out pairs) to its `held_out` flag."""
 REAL_CLIPS: Final = "real clips"
-"""Role of the rendered ground-truth clips, which give an upper bound on the score."""
+"""Role name for the rendered ground-truth clips, whose score is an upper bound for a model."""
 NO_MOTION: Final = "none"
-"""Label in the confusion counts for a video without a recognized motion."""
+"""Label used in the misclassification counts when no motion is recognized in a video."""
 
 
 @dataclass(frozen=True)
 class VideoScore:
-    """The requested and the recognized character, motion and background of one video.
+    """The character, motion and background of one video, both as requested and as recognized.
 
     `seen_thing` and `seen_motion` are None if nothing was recognized.
     """
@@ -60,7 +60,7 @@ class VideoScore:
     share: float
     """Fraction of the foreground that the best match explains, averaged over the frames."""
     deviation: float | None
-    """Distance to the nearest motion in tolerance units, or None if there is no character."""
+    """Distance to the closest motion in tolerance units, or None if no character was recognized."""
 
     @classmethod
     def from_metrics(cls, prompt: SpritePrompt, seen: Mapping[str, Any]) -> Self:
@@ -70,7 +70,7 @@ class VideoScore:
 
     @property
     def criteria_met(self) -> dict[str, bool]:
-        """Maps each of `CRITERIA` to True if the video meets it."""
+        """A mapping from each criterion in `CRITERIA` to whether the video meets it."""
         motion, content = self.seen_motion == self.motion, self.seen_thing == self.thing
         background = self.seen_background == self.background
         return dict(zip(CRITERIA, (motion, content, motion and content, background), strict=True))
@@ -101,7 +101,7 @@ class SourceScores:
         return cls(role, results.subject, videos, missing, results.settings)
 
     def subset(self, held_out: bool) -> list[VideoScore]:
-        """Return the videos of either the held-out pairs or the trained pairs."""
+        """Return the videos of the held-out split or the trained split, depending on `held_out`."""
         return [video for video in self.videos if video.held_out == held_out]
 
     def summarize_by_motion(self) -> dict[str, tuple[Proportion, Counter[str]]]:
@@ -168,7 +168,7 @@ class Report:
     """Generation seed, or None if existing videos were scored."""
     subjects: list[SourceScores]
     version: int = 1
-    """Benchmark version. Files that do not record one are version 1."""
+    """Benchmark version. Files without a recorded version are treated as version 1."""
     versions: Mapping[str, str] = field(default_factory=dict)
     """Versions of the packages that generated and scored the videos."""
 

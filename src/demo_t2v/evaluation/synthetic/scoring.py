@@ -1,6 +1,7 @@
 """The "sprite score" metric, which checks the character, action and scene of a video.
 
-Model evaluation, folder evaluation and benchmark configs all use `sprite_score`.
+The same `sprite_score` metric is used to evaluate a model, a folder of videos, or a benchmark
+config.
 """
 
 from __future__ import annotations
@@ -58,12 +59,13 @@ def score_folder(
     """Score the videos in `folder` and return a report with a single `model` subject.
 
     Videos are matched to prompts by their id in the `demo-t2v generate` manifest, or else by their
-    file name without the extension. Other videos are ignored, and prompts without a video are
-    listed in `missing`.
+    file name without the extension. Videos that match no prompt are ignored, and prompts without a
+    video are listed in `missing`.
 
     Raises:
-        EvaluationError: If no video matches, two videos have the same id, a video was generated
-            from another prompt, or a video is unreadable, too small or too short.
+        EvaluationError: If no video matches, two videos have the same id, a video's recorded prompt
+            differs from the benchmark prompt with that id, or a video is unreadable, too small or
+            too short.
     """
     metrics, videos = [sprite_score(prompts)], _match_videos(folder, prompts)
     check_videos(metrics, videos)
@@ -109,11 +111,11 @@ def _match_videos(folder: Path, prompts: Iterable[SpritePrompt]) -> list[VideoSo
 
 
 def sprite_score(prompts: Iterable[SpritePrompt]) -> Metric:
-    """Create the metric for the percentage of videos with the requested character and action.
+    """Create a metric for the percentage of videos that show the requested character and action.
 
-    Videos are matched to `prompts` by their text, and each scores 100 or 0. The estimate's `extra`
-    holds the percentage for each criterion, separately for trained and held-out pairs. Per-video
-    records also include the classification, as in `VideoScore`.
+    Videos are matched to `prompts` by prompt text, and each video scores either 100 or 0. The
+    estimate's `extra` holds the percentage for each criterion, separately for trained and held-out
+    pairs. Per-video records also include the classification, as in `VideoScore`.
     """
     return Metric(
         "sprite score",

@@ -20,11 +20,14 @@ WORDS: Final = SpeedAdverbs(SPEEDS[0], SPEEDS[-1], tuple(BACKGROUNDS))
 LINEAR_MOTIONS: Final = tuple(MOTIONS)[:8]
 """Motions along a straight line at constant speed."""
 NONLINEAR_MOTIONS: Final = ("grows", "shrinks", "circles", "bounces")
-"""Non-linear motions, which are used to calibrate relative speed factors."""
+"""Nonlinear motions, which are used to calibrate the relative speed factors."""
 SPEED_CONTROL_VALUES: Final = (-1.5, -1.0, -0.5, 0.0, 0.5, 1.0, 1.5)
 """Default speed control values to measure during calibration."""
 MIN_CORRECT: Final = 0.75
-"""Minimum number of correct videos at a speed control value, as a fraction of the number at 0."""
+"""Minimum number of correct videos for a speed control value to be accepted.
+
+The number is expressed as a fraction of the number of correct videos at a control value of 0.
+"""
 
 
 def sample_cases(motions: Sequence[str], count: int, seed: int) -> list[tuple[str, str, str]]:
@@ -43,8 +46,9 @@ def sample_cases(motions: Sequence[str], count: int, seed: int) -> list[tuple[st
 def measure_speed(path: Trajectory, motion: str) -> float:
     """Measure the speed of a trajectory in frame widths per frame.
 
-    This is the slope of a line fitted to the position for straight motions, and to the size for
-    `grows` and `shrinks`. For other motions it is the mean distance between consecutive frames.
+    For straight motions, the speed is the slope of a line fitted to the position. For `grows` and
+    `shrinks`, the line is fitted to the size instead. For all other motions, the speed is the mean
+    distance traveled between consecutive frames.
     """
     time = np.arange(len(path.x))
     if motion in LINEAR_MOTIONS:
@@ -63,10 +67,12 @@ def calibrate(
 ) -> SpeedCalibration:
     """Calibrate a `sprites` model from `num_across + num_others` videos per value in `knobs`.
 
-    `knobs` are the speed control values to measure. Each speed is the median over the videos with
-    the correct object and background. Each factor is the median speed relative to the same case at
-    a control value of 0. Starting from 0, control values are accepted in each direction as long as
-    the speeds stay monotonic and enough videos are correct (`MIN_CORRECT`).
+    `knobs` are the speed control values to measure. A video counts as correct if it shows the
+    requested object and background. For each control value, the calibrated speed is the median
+    speed of the correct videos with linear motion. The speed factor is the median ratio between the
+    speed of a video with nonlinear motion and the speed of the same test case at a control value of
+    0. Starting from 0, control values are accepted in each direction as long as the speeds stay
+    monotonic and enough videos are correct (`MIN_CORRECT`).
 
     `on_knob` is called with each control value and the measured speeds, which are NaN for incorrect
     videos. Raises SpeedError if fewer than two control values are accepted.

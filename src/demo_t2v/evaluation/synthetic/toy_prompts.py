@@ -27,14 +27,15 @@ from demo_t2v.synthetic.toys.sampling import is_held_out_pair, sample_direction,
 
 _AT_NIGHT: Final = " at night"
 _MAX_DUPLICATES: Final = 500
-"""Number of consecutive duplicate prompts after which sampling gives up."""
+"""Sampling stops after this many consecutive duplicate prompts."""
 
 
 @dataclass(frozen=True)
 class ToyPrompt(SpritePrompt):
     """A `toys` prompt, in which `thing` is the character and `motion` is the action.
 
-    `background` is a scene such as "park" or "park at night". An empty field accepts any value.
+    `background` is a scene such as "park" or "park at night". If a field is empty, any value counts
+    as correct.
     """
 
     direction: str = ""
@@ -76,7 +77,7 @@ def list_toy_prompts(
     seed: int = 0,
     known: Vocabulary | None = None,
 ) -> list[ToyPrompt]:
-    """Return `num_trained` prompts seen in training, followed by `num_held_out` held-out ones.
+    """Return `num_trained` prompts for trained pairs, then `num_held_out` for held-out pairs.
 
     Every (character, action) pair is used once before any pair is repeated with another scene,
     direction or speed. Pairs with words outside the vocabulary `known` are skipped. Raises

@@ -21,8 +21,9 @@ class SpriteScene(Scene):
     def backdrop(self) -> Floats:
         """The background assumed to lie behind a matched sprite, with the same shape as `rows`.
 
-        The estimated and the known gradient are averaged, because a mismatch is ambiguous: the tint
-        may affect the whole frame or only the background.
+        If the estimated background is tinted relative to the dataset's known gradient, the tint may
+        affect either the whole frame or only the background. As a compromise, this property is the
+        average of the estimated and known gradients.
         """
         if self.rows.ndim == 3:
             return self.rows
@@ -40,8 +41,8 @@ def estimate_scene(frames: NDArray[np.uint8]) -> Scene:
 def fit_background(pixels: Floats) -> tuple[str, Floats]:
     """Return the name and row colors (N, 3) of the background of `pixels` (F, N, N, 3).
 
-    Starting from the closest known gradient, a line is fitted to the background pixels of each
-    channel, so that a slight color shift is tolerated.
+    The closest known gradient serves as the initial estimate. A linear gradient is then fitted to
+    the background pixels in each color channel, which allows for a slight color shift.
     """
     size = pixels.shape[1]
     known = {

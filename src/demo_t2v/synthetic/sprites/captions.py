@@ -13,7 +13,7 @@ def write_caption(
 ) -> str:
     """Write a caption with random wording, or with the canonical wording if `rng` is None.
 
-    An empty `motion` is omitted.
+    If `motion` is empty, the caption names no motion.
     """
     wordings = MOTIONS[motion] if motion else ("",)
     wording = wordings[rng.integers(len(wordings))] if rng else wordings[0]

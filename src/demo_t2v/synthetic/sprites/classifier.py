@@ -14,19 +14,22 @@ from demo_t2v.synthetic.sprites.renderer import MOTIONS, SPEEDS, Trajectory, sam
 from demo_t2v.synthetic.sprites.tracker import ObjectMatch, find_objects
 
 MIN_EXPLAINED: Final = 0.6
-"""Fraction of a frame's foreground that the object must explain to count as visible."""
+"""Minimum fraction of a frame's foreground that the object must explain to count as visible."""
 MAX_RESIDUAL_RATIO: Final = 0.85
-"""Maximum ratio between the residuals of the best and the second-best object."""
+"""Maximum ratio of the best-matching object's residual to the second-best object's residual."""
 MAX_ELLIPSE_LEAD: Final = 0.1
-"""A frame counts as a blob if a solid ellipse outscores the object by more than this margin."""
+"""Margin by which a solid ellipse must outscore the object for a frame to count as a blob."""
 MIN_VISIBLE_FRAMES: Final = 0.8
-"""Fraction of the frames in which the object must be visible."""
+"""Minimum fraction of the frames in which the object must be visible."""
 TOLERANCE: Final = np.array([0.03, 0.03, 0.025])
-"""One unit of deviation in x, y and size, as fractions of the frame size."""
+"""Errors in x, y and size that equal one unit of deviation, as fractions of the frame size."""
 EXPLAINED_TOLERANCE: Final = 0.05
-"""Drop in explained fraction that adds 1 to the squared error when a motion's angles are used."""
+"""Tolerance for the drop in explained fraction when the object must follow a motion's angles.
+
+A drop of this size adds 1 to the squared error.
+"""
 MAX_DEVIATION: Final = 1.5
-"""RMS deviation above which a track matches no motion."""
+"""Maximum RMS deviation between a track and a motion for the motion to be recognized."""
 
 
 @dataclass(frozen=True)
@@ -36,12 +39,12 @@ class VideoClassification:
     thing: str | None
     motion: str | None
     track: Trajectory
-    """Trajectory of the best-matching object, even if it is not recognized."""
+    """Trajectory of the best-matching object, even if the match is too weak to be recognized."""
     share: NDArray[np.float64]
-    """(F,) explained fraction of each frame's foreground. At most 1, and may be negative."""
+    """Fraction (F,) of each frame's foreground explained by the match, in (-inf, 1]."""
     background: str
     deviation: float
-    """Distance to the nearest motion in units of `TOLERANCE`. Infinite if there is no object."""
+    """Distance to the closest motion in units of `TOLERANCE`, or infinity if there is no object."""
 
 
 def classify_video(frames: NDArray[np.uint8]) -> VideoClassification:
@@ -65,8 +68,9 @@ def classify_video(frames: NDArray[np.uint8]) -> VideoClassification:
 def classify_motion(match: ObjectMatch, visible: NDArray[np.bool_]) -> tuple[str | None, float]:
     """Return the motion that best matches the object's visible path, and the matching error.
 
-    The start position and size are ignored. Angles are compared by how much they reduce the
-    explained fraction, because a spinning ball looks the same as a stationary ball.
+    The start position and size are ignored. Angles are not compared directly, because a spinning
+    ball looks the same as a stationary one. Instead, each motion is penalized by how much the
+    explained fraction of the foreground drops when the object must follow that motion's angles.
     """
     weight = visible / visible.sum()
     _, free_share = match.best_path
@@ -79,7 +83,7 @@ def classify_motion(match: ObjectMatch, visible: NDArray[np.bool_]) -> tuple[str
             for motion, template in templates
         ]
     _, motion, template, track = min(choices, key=lambda choice: choice[0])
-    track, share = match.fit(track)  # the grid search chose the motion; now measure it precisely
+    track, share = match.fit(track)  # refine the track of the motion that the grid search chose
     _, free_share = match.fitted_path
     deviation = _compute_deviation(track, template, free_share - share, weight)
     return (motion if deviation <= MAX_DEVIATION else None), deviation
@@ -103,7 +107,7 @@ _MotionPaths = list[tuple[str, NDArray[np.float64]]]
 
 @cache
 def _build_motion_templates(frames: int) -> tuple[tuple[tuple[float, ...], _MotionPaths], ...]:
-    """Return the paths (F, 3) of all motions at all speeds, grouped by their angles (F,)."""
+    """Return the paths (F, 3) of all motions at all speeds, grouped by angle sequence (F,)."""
     groups: dict[tuple[float, ...], _MotionPaths] = {}
     for motion in MOTIONS:
         for speed in SPEEDS:

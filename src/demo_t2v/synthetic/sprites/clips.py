@@ -18,7 +18,8 @@ class SpriteClips:
         seed: Dataset seed. Each clip depends only on this seed and its index.
         resolution: Height and width in pixels.
         frames: Number of frames per clip. If 1, each clip is a random frame of a 16-frame clip.
-        emphasis: Relative frequencies by object or motion name. Other names have frequency 1.
+        emphasis: Relative sampling weights, keyed by object or motion name. Unlisted objects and
+            motions have a weight of 1.
         poses: Fraction of the clips that show a static object at a random angle.
     """
 

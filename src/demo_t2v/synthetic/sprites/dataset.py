@@ -21,11 +21,11 @@ _TRAVELING_MOTIONS: Final = (
     *("left", "right", "up", "down", "up-left", "up-right", "down-left", "down-right"),
     "falls",
 )
-"""Motions that cross the frame."""
+"""Motions in which the object travels across the frame."""
 
 
 class SyntheticSpritesDataset(SyntheticDataset):
-    """32 emoji objects that perform 18 rigid motions on 5 gradient backgrounds."""
+    """A dataset of 32 emoji objects that perform 18 rigid motions on 5 gradient backgrounds."""
 
     name = "sprites"
     characters = OBJECTS

@@ -37,8 +37,8 @@ def write_sprite_dataset(
 ) -> Path:
     """Write `sprites` clips to a folder in the WebVid layout.
 
-    The same arguments always give the same frames and captions, although x264 may encode them
-    slightly differently. Existing videos are kept, so an interrupted export can be resumed.
+    The same arguments always give the same frames and captions, although the x264 encoding of the
+    frames may vary slightly. Existing videos are kept, so an interrupted export can be resumed.
 
     Args:
         folder: Output folder for `videos/<videoid>.mp4` and `captions.csv`. The CSV has the columns
@@ -70,11 +70,13 @@ def write_sprite_dataset(
         writer = csv.writer(stream)
         writer.writerow(["videoid", "name"])
         for index in range(clips):
-            # The name encodes all settings, so a clip with different settings is never reused.
+            # The file name encodes all settings, so a clip rendered with other settings is never
+            # reused.
             name = f"sprites-{seed}-{resolution}-{frames}-{fps}-{index:06d}"
             video = folder / "videos" / f"{name}.mp4"
             exists = video.exists()
-            # An existing video only needs its caption, which is the same at any resolution.
+            # If the video exists, only its caption is needed, so render the clip at a tiny
+            # resolution. The caption does not depend on the resolution.
             clip = sample_sprite_clip(
                 np.random.default_rng([seed, index]), 8 if exists else resolution, frames
             )

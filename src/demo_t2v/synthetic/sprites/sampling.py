@@ -51,8 +51,8 @@ def is_held_out_pair(thing: str, motion: str) -> bool:
 def sample_static_clip(rng: np.random.Generator, resolution: int = 64, frames: int = 1) -> Clip:
     """Sample a static clip of an object with a random size and position.
 
-    Two thirds of the objects are rotated. Their angles are uniformly distributed, unlike the angles
-    in moving clips. The caption names no motion.
+    Two thirds of the objects are rotated. The rotation angle is sampled uniformly, whereas the
+    angles in moving clips are not uniformly distributed. The caption names no motion.
     """
     object_name = OBJECTS[rng.integers(len(OBJECTS))]
     background = list(BACKGROUNDS)[rng.integers(len(BACKGROUNDS))]

@@ -26,9 +26,9 @@ from demo_t2v.synthetic.template_matching import (
 )
 
 COARSE: Final = 16
-"""Resolution of the first search, which tries every object."""
+"""Resolution of the coarse search, which tests every object."""
 FINE: Final = CLASSIFIER_RESOLUTION
-"""Resolution of the second search, which tries only the best candidates."""
+"""Resolution of the fine search, which tests only the best candidates from the coarse search."""
 SIZES: Final = tuple(0.21 * 1.15**step for step in range(9))  # 0.21 ... 0.64
 ANGLES: Final = {COARSE: tuple(range(0, 360, 24)), FINE: tuple(range(0, 360, 15))}
 SHIFTS: Final = {COARSE: 1, FINE: 2}  # search radius in pixels around the estimated center
@@ -49,9 +49,9 @@ class ObjectMatch:
     scene: Scene
     thing: str
     centres: NDArray[np.float64]
-    """(F, 2) origin (y, x) of the shifts in `shares`, as fractions of the frame size."""
+    """The (y, x) origin of the shifts in `shares`, as fractions of the frame size. Shape (F, 2)."""
     shares: Floats
-    """(F, V, V, A, S) explained fractions for VxV shifts in y and x, A angles and S sizes."""
+    """Explained fractions (F, V, V, A, S) for a V x V grid of shifts, A angles and S sizes."""
 
     @cached_property
     def best_path(self) -> MatchedPath:
@@ -82,7 +82,10 @@ class ObjectMatch:
         return Trajectory(*poses.T), shares
 
     def _render_differences(self, poses: NDArray[np.float64]) -> NDArray[np.float64]:
-        """Render S = P - a B for poses (P, 4) of x, y, size and angle: (P, N, N, 3)."""
+        """Render poses (P, 4) of x, y, size and angle as differences from the background.
+
+        Returns S = P - a B (see `template_matching`), with shape (P, N, N, 3).
+        """
         rendered = _render_poses(
             self.thing, [(x, y, max(size, 0.05), turn) for x, y, size, turn in poses]
         )
@@ -106,7 +109,8 @@ class ObjectMatch:
     def _refine(self, poses: NDArray[np.int64]) -> MatchedPath:
         """Find the best shifts for the (angle, size) indices (F, 2) and return the path.
 
-        Each axis is interpolated with a parabola through the neighboring grid points.
+        Along each axis, the optimum is refined by fitting a parabola through the neighboring grid
+        points.
         """
         count, window, _, angles, _ = self.shares.shape
         frame = np.arange(count)

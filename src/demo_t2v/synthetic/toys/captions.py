@@ -21,7 +21,7 @@ from demo_t2v.synthetic.toys.renderer import ASSETS, CHARACTERS, ActionSegment, 
 P_CANONICAL: Final = 0.4
 """Probability of choosing the canonical wording instead of a uniformly random one."""
 _CONNECTIVES: Final = (", then", " and then", ", after that", ", and")
-"""Connectives between two actions."""
+"""Phrases that join two consecutive actions in a caption."""
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,7 @@ def load_words() -> WordLists:
 
 
 def list_phrases(figures: Iterable[str] = CHARACTERS) -> Iterator[str]:
-    """Yield every word and phrase that can occur in a caption of these characters."""
+    """Yield every word and phrase that can occur in a caption for the given characters."""
     names = [name for character in figures for name in load_words().figures[character]]
     yield from (*names, *map(_pluralize, names))
     for key, content in vars(load_words()).items():
@@ -88,7 +88,7 @@ def get_verb_phrase(action: str) -> str:
 
 
 def _list_pairs(figures: Iterable[str]) -> Iterator[tuple[str, str]]:
-    """Yield every (character, action) pair of these characters."""
+    """Yield every (character, action) pair for the given characters."""
     yield from ((name, action) for name in figures for action in CHARACTERS[name].actions)
 
 
@@ -103,7 +103,7 @@ def build_synonyms() -> dict[str, str]:
         for form in chain(*(verb.split() for verb in verbs if verb.count(" ") == 2)):
             meanings.setdefault(form, set()).add(canonical_verb)
     for form, (canonical_verb, *others) in meanings.items():
-        if form != canonical_verb and not others:  # skip ambiguous verbs: "races" is run or drive
+        if form != canonical_verb and not others:  # skip ambiguous verbs such as "races"
             canonical[form] = canonical_verb
     return canonical
 
@@ -123,8 +123,8 @@ class CaptionWriter:
     ) -> str:
         """Write a caption such as "a dog walks in the park".
 
-        If `acts` is empty, the caption names no action ("a dog in the park"). An empty `scene` is
-        omitted.
+        If `acts` is empty, the caption names no action ("a dog in the park"). If `scene` is empty,
+        the caption names no scene.
         """
         form = self._choose_form()
         subject, form = self._write_subject(figure, form)

@@ -26,19 +26,22 @@ from demo_t2v.synthetic.toys.sampling import is_traveling_action
 from demo_t2v.synthetic.toys.tracker import CharacterMatch, find_character, identify_scene
 
 MIN_EXPLAINED: Final = 0.6
-"""Fraction of a frame's foreground that the character must explain to count as visible."""
+"""Minimum fraction of a frame's foreground that the character must explain to be visible."""
 MIN_VISIBLE_FRAMES: Final = 0.8
-"""Fraction of the frames in which the character must be visible."""
+"""Minimum fraction of the frames in which the character must be visible."""
 TOLERANCE: Final = np.array([0.02, 0.02, 0.08])
-"""One unit of deviation in x, y and log size."""
+"""Errors in x, y and log size that equal one unit of deviation."""
 EXPLAINED_TOLERANCE: Final = 0.05
-"""Drop in explained fraction that adds 1 to the squared error when an action's sprites are used."""
+"""Tolerance for the drop in explained fraction when only an action's own sprites are matched.
+
+A drop of this size adds 1 to the squared error.
+"""
 POSE_PENALTY: Final = 4.0
-"""Squared error of a frame in which the character faces the wrong way or has the wrong tilt."""
+"""Squared-error penalty for a frame in which the character has the wrong direction or tilt."""
 TIE_MARGIN: Final = 0.5
-"""An action is also accepted if its deviation exceeds the lowest one by at most this margin."""
+"""An action ties with the best match if its deviation is higher by at most this margin."""
 _MIN_SEPARATION: Final = 1.5
-"""Deviation between two ideal tracks above which their actions are reliably distinguished."""
+"""Minimum deviation between the ideal tracks of two actions to tell them apart reliably."""
 
 
 @dataclass(frozen=True)
@@ -48,7 +51,7 @@ class RecognizedAction:
     act: ActionSegment
     """The best-matching action, with its direction and speed."""
     deviation: float
-    """RMS distance between the track and that action, in units of `TOLERANCE`."""
+    """RMS distance between the track and the best-matching action, in units of `TOLERANCE`."""
     alike: frozenset[str]
     """The best-matching action and all actions that match about equally well."""
 
@@ -60,13 +63,13 @@ class ToyClassification:
     figure: str | None
     """The character, or None if no character is recognized."""
     acts: Sequence[RecognizedAction]
-    """One entry per segment. Empty if no character is recognized."""
+    """The action recognized in each segment. Empty if no character is recognized."""
     scene: str
     night: bool
     share: NDArray[np.float64]
-    """(F,) explained fraction of each frame's foreground. At most 1, and may be negative."""
+    """Fraction (F,) of each frame's foreground explained by the match, in (-inf, 1]."""
     track: Track | None = None
-    """Track of the best-matching character, which `classify_toys` always sets."""
+    """Track of the best-matching character. `classify_toys` always sets this field."""
     defects: Defects | None = None
     """Frames with a duplicated or missing character. None if `strict` is False."""
 
@@ -165,7 +168,7 @@ def _normalize_path(track: Track) -> NDArray[np.float64]:
 
 @cache
 def _map_sprites_to_loops(character: str) -> NDArray[np.int64]:
-    """Map each sprite index to the character's animation loop, or to -1 for other characters."""
+    """Map each sprite index to its animation loop, or to -1 for another character's sprites."""
     indices = np.full(sum(sum(spec.loops.values()) for spec in CHARACTERS.values()), -1)
     for index, (loop, length) in enumerate(CHARACTERS[character].loops.items()):
         first = get_loop_offsets()[character, loop]
@@ -175,7 +178,7 @@ def _map_sprites_to_loops(character: str) -> NDArray[np.int64]:
 
 @cache
 def _build_action_templates(character: str, frames: int) -> Sequence[tuple[ActionSegment, Track]]:
-    """Return the ideal track of each of a character's actions, in both directions at all speeds."""
+    """Return ideal tracks for a character's actions, in both directions and at all speeds."""
     tracks = []
     for action in CHARACTERS[character].actions:
         for speed in SPEEDS:
@@ -193,6 +196,9 @@ def _mirror_track(track: Track) -> Track:
 
 
 def _estimate_direction(track: Track) -> Direction:
-    """Return the direction of travel. The slowest characters move half a `GRID` unit per frame."""
+    """Return the direction of travel, or "" if the character barely moves.
+
+    The threshold is below the speed of the slowest characters, half a `GRID` unit per frame.
+    """
     velocity = (track.x[-1] - track.x[0]) / max(1, len(track) - 1) / GRID
     return "" if abs(velocity) < 0.3 else "left" if velocity < 0 else "right"

@@ -26,11 +26,11 @@ class ToyClips:
     resolution: int = 128
     frames: int = 16
     figures: Sequence[str] = ()
-    """Characters to sample from. Empty means all of them."""
+    """Characters to sample from. If empty, all characters are used."""
     small_pictures: int | None = None
     """Height and width of the precomputed latents, or None for clips without latents.
 
-    If set, the frames are rendered at twice this size instead of at `resolution`.
+    If set, the frames are rendered at twice this size, and `resolution` is ignored.
     """
     decomposed: bool = False
     """If True, only the motion prompts describe the action. See `sample_decomposed_clip`."""

@@ -20,7 +20,7 @@ from demo_t2v.synthetic.toys.sampling import ToyClip, sample_toy_clip
 
 
 class SyntheticToysDataset(SyntheticDataset):
-    """24 animated characters that perform up to three consecutive actions in 12 scenes."""
+    """A dataset of 24 animated characters in 12 scenes, with up to three actions per clip."""
 
     name = "toys"
     characters = tuple(CHARACTERS)

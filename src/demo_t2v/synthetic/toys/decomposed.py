@@ -2,12 +2,12 @@
 
 If a caption names the action, a model can read the action from the content encoder and ignore the
 motion branch. In these clips, the content prompt determines only the character and the scene, and
-the motion prompt determines only the action. An unspecified scene is sampled at random, so a model
-trained on these clips generates different videos for different seeds.
+the motion prompt determines only the action. If the content prompt names no scene, the scene is
+sampled at random, so a model trained on these clips generates different videos for different seeds.
 
-An unspecified direction is not randomized. With random directions, a model as small as `tiny`
-generates frames that disagree about the direction, so the character is duplicated or reverses in
-the middle of the video.
+In contrast, the direction of travel is not randomized when the prompt omits it. With random
+directions, a model as small as `tiny` generates frames that disagree about the direction, so the
+character is duplicated or reverses in the middle of the video.
 """
 
 from __future__ import annotations
@@ -43,21 +43,23 @@ OPEN_SCENES: Final = {
     "space": ("space", "sky", "desert"),
     "sea": ("sea",),
 }
-"""Candidate scenes for a content prompt without a scene, keyed by the character's default scene."""
+"""Scenes to sample if the content prompt names none, keyed by the character's default scene."""
 P_OPEN_SCENE: Final = 0.3
 P_DEFAULT_SCENE: Final = 0.5
-"""Probability that a named scene is the default one. The frozen content encoder learned that
-"a dog" means "a dog in the park", so the UNet needs many examples to tell the two prompts apart.
+"""Probability of using the character's default scene when the content prompt names a scene.
+
+The frozen content encoder learned that "a dog" means "a dog in the park", so the UNet needs many
+examples to tell these two prompts apart.
 """
 P_NIGHT: Final = 0.2
 P_NO_ACTION: Final = 0.03
-"""Probability that the motion prompt names no action. The default action is used instead."""
+"""Probability that the motion prompt names no action, so the default action is performed."""
 P_REVERSAL: Final = 0.07
-"""Probability that the character travels one way and then back, which rarely occurs by chance."""
+"""Probability of forcing the character to reverse direction, which rarely occurs by chance."""
 P_KEEP_STILL: Final = 0.4
-"""Probability of keeping a clip in which the character only stands or sits, which is easy."""
+"""Probability of keeping a clip in which the character only stands or sits (an easy example)."""
 P_CAPTION: Final = 0.6
-"""Probability that the motion prompt is a whole caption, as in a call without `motion_prompt`."""
+"""Probability that the motion prompt is a full caption, as it is if `motion_prompt` is unset."""
 _TIMING: Final = (0.7, 0.28, 0.02), (0.12, 0.76, 0.12)
 """The `p_counts` and `p_quarters` arguments of `sample_action_segments`."""
 
@@ -88,10 +90,12 @@ def sample_decomposed_clip(
     )
     caption = writer.write_caption(character, unrelated_acts, named_scene, night)
     starts = [act.start for act in acts]
-    # "..., then ..." gives no frame number, so it always means the middle of the clip.
+    # A caption with "..., then ..." has no frame number, so use it only if the action changes in
+    # the middle of the clip.
     p_caption = P_CAPTION if len(acts) == 1 else P_CAPTION / 2 * (starts[1:] == [frames // 2])
     if not has_action or rng.random() < p_caption:
-        # The scene of a motion prompt is unreliable, so the model must read the content prompt.
+        # The motion prompt often names a random scene, which forces the model to take the scene
+        # from the content prompt.
         motion_scene = named_scene if rng.random() < 0.5 else sample_scene(character, acts, rng)
         motions = [writer.write_caption(character, acts if has_action else (), motion_scene, night)]
     else:
@@ -121,7 +125,7 @@ def sample_decomposed_clip(
 def _sample_visible_actions(
     character: str, frames: int, rng: np.random.Generator
 ) -> tuple[ActionSegment, ...]:
-    """Sample a clip's actions, with more reversals and fewer static clips than usual."""
+    """Sample a clip's actions, oversampling direction reversals and undersampling static clips."""
     journeys = [
         action for action in CHARACTERS[character].moves if is_traveling_action(character, action)
     ]

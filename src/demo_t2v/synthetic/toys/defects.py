@@ -1,8 +1,8 @@
 """Finds the frames of a `toys` video in which the character is duplicated or missing.
 
-The classifier tolerates a few defective frames and a faint second character. This stricter check
-renders the matched character for each frame and compares the rendering with the frame. A character
-that enters or leaves through the edge of the frame is not a defect.
+The classifier tolerates a few defective frames and a faint second character. This module applies a
+stricter check: it renders the matched character for each frame and compares the rendering with the
+frame. A character that enters or leaves through the edge of the frame is not a defect.
 """
 
 from __future__ import annotations
@@ -22,24 +22,29 @@ from demo_t2v.synthetic.toys.renderer import load_sprite
 from demo_t2v.synthetic.toys.tracker import CharacterMatch, match_character
 
 MIN_OPACITY: Final = 0.7
-"""A character with a lower estimated opacity counts as missing."""
+"""A character whose estimated opacity is below this threshold counts as missing."""
 MIN_EXPLAINED: Final = 0.5
-"""A character that explains a smaller fraction of the frame's foreground counts as missing."""
+"""A character that explains less than this fraction of the foreground counts as missing."""
 MIN_INSIDE: Final = 0.15
-"""Fraction of a character that must be inside the frame for its opacity to be measurable."""
+"""Minimum fraction of a character that must be inside the frame to measure its opacity."""
 MAX_INSIDE_AT_EXIT: Final = 0.5
-"""A missing character is not a defect if adjacent frames show at most this fraction of it."""
+"""Maximum fraction of a character that is inside the frame when it enters or exits.
+
+A character's absence is not a defect if at most this fraction of the character is inside the frame
+just before and just after the absence.
+"""
 MIN_CONTRAST: Final = 0.07
-"""Difference from the background, in [0, 1], above which a pixel is foreground."""
+"""A pixel is foreground if it differs from the background by more than this value in [0, 1]."""
 MAX_STRAY_AREA: Final = 0.15
 MAX_STRAY_ENERGY: Final = 0.04
-"""Limits on the foreground outside the character, relative to its area and squared contrast.
+"""Limits on the area and squared contrast of the foreground outside the character.
 
-A frame that exceeds both limits contains a duplicate. For reference, a half-transparent copy has
-25% of the character's squared contrast.
+Both limits are relative to the character's own area and squared contrast. A frame that exceeds both
+is considered to contain a duplicate character. For reference, a half-transparent copy has 25% of
+the character's squared contrast.
 """
 _EDGE_MARGIN: Final = 0.25
-"""Distance from the edge, as a fraction of the frame size, within which a character is cropped."""
+"""A character this close to the edge, as a fraction of the frame size, counts as cropped."""
 
 _Pose = tuple[int, float, float, float, float, float]
 
@@ -66,12 +71,14 @@ def find_defects(scene: Scene, match: CharacterMatch) -> Defects:
     area = centered[..., 3].sum((1, 2))
     inside = alpha.sum((1, 2)) / area
 
-    # Least-squares opacity: the factor that best scales the expected difference to the actual one.
+    # Estimate the opacity by least squares, as the factor that best scales the expected difference
+    # from the background to the observed difference.
     expected = sprites[..., :3] - alpha[..., None] * scene.backdrop
     energy = (expected**2).sum((1, 2, 3))
     opacity = (expected * scene.difference).sum((1, 2, 3)) / (energy + 1e-6)
     present = (opacity >= MIN_OPACITY) & (inside >= MIN_INSIDE)
-    # A faded character can match a smaller opaque sprite, but only with a low score.
+    # A faded character can be mistaken for a smaller opaque sprite. Such a match has a low score,
+    # so check the score as well.
     present &= (explained >= MIN_EXPLAINED) | (inside <= MAX_INSIDE_AT_EXIT)
 
     stray = _find_stray_pixels(scene, alpha)
@@ -86,7 +93,8 @@ def _refine_at_edges(
 ) -> tuple[list[_Pose], NDArray[np.float64]]:
     """Return each frame's pose and score, searching farther outward for a cropped character.
 
-    The tracker searches around the centroid of the visible pixels, which is biased inward.
+    The tracker searches around the centroid of the visible pixels. If the edge of the frame crops
+    the character, this centroid is biased toward the center of the frame.
     """
     poses, best = list(match.track.poses()), match.share.copy()
     outward = (scene.centers > 1 - _EDGE_MARGIN).astype(float) - (

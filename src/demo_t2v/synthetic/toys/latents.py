@@ -1,7 +1,8 @@
 """Precomputed latents of the `toys` dataset: thumbnails of the character and the scene.
 
-A denoiser learns these simple, regular latents faster than unconstrained VAE latents. The
-dataset has few enough sprites and scenes that the decoder can memorize the missing detail.
+A denoiser learns these simple, regular latents faster than unconstrained VAE latents. Because the
+dataset has only a small number of sprites and scenes, the decoder can memorize the detail that the
+thumbnails lack.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ CHANNELS: Final = 7
 """Latent channels: the character's RGB on gray, its opacity, and the scene's RGB."""
 _CHARACTER_SCALE: Final = np.array([4.5, 4.5, 4.5, 3], np.float32)
 _SCENE_SCALE: Final = 1.5
-"""Scale factors that bring each channel to about the magnitude of the diffusion noise."""
+"""Scale factors that give each channel roughly the same magnitude as the diffusion noise."""
 
 
 def compute_latents(

@@ -38,7 +38,7 @@ Direction = Literal["left", "right", ""]
 
 @dataclass(frozen=True)
 class ActionAnimation:
-    """The animation of an action that has dedicated sprites."""
+    """Animation settings for an action that has dedicated sprites."""
 
     loop: str
     step: int = 0
@@ -55,7 +55,7 @@ class ActionAnimation:
 
 @dataclass(frozen=True)
 class Character:
-    """A character and the actions that it can perform beyond `COMMON_ACTIONS`."""
+    """A character and the actions that it can perform in addition to `COMMON_ACTIONS`."""
 
     place: Habitat
     loops: Mapping[str, int]
@@ -182,11 +182,11 @@ SPEEDS: Final = ("slowly", "", "quickly")
 GRID: Final = 1 / 32
 """Positions are multiples of this distance, which is 4 pixels at 128x128.
 
-Each sprite therefore appears at only a few offsets from the latent grid, which makes the sprites
-much faster to learn.
+Each sprite therefore appears at only a few offsets from the latent grid, which lets a model learn
+the sprites much faster.
 """
 SHIFT: Final = 4
-"""Clips are centered in steps of this many `GRID` units, which is one denoiser patch."""
+"""Step size, in `GRID` units, of the shift that centers a clip. Equal to one denoiser patch."""
 _SPRITE_SIZE: Final = 0.5
 _FEET_OFFSET: Final = 0.42
 """Distance from a sprite's center to its feet, as a fraction of the sprite size."""
@@ -210,7 +210,7 @@ class ActionSegment:
 
 
 def get_default_scene(name: str, acts: Sequence[ActionSegment]) -> str:
-    """Return the character's default scene, which is used if the caption names none."""
+    """Return the character's default scene, which is used if the caption names no scene."""
     swims = any(act.action == "swim" for act in acts)
     return _DEFAULT_SCENES["swim" if swims else next(iter(CHARACTERS[name].moves))]
 
@@ -239,7 +239,7 @@ def load_sprite(cell: int) -> tuple[Image.Image, ...]:
 
 @cache
 def render_scene(scene: str, night: bool, resolution: int) -> NDArray[np.float32]:
-    """Render a scene as (H, W, 3) in [0, 255]. An empty name gives uniform gray."""
+    """Render a scene as (H, W, 3) in [0, 255], or a uniform gray image if `scene` is empty."""
     if not scene:
         return np.full((resolution, resolution, 3), 127.5, np.float32)
     with Image.open(SCENES_FILE) as sheet:
@@ -281,7 +281,7 @@ def compute_track(name: str, acts: Sequence[ActionSegment], frames: int = 16) ->
         speed = (0.5, 1.0, 2.0)[SPEEDS.index(act.speed)]
         move, has_sprites = get_animation(character, act.action), act.action in character.moves
         step = move.step if has_sprites else int(bool(act.direction))
-        rate = min(speed, 2 / max(1, step))  # running is already the top speed
+        rate = min(speed, 2 / max(1, step))  # running cannot be sped up any further
         count, start_lift, start_x = character.loops[move.loop], lift, x
         for frame in range(act.start, end):
             time = frame - act.start
@@ -308,7 +308,8 @@ def compute_track(name: str, acts: Sequence[ActionSegment], frames: int = 16) ->
             total_distance = facing * step * int((frames - 1) * rate)
         x = start_x + facing * step * int((end - act.start) * rate)
     xs, lifts, sizes, angle, widths, cells = map(np.array, zip(*rows, strict=True))
-    # Center the clip as if the first act lasted throughout, so later acts do not affect its path.
+    # Center the path as if the first action lasted for the whole clip, so that later actions do not
+    # change the first action's path.
     offset = SHIFT * round(total_distance / 2 / SHIFT)
     heights = _compute_center_heights(character, sizes) - lifts
     positions = (16 + xs - offset) * GRID
@@ -330,7 +331,7 @@ _AT_REST: Final = ("stand", "sit", "turn", "fall")
 _HEIGHTS: Final = {"rise": 20, "land": 0, "fall": 0}
 """Height above the ground at the end of each vertical action, in units of `GRID`."""
 _GROWTH: Final = {"nearer": 1, "away": -1}
-"""Size change per frame, as an exponent of 1.05."""
+"""Size change per frame for each action: the size is multiplied by 1.05 to this power."""
 
 
 def _compute_rigid_pose(action: str, steps: int) -> Pose:
@@ -349,7 +350,7 @@ def _compute_rigid_pose(action: str, steps: int) -> Pose:
 
 
 def get_animation(figure: Character, action: str) -> ActionAnimation:
-    """Return an action's sprites, or the best substitute if the action has none."""
+    """Return an action's animation, or the closest substitute if it has no dedicated sprites."""
     if action in figure.moves:
         return figure.moves[action]
     default_move = next(iter(figure.moves.values()))

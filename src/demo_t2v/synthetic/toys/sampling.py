@@ -26,12 +26,12 @@ from demo_t2v.synthetic.toys.renderer import (
 )
 
 _P_ACT_COUNTS: Final = (0.7, 0.27, 0.03)
-"""Probabilities that a clip has one, two or three acts."""
+"""Probabilities that a clip has one, two or three actions."""
 _P_QUARTERS: Final = (0.15, 0.7, 0.15)
-"""Probabilities that a later action starts after one, two or three quarters of the clip."""
+"""Probabilities that the next action starts 1/4, 1/2 or 3/4 of the way through the clip."""
 FIRST_ONLY_ACTIONS: Final = ("fall", "land")
 LAST_ONLY_ACTIONS: Final = ("rise", "nearer", "away")
-"""Actions that can only be the first or the last act of a clip, respectively."""
+"""Actions that can only come first in a clip, and actions that can only come last."""
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,7 @@ class ToyClip:
     night: bool
     truth: Track
     distractor: tuple[Track, str] | None = None
-    """Track and scene of another clip of this character, for `p_distractor`."""
+    """Track and scene of a second clip of the same character, used by the `p_distractor` option."""
 
     def render_background(self, resolution: int) -> NDArray[np.float32]:
         """Render the scene without the character: (H, W, 3) in [0, 255]."""
@@ -59,7 +59,7 @@ def is_held_out_pair(figure: str, action: str) -> bool:
     """Return True if a (character, action) pair is held out from training (about one in nine).
 
     Only actions that look the same for every character are held out. Actions with dedicated sprites
-    are always trained, as are rising and landing, which users often request.
+    are always included in training, as are rising and landing, which users often request.
     """
     if (
         action not in RIGID_ACTIONS
@@ -95,8 +95,9 @@ def sample_toy_clip(
     names = weight_characters(figures, people_weight=5)
     character = names[rng.integers(len(names))]
     acts = sample_action_segments(character, length, rng, _P_ACT_COUNTS, _P_QUARTERS)
-    # One draw selects which prompts name the action: none (below 0.04), only the motion prompts
-    # (below 0.25), the caption and separate motion prompts (below 0.5), or one shared caption.
+    # A single random number selects which prompts name the action: none (below 0.04), only the
+    # motion prompts (below 0.25), both the caption and separate motion prompts (below 0.5), or
+    # otherwise a caption that also serves as the motion prompt.
     prompt_mode = 1.0 if alone else rng.random()
     if prompt_mode < 0.04:
         acts = (ActionSegment(next(iter(CHARACTERS[character].moves))),)
@@ -144,7 +145,7 @@ def sample_action_segments(
     """Sample one to three consecutive actions.
 
     `p_counts` are the probabilities of one, two and three actions. `p_quarters` are the
-    probabilities that a later action starts after one, two or three quarters of the clip.
+    probabilities that the next action starts 1/4, 1/2 or 3/4 of the way through the clip.
     """
     count = 1 + int(rng.choice(len(p_counts), p=p_counts)) if frames >= 8 else 1
     quarters = sorted(rng.choice([1, 2, 3], count - 1, replace=False, p=p_quarters))
@@ -157,7 +158,7 @@ def swap_subject(
 ) -> tuple[str, ActionSegment]:
     """Return the character and action for a motion prompt, sometimes swapping the character.
 
-    This teaches the model that a motion prompt determines the action but not the character.
+    Swapping teaches the model that a motion prompt determines the action but not the character.
     """
     other = names[rng.integers(len(names))]
     if rng.random() < 0.3:
@@ -171,9 +172,9 @@ def swap_subject(
 def _sample_action(name: str, start: int, is_last: bool, rng: np.random.Generator) -> ActionSegment:
     """Sample an action that is not held out, with a bias toward the default action.
 
-    Only the first action may start in the sky, and only the last may end in the sky or at a
-    different size. Without this restriction, the model would have to learn every action at many
-    heights and sizes.
+    Only the first action may start in the sky, and only the last action may leave the character in
+    the sky or at a different size. Without this restriction, the model would have to learn every
+    action at many heights and sizes.
     """
     character = CHARACTERS[name]
     excluded = (FIRST_ONLY_ACTIONS if start else ()) + (() if is_last else LAST_ONLY_ACTIONS)
@@ -182,7 +183,7 @@ def _sample_action(name: str, start: int, is_last: bool, rng: np.random.Generato
         for action in character.actions
         if not is_held_out_pair(name, action) and action not in excluded
     ]
-    # Oversample actions that change the size or width, and those with unique sprites.
+    # Oversample actions that change the character's size or width or have their own sprites.
     allowed += [action for action in ("nearer", "away", "turn") if action in allowed]
     allowed += 2 * [action for action in allowed if _has_unique_sprites(character, action)]
     default_action = next(iter(character.moves))
@@ -195,7 +196,7 @@ def _sample_action(name: str, start: int, is_last: bool, rng: np.random.Generato
 
 
 def _has_unique_sprites(figure: Character, action: str) -> bool:
-    """Return True if the action is not the default and has its own animation loop."""
+    """Return True if the action has its own animation loop and is not the default action."""
     loops = [move.loop for move in figure.moves.values()]
     loop = figure.moves[action].loop if action in figure.moves else loops[0]
     return loop != loops[0] and loops.count(loop) == 1 and figure.loops[loop] > 1
@@ -208,7 +209,11 @@ def is_traveling_action(name: str, action: str) -> bool:
 
 
 def sample_direction(name: str, action: str, rng: np.random.Generator) -> Direction:
-    """Sample a direction for 50% of the traveling actions and 30% of the jumps in place."""
+    """Sample a direction, or "" for no direction.
+
+    Traveling actions get a direction 50% of the time, and jumps that would otherwise stay in place
+    get one 30% of the time.
+    """
     is_traveling = is_traveling_action(name, action)
     if (is_traveling or action == "jump") and rng.random() < (0.5 if is_traveling else 0.3):
         return "left" if rng.integers(2) else "right"

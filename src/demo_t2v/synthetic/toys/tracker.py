@@ -34,9 +34,9 @@ from demo_t2v.synthetic.toys.renderer import (
 )
 
 COARSE: Final = 16
-"""Resolution of the first search, which tries every character."""
+"""Resolution of the coarse search, which tests every character."""
 SEARCH_RADIUS: Final = {COARSE: 1, CLASSIFIER_RESOLUTION: 2}
-"""Search radius in pixels around the estimated center, by resolution."""
+"""Search radius in pixels around the estimated center, keyed by search resolution."""
 SIZES: Final[Mapping[int, Sequence[float]]] = {
     COARSE: (0.4, 0.5, 0.6),
     CLASSIFIER_RESOLUTION: tuple(0.28 * 1.15**step for step in range(8)),  # 0.28 ... 0.74
@@ -61,7 +61,7 @@ class CharacterMatch:
     share: NDArray[np.float64]
     """(F,) fraction of each frame's foreground that the character explains, at most 1."""
     lost: NDArray[np.float64]
-    """(F, L) drop in `share` if the match is restricted to each of the L animation loops."""
+    """Drop in `share` (F, L) when only the sprites of one of the L animation loops are matched."""
 
 
 def identify_scene(frames: NDArray[np.uint8]) -> tuple[Scene, str, bool]:
@@ -135,7 +135,7 @@ def _score_poses(windows: Floats, name: str) -> Floats:
 
 @cache
 def _list_poses(name: str, resolution: int) -> Sequence[Pose]:
-    """List a character's poses. The coarse search uses only every second sprite of a loop."""
+    """List a character's poses. The coarse search skips every other sprite of an animation loop."""
     character, step = CHARACTERS[name], 1 + (resolution == COARSE)
     turning_loop = get_animation(character, "turn").loop
     poses = []
@@ -155,7 +155,7 @@ def _list_poses(name: str, resolution: int) -> Sequence[Pose]:
 
 @cache  # about 350 MB for all characters
 def _compute_pose_features(name: str, resolution: int) -> tuple[tuple[slice, slice], Floats]:
-    """Return the bounding box of all centered poses, and their features (P, h * w * 9) inside it.
+    """Return the bounding box of all centered poses, and the features (P, h * w * 9) in that box.
 
     Features are zero outside the box, so cropping halves the cost without changing the scores.
     """
