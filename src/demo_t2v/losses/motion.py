@@ -16,7 +16,8 @@ from torch.nn import functional as F
 from demo_t2v.losses.optical_flow import FlowEstimator, resize, resize_flow, video_flow
 
 MIN_FLOW_NORM: Final = 1e-2
-"""Lower bound on a clip's flow norm, in pixels. Weaker flow has a similarity closer to zero."""
+"""Lower bound, in pixels, on the norm of a clip's flow in the cosine similarity. If the flow is
+weaker than this bound, the similarity shrinks toward zero."""
 MIN_SPAN: Final = 1e-4
 """Added to the value range of the attention maps so that nearly flat maps are not amplified."""
 
@@ -46,9 +47,10 @@ def text_motion(
     """Compute the text-motion loss (eq. 3 to 5).
 
     The loss is the negative cosine similarity between the optical flow of the [eot] attention maps
-    and the flow of the real clip. Maps of equal resolution are averaged and then normalized to
-    [-1, 1] per clip. The similarity is computed jointly over space and time, and averaged over
-    resolutions and samples. A static clip or map has a similarity of 0.
+    and the flow of the real clip. Attention maps of the same resolution are averaged and then
+    normalized to [-1, 1] per clip. The similarity is computed jointly over space and time, and
+    averaged over resolutions and samples. The similarity is 0 if the clip or the attention map
+    contains no motion.
 
     Args:
         maps: One attention map (B, h, w, F) per motion transformer.
@@ -127,7 +129,7 @@ def video_motion(predicted: Tensor, real: Tensor, space: Literal["x0", "eps"] = 
 def _flow_cosine_similarity(
     attention: Tensor, estimator: FlowEstimator, real_flow: Tensor, size: int
 ) -> Tensor:
-    """Compute the mean cosine similarity of attention flow and real flow (eq. 4 and 5)."""
+    """Compute the mean cosine similarity between attention flow and real flow (eq. 4 and 5)."""
     samples, height, width, frames = attention.shape
     if real_flow.shape[:2] != (samples, frames - 1):
         raise ValueError(

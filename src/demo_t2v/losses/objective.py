@@ -1,8 +1,8 @@
 """The DEMO training objective (arXiv 2410.24219, eq. 10).
 
-`demo_t2v.losses.motion` implements the individual terms, and this module prepares their inputs and
-sums them. Terms with a weight of 0 are skipped. The video-motion and text-motion terms are 0 for
-single frames.
+`demo_t2v.losses.motion` implements the individual terms, and this module prepares the inputs of
+each term and computes the weighted sum. Terms with a weight of 0 are skipped. The video-motion and
+text-motion terms are 0 for single-frame clips.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class DenoiserBatch:
     motion_ids: Tensor
     """Token IDs for the motion encoder, of shape (B, L), or (B, F, L) per frame."""
     has_motion_prompt: Tensor
-    """Boolean mask (B,) that is False if the motion prompt was dropped."""
+    """Boolean mask (B,) that is False for samples whose motion prompt was dropped."""
     content: Tensor | None = None
     """Content embeddings (B, L, D), if they are cached."""
     flow: Tensor | None = None
@@ -41,15 +41,17 @@ class DenoiserBatch:
     image: Tensor | None = None
     """CLIP image embeddings (B, D) of each clip's middle frame."""
     frames: Tensor | None = None
-    """uint8 clips (B, F, H, W, 3) to encode on the fly. `latents` is empty before encoding."""
+    """uint8 clips (B, F, H, W, 3) to encode on the fly. Until then, `latents` is empty."""
     places: Tensor | None = None
-    """Index of each frame within its clip, of shape (B, F). None for complete clips."""
+    """Index of each frame within its original clip, of shape (B, F). None if the batch contains all
+    frames of each clip."""
     motion_strength: Tensor | None = None
     """Per-sample motion strength (B,): 0 skips the motion transformers and 1 applies them. None if
-    they are never skipped.
+    no sample ever skips the motion transformers.
     """
     posterior_noise: Tensor | None = None
-    """Noise (B, C, F, h, w) for sampling the latents of `frames`, or None to use the mean."""
+    """Noise (B, C, F, h, w) for sampling from the VAE posterior when `frames` is encoded. If None,
+    the posterior mean is used."""
 
 
 @dataclass(frozen=True)
@@ -79,9 +81,9 @@ class Objective:
         flow_estimator: FlowEstimator = lucas_kanade,
         flow_resolution: int = 32,
     ) -> None:
-        """Set up the objective for the training `scheduler`.
+        """Initialize the objective. `scheduler` is the noise scheduler used for training.
 
-        `flow_estimator` computes the optical flow of the attention maps, after they have been
+        `flow_estimator` computes the optical flow of the attention maps, after the maps have been
         upsampled to `flow_resolution`.
         """
         self.video_motion_weight = video_motion_weight

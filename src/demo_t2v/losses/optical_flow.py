@@ -35,10 +35,11 @@ DAMPING: Final = 1e-4
 _FIRST_CONV_KEY: Final = "feature_encoder.convnormrelu.0.weight"
 _RAFT_LARGE_CHANNELS: Final = 64  # channels of that layer in raft_large (32 in raft_small)
 _RAFT_CHUNK_PIXELS: Final = 16 * 256 * 256
-"""Maximum number of pixels per RAFT call, summed over the first frames of all pairs. RAFT calls
-`grid_sample` with one batch element per 8x8 pixels, and cuDNN supports at most 65,535."""
+"""Maximum number of pixels per RAFT call, counting one frame of each pair. RAFT calls `grid_sample`
+with one batch element per 8x8 block of pixels, and cuDNN supports at most 65,535 batch elements."""
 _RAFT_CHUNK_PIXELS_WITH_GRAD: Final = 32 * 128 * 128
-"""The same limit if gradients are needed. The activations of a chunk take 1 GiB in float32."""
+"""Maximum number of pixels per RAFT call when gradients are needed. At this size, the activations
+of one call use 1 GiB in float32."""
 
 
 class FlowEstimator(Protocol):
@@ -88,10 +89,10 @@ def resize_flow(flow: Tensor, size: tuple[int, int]) -> Tensor:
 def lucas_kanade(first: Tensor, second: Tensor) -> Tensor:
     """Estimate optical flow with iterative coarse-to-fine Lucas-Kanade (IJCAI 1981).
 
-    Each iteration solves a 2x2 linear system per pixel in closed form. A few iterations per level
-    are enough, compared with about a hundred for Horn-Schunck, which keeps the autograd graph
-    short. Updates are damped, and the final flow is shrunk toward zero in textureless regions. The
-    flow and its gradients are finite for any input, and zero for uniform frames.
+    Each iteration solves a 2x2 linear system per pixel in closed form. Each pyramid level needs
+    only a few iterations (Horn-Schunck needs about a hundred), so the autograd graph stays small.
+    Updates are damped, and the final flow is shrunk toward zero in textureless regions. The flow
+    and its gradients are finite for any input, and both are zero for frames of a single color.
     """
     sizes = [(first.shape[2], first.shape[3])]
     while min(sizes[0]) >= 2 * MIN_PYRAMID_SIZE:
@@ -113,8 +114,8 @@ def _build_normal_equations(first: Tensor, second: Tensor, flow: Tensor) -> tupl
     """Build the window-averaged normal equations for the residual of `flow`.
 
     Returns the structure tensor entries xx, xy and yy (N, 3, H, W) and the right-hand side
-    (N, 2, H, W). Image gradients are averaged over both frames, which is accurate to second order
-    in the displacement.
+    (N, 2, H, W). The image gradients of the two frames are averaged, which makes the linearization
+    accurate to second order in the displacement.
     """
     warped = warp(second, flow)
     x, y = _image_gradients((first + warped) / 2)
@@ -156,8 +157,8 @@ def warp(frames: Tensor, flow: Tensor) -> Tensor:
 class Raft(nn.Module):
     """A frozen RAFT model (arXiv 2003.12039) that is differentiable with respect to the frames.
 
-    Frame pairs are processed in chunks with activation checkpointing, so RAFT's activations take
-    the same memory at any batch size.
+    Frame pairs are processed in chunks with activation checkpointing, so the memory used by RAFT's
+    activations does not grow with the batch size.
 
     Args:
         weights: Path to a torchvision RAFT state dict. If neither `weights` nor `network` is given,
@@ -214,15 +215,16 @@ class Raft(nn.Module):
         frames = (resize(f, size).expand(-1, 3, -1, -1) for f in (first, second))
         try:
             flow = self.network(*frames)[-1]
-        finally:  # checkpointing ends a recomputation with an exception
-            # torchvision keeps the last correlation pyramid, and with it the encoder's activations.
+        finally:  # activation checkpointing raises an exception to end a recomputation early
+            # torchvision holds on to the last correlation pyramid, which keeps the encoder's
+            # activations in memory. Clear the pyramid to free them.
             correlation = getattr(self.network, "corr_block", None)
             getattr(correlation, "corr_pyramid", []).clear()
         return resize_flow(flow, (first.shape[2], first.shape[3]))
 
 
 def _import_raft_models() -> Any:
-    """Import torchvision's optical flow models, raising UserError with the fix on failure."""
+    """Import torchvision's optical flow models, or raise UserError with installation advice."""
     try:
         return importlib.import_module("torchvision.models.optical_flow")
     except (ImportError, RuntimeError):  # a mismatched build raises RuntimeError

@@ -15,9 +15,11 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.core.weight_files import check_weight_file
 
 URL: Final = "https://download.pytorch.org/models/raft_small_C_T_V2-01064c6d.pth"
-"""torchvision's default `raft_small` weights. The file name ends with a SHA-256 prefix."""
+"""URL of torchvision's default `raft_small` weights. The file name ends with the first digits of
+the file's SHA-256 checksum."""
 _TIMEOUT: Final = 15.0
-"""Socket timeout in seconds. Without one, a firewall that drops packets blocks for minutes."""
+"""Socket timeout in seconds. Without a timeout, the download would hang for minutes behind a
+firewall that drops packets."""
 
 
 def get_default_weights_path() -> Path:

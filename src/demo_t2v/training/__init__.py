@@ -1,4 +1,4 @@
-"""Training, from a config file to a saved model.
+"""The training code, which turns a config file into a trained model.
 
 - `config`: the schema of each task. `lora_config` builds a LoRA config from a folder of clips.
 - `preflight`: validation before a run, using `requirements` (packages) and `networks` (values).

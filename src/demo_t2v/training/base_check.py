@@ -1,4 +1,4 @@
-"""Detect clips that a base model cannot learn, given its VAE and vocabulary."""
+"""Check whether a base model's VAE or vocabulary prevents it from learning the user's clips."""
 
 from __future__ import annotations
 
@@ -15,20 +15,22 @@ from demo_t2v.training.reconstruction import MIN_PSNR, measure_psnr, sample_stil
 from demo_t2v.training.tasks.pretrained import load_vae
 
 NUM_FRAMES: Final = 8
-"""Number of frames that are reconstructed."""
+"""Number of frames used to measure the VAE's reconstruction quality."""
 NUM_CAPTIONS: Final = 32
 MIN_TRAINED_PSNR: Final = 27.0
-"""A small trained VAE reaches about 31 dB on its own dataset and 18 to 26 dB on other footage. A
-linear VAE is not specialized, so the lower `MIN_PSNR` applies to it."""
+"""Minimum acceptable PSNR for a trained VAE. A small trained VAE reaches about 31 dB on its own
+dataset and 18 to 26 dB on other footage. A linear VAE is not specialized to one dataset, so it is
+checked against the lower threshold `MIN_PSNR`."""
 MAX_UNKNOWN_FRACTION: Final = 0.25
-"""Captions with a larger fraction of unknown words cannot be told apart reliably."""
+"""Maximum fraction of caption words that may be outside the model's vocabulary. Above this
+fraction, the model cannot reliably tell the captions apart."""
 
 
 def diagnose_base_model(config: DenoiserTrainConfig, clips: Path) -> str | None:
     """Return a warning if the base model is unable to learn the clips, otherwise None.
 
-    Only models with a limited vocabulary are checked, because general-purpose models have a
-    general-purpose VAE as well.
+    Only models with a limited vocabulary are checked, because a model with an open vocabulary also
+    has a general-purpose VAE.
     """
     dataset = config.datasets[0]
     vocabulary = Vocabulary.read(config.base) if config.base else None

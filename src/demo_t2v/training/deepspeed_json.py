@@ -10,7 +10,10 @@ from demo_t2v.training.config import TrainConfig
 
 
 def read_settings(file: Path) -> dict[str, Any]:
-    """Read the settings, with a default ZeRO stage of 0. Raises ConfigError if malformed."""
+    """Read the settings from a DeepSpeed JSON file. The ZeRO stage defaults to 0.
+
+    Raises ConfigError if the file is malformed.
+    """
     settings = read_json(file)
     if not isinstance(settings, dict):
         raise ConfigError(f"{file} must contain a JSON object.")
@@ -25,7 +28,10 @@ def read_settings(file: Path) -> dict[str, Any]:
 
 
 def drop_auto_values(settings: dict[str, Any]) -> dict[str, Any]:
-    """Drop "auto" values in favor of DeepSpeed's defaults. An "auto" device becomes "none"."""
+    """Remove all "auto" values so that DeepSpeed's defaults apply.
+
+    The exception is `"device": "auto"`, which is changed to `"device": "none"`.
+    """
     resolved: dict[str, Any] = {}
     for key, value in settings.items():
         if isinstance(value, dict):
@@ -46,7 +52,8 @@ def get_offload_device(settings: dict[str, Any]) -> str:
 def uses_cpu_adam(config: TrainConfig) -> bool:
     """Return True if the run uses DeepSpeed's CPU Adam, which must be compiled.
 
-    This is the case when Adam is offloaded, unless the JSON asks for PyTorch's implementation.
+    CPU Adam is used when the Adam optimizer is offloaded, unless the DeepSpeed JSON selects
+    PyTorch's implementation.
     """
     if config.deepspeed_config is None:
         return False

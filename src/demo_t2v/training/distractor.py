@@ -1,6 +1,7 @@
-"""Noise offsets that make training inputs resemble the inputs that the model sees when sampling.
+"""Noise offsets that make training inputs look more like the model's inputs at inference time.
 
-Both use a distractor, which is another clip that fits the same content prompt.
+Both offsets are computed from a distractor: a second clip that matches the same content prompt as
+the training clip.
 """
 
 from __future__ import annotations
@@ -20,13 +21,15 @@ def distractor_noise(
 ) -> Tensor:
     """Return the noise offset (C, F, h, w) that blends `distractor` into the noisy `latents`.
 
-    If a prompt allows several videos, the first denoising steps predict a blend of them. Ordinary
-    training never shows such a blend, so a small model fails to resolve it: two scenes overlap, or
-    the character appears twice. Here the input is a blend and `latents` remains the target.
+    If several videos match a prompt, the first denoising steps predict a blend of those videos.
+    Standard training never uses such a blend as input, so a small model does not learn to resolve
+    it into a single video: two scenes overlap, or the character appears twice. With this offset,
+    the input is a blend of two clips while the target is still `latents`.
 
     With x_t = a x_0 + s eps, adding (a / s) w (x' - x_0) to eps replaces x_0 in the input with
-    (1 - w) x_0 + w x'. The weight w varies over the frames and is below 0.5 on average. The factor
-    a / s is capped at 1 so that the target stays bounded at low noise levels.
+    (1 - w) x_0 + w x'. Here x' is the distractor. The weight w varies from frame to frame and is
+    below 0.5 on average. The factor a / s is capped at 1 so that the target stays bounded at low
+    noise levels.
     """
     knots = torch.rand(1, 1, KNOTS, generator=generator)
     profile = F.interpolate(knots, latents.shape[1], mode="linear").flatten()
@@ -39,13 +42,14 @@ def distractor_noise(
 def signal_canceling_noise(
     latents: Tensor, distractor: Tensor, alpha_bar: Tensor, has_motion_prompt: bool
 ) -> Tensor:
-    """Return a noise offset (C, F, h, w) that cancels the prompt-determined part of the signal.
+    """Return a noise offset (C, F, h, w) that cancels the signal determined by the prompts.
 
-    Sampling starts from pure noise, but a noisy training input reveals the clip even at the last
-    timestep (arXiv 2305.08891), so the model learns to trust its input more than its prompts. The
-    content prompt determines the channels that `latents` shares with `distractor`, and the motion
-    prompt determines those that change over time. The other channels keep their signal, so the
-    model still learns to infer unspecified details from the initial noise.
+    Sampling starts from pure noise, but a noisy training input still contains traces of the clip
+    even at the last timestep (arXiv 2305.08891), so the model learns to trust its input more than
+    its prompts. This offset removes the signal from the channels that the prompts determine:
+    channels that are identical in `latents` and `distractor` (content prompt) and channels that
+    change over time (motion prompt). The remaining channels keep their signal, so the model still
+    learns to infer from the initial noise any details that the prompts leave open.
     """
     determined = (latents == distractor).flatten(1).all(1)
     if has_motion_prompt:

@@ -1,6 +1,7 @@
 """The Lion optimizer (arXiv 2302.06675).
 
-DeepSpeed's implementations need a compiler, and PyTorch has none.
+Lion is implemented here because PyTorch does not include it and DeepSpeed's implementations require
+a compiler.
 """
 
 from __future__ import annotations

@@ -29,9 +29,10 @@ _log = logging.getLogger(__name__)
 class RunLogger:
     """Context manager that logs the metrics and preview videos of one run.
 
-    Only rank 0 calls its methods. Entering raises ConfigError if a logging package is missing.
-    Later errors become warnings, so a logging failure never stops training. Exiting after the last
-    step generates previews of the final model.
+    Only rank 0 calls the logger's methods. Entering the context raises ConfigError if a logging
+    package is missing. Any later error is reported as a warning, so a logging failure never stops
+    training. If the context exits after the last step, the logger generates previews of the final
+    model.
     """
 
     def __init__(self, task: Task, config: AnyTrainConfig) -> None:

@@ -34,7 +34,8 @@ GPU_SETTINGS: Final[dict[int, dict[str, Any]]] = {
     24: {"batch_size": 4},
     80: {"batch_size": 16},
 }
-"""Settings for the official model by VRAM in GB, estimated with `scripts/gpu/memory.py`."""
+"""Training settings for the official model, keyed by VRAM in GB. Memory use was estimated with
+`scripts/gpu/memory.py`."""
 _LAYOUT_OVERRIDE: Final = re.compile(r"train_dataset\.((?:captions|path_column|caption_column)=.*)")
 
 
@@ -55,7 +56,7 @@ def write_lora_config(
         The path of the config file.
 
     Raises:
-        ConfigError: If the existing file belongs to different clips or a different model.
+        ConfigError: If the existing file was written for different clips or a different model.
         UserError: If the clips cannot be used for training.
     """
     name = choose_run_name(clips, name)
@@ -94,7 +95,10 @@ def write_lora_config(
 
 
 def choose_run_name(clips: Path, name: str | None) -> str:
-    """Return `name`, or a name derived from the folder. Raises ConfigError if it is invalid."""
+    """Return `name`, or derive a run name from the `clips` folder if `name` is None.
+
+    Raises ConfigError if the name is invalid.
+    """
     name = _derive_name(clips) if name is None else name
     if not re.fullmatch(r"[A-Za-z0-9][\w-]*", name, re.ASCII):
         raise ConfigError(
@@ -127,7 +131,8 @@ def _derive_name(clips: Path) -> str:
 def _matches_clips(config: AnyTrainConfig, clips: Path) -> bool:
     """Return True if `clips` is the run's clip folder or appears to be a moved copy of it.
 
-    Only paths and sizes are compared here. The feature cache compares file contents later.
+    This function compares only file paths and sizes. The feature cache compares file contents
+    later.
     """
     folder = getattr(getattr(config, "train_dataset", None), "folder", None)
     if folder is None or not clips.is_dir():
@@ -165,7 +170,7 @@ def _build_defaults(clips: Path, name: str, model: str, overrides: Sequence[str]
     count = len(split_videos(videos))
     # Every process needs at least one clip per step, even if that repeats a clip.
     batch_size = -(-min(device["batch_size"], count) // world_size()) * world_size()
-    # The values for other models are common LoRA settings and have not been tested.
+    # For models that are not built in, use common LoRA settings, which have not been tested.
     epochs, lr = (20, 3e-3) if _is_built_in(model) else (100, 1e-4)
     samples = max(epochs * len(videos), MIN_EPOCHS * count)
     steps = max(MIN_STEPS, samples // batch_size)

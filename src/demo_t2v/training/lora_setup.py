@@ -30,7 +30,7 @@ def _load_pretrained(source: Path, networks: Mapping[str, Any], lora: Lora) -> N
     """Copy the weights of an existing LoRA into the newly added LoRA layers.
 
     `networks` maps pipeline component names to the UNet and the motion encoder. Raises UserError if
-    the file is not a LoRA, and ConfigError if its layers, rank or alpha differ.
+    the file is not a LoRA, and ConfigError if the file's layers, rank or alpha do not match `lora`.
     """
     from peft.utils import get_peft_model_state_dict, set_peft_model_state_dict
 

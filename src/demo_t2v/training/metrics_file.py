@@ -13,7 +13,7 @@ _log = logging.getLogger(__name__)
 
 
 def append_record(file: Path, record: dict[str, float]) -> None:
-    """Append a record. A full disk only causes a warning."""
+    """Append a record. If the write fails, for example on a full disk, only log a warning."""
     try:
         append_line(file, json.dumps(record).encode())
     except OSError as error:

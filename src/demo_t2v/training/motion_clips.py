@@ -20,10 +20,10 @@ from demo_t2v.data.pairing import AmbiguityError, pair_videos
 def resolve_motion_clips(
     paths: Sequence[Path], content: str | None
 ) -> tuple[list[Path], str | None]:
-    """Replace each dataset folder with its clips, and return the clips with the content prompt.
+    """Expand each dataset folder into its clips, and return all clips and the content prompt.
 
     If `content` is None and the `content` column has the same value for all clips, that value is
-    used.
+    used as the content prompt.
     """
     clips: list[Path] = []
     contents: set[str] = set()
@@ -42,7 +42,10 @@ def resolve_motion_clips(
 
 
 def _list_dataset_clips(folder: Path) -> list[Path]:
-    """List the clips in a dataset folder. The list is empty for a folder of frames."""
+    """List the clips in a dataset folder.
+
+    The list is empty if the folder contains the frames of a single clip.
+    """
     files = list_files(folder)
     media_types = {file: get_media_type(file) for file in find_clips(files)}
     if sum(file.parent == folder and kind == "picture" for file, kind in media_types.items()) > 1:

@@ -86,15 +86,18 @@ class MotionTokenTask(SimpleTask):
         self.objective = Objective(self.noise_scheduler)
 
     def batch(self, numbers: range) -> DenoiserBatch:
-        """Build the batch for the given sample indices, with timesteps stratified within a step."""
+        """Build the batch for the given sample indices.
+
+        Timesteps are drawn by stratified sampling across the samples of each training step.
+        """
         size, count = self.config.batch_size, self.noise_scheduler.config.num_train_timesteps
         noises, draws = [], []
         for number in numbers:
             rng = torch.Generator().manual_seed(derive_sample_seed(self.config.seed, number))
             noises.append(torch.randn(self.clips.shape[1:], generator=rng))
             draws.append((number % size + torch.rand((), generator=rng)) / size)
-        # Rotate the clips so that each sees all noise levels, even if their count divides the batch
-        # size.
+        # Rotate the clip order every step, so that each clip is trained at all noise levels even if
+        # the batch size is a multiple of the number of clips.
         rows = torch.tensor([(number + number // size) % len(self.clips) for number in numbers])
         ids = self.motion_ids.expand(len(rows), -1)
         return DenoiserBatch(
@@ -208,7 +211,8 @@ def _compute_run_name(
     config: MotionTokenTrainConfig, model: ModelInfo, clips: Sequence[NDArray[np.uint8]]
 ) -> str:
     """Name a run by hashing the settings, the model and the clips."""
-    # Omit an empty `optimizer_args`, so that runs from before that key existed keep their names.
+    # Omit an empty `optimizer_args`, so that runs started before that key was added keep their
+    # names.
     unused = set() if config.optimizer_args else {"optimizer_args"}
     settings = config.model_dump_json(exclude={"log_dir", *unused})
     combined = hashlib.sha256(f"{model.fingerprint} {settings}".encode())

@@ -1,10 +1,11 @@
 """The Muon optimizer for weight matrices, with AdamW for all other parameters.
 
-Muon replaces the momentum with the nearest semi-orthogonal matrix, so that rare directions of a
-layer are learned as quickly as common ones (Jordan et al. 2024, kellerjordan.github.io/posts/muon).
-Updates are scaled to match the RMS of AdamW updates, so AdamW learning rates carry over (arXiv
-2502.16982, eq. 4). PyTorch's own Muon is not used because it does not support convolutions and
-always computes in bfloat16, which is slow on CPUs without bfloat16 instructions.
+Muon replaces each weight's momentum matrix with the nearest semi-orthogonal matrix, so that
+directions with small gradients are learned as quickly as the dominant directions (Jordan et al.
+2024, kellerjordan.github.io/posts/muon). Updates are scaled to match the RMS of AdamW updates, so
+AdamW learning rates carry over (arXiv 2502.16982, eq. 4). PyTorch's own Muon is not used because it
+does not support convolutions and always computes in bfloat16, which is slow on CPUs without
+bfloat16 instructions.
 """
 
 from __future__ import annotations
@@ -17,8 +18,8 @@ from torch import Tensor
 
 ITERATIONS: Final = 5
 _QUINTIC: Final = (3.4445, -4.7750, 2.0315)
-"""Coefficients of a x + b x^3 + c x^5, which maps singular values in (0, 1] to about 1 in five
-iterations."""
+"""Coefficients of the polynomial a x + b x^3 + c x^5, which maps singular values in (0, 1] to about
+1 in five iterations."""
 _RMS: Final = 0.2
 """Typical RMS of an AdamW update, relative to the learning rate."""
 
@@ -128,8 +129,9 @@ def _compute_higher_order_terms(squares: Tensor) -> Tensor:
 def _compute_combined_multiplier(squares: Tensor) -> Tensor:
     """Combine all Newton-Schulz iterations into a single multiplier (K, N, N), given X X^T.
 
-    The polynomials commute, so only small matrices are multiplied, which cuts the work for
-    convolutions to a third. This shortcut is not accurate enough in bfloat16.
+    The per-iteration multipliers are polynomials in X X^T and therefore commute, so they can be
+    combined using only small (N, N) matrices. For convolution weights, this reduces the computation
+    to a third. This shortcut is not accurate enough in bfloat16.
     """
     step = factor = _compute_step_multiplier(squares)
     for _ in range(ITERATIONS - 1):

@@ -38,8 +38,8 @@ Network = TypeVar("Network")
 def check_config(config: AnyTrainConfig) -> None:
     """Raise UserError if a model folder is incomplete or the options are incompatible.
 
-    Folders are checked here because diffusers and transformers would search the Hub for a missing
-    folder.
+    Model folders are checked up front because diffusers and transformers would treat the path of a
+    missing folder as a repository ID and search the Hub for it.
     """
     match config:
         case VaeDistillationTrainConfig():

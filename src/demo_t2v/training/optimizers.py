@@ -35,10 +35,11 @@ SHARED_ARGUMENTS: Final = ("lr", "betas", "eps", "weight_decay")
 def compute_lr_multiplier(config: TrainConfig, step: int) -> float:
     """Return the learning rate multiplier for `step`.
 
-    All schedules warm up over `warmup_steps`. After that, `cosine` decays to zero, and `constant`
-    decays to zero over the last `decay_steps`. `one_cycle` follows PyTorch's OneCycleLR, rising
-    from 1/25 and falling to 1/250,000 along cosine curves. If `lr_floor` is set, `one_cycle`
-    instead rises linearly from the floor to the peak and falls back to the floor.
+    All schedules warm up over `warmup_steps`. After the warmup, `cosine` decays to zero, while
+    `constant` stays at 1 and then decays to zero over the last `decay_steps`. `one_cycle` follows
+    PyTorch's OneCycleLR, whose multiplier rises from 1/25 to 1 and then falls to 1/250,000 along
+    cosine curves. If `lr_floor` is set, `one_cycle` instead rises linearly from the floor to the
+    peak and falls back to the floor.
     """
     warm, floor = config.warmup_steps, config.lr_floor
     if config.lr_schedule == "one_cycle" and floor is not None:

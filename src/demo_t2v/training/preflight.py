@@ -32,8 +32,8 @@ def prepare_config(
 ) -> AnyTrainConfig:
     """Check that a run can start, and return its config with the models resolved to folders.
 
-    The result also includes the settings from the DeepSpeed JSON. Checks that need no model come
-    first, because resolving a model may download or convert it.
+    The result also includes the settings from the DeepSpeed JSON. Checks that do not need a model
+    are done first, because resolving a model may involve a slow download or conversion.
 
     Args:
         requested: The config as the user wrote it.
@@ -66,7 +66,7 @@ def prepare_config(
 
 
 def _check_base_outside_log_dir(config: TrainConfig) -> None:
-    """Raise ConfigError if the run would replace the checkpoint that it starts from."""
+    """Raise ConfigError if the run would overwrite the checkpoint that it uses as `base`."""
     base: Path | None = getattr(config, "base", None)
     if base is None or not is_training_output(base):
         return

@@ -67,8 +67,9 @@ def check_sources(
 ) -> None:
     """Raise ConfigError if a checkpoint was trained from different pretrained weights.
 
-    A model may be moved or renamed. `lora.pretrained` may be removed, because the checkpoint
-    replaces all of its weights.
+    Only the weights are compared, so moving or renaming a model is allowed. Removing
+    `lora.pretrained` from the config is also allowed, because the checkpoint overwrites all weights
+    of the initial LoRA.
     """
     for key in {**recorded, **current}:
         old, new = recorded.get(key), current.get(key)

@@ -15,11 +15,12 @@ from demo_t2v.data.clips.source import CaptionedClip, ClipSource
 from demo_t2v.models.autoencoder import decode_clips, encode_clips
 
 MIN_PSNR: Final = 22.0
-"""Reconstructions below this PSNR in dB no longer resemble the frames."""
+"""Minimum acceptable PSNR in dB. Below this value, reconstructions no longer resemble the original
+frames."""
 
 
 def sample_stills(source: ClipSource, count: int, seed: int = 0) -> list[CaptionedClip]:
-    """Sample `count` clips that are evenly spread over a source of single frames."""
+    """Sample `count` evenly spaced clips from a source of single-frame clips."""
     return [source.clip(n * len(source) // count, seed * count + n) for n in range(count)]
 
 

@@ -1,4 +1,4 @@
-"""Check that the packages, the GPU, the compiler and the RAFT weights of a run are usable."""
+"""Check that a run has the packages, GPU, compiler and RAFT weights that it needs."""
 
 from __future__ import annotations
 

@@ -18,7 +18,8 @@ from demo_t2v.core.launch import rank
 def lock_run(log_dir: Path) -> Iterator[None]:
     """Lock `log_dir`, raising ConfigError if another run holds the lock.
 
-    The lock is held by rank 0, is reentrant, and is released no matter how the process exits.
+    Only rank 0 holds the lock. The lock is reentrant and is released no matter how the process
+    exits.
     """
     try:
         import fcntl
@@ -33,8 +34,8 @@ def lock_run(log_dir: Path) -> Iterator[None]:
     while True:
         with file.open("w") as stream:
             try:
-                # Unlike `flock`, `lockf` is not inherited by workers, which may outlive this
-                # process.
+                # Unlike a `flock` lock, a `lockf` lock is not inherited by data loader workers,
+                # which may outlive this process.
                 fcntl.lockf(stream, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except OSError as error:
                 if error.errno in (errno.EAGAIN, errno.EACCES):  # other errors: no lock support

@@ -17,11 +17,13 @@ from demo_t2v.training.metrics_file import read_records
 
 
 class ShutdownHandler:
-    """Context manager that tracks reasons to stop: a signal, an error or a closed log consumer.
+    """Context manager that tracks whether training must stop.
 
-    The handler catches `SHUTDOWN_SIGNALS`. A second SIGINT goes to the previously installed
-    handler. Further SIGTERMs are ignored, even during shutdown, because launchers forward the
-    signal to processes that have already received it.
+    Training stops after a signal or an error, or when the caller stops consuming log records.
+
+    This class catches the signals in `SHUTDOWN_SIGNALS`. A second SIGINT goes to the signal handler
+    that was installed before. Repeated SIGTERMs are ignored, even during shutdown, because
+    launchers forward SIGTERM to processes that have already received it.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -60,9 +62,9 @@ class ShutdownHandler:
     def micro_batches(self, step: Iterator[tuple[Any, bool]]) -> Iterator[tuple[Any, bool]]:
         """Yield `(micro_batch, is_last)` for one step, deferring data errors.
 
-        If loading fails, the error is stored and the previous micro-batch is repeated, because the
-        other ranks are waiting for this rank's gradients. The error is raised at once if there is
-        no previous micro-batch.
+        The other ranks wait for this rank's gradients, so this rank must finish the step even if
+        loading fails. In that case, the error is stored and the previous micro-batch is reused. The
+        error is raised at once if there is no previous micro-batch.
         """
         count = self._engine.config.gradient_accumulation
         for number in range(1, count + 1):
@@ -78,13 +80,13 @@ class ShutdownHandler:
     def fail(self, error: Exception) -> None:
         """Record an error so that the last completed step can still be saved.
 
-        With several ranks the error is re-raised instead, because the other ranks are blocked
+        In distributed training, the error is re-raised instead, because the other ranks are blocked
         waiting for this rank and cannot save anything.
         """
         if self._engine.world > 1:
             raise error
         self.error = error
-        clear_frames(error.__traceback__)  # the frames keep the step's tensors alive
+        clear_frames(error.__traceback__)  # stack frames keep the step's tensors alive
         self._engine.zero_grad()
 
     def sync_ranks(self, figures: Mapping[str, float]) -> dict[str, float]:

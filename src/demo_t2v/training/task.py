@@ -12,8 +12,9 @@ if TYPE_CHECKING:
 
 
 class Task(Protocol):
-    """Defines a model and how to build its batches, compute its loss and export it. Samples are
-    indexed from 0 at the start of a run.
+    """Defines the model to train and how to build batches, compute the loss and export weights.
+
+    Samples are indexed from 0 at the start of a run.
     """
 
     @property
@@ -35,8 +36,9 @@ class Task(Protocol):
         """Build the batch for the given sample indices. The result must be deterministic."""
 
     def loss(self, batch: Any) -> tuple[Tensor, dict[str, float]]:
-        """Return the scalar loss and the metrics to log, which must have the same keys on all
-        ranks.
+        """Return the scalar loss and the metrics to log.
+
+        Every rank must return the same metric names.
         """
 
     def export(self, folder: Path) -> None:

@@ -4,7 +4,7 @@ The RNGs are reseeded from (seed, step) at every step, and samples are addressed
 interrupted run resumes bit-exactly.
 
 When a run stops for any reason, its last completed step is saved unless the weights have diverged.
-After divergence, the previous checkpoint remains the latest and nothing is exported.
+If they have diverged, no new checkpoint is written and no model is exported.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def train(
             scratch.
         on_start: Called on rank 0 before the first step, with the number of completed steps.
         pauses: Returns the time in seconds that the caller still expects to spend between steps,
-            for example on previews. This is added to `seconds_left`.
+            for example on previews. This time is added to `seconds_left` in each log record.
         requested: The config before its model names were resolved. Checkpoints record these names,
             so that the models can be found again on another machine.
 
@@ -88,7 +88,7 @@ def train(
         TrainingStopped: On SIGTERM or SIGINT, or if too many steps have a non-finite loss or
             gradient.
         ConfigError: If another run is using the same folder, or the checkpoint was trained from
-            other models.
+            different pretrained models than the config specifies.
     """
     with lock_run(config.log_dir):
         yield from _train(task, config, resume, on_start, pauses, requested)
@@ -199,7 +199,10 @@ def _train(
 def _describe_run(
     task: Task, config: TrainConfig, requested: TrainConfig | None, checkpoint: Path | None
 ) -> dict[str, Any]:
-    """Describe the run's sources and model, and check them against the checkpoint, if any."""
+    """Describe the model being trained and the pretrained models that it starts from.
+
+    When resuming, also check that the pretrained models match the checkpoint.
+    """
     sources = describe_sources(config, requested)
     recorded = {}
     if checkpoint is not None:
@@ -252,9 +255,10 @@ def _compute_gradients(
 
 
 def _check_batch_size(task: Task, config: TrainConfig, state: TrainState) -> None:
-    """Raise ConfigError if a resumed run changes a batch size that its sampling depends on.
+    """Raise ConfigError if `batch_size` changed on resume and the samples depend on it.
 
-    This applies during the `crop` phase and to datasets with more than one clip shape.
+    The samples depend on the batch size during the first `crop_steps` steps, and whenever the
+    dataset has more than one clip shape.
     """
     if state.position == state.step * config.batch_size:
         return
@@ -272,8 +276,8 @@ def _check_batch_size(task: Task, config: TrainConfig, state: TrainState) -> Non
 def _export(task: Task, final: Path) -> None:
     """Export the trained model to `final` atomically.
 
-    Other files in the folder, such as a model card, are kept. A LoRA file with identical weights is
-    not rewritten, because video manifests identify the file by its hash.
+    Other files in the folder, such as a model card, are kept. An existing LoRA file is not
+    rewritten if its weights are unchanged, because video manifests identify the file by its hash.
     """
     with temporary_path(final) as partial:
         task.export(partial)
@@ -329,7 +333,7 @@ class _ThroughputMeter:
         """Return the performance metrics up to `step`.
 
         Throughput covers all ranks. `data_wait` is the fraction of time this rank waited for data,
-        and `memory` is its peak memory in GiB (VRAM when training on a GPU).
+        and `memory` is this rank's peak memory use in GiB (VRAM when training on a GPU).
         """
         seconds, steps = time.monotonic() - self._start, step - self._step
         clips = steps * self._engine.config.batch_size

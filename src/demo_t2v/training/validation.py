@@ -28,7 +28,7 @@ class TaskWithValidation(Protocol):
 
 
 def validation_loss(engine: Engine) -> dict[str, float]:
-    """Return the mean validation loss, or an empty dict without validation clips (collective)."""
+    """Return the mean validation loss, or {} if there are no validation clips (collective)."""
     task = engine.task
     if not isinstance(task, TaskWithValidation) or not task.held_out:
         return {}

@@ -84,7 +84,8 @@ _COMPONENTS: Final[Mapping[str, Sequence[str]]] = {
     "clip": TEXT_ENCODER,
     "text": TEXT_ENCODER,
 }
-"""Config keys that refer to one model component and also accept a single-component repository."""
+"""Config keys that provide only one component of a model. These keys accept either a full model or
+a repository that contains just that component."""
 
 AnyTrainConfig = Annotated[
     AutoencoderTrainConfig
@@ -148,7 +149,7 @@ def _resolve_folder(name: str, kinds: Sequence[str]) -> Path:
 
 
 def adapt_config_to_device(config: AnyTrainConfig) -> AnyTrainConfig:
-    """Adapt the config to this machine by falling back from fp16 to fp32 if there is no GPU.
+    """Adapt the config to this machine: without a GPU, fp16 training falls back to fp32.
 
     Logs a warning if the precision changes or if a distributed launch found no GPU.
     """

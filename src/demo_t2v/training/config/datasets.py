@@ -119,7 +119,7 @@ class FolderDataset(FileDataset):
 
     @property
     def caption_source(self) -> Path:
-        """The caption file, or `folder` if the captions are searched for."""
+        """The caption file, or `folder` if no caption file is configured."""
         if self.captions is None:
             return self.folder
         inside = self.folder / self.captions

@@ -287,8 +287,10 @@ class DenoiserTrainConfig(TrainConfig):
         return self.p_zero_content, self.p_zero_motion or 0.0, self.p_zero
 
     def dropped_prompts(self) -> tuple[float, float, float]:
-        """Return the fractions of samples in which only the content prompt, only the motion prompt,
-        or both prompts are dropped.
+        """Return the fraction of samples affected by each kind of prompt dropout.
+
+        The three values are the fractions that drop only the content prompt, only the motion
+        prompt, and both prompts.
         """
         content, motion, both = self.drop_probabilities()
         if motion is None:

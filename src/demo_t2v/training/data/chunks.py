@@ -39,8 +39,8 @@ PATHS: Final = "paths"
 class SourceChunks:
     """A dataset split into chunks of `CHUNK_SIZE` videos. All clips of a video are in one chunk.
 
-    For an endless (synthetic) source the last chunk is filled completely, so that a run with more
-    clips can reuse the cache.
+    A synthetic source can generate any number of clips (`endless`), so its last chunk is always
+    filled to `CHUNK_SIZE`. A later run that uses more clips can then reuse the cached chunks.
     """
 
     source: ClipSource
@@ -61,7 +61,7 @@ class SourceChunks:
         return -(-len(self.source) // CHUNK_SIZE)
 
     def clips(self, number: int, split: bool = True) -> Iterator[CaptionedClip]:
-        """Yield a chunk's clips for the first epoch, substituting other videos for unusable ones.
+        """Yield a chunk's first-epoch clips. Each unusable video is replaced by another video.
 
         If `split` is False, every video yields one clip regardless of its length.
         """
@@ -77,8 +77,8 @@ class SourceChunks:
     def versions(self, number: int) -> dict[str, list[int]]:
         """Return the size and mtime of each video in a chunk, plus path and caption checksums.
 
-        The result is empty unless the source reads video files. Other sources are fully identified
-        by `compute_cache_keys`.
+        The result is empty if the source does not read video files, because `compute_cache_keys`
+        fully identifies such a source.
         """
         if not isinstance(self.source, VideoClips):
             return {}
@@ -120,7 +120,7 @@ Chunks = SourceChunks | ShardChunks
 
 
 def open_chunks(config: DenoiserTrainConfig) -> Chunks:
-    """Open the config's single dataset as chunks."""
+    """Open the dataset and split it into chunks. The config must have exactly one dataset."""
     (dataset,) = config.datasets
     if isinstance(dataset, ShardsDataset):
         return ShardChunks(config, dataset)
@@ -140,8 +140,9 @@ _LOCATION_KEYS: Final = {"folder", "video_dir", "path_column", "caption_column"}
 def compute_cache_keys(config: DenoiserTrainConfig, chunks: Chunks) -> tuple[str, ...]:
     """Return cache keys for the clip sampling settings: the current key, then legacy variants.
 
-    The videos and captions themselves are tracked by `Chunks.versions`. Options added in later
-    versions are omitted while they have their default values, so existing caches stay valid.
+    The videos and captions themselves are tracked by `Chunks.versions`. Options that were added in
+    later releases are left out of the key as long as they have their default values, so existing
+    caches stay valid.
     """
     (dataset,) = config.datasets
     excluded = {"clips", "csv_path", "max_bad_share", "threads", "weight", "split_videos"}
@@ -177,7 +178,7 @@ def compute_cache_keys(config: DenoiserTrainConfig, chunks: Chunks) -> tuple[str
 
 
 def _list_path_variants(path: Path) -> list[str]:
-    """Return the absolute path and, if it is inside the working directory, the relative path."""
+    """Return the absolute path, plus the relative path if `path` is under the working directory."""
     absolute, cwd = path.absolute(), Path.cwd()
     return [
         str(absolute),

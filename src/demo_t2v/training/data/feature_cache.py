@@ -1,6 +1,7 @@
-"""On-disk feature cache, with one file per feature and chunk of clips.
+"""On-disk feature cache, which stores one file per feature for each chunk of clips.
 
-A file is computed only if it is missing or if its videos or captions have changed.
+A cache file is written only if it is missing or if the videos or captions it was computed from have
+changed.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ _log = logging.getLogger(__name__)
 _OPEN_FILES: Final = 4096
 """Maximum number of memory-mapped files. Linux allows 65,530 mappings per process."""
 _ALTERNATIVES: Final = "alternatives"
-"""Name of the tensor and of the metadata entry that hold every caption of clips with several."""
+"""Key of the tensor and the metadata entry that store the captions of multi-caption clips."""
 OnClip = Callable[[CaptionedClip], None]
 
 
@@ -69,7 +70,8 @@ class FeatureCache:
         self._captions: dict[int, list[str]] = {}
         self._prompts: dict[int, list[list[str]]] = {}
         self._alternatives: dict[int, dict[str, tuple[str, int, list[str]]]] = {}
-        """For each chunk, maps rows with several captions to (video, first index, captions)."""
+        """For each chunk, maps the row of every multi-caption clip to its video name, the index of
+        its first caption in the `alternatives` tensor, and its captions."""
 
     def __len__(self) -> int:
         return self._total
@@ -81,7 +83,11 @@ class FeatureCache:
         return self._captions[chunk][row], features
 
     def sample(self, index: int, seed: int) -> tuple[str, dict[str, Tensor]]:
-        """Return `self[index]`, but choose among several captions as `VideoClips.clip` does."""
+        """Return a clip's caption and features, like `self[index]`.
+
+        If the clip has several captions, `seed` selects one in the same way as in
+        `VideoClips.clip`.
+        """
         (caption, features), (chunk, row) = self[index], self._locate(index)
         if entry := self._alternatives[chunk].get(str(row)):
             video, start, captions = entry
@@ -100,8 +106,9 @@ class FeatureCache:
         return self._prompts[chunk][row] if self._prompts[chunk] else ("", "")
 
     def get_sibling_indices(self, index: int) -> list[int]:
-        """Return the indices of all clips from the same video as clip `index`. Older caches store
-        only one clip per video.
+        """Return the indices of all clips that come from the same video as clip `index`.
+
+        Older caches store only one clip per video, in which case the result is `[index]`.
         """
         chunk, row = self._locate(index)
         metadata = _read_metadata(get_feature_path(self._folder, chunk, "tokens"))
@@ -142,8 +149,8 @@ class FeatureCache:
 class _CacheWriter:
     """Tracks and writes the cache files that a run needs in its `latents` folder.
 
-    A cache file counts as missing if its videos have changed, unless `any_videos` is set. Raises
-    ConfigError if the folder was built from different clips or models.
+    Unless `any_videos` is set, a cache file is treated as missing if its source videos have
+    changed. Raises ConfigError if the folder was built from different clips or models.
     """
 
     def __init__(self, config: DenoiserTrainConfig, *, any_videos: bool = False) -> None:
@@ -167,7 +174,8 @@ class _CacheWriter:
         """For each feature, the current hash of its inputs, followed by the legacy hashes."""
         self._videos = VideoVersions(self.chunks)
         self.changed: dict[str, None] = {}
-        """Ordered set of the added or replaced videos. May also contain `captions` or `paths`."""
+        """The videos that were added or replaced, as an ordered set. The set also contains the
+        entry `captions` or `paths` if the captions or the video paths have changed."""
         self.incomplete = [number for number in range(len(self.chunks)) if self.missing(number)]
 
     def missing(self, number: int) -> list[str]:
@@ -183,7 +191,10 @@ class _CacheWriter:
         return missing
 
     def _list_changes(self, file: Path, name: str, versions: Mapping[str, list[int]]) -> list[str]:
-        """List the changes since `file` was written. Raises ConfigError if it is unrelated."""
+        """List the changes to the videos and captions since `file` was written.
+
+        Raises ConfigError if the file was computed from a different dataset or model.
+        """
         metadata, changes = _read_metadata(file), None
         if metadata.get("made_by") in self.made_by[name]:
             of_caption = self.extractor.features[name].of_caption
@@ -260,8 +271,9 @@ class _CacheWriter:
     def _find_hash_index(self, number: int, names: list[str]) -> int:
         """Return the position in `made_by` of the cache key that the chunk's existing files use.
 
-        The position is 0 if the key is current or the chunk has no files. Older caches store one
-        clip per video, so features added to such a cache must use the same clips.
+        The position is 0 if the key is current or the chunk has no files. Older caches store only
+        one clip per video, and any feature added to such a cache must be computed from those same
+        clips.
         """
         for name in self.made_by.keys() - {*names}:
             made_by = _read_metadata(get_feature_path(self.folder, number, name))["made_by"]
@@ -271,7 +283,8 @@ class _CacheWriter:
     def _check_captions(self, file: Path, captions: list[str]) -> None:
         """Raise ConfigError if the dataset's clips differ from the clips cached in `file`.
 
-        This can happen because a missing video is temporarily replaced by another video.
+        The clips can differ because another video is substituted for a missing video until the
+        missing file becomes available.
         """
         if json.loads(_read_metadata(file)["captions"]) != captions:
             raise ConfigError(
@@ -305,10 +318,10 @@ def prepare(config: AnyTrainConfig, on_clip: OnClip | None = None) -> None:
 
 
 def encode_clips(config: DenoiserTrainConfig, on_clip: OnClip | None = None) -> FeatureCache:
-    """Compute the missing features of the config's single dataset and return the cache.
+    """Compute the missing features for a single-dataset config and return the cache.
 
-    Encoding resumes after an interruption. Several processes can encode at once, because each one
-    visits the chunks in a random order.
+    Encoding resumes after an interruption. Several processes can encode at once, because each
+    process works through the chunks in its own random order.
 
     Args:
         config: Training config with one dataset and `latents` set.
@@ -324,7 +337,7 @@ def encode_clips(config: DenoiserTrainConfig, on_clip: OnClip | None = None) -> 
 
 
 def open_cache(config: DenoiserTrainConfig) -> FeatureCache:
-    """Open the cache of the config's single dataset, raising ConfigError if it is incomplete."""
+    """Open the cache of a single-dataset config. Raises ConfigError if the cache is incomplete."""
     cache = _CacheWriter(config, any_videos=True)
     for number in cache.incomplete:
         file = get_feature_path(cache.folder, number, cache.missing(number)[0])
@@ -333,7 +346,7 @@ def open_cache(config: DenoiserTrainConfig) -> FeatureCache:
 
 
 def get_cached_video_sizes(folder: Path) -> dict[str, int]:
-    """Return the size in bytes of each video in the first cached chunk, or {} without a cache."""
+    """Return the size in bytes of each video in the first chunk, or {} if there is no cache."""
     files = sorted(folder.glob(get_feature_path(Path(), 0, "*").name))
     videos = json.loads(_read_metadata(files[0]).get("videos", "{}")) if files else {}
     return {video: stats[0] for video, stats in videos.items() if video not in (CAPTIONS, PATHS)}

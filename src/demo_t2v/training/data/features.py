@@ -40,7 +40,8 @@ from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.networks import get_latent_size_multiple, has_motion_branch
 
 MAX_FLOW_RESOLUTION: Final = 32
-"""Default of `flow_resolution`. Flow at other resolutions is cached under a different name."""
+"""Default value of `flow_resolution`. Optical flow at any other resolution is cached under a
+feature name that includes the resolution."""
 
 Compute = Callable[[CaptionedClip], Tensor]
 _DTYPES: Final = {torch.int64: torch.int32, torch.uint8: torch.uint8}
@@ -180,7 +181,10 @@ FRAMES: Final = Feature(
 
 
 def _uses_rendered_latents(config: DenoiserTrainConfig) -> bool:
-    """Return True if the datasets render their own latents. Raise ConfigError if unsupported."""
+    """Return True if the datasets render their own latents instead of using the VAE.
+
+    Raises ConfigError if rendered latents are incompatible with the rest of the config.
+    """
     rendered = {dataset.type == "toys" and dataset.small_pictures for dataset in config.datasets}
     if rendered == {False}:
         return False
@@ -256,7 +260,7 @@ def motions_feature(config: DenoiserTrainConfig) -> Feature:
         tokens = text.load()
 
         def tokenize_motion_prompts(clip: CaptionedClip) -> Tensor:
-            # In a mix of datasets, some clips have no timeline.
+            # When datasets are mixed, some clips may have no timeline.
             motions = clip.motions or ((0, motion_phrase_or_caption(clip.caption)),)
             starts = torch.tensor([start for start, _ in motions])
             frames = torch.arange(len(clip.frames))
@@ -269,13 +273,13 @@ def motions_feature(config: DenoiserTrainConfig) -> Feature:
 
 
 def motion_phrase_or_caption(caption: str) -> str:
-    """Return the motion phrase of a synthetic caption, or the caption if it cannot be parsed."""
+    """Return the motion phrase of a synthetic caption, or the whole caption if parsing fails."""
     phrase = extract_motion_phrase(caption)
     return caption if phrase is None else phrase
 
 
 def load_tokenizer(folder: Path) -> CLIPTokenizer:
-    """Load a tokenizer with the class it was saved as, either OpenCLIP's or CLIP's.
+    """Load a tokenizer as an `OpenCLIPTokenizer` or a `CLIPTokenizer`, matching its saved class.
 
     Raises ConfigError or ModelError if a tokenizer file is missing.
     """
@@ -306,8 +310,9 @@ def content_feature(config: DenoiserTrainConfig) -> Feature:
 def flow_feature(config: DenoiserTrainConfig) -> Feature:
     """Define the flow feature: optical flow between consecutive frames, shape (F-1, 2, h, w).
 
-    The flow is downscaled to at most `flow_resolution` pixels per side, or the same area for
-    non-square frames, and is measured in pixels at that resolution.
+    The flow is downscaled to at most `flow_resolution` pixels per side. For non-square frames, the
+    flow keeps its aspect ratio and has the same area as a square flow field. Displacements are
+    measured in pixels at the downscaled resolution.
     """
     side = min(config.flow_resolution, config.resolution)
 
@@ -363,7 +368,7 @@ def image_feature(config: DenoiserTrainConfig) -> Feature:
 
     def load() -> Compute:
         clip_model = load_network(CLIPModel, folder, dtype=torch.float32)
-        # Drop the text encoder, which takes 1.3 GiB at full size.
+        # Drop the text encoder, which uses 1.3 GiB in the full-size model.
         vision_model = clip_model.vision_model.requires_grad_(False).to(process_device())
         projection = clip_model.visual_projection.requires_grad_(False).to(process_device())
         preprocess = ImagePreprocessing.read(folder, vision_model.embeddings.image_size)

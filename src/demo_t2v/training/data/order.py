@@ -44,7 +44,8 @@ class ClipOrder:
     ) -> None:
         self._batch_size = batch_size
         buckets: dict[Hashable, dict[_ShuffledClips, Fraction]] = {}
-        """For each shape, the clips of each dataset and their sample count per combined epoch."""
+        """For each clip shape, maps each dataset's clips of that shape to the number of samples
+        drawn from them in one epoch over all datasets."""
         number = 0
         for dataset, groups in enumerate(map(_group_by_shape, shapes)):
             usable = sum(map(len, groups.values()))
@@ -106,9 +107,9 @@ class _ShuffledClips:
 class _Interleaver:
     """Interleaves groups in random order, sampling each group at a given frequency.
 
-    `frequencies` is the mean number of turns per round for each group and may be fractional. Every
-    group gets a turn in the first round and is at most one turn ahead of its expected count at the
-    end of any round.
+    Each selection of a group is a turn, and turns are scheduled in rounds. `frequencies` gives each
+    group's mean number of turns per round, which may be fractional. Every group gets a turn in the
+    first round. At the end of any round, a group is at most one turn ahead of its expected count.
     """
 
     def __init__(self, seed: int, number: int, frequencies: Sequence[Fraction]) -> None:
@@ -117,7 +118,7 @@ class _Interleaver:
         self._groups: NDArray[np.int64] = np.empty(0, dtype=np.int64)
         """The group for each turn of the current round, which starts at turn `_start`."""
         self._prior_turns = self._groups
-        """For each turn of the current round, the number of earlier turns of the same group."""
+        """For each turn of the current round, how many times its group was selected before."""
 
     def __call__(self, turn: int) -> tuple[int, int]:
         """Return the group selected at `turn` and how often that group was selected before."""

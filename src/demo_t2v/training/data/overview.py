@@ -42,9 +42,11 @@ def log_video_summary(
 
     Args:
         source: The dataset. Nothing is logged unless it reads video files.
-        base: Folder of the base model. Captions are checked against its vocabulary, if any.
+        base: Folder of the base model. If the model has a limited vocabulary, the captions are
+            checked against that vocabulary.
         samples: Number of clips that the run will sample. Defaults to one per video.
-        clip: Folder with the tokenizer and text encoder, to count the captions that are truncated.
+        clip: Folder with the tokenizer and text encoder, which are used to count how many captions
+            will be truncated.
 
     Raises:
         ClipError: If all videos are missing, or so many are unusable that the run would fail.
@@ -122,7 +124,10 @@ def _check_captions(captions: Sequence[str], vocabulary: Vocabulary | None) -> I
 
 
 def _check_caption_lengths(source: VideoClips, clip: Path) -> Iterator[str]:
-    """Yield a warning if captions exceed the context length. Long tables are sampled evenly."""
+    """Yield a warning if any captions exceed the text encoder's context length.
+
+    In a large dataset, only an evenly spaced subset of the captions is checked.
+    """
     rows = range(0, len(source), -(-len(source) // _MAX_TOKENIZED_ROWS))
     captions = [(row, text) for row in rows for text in source.get_captions(row)]
     encoder = CLIPTextConfig.from_pretrained(component_folder(clip, "content_encoder"))

@@ -1,4 +1,4 @@
-"""Load the next micro-batch while the current one is being trained on.
+"""Load the next micro-batch while the model trains on the current micro-batch.
 
 A background thread either builds the micro-batches or collects them from `num_workers` processes.
 """
@@ -29,8 +29,8 @@ _DATA_ERRORS: Final = (ValueError, OSError)
 class Prefetcher:
     """Provides this rank's micro-batches, starting at a given step and prefetching one batch.
 
-    Use as a context manager. Exiting waits for the micro-batch in progress. A data error is raised
-    only when the affected micro-batch is requested.
+    Use as a context manager. On exit, the prefetcher waits for the micro-batch that is still
+    loading. A data error is raised only when the affected micro-batch is requested.
     """
 
     def __init__(self, engine: Engine, step: int, position: int) -> None:
@@ -58,7 +58,10 @@ class Prefetcher:
         self._batches = iter(())  # dropping the iterator shuts down the workers
 
     def step(self) -> Iterator[tuple[Any, bool]]:
-        """Yield `(micro_batch, is_last)` for the next step, after draining any aborted step."""
+        """Yield `(micro_batch, is_last)` for each micro-batch of the next step.
+
+        If the previous step was aborted, its remaining micro-batches are discarded first.
+        """
         while self._mid_step:
             self._pop_batch()
         self._mid_step = True
@@ -100,7 +103,7 @@ class _TaskDataset:
     def __getitem__(self, numbers: range) -> Any:
         try:
             return self.task.batch(numbers)
-        except _DATA_ERRORS as error:  # if raised, DataLoader would append a traceback to it
+        except _DATA_ERRORS as error:  # DataLoader would add a traceback to a raised error
             return error
 
 
@@ -122,8 +125,9 @@ def _load_with_workers(task: Task, numbers: Iterator[range], workers: int) -> It
         multiprocessing_context="fork",  # avoids pickling the task
         generator=torch.Generator(),
     )
-    # Workers must not finalize the parent's garbage. A process group's store would try to join a
-    # thread that does not exist in the worker, and abort.
+    # Stop the workers from garbage-collecting objects inherited from the parent. The destructor of
+    # a process group's store would try to join a thread that does not exist in the worker, which
+    # would abort the worker.
     frozen = gc.get_freeze_count() > 0  # the caller may have frozen the GC for its own forks
     gc.freeze()
     try:
@@ -138,10 +142,11 @@ def _identity(batch: Any) -> Any:
 
 
 def _init_worker(_: int) -> None:
-    """Move a worker into its own process group, so that group signals reach only the trainer.
+    """Move a worker into its own process group, separate from the trainer's group.
 
-    The trainer then shuts its workers down. Default signal handlers are restored because PyTorch
-    uses SIGTERM to stop workers that do not exit in time.
+    Signals sent to the trainer's process group then reach only the trainer, which shuts down the
+    workers itself. Default signal handlers are restored because PyTorch uses SIGTERM to stop
+    workers that do not exit in time.
     """
     os.setpgid(0, 0)
     for signum in SHUTDOWN_SIGNALS:

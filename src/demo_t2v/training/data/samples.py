@@ -62,17 +62,18 @@ class Sample:
     image: Tensor | None
     """CLIP embedding (D,) of the middle frame, or None if no loss needs it."""
     frames: Tensor | None = None
-    """Raw frames, uint8 (F, H, W, 3). Set instead of `latents`."""
+    """Raw frames, uint8 (F, H, W, 3). Only present if `latents` is None."""
     motions: Tensor | None = None
     """Token ids (F, L) of each frame's motion prompt, int64, or None if unavailable."""
     places: Tensor | None = None
-    """Index (F,) of each frame in the original clip, or None if the clip is complete."""
+    """Index (F,) of each frame in the original clip, or None if all frames are included."""
     distractor: Tensor | None = None
     """Latents (C, F, h, w) of another clip with the same caption. None if `p_distractor` is 0."""
     latents_std: Tensor | None = None
-    """Standard deviation (C, F, h, w) of the VAE's posterior, or None to use the mean `latents`."""
+    """Standard deviation (C, F, h, w) of the VAE's posterior. If None, `latents` is used as is."""
     posterior_noise: Tensor | None = None
-    """Noise (C, F, h, w) with which the training step samples the latents of `frames`."""
+    """Noise (C, F, h, w) for sampling from the VAE's posterior when the training step encodes
+    `frames`."""
     content_prompt: str = ""
     """Caption that describes only the appearance, or "" if the dataset has none."""
     motion_prompt: str = ""
@@ -102,7 +103,10 @@ class Sample:
         )
 
     def select_frames(self, places: Tensor) -> Sample:
-        """Select the frames at the given indices (F,), discarding the now invalid optical flow."""
+        """Return a copy that contains only the frames at the given indices (F,).
+
+        The optical flow is discarded, because it does not match the selected frames.
+        """
         return replace(
             self,
             latents=None if self.latents is None else self.latents[:, places],
@@ -191,7 +195,8 @@ class StreamedSamples:
     """Reads one rank's portion of a shard stream. `world` is the number of processes.
 
     Samples should be requested in increasing order: rank, rank + world, rank + 2 * world, and so
-    on. Unless a state was loaded, samples before the first requested one are read and discarded.
+    on. If the first request skips ahead and no saved position was loaded, all earlier samples are
+    read and discarded.
     """
 
     held_out = ()
@@ -290,9 +295,10 @@ def split_validation_clips(
     count: int,
     of_same_video: Sequence[Callable[[int], Iterable[int]]] = (),
 ) -> tuple[Sequence[Sequence[ClipShape | None]], Sequence[tuple[int, int]]]:
-    """Split off `count` validation clips, evenly spaced and independent of the seed.
+    """Hold out `count` evenly spaced clips for validation. The choice is independent of the seed.
 
-    Other clips from the same videos, as found by `of_same_video`, are also excluded from training.
+    Any clip that comes from the same video as a validation clip is also excluded from training.
+    `of_same_video` is used to find these clips.
 
     Returns:
         `shapes` with the excluded clips set to None, and the (dataset, clip) indices of the
@@ -370,7 +376,8 @@ def make_sample_loader(
 ) -> Callable[[int, int], Sample]:
     """Return a function that computes the sample for an epoch and a clip index.
 
-    Each epoch samples different clips from the videos. The first epoch matches the feature cache.
+    Each epoch samples different clips from the videos. The clips of the first epoch are the same as
+    the clips in the feature cache.
     """
     return lambda epoch, clip: extract_sample(
         extractor, source.clip(clip, epoch_seed(data_seed, epoch))

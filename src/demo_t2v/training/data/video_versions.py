@@ -17,8 +17,8 @@ class VideoVersions:
     """Compares a dataset's videos and captions with the metadata of a cache file.
 
     Videos are identified by content, so moving or copying them does not invalidate the cache. A
-    video in the same folder with the same size and mtime counts as unchanged. If the folder or the
-    mtime differs, the SHA-256 digests are compared.
+    video is considered unchanged if its folder, size and mtime all match the metadata. If the
+    folder or the mtime differs, the video's SHA-256 digest is compared with the stored digest.
     """
 
     def __init__(self, chunks: Chunks) -> None:
@@ -40,8 +40,8 @@ class VideoVersions:
     ) -> list[str] | None:
         """List what changed since a cache file was written.
 
-        Removed videos are ignored. Information that older versions did not store is assumed to be
-        unchanged.
+        Removed videos are ignored. If a cache file from an older release lacks some of the
+        metadata, the missing values are assumed to be unchanged.
 
         Args:
             versions: Current versions of the chunk's videos and captions.
@@ -49,8 +49,9 @@ class VideoVersions:
             of_caption: True if the cached feature depends on the captions.
 
         Returns:
-            The changed videos, possibly with `CAPTIONS` or `PATHS`. None if the file has no video
-            in common with the chunk and so probably belongs to another dataset.
+            The changed videos, plus `CAPTIONS` or `PATHS` if the captions or paths changed. None if
+            the file has no video in common with the chunk and so probably belongs to another
+            dataset.
         """
         stored, current = json.loads(metadata.get("videos", "{}")), {**versions}
         if not stored or not current:

@@ -24,8 +24,8 @@ from demo_t2v.training.config import (
 from demo_t2v.training.data.features import get_resolution_multiple
 
 MAX_SPLIT_VIDEOS: Final = 2000
-"""Long videos are split only in datasets up to this size, because splitting requires probing every
-video first."""
+"""Long videos are split into clips only if the dataset has at most this many videos, because
+splitting requires probing every video first."""
 _log = logging.getLogger(__name__)
 
 
@@ -49,7 +49,10 @@ def open_videos(config: DenoiserTrainConfig, dataset: FolderDataset | WebvidData
 
 
 def get_locations(dataset: FolderDataset | WebvidDataset) -> tuple[Path, Path]:
-    """Return the video folder and the caption table, or the folder twice if no table is set."""
+    """Return the paths of the video folder and the caption table.
+
+    If no caption table is configured, both paths are the video folder.
+    """
     if isinstance(dataset, FolderDataset):
         return dataset.folder, dataset.caption_source
     return dataset.video_dir, dataset.csv_path
@@ -82,7 +85,7 @@ def split_videos(source: VideoClips) -> VideoClips | SegmentedClips:
 def open_stream(
     config: DenoiserTrainConfig, dataset: ShardsDataset, shards: Path, rank: int = 0, world: int = 1
 ) -> ShardedClips:
-    """Open one rank's part of a folder of shards or of a single shard."""
+    """Open one rank's portion of a stream. `shards` is a folder of shards or a single shard."""
     return ShardedClips(
         shards,
         frames=config.num_frames,

@@ -1,6 +1,7 @@
 """Training engines for a single process, DDP and FSDP2.
 
-The ZeRO engine is in `deepspeed`, and `engines` selects the engine for a config.
+The ZeRO engine is in the `deepspeed` module, and the `engines` module selects the engine for a
+config.
 """
 
 from __future__ import annotations
@@ -123,7 +124,10 @@ class Engine:
         self._make_optimizer()
 
     def _make_optimizer(self) -> None:
-        """Create the optimizer and EMA. Wrap the model first, as that may replace parameters."""
+        """Create the optimizer and the EMA.
+
+        Call this after wrapping the model, because wrapping may replace the model's parameters.
+        """
         self.optimizer: Any = make_optimizer(
             self.task.model, self.task.parameter_groups(), self.config
         )
@@ -241,7 +245,7 @@ class Engine:
         return self._gather(named_weights(self.task.model, frozen))
 
     def gather_ema_weights(self) -> dict[str, Tensor]:
-        """Gather the EMA weights on rank 0, or return an empty dict without EMA (collective)."""
+        """Gather the EMA weights on rank 0. The result is empty if EMA is disabled (collective)."""
         if self.average is None:
             return {}
         return self._gather(zip(self.parameters, self.average.shadow_params, strict=True))
@@ -250,7 +254,8 @@ class Engine:
         """Gather the optimizer state on rank 0, keyed as `<parameter>.<key>` (collective).
 
         8-bit AdamW stores its step count as an int and shares two small tensors among all
-        parameters. These are converted and cloned so that safetensors can save them.
+        parameters. The step count is converted to a tensor and the shared tensors are cloned, so
+        that safetensors can save them.
         """
         return self._gather(
             (
@@ -268,7 +273,7 @@ class Engine:
         """Load the output of `save_extra_state`. The world size must be unchanged (collective)."""
 
     def load_optimizer(self, tensors: Mapping[str, Tensor]) -> None:
-        """Load the output of `optimizer_state`. The world size may differ.
+        """Load the output of `optimizer_state`, even if the world size has changed.
 
         Raises ConfigError if the state includes a parameter that is now frozen.
         """
@@ -309,9 +314,9 @@ class Engine:
     def _gather(self, named: Iterable[tuple[str, Tensor]]) -> dict[str, Tensor]:
         """Gather full tensors by name on the CPU of rank 0 (collective).
 
-        Only one full tensor is on the device at a time. PyTorch's `get_optimizer_state_dict` is
-        avoided because it holds all tensors at once, renames the keys and runs an optimizer step if
-        state is missing.
+        Only one full tensor is on the device at a time. This method does not use PyTorch's
+        `get_optimizer_state_dict`, which holds all tensors at once, renames the keys and runs an
+        optimizer step if the optimizer has no state yet.
         """
         tensors = {}
         for name, tensor in named:
@@ -330,7 +335,8 @@ class ShardedEngine(Engine):
     """Shards weights, gradients and optimizer state across processes with FSDP2."""
 
     def wrap(self) -> None:
-        # Blocks return a view of their output, which is safe because it is never modified in place.
+        # FSDP2 warns when a block returns a view. The warning can be ignored, because these views
+        # are never modified in place.
         warnings.filterwarnings("ignore", "FSDP2-wrapped module .* returned a view tensor")
         model = self.task.model.to(self.device)
         mesh = init_device_mesh(self.device.type, (self.world,))

@@ -88,15 +88,15 @@ class DeepSpeedEngine(Engine):
 
         self.task.model.to(self.device)
         self.parameters = dict(trainable_parameters(self.task.model))
-        # DeepSpeed casts all weights to half precision and keeps float32 copies only of the
-        # trainable ones.
+        # With mixed precision, DeepSpeed casts all weights to half precision and keeps float32
+        # copies of only the trainable weights, so the frozen weights are copied here.
         self.rounds = self.config.mixed_precision != "no"
         self.frozen = {
             name: weight.detach().to("cpu", copy=True)
             for name, weight in named_weights(self.task.model)
             if self.rounds and self.main and name not in self.parameters
         }
-        self.average = make_ema(self.parameters, self.config)  # before DeepSpeed casts them
+        self.average = make_ema(self.parameters, self.config)  # before the half-precision cast
         groups = self.task.parameter_groups()
         optimizer = make_optimizer(self.task.model, groups, self.config)
         self.base_rates = [group["lr"] for group in optimizer.param_groups]
@@ -139,14 +139,14 @@ class DeepSpeedEngine(Engine):
     def update_ema(self) -> None:
         if self.average is not None:
             weights: list[Tensor] = list(self.parameters.values())
-            # EMAModel copies tensors without requires_grad instead of averaging them.
+            # EMAModel only averages tensors that require gradients. It just copies the rest.
             if self.rounds:
                 weights = [gather_fp32_weight(weight).requires_grad_() for weight in weights]
             self.average.step(weights)
 
     @torch.no_grad()
     def evaluate_probe(self, batch: Any) -> float:
-        loss, _ = self.loss(batch)  # no backward pass, because its gradients cannot be discarded
+        loss, _ = self.loss(batch)  # no backward pass, as DeepSpeed cannot discard gradients
         return self.mean_across_ranks(loss)[0]
 
     def zero_grad(self) -> None:
@@ -186,7 +186,8 @@ class DeepSpeedEngine(Engine):
             for group in optimizer.param_groups
         ]
         self.module.load_checkpoint(str(folder), tag=TAG, load_module_strict=False)
-        # DeepSpeed also restores options such as the weight decay, which the user may have changed.
+        # DeepSpeed also restores optimizer options such as the weight decay. Reapply the configured
+        # values, because the user may have changed them since the checkpoint.
         for group, configured in zip(optimizer.param_groups, options, strict=True):
             group.update(configured)
 

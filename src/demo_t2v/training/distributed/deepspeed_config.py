@@ -36,7 +36,7 @@ C = TypeVar("C", bound=TrainConfig)
 _ADAM_DEFAULTS: Final = {"lr": 1e-3, "betas": [0.9, 0.999], "eps": 1e-8, "weight_decay": 0.0}
 """Defaults of DeepSpeed's Adam."""
 _FIXED_OPTIONS: Final = {"bias_correction": True, "amsgrad": False, "eps_inside_sqrt": False}
-"""DeepSpeed Adam options that are only supported with these values."""
+"""Options of DeepSpeed's Adam that cannot be changed, each with its only supported value."""
 _PERFORMANCE_OPTIONS: Final = (
     "torch_adam",
     "fused",
@@ -134,7 +134,10 @@ def get_zero_stage(config: TrainConfig) -> int:
 
 
 def get_loss_scaling(settings: dict[str, Any]) -> LossScaling:
-    """Translate the `fp16` section of completed settings, using DeepSpeed's defaults."""
+    """Convert the `fp16` section of the full DeepSpeed settings to a `LossScaling`.
+
+    Missing keys take DeepSpeed's default values.
+    """
     fp16 = settings["fp16"]
     if static := float(fp16.get("loss_scale", 0)):
         return LossScaling(static, static, growth_interval=torch.iinfo(torch.int32).max)
@@ -146,9 +149,10 @@ def get_loss_scaling(settings: dict[str, Any]) -> LossScaling:
 
 
 def check_deepspeed_config(config: C) -> C:
-    """Raise ConfigError for mistakes in the JSON that do not depend on the number of processes.
+    """Validate the parts of the DeepSpeed JSON that do not depend on the number of processes.
 
-    Returns the config with the JSON's settings applied, except for `train_batch_size`.
+    Returns the config with all of the JSON's settings applied except `train_batch_size`. Raises
+    ConfigError if the JSON is invalid.
     """
     if (file := config.deepspeed_config) is None:
         return config
@@ -195,7 +199,7 @@ def _describe_error(error: ValidationError) -> str:
 def _collect_overrides(
     file: Path, settings: dict[str, Any], config: TrainConfig, world: int
 ) -> dict[str, Any]:
-    """Translate the JSON's values to training config keys, skipping those set to "auto"."""
+    """Convert the DeepSpeed settings to training config overrides, skipping "auto" values."""
     for key in _BATCH_KEYS:
         if type(settings.get(key, 1)) is not int and settings[key] != "auto":
             raise ConfigError(f'{file}: {key} must be an integer or "auto".')

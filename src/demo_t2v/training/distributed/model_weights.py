@@ -68,7 +68,7 @@ def full_tensor(tensor: Tensor) -> Tensor:
 
 
 def match_layout(weight: Tensor, tensor: Tensor) -> Tensor:
-    """Copy `tensor` to the memory layout, device and sharding of `weight`.
+    """Return a copy of `tensor` with the same memory layout, device and sharding as `weight`.
 
     The dtype of `tensor` is preserved unless `weight` is sharded.
     """

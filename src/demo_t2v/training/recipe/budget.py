@@ -1,8 +1,9 @@
 """Fit the stages of a recipe into a time budget.
 
-Speed is measured during training, not in advance. Whenever a stage would miss its time slot, its
-step count is recomputed and the stage resumes from a checkpoint. The learning rate therefore
-finishes its decay on time even if the machine becomes faster or slower.
+Each stage is given a time slot, and its speed is measured during training rather than in advance.
+Whenever a stage is on course to finish too early or too late, its step count is recomputed and the
+stage resumes from a checkpoint. The learning rate therefore finishes decaying on time even if the
+machine speeds up or slows down.
 """
 
 from __future__ import annotations
@@ -22,16 +23,18 @@ from demo_t2v.training.optimizers import compute_lr_multiplier
 from demo_t2v.training.recipe.config import Recipe, Stage
 
 MEASURING: Final = ("log_interval=2",)
-"""The plan of a stage whose speed is not known yet."""
+"""Config overrides that a stage uses until its training speed has been measured."""
 CHECKPOINT_SECONDS: Final = 120
 LOG_SECONDS: Final = 10
-"""Maximum time between log records, at which the plan is checked."""
+"""Maximum time in seconds between log records. The plan is checked at every log record."""
 TOLERANCE: Final = 0.03
 """Fraction of its time slot by which a stage may finish early or late."""
 MIN_ERROR_SECONDS: Final = 4.0
-"""Smaller errors are not worth the time that resuming a stage takes."""
+"""Minimum deviation from the time slot, in seconds, for which a stage is rescheduled. Correcting a
+smaller deviation is not worth the time it takes to resume the stage."""
 MIN_DECAY: Final = 0.03
-"""If time runs out, the learning rate still decays over this fraction of the completed steps."""
+"""Minimum length of the learning rate decay, as a fraction of the completed steps. A stage finishes
+this decay even if its time has run out."""
 _PHASES: Final = ("num_steps", "warmup_steps", "decay_steps", "crop_steps")
 _PLAN_FILE: Final = "plan.json"
 
@@ -47,8 +50,9 @@ def reschedule(
 ) -> TrainConfig:
     """Scale a stage's schedule so that it ends `steps_left` steps after `step`.
 
-    `nominal` gives the proportions of the phases, and `current` is the schedule planned earlier, if
-    any. A `constant` learning rate continues from its current value.
+    `nominal` gives the relative lengths of the warmup, decay and crop phases, and `current` is the
+    schedule planned earlier, if any. With the `constant` schedule, the learning rate continues from
+    its current value.
     """
     if current is not None:
         shortest = int(MIN_DECAY * step * compute_lr_multiplier(current, step))
@@ -67,7 +71,8 @@ class TimeBudget:
     """Divides the remaining time among the stages and plans their step counts.
 
     A plan is a list of config overrides. Plans are saved in `plan.json`, so a resumed run continues
-    its schedule with a share of `minutes` proportional to the remaining work.
+    with the same schedule. The resumed run gets only a fraction of `minutes`, in proportion to the
+    work that remains.
 
     Args:
         recipe: The recipe to run.
@@ -115,7 +120,8 @@ class TimeBudget:
         self._is_fixed = "num_steps" in overridden
         if not self._is_fixed:
             return self.plans.get(stage.name, MEASURING)
-        # An explicit step count replaces the time slot. The other phases are scaled to match.
+        # An explicit `num_steps` takes precedence over the time slot. The warmup, decay and crop
+        # phases are scaled to that step count.
         config = self._recipe.load_stage(stage)
         schedule = self._recipe.defaults[stage.name].scale_to_steps(config.num_steps)
         explicit: dict[str, int] = {

@@ -133,14 +133,14 @@ class Recipe:
         return (self.on_gpu and stage.gpu_percent) or stage.minutes
 
     def stage_overrides(self, stage: Stage, plan: Sequence[str] = ()) -> list[str]:
-        """Return the overrides for one stage: its paths, then the run's overrides, then `plan`."""
+        """Return a stage's overrides in order: path overrides, the run's overrides and `plan`."""
         config = self.defaults[stage.name]
         paths = [
             f"{key}={self.out / value.relative_to(self.config.out)}"
             for key, value in config
             if isinstance(value, Path) and value.is_relative_to(self.config.out)
         ]
-        # A key that no stage has is passed on, so that loading the config reports it.
+        # Keep keys that no stage recognizes, so that loading the config reports them as errors.
         kinds = {type(other) for other in self.defaults.values()}
         foreign = {key for kind in kinds for key in build_key_map(kind)} - {
             *build_key_map(type(config))

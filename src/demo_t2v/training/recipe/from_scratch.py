@@ -65,7 +65,8 @@ RECIPE_FILE: Final = Path("configs", "recipe.yaml")
 """Path of the recipe in the folder of a run."""
 DEFAULT_MINUTES: Final = 30.0
 MIN_CORE_MINUTES: Final = 20
-"""With less compute than this, videos stay blurry and mostly ignore their prompts."""
+"""Minimum useful compute budget, in CPU core-minutes. With a smaller budget, the generated videos
+stay blurry and mostly ignore their prompts."""
 MIN_VIDEOS: Final = 8
 DECODING_FRACTION: Final = 0.15
 """Fraction of the time budget that decoding may take."""
@@ -116,7 +117,7 @@ def prepare_from_scratch(
 
 
 def _is_folder_in_use(out: Path) -> bool:
-    """Return True if `out` has any files other than those of an interrupted preparation."""
+    """Return True if `out` contains files that were not left by an interrupted preparation."""
     names = {path.name for path in out.glob("[!.]*")}
     is_decoded = (out / "clips" / "frames.bin").is_file()
     return out.with_suffix(".yaml").exists() or bool(
@@ -172,7 +173,7 @@ def _check_same_run(clips: Path, out: Path, overrides: Sequence[str]) -> None:
     if changed:
         problem = f"was started without {changed[0]}"
     elif out.resolve().is_relative_to(clips.resolve()):
-        return  # the previews of the run would count as new videos
+        return  # skip the check, because the run's previews would be mistaken for new videos
     elif source["clips"] != _fingerprint(
         _open_videos(_load_request(clips, out, source["overrides"]))
     ):
@@ -235,7 +236,11 @@ def _prepare(
 def _choose_clip_shape(
     request: DenoiserTrainConfig, videos: VideoClips, files: Sequence[VideoMetadata], minutes: float
 ) -> tuple[ModelSize, float]:
-    """Choose the model size and frame rate, capped by the properties of a typical video."""
+    """Choose the model size and the frame rate.
+
+    By default, the resolution, clip length and frame rate are capped at the values of a typical
+    video in the dataset.
+    """
     moving = [file for file in files if file.rate and file.frames > 1]
     if not moving:
         raise ClipError(
@@ -270,7 +275,7 @@ def _measure_short_side(videos: VideoClips) -> int:
 
 
 def _choose_context_length(captions: Sequence[str]) -> int:
-    """Return a token count that fits the longest caption with a margin."""
+    """Return a context length, in tokens, that fits the longest caption with room to spare."""
     longest = max(len(tokenize(text)) + sum(map(text.count, ".,;:-")) for text in captions)
     if longest > MAX_TOKENS - 2:
         _log.warning(
@@ -282,7 +287,7 @@ def _choose_context_length(captions: Sequence[str]) -> int:
 
 
 def _use_pretrained_clip(configs: dict[str, dict[str, Any]], models: DenoiserTrainConfig) -> None:
-    """Replace the text stage with `models.clip`."""
+    """Skip the `text` stage and use the pretrained CLIP in `models.clip` instead."""
     check_model_component("clip", models.clip, "content_encoder", TEXT_ENCODER)
     del configs["text"]
     for config in configs.values():

@@ -39,7 +39,7 @@ _NO_PREVIEWS: Final = {"preview_prompts": ()}
 
 @dataclass(frozen=True)
 class RecipeProgress:
-    """An event of a recipe run: the start of a stage, or one of its log records."""
+    """A progress event, emitted when a stage starts and for each log record of the stage."""
 
     stage: Stage
     number: int
@@ -118,7 +118,7 @@ def _train(
 
 
 def train_stage(requested: AnyTrainConfig) -> Generator[Record]:
-    """Train one config in this process, resuming if possible, and yield its log records."""
+    """Run one stage in this process, resuming it if possible, and yield its log records."""
     config = prepare_config(requested)
     free_memory()
     prepare(config)
@@ -134,8 +134,8 @@ def train_stage(requested: AnyTrainConfig) -> Generator[Record]:
 def _launch(recipe: Recipe, stage: Stage, processes: int) -> Iterator[Record]:
     """Train a stage with torchrun and yield its log records.
 
-    Ctrl-C reaches the processes through the terminal, and SIGTERM is forwarded. In both cases they
-    save a checkpoint and stop.
+    The training processes receive Ctrl-C directly from the terminal, and this function forwards
+    SIGTERM to them. On either signal, the processes save a checkpoint and stop.
     """
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
     command += [f"--nproc-per-node={processes}", "-m", "demo_t2v", "train", "--json"]
@@ -159,7 +159,7 @@ def _launch(recipe: Recipe, stage: Stage, processes: int) -> Iterator[Record]:
 
 
 def _assemble_models(recipe: Recipe) -> None:
-    """Save each model whose stages are finished, so that it survives a failure in a later stage."""
+    """Save each model whose stages are finished, so that it is not lost if a later stage fails."""
     for name, model in recipe.config.models.items():
         source, vae = (
             recipe.final_folder(item) for item in (model.stage, model.vae or model.stage)

@@ -13,9 +13,9 @@ from demo_t2v.core.devices import process_device, trains_on_cpu
 from demo_t2v.training.recipe.config import Stage
 
 GPU_CORES: Final = 40
-"""Rough number of CPU cores that a GPU replaces for models of this size."""
+"""Approximate number of CPU cores that match the speed of one GPU on these small models."""
 MAX_CORES: Final = 8
-"""Number of CPU cores beyond which these small models hardly train faster."""
+"""Maximum useful number of CPU cores. More cores barely speed up training of these small models."""
 TEXT_WIDTH: Final = 128
 STAGES: Final = (
     Stage(name="text", description="CLIP text and image encoders", minutes=1),
@@ -36,7 +36,7 @@ class ModelSize:
     num_frames: int
     widths: Sequence[int]
     batch_size: int
-    """Clips per step. The image denoiser trains on eight times as many frames."""
+    """Number of clips per step. The image denoiser uses a batch of `8 * batch_size` frames."""
 
 
 SIZES: Final = (
@@ -47,7 +47,7 @@ SIZES: Final = (
 
 
 def count_core_minutes(minutes: float) -> float:
-    """Convert a time budget on this machine to minutes on one CPU core."""
+    """Convert a time budget on this machine to the equivalent minutes on a single CPU core."""
     return minutes * (min(torch.get_num_threads(), MAX_CORES) if trains_on_cpu() else GPU_CORES)
 
 
@@ -72,8 +72,9 @@ def build_stage_configs(
 ) -> dict[str, dict[str, Any]]:
     """Return the config of each stage by name.
 
-    Step counts only set the proportions of the schedule, which the time budget then scales. The
-    learning rate decays to zero, so there is no EMA, which would lag behind in short runs.
+    The step counts only define the relative lengths of the schedule's phases, and are later scaled
+    to fit the time budget. EMA is disabled because it would lag behind the weights in a short run,
+    and it is not needed when the learning rate decays to zero.
     """
     shared = {
         "train_dataset": {

@@ -24,7 +24,7 @@ from demo_t2v.training.task import SimpleTask
 def render_stills(
     world: DatasetName, seed: int, numbers: range, resolution: int
 ) -> list[SyntheticClip]:
-    """Render one single-frame clip per sample index, determined by `seed` and the index."""
+    """Render a single-frame clip for each sample index, seeded by `seed` and that index."""
     dataset = get_dataset(world)
     return [
         dataset.sample_clip(np.random.default_rng([seed, number]), resolution, still=True)
@@ -86,8 +86,8 @@ def psnr(error: Tensor) -> float:
 class AutoencoderTask(SimpleTask):
     """Stage 1: trains an AutoencoderKL on single frames with MSE and a small KL term.
 
-    The first `crop_steps` steps train on crops, which is faster. Synthetic frames are cropped
-    around the object, because their background is easy to learn.
+    To speed up training, the first `crop_steps` steps use crops instead of full frames. Synthetic
+    frames are cropped around the object, because their background is easy to learn.
     """
 
     def __init__(self, config: AutoencoderTrainConfig) -> None:

@@ -28,7 +28,9 @@ TOKENIZER_SAMPLES: Final = 1000
 
 
 class ClipTask(SimpleTask):
-    """Stage 2: trains CLIP on still frames, so it learns little about verbs.
+    """Stage 2: trains CLIP on captioned still frames.
+
+    Still frames show no motion, so the text encoder learns little about verbs.
 
     If `text` provides a pretrained text encoder, only the image encoder is trained. The image
     embeddings are aligned with the text encoder's [eot] hidden states (arXiv 2111.07991), as the
@@ -49,7 +51,7 @@ class ClipTask(SimpleTask):
 
     @classmethod
     def prepare(cls, config: ClipTrainConfig) -> Self:
-        """Build the models and a tokenizer, which is loaded from `text` or trained on captions.
+        """Build the task. The tokenizer is loaded from `text` or trained on the captions.
 
         Raises ConfigError if the `model` section is invalid.
         """
@@ -88,7 +90,10 @@ class ClipTask(SimpleTask):
         return self.tokenize(captions), stack_frames(samples)
 
     def tokenize(self, captions: list[str]) -> Tensor:
-        """Tokenize captions to (B, L). Attention is causal, so padding to the longest is enough."""
+        """Convert captions to token ids (B, L), padded to the longest caption.
+
+        The text encoder uses causal attention, so further padding would not change the embeddings.
+        """
         ids: Tensor = self.tokenizer(
             captions, padding=True, truncation=True, return_tensors="pt"
         ).input_ids
@@ -137,7 +142,8 @@ def build_tokenizer(
 ) -> tuple[CLIPTokenizer, dict[str, Any]]:
     """Train a tokenizer and return it with a matching text encoder config.
 
-    The captions come from `samples`, or from the synthetic dataset if `samples` is None.
+    The tokenizer is trained on captions from `samples`, or from the synthetic dataset if `samples`
+    is None.
     """
     if samples is None:
         clips = render_stills(config.world, config.seed, range(4000), 8)

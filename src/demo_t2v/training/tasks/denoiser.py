@@ -54,7 +54,8 @@ class DenoiserTask:
     """Stages 3 to 5: trains the image denoiser, the base video model or DEMO (arXiv 2410.24219).
 
     The base model (`motion: false`) uses only the content encoder. DEMO adds motion transformers
-    and a motion encoder, both initialized as copies of their content counterparts.
+    and a motion encoder, which are initialized as copies of the content transformers and the
+    content encoder, respectively.
     """
 
     def __init__(self, config: DenoiserTrainConfig) -> None:
@@ -110,7 +111,10 @@ class DenoiserTask:
             )
 
     def _make_objective(self) -> Objective:
-        """Build the objective (eq. 10). Without a motion branch, it is just the diffusion loss."""
+        """Build the training objective (eq. 10).
+
+        A model without a motion branch uses only the diffusion loss.
+        """
         config = self.config
         if self.condition.motion_encoder is None:
             return Objective(self.noise_scheduler, min_snr_gamma=config.min_snr_gamma)
@@ -138,7 +142,8 @@ class DenoiserTask:
     def batch(self, numbers: range) -> DenoiserBatch:
         """Build the batch for the given sample indices.
 
-        Each sample is seeded by its index and is therefore the same in any batch and on any rank.
+        Each sample's random seed is derived from its index, so a sample does not depend on which
+        batch or rank it belongs to.
         """
         return self._make_batch(
             self._sample_noise(self.samples.sample(number), number) for number in numbers
@@ -165,7 +170,8 @@ class DenoiserTask:
         ids, content = torch.stack([s.tokens for s in samples]), _stack(s.content for s in samples)
         motion_ids = self._select_motion_ids(samples, uniform[:, 4] < self.config.p_motion_phrase)
         motion_on = uniform[:, 5] >= self.config.p_motion_off
-        # Only the motion branch would see the action, so the branch must be active.
+        # With separate prompts, only the motion branch receives the action, so separate prompts are
+        # used only for samples whose motion branch is active.
         separate = motion_on & (uniform[:, 4] < self.config.p_separate_prompts)
         if self.unet.config.motion and not self.config.stills:
             ids = self._replace_ids(ids, [s.content_prompt for s in samples], separate)
@@ -195,7 +201,10 @@ class DenoiserTask:
         )
 
     def _replace_ids(self, ids: Tensor, prompts: Sequence[str], mask: Tensor) -> Tensor:
-        """Return `ids` with the selected rows set to the token ids of their non-empty prompts."""
+        """Return a copy of `ids` in which the rows selected by `mask` are tokenized from `prompts`.
+
+        Rows whose prompt is empty are left unchanged.
+        """
         ids = ids.clone()
         for row, prompt in enumerate(prompts):
             if prompt and mask[row]:
@@ -203,7 +212,10 @@ class DenoiserTask:
         return ids
 
     def _select_motion_ids(self, samples: Sequence[Sample], phrases: Tensor) -> Tensor:
-        """Return motion token ids: the motion phrase where `phrases` is True, else the caption.
+        """Return the token ids of each sample's motion prompt.
+
+        The motion prompt is the motion phrase for samples where `phrases` is True, and the full
+        caption for all other samples.
 
         The shape is (B, F, L) if any sample has per-frame motion prompts, and (B, L) otherwise.
         """
@@ -252,7 +264,7 @@ class DenoiserTask:
         if self.config.sample_latents:  # drawn last, so that the numbers above stay the same
             sample = sample.sample_posterior(torch.randn(noise.shape, generator=rng))
         if sample.motions is not None and (sample.motions != sample.motions[0]).any():
-            uniform[5] = 1  # without its timeline, a change of action is unpredictable
+            uniform[5] = 1  # keep the motion branch on, since only the timeline signals new actions
         if not distract or sample.latents is None or sample.distractor is None:
             return sample, noise, uniform
 

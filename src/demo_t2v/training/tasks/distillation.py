@@ -33,12 +33,12 @@ from demo_t2v.training.tasks.denoiser import DenoiserTask
 class DistillationTask(DenoiserTask):
     """Trains a few-step student from a teacher model (see `demo_t2v.diffusion.distillation`).
 
-    Each clip goes through all of the student's denoising steps in one training step. The inputs are
-    either the noised real clip or the student's own trajectory from pure noise, which teaches the
-    student to correct its own errors (backward simulation, arXiv 2405.14867, sec. 4.5). Appearance
-    is distilled from the teacher, while motion is also learned from real clips at noise levels
-    where the motion is still visible. MCM (arXiv 2406.06890) separates appearance and motion in a
-    similar way.
+    In a single training step, each clip goes through all of the student's denoising steps. The
+    student's input is either the real clip with noise added or a point on the student's own
+    trajectory from pure noise. Training on its own trajectory teaches the student to correct its
+    errors (backward simulation, arXiv 2405.14867, sec. 4.5). Appearance is distilled from the
+    teacher. Motion is additionally learned from the real clips, at noise levels where the motion is
+    still visible. MCM (arXiv 2406.06890) separates appearance and motion in a similar way.
 
     Only the UNet is trained. The student shares the teacher's encoders.
     """
@@ -84,9 +84,9 @@ class DistillationTask(DenoiserTask):
         """Average the distillation and motion losses over the student's steps.
 
         For samples that start from the real clip, the motion loss compares the predicted clean
-        latents with the clip's latents (DEMO, eq. 7 to 9). This loss is weighted by alpha_bar
-        because many motions are plausible at high noise, where a squared error would teach their
-        mean.
+        latents with the clip's latents (DEMO, eq. 7 to 9). The motion loss is weighted by
+        alpha_bar, which is small at high noise levels. At those levels many motions are plausible,
+        and a squared error would teach the student to predict the average of those motions.
         """
         batch = self.encode_batch_frames(batch)
         other, real, strength = self._sample_conditions(len(batch.latents), batch.latents.device)
@@ -123,7 +123,11 @@ class DistillationTask(DenoiserTask):
         return loss + weight * motion_loss, metrics | {"video_motion": motion_loss.item()}
 
     def _sample_conditions(self, count: int, device: torch.device) -> tuple[Tensor, Tensor, float]:
-        """Sample the prompt-swap mask (B,), the real-latent mask (B,) and a motion strength."""
+        """Sample the random conditions for one batch.
+
+        Returns a mask (B,) of the samples that use another clip's motion prompt, a mask (B,) of the
+        samples that start from the real clip, and the motion strength.
+        """
         options = self.options
         uniform = torch.rand(count + 1, 2)
         other = uniform[:count, 0] < options.p_other_motion
@@ -163,8 +167,10 @@ class DistillationTask(DenoiserTask):
         return self.teacher.prepare_denoiser(states, negative, self.guider, strength)
 
     def pipeline(self) -> DemoPipeline:
-        """Build a pipeline from the teacher's encoders and VAE and the student's UNet and
-        scheduler.
+        """Build the distilled pipeline.
+
+        The UNet and the scheduler come from the student, and the text encoders and the VAE come
+        from the teacher.
         """
         device = self.unet.device
         components = {**self.teacher.to(device).components, "unet": self.unet}
@@ -174,7 +180,10 @@ class DistillationTask(DenoiserTask):
         return pipeline
 
     def describe_model(self) -> dict[str, Any]:
-        """Describe the distilled model, whose other components all come from the teacher."""
+        """Return the metadata needed to rebuild the distilled pipeline from a checkpoint.
+
+        All components except the UNet and the scheduler come from the teacher.
+        """
         names = [name for name, component in self.teacher.components.items() if component]
         return describe_pipeline(
             self.unet,

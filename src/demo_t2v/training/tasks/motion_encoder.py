@@ -31,10 +31,10 @@ class MotionEncoderTask(SimpleTask):
     """Pretrains the motion encoder to predict every pixel of a clip from its caption.
 
     The optimal prediction is the mean of all clips with that caption. This mean shows where the
-    object is in each frame, so the [eot] hidden state must distinguish between motions, which
-    cannot be learned from still frames. Backgrounds would dominate the loss, so `toys` characters
-    are rendered on gray and the scene is predicted as a separate image. If there is no pretrained
-    CLIP, this encoder initializes both of DEMO's text encoders.
+    object is in each frame, so the [eot] hidden state must learn to distinguish between motions.
+    Training on still frames cannot teach this distinction. Backgrounds would dominate the loss, so
+    `toys` characters are rendered on a gray background and the scene is predicted as a separate
+    image. If there is no pretrained CLIP, this encoder initializes both of DEMO's text encoders.
     """
 
     def __init__(self, config: MotionEncoderTrainConfig) -> None:
@@ -86,7 +86,10 @@ class MotionEncoderTask(SimpleTask):
         return F.mse_loss(self.model["head"](states).float(), pixels), {}
 
     def export(self, folder: Path) -> None:
-        """Save the encoder. If it was trained from scratch, later stages can load it as `clip`."""
+        """Save the encoder.
+
+        If the encoder was trained from scratch, later stages can set `clip` to the exported folder.
+        """
         if self.config.clip is not None:
             self.encoder.save_pretrained(folder / "motion_encoder")
             return

@@ -82,7 +82,7 @@ def load_motion_encoder(config: DenoiserTrainConfig) -> CLIPTextModel:
 
 
 def make_denoiser(config: DenoiserTrainConfig, latents: Sequence[int]) -> DemoUNet:
-    """Create a UNet for latents (C, F, h, w), initialized from `config.base` if it is set."""
+    """Create a UNet for latents of shape (C, F, h, w), initialized from `config.base` if set."""
     channels, frames, side, _ = latents
     if config.base is None:
         fixed = {"in_channels": channels, "out_channels": channels}
@@ -186,8 +186,8 @@ def build_vocabulary(config: DenoiserTrainConfig) -> Vocabulary | None:
 def get_sampling_defaults(config: DenoiserTrainConfig, noise: DDPMScheduler) -> dict[str, Any]:
     """Return the scheduler and default sampling arguments for the exported pipeline.
 
-    Values that the config does not set come from the base model. Without a base, the scheduler is
-    DPM-Solver++.
+    Values that the config does not set come from the base model. If there is no base model, the
+    scheduler is DPM-Solver++.
     """
     defaults = {
         "num_inference_steps": 20,

@@ -27,8 +27,8 @@ from demo_t2v.training.task import SimpleTask
 from demo_t2v.training.tasks.autoencoder import crop_images, psnr, select_memory_format
 
 FOREGROUND_THRESHOLD: Final = 0.08
-"""Pixels that differ from the background by more than this, on a scale of 0 to 1, are
-foreground."""
+"""A pixel belongs to the foreground if it differs from the background by more than this value, on a
+scale of 0 to 1."""
 LOGVAR_WEIGHT: Final = 0.01
 RENDERED_LOGVAR: Final = -6.0
 """Target log-variance for rendered latents."""
@@ -51,8 +51,9 @@ class FramePairs:
 class VaeDistillationTask(SimpleTask):
     """Trains the decoder or the encoder of a VAE against fixed target latents.
 
-    The decoder's inputs are slightly noised, because generated latents are imperfect. The encoder
-    learns to predict the means and log-variances of the target latents.
+    A small amount of noise is added to the decoder's inputs, because the latents that a UNet
+    generates are imperfect. The encoder learns to predict the means and log-variances of the target
+    latents.
     """
 
     def __init__(self, config: VaeDistillationTrainConfig) -> None:
@@ -109,7 +110,10 @@ class VaeDistillationTask(SimpleTask):
         check_crop(self.config.crop, self.factor, self.config.resolution)
 
     def batch(self, numbers: range) -> FramePairs:
-        """Render the frames for the given sample indices, cropped during the first `crop_steps`."""
+        """Render the frames for the given sample indices.
+
+        During the first `crop_steps` steps, the frames are cropped around the object.
+        """
         cropped = self.config.crop_steps * self.config.batch_size
         crop = self.config.crop if numbers.start < cropped else None
         rngs = [np.random.default_rng([self.config.seed, number]) for number in numbers]
@@ -169,7 +173,7 @@ class VaeDistillationTask(SimpleTask):
         return posterior.mean, posterior.logvar
 
     def _add_noise_and_crop(self, latents: Tensor, batch: FramePairs) -> Tensor:
-        """Add noise of a random strength per sample to latents (B, C, h, w), then crop them."""
+        """Add noise to latents (B, C, h, w), with a random strength per sample, then crop them."""
         deviation = self.config.latent_noise / self.model.config.scaling_factor
         strength = deviation * torch.rand(len(latents), 1, 1, 1, device=latents.device)
         noisy = latents + strength * torch.randn_like(latents)
