@@ -176,7 +176,7 @@ def test_failed_checkpoint_is_fatal_only_at_the_last_step(
     original_any, calls = Engine.any_rank, count(1)
     # Each checkpoint calls `Engine.any_rank` twice.
     monkeypatch.setattr(
-        Engine, "any", lambda self, flag: original_any(self, flag) or next(calls) > 3
+        Engine, "any_rank", lambda self, flag: original_any(self, flag) or next(calls) > 3
     )
     with pytest.raises(OSError, match=r"00000006.*: Another process could not save its data"):
         run(run_config)
