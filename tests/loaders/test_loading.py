@@ -176,7 +176,7 @@ def index(**changes: Any) -> str:
         (
             "model_index.json",
             '{"_class_name": "CogVideoXPipeline"}',
-            "unsupported pipeline class CogVideoX",
+            "unsupported pipeline class: CogVideoX",
         ),
         ("model_index.json", "{", "is not a valid model config"),
         (
@@ -359,7 +359,7 @@ def test_unsupported_pipeline_is_rejected_before_downloading_weights(
     (handler.folder / "model_index.json").write_text(json.dumps({"_class_name": kind}))
     with hub_at(address, tmp_path):
         done = in_process.run(tmp_path, *GENERATE, "org/name")
-    assert_one_line(done, 2, f"org/name has the unsupported pipeline class {kind}. {remedy}")
+    assert_one_line(done, 2, f"org/name uses an unsupported pipeline class: {kind}. {remedy}")
     assert weights(handler) == []
 
 

@@ -398,7 +398,7 @@ def get_spec(index: Config, name: object = "The model") -> BackboneSpec:
         hint = f"Convert it first with `demo-t2v convert {name} FOLDER`."
     elif kind.startswith("LTX"):  # such as a latent upsampler
         hint = "Use a text-to-video model: LTX-Video 0.9.0 to 0.9.8, or LTX-2."
-    raise ModelError(f"{name} has the unsupported pipeline class {kind}. {hint}")
+    raise ModelError(f"{name} uses an unsupported pipeline class: {kind}. {hint}")
 
 
 def get_spec_for_pipeline(pipeline: Any) -> BackboneSpec:

@@ -102,7 +102,7 @@ class RootCommandGroup(TyperGroup):
     def invoke(self, ctx: Any) -> Any:
         """Run the selected subcommand."""
         with one_line_errors(), limit_repeated_warnings():  # before Typer's own error handling
-            _check_working_folder()
+            _check_working_directory()
             return super().invoke(ctx)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
@@ -146,7 +146,7 @@ def _customize_command(command: Any, ctx: Any) -> None:
             parameter.opts.append("-o")
 
 
-def _check_working_folder() -> None:
+def _check_working_directory() -> None:
     """Raise UserError if the working directory was deleted, which would crash some libraries."""
     try:
         Path.cwd()

@@ -166,6 +166,6 @@ def check_model(
     if len(word.vectors) > encode.max_tokens:
         raise MotionTokenError(
             f"{source}: This motion token has {len(word.vectors)} vectors, but a prompt is limited "
-            f"to {encode.max_tokens} tokens. Learn it again with fewer `--vectors`."
+            f"to {encode.max_tokens} tokens. Retrain it with a smaller `--vectors` value."
         )
     warn_on_base_mismatch(source, "motion token", base, model)
