@@ -295,7 +295,7 @@ def test_fvd_requires_one_size_and_notes_mixed_frame_rates():
     assert metric.name == "FVD (pixels)"
     real = [source("real", seed=number) for number in range(3)]
     for changes, size in (({"frames": 3}, "3 frames of 2x2"), ({"size": 4}, "2 frames of 4x4")):
-        problem = f"same size, but b has {size} and real has 2 frames of 2x2. Pass --frames"
+        problem = f"same size, but b is {size} and real is 2 frames of 2x2. Pass --frames"
         with pytest.raises(EvaluationError, match=problem):
             measure([metric], [source("b", **changes)], real=real, subject="")
     mine = [source("mine", seed=number, fps=8.0 + number) for number in range(3)]

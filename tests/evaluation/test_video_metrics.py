@@ -402,7 +402,7 @@ def test_raft_variant_is_inferred_from_the_weights(tmp_path, monkeypatch, size, 
     [
         (["--clip", "nowhere"], "nowhere is neither a folder nor a Hub repository (org/name)"),
         (["--clip", "empty"], "--clip empty: "),
-        (["--clip", "no-tokenizer"], "contains neither tokenizer.json"),
+        (["--clip", "no-tokenizer"], "must contain either tokenizer.json"),
         (["--clip", "no-preprocessing"], "--clip no-preprocessing: "),
         (["--raft", "none.pth"], "--raft: Cannot read none.pth"),
         (["--raft", "text.pth"], "--raft: text.pth does not contain weights for this RAFT model"),

@@ -130,7 +130,7 @@ REQUIRED_FILES = {
     "motion_encoder/config.json": "motion_encoder/config.json is missing",
     "motion_encoder/model.safetensors": "model.safetensors",
     "scheduler/scheduler_config.json": "scheduler/scheduler_config.json is missing",
-    "tokenizer/tokenizer.json": "tokenizer contains neither tokenizer.json",
+    "tokenizer/tokenizer.json": "tokenizer must contain either tokenizer.json",
     "unet/config.json": "unet/config.json is missing",
     "unet/diffusion_pytorch_model.safetensors": "diffusion_pytorch_model",
     "vae/config.json": "vae/config.json is missing",

@@ -163,7 +163,7 @@ def test_official_download_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert done.returncode == 2, done.stderr
     assert done.stderr.splitlines()[-1].startswith("demo-t2v: Could not download demo.pth (")
     assert f"{BASE_REPOSITORY} license: CC BY-NC 4.0" in done.stderr
-    missing = "demo.pth of Ryan-PR/DEMO has not been downloaded. Run `demo-t2v download demo`"
+    missing = "demo.pth has not been downloaded from Ryan-PR/DEMO. Run `demo-t2v download demo`"
     assert_one_line(in_process.run(tmp_path, *generate), 2, missing)
     Hub.cuts, Hub.sent = 1, []
     done = in_process.run(tmp_path, "download", "demo")

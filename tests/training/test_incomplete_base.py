@@ -54,7 +54,7 @@ SCHEDULER = "scheduler/scheduler_config.json"
 @pytest.mark.parametrize(
     ("change", "line"),
     [
-        (drop("tokenizer/tokenizer.json"), "{base}/tokenizer contains neither tokenizer.json"),
+        (drop("tokenizer/tokenizer.json"), "{base}/tokenizer must contain either tokenizer.json"),
         (drop("tokenizer"), "clip: {base}: tokenizer/tokenizer_config.json is missing"),
         (drop("motion_encoder"), "{base}/motion_encoder is missing, although the base model"),
         (drop("content_encoder/model.safetensors"), "{base}/content_encoder cannot be loaded"),
@@ -96,7 +96,7 @@ def test_incomplete_vae_is_detected_when_clips_are_encoded(base: Path) -> None:
 
 def test_clip_stage_rejects_an_incomplete_tokenizer(base: Path) -> None:
     (base / "tokenizer/tokenizer.json").unlink()
-    with pytest.raises(ModelError, match=r"tokenizer contains neither tokenizer\.json"):
+    with pytest.raises(ModelError, match=r"tokenizer must contain either tokenizer\.json"):
         prepared_task(load(base.parent, CLIP, "image", f"text={base}"))
 
 

@@ -140,7 +140,7 @@ def test_motion_losses_are_rejected_for_single_frames(base: Path, tmp_path: Path
         ("video_motion_weight", "data encode num_frames=1 latents=new"),
     ):
         done = in_process.run(tmp_path, *args.split(), "--config", "still.yaml")
-        assert_one_line(done, 2, f"{key} must be 0 when training on single frames")
+        assert_one_line(done, 2, f"`{key}` must be 0 when training on single frames")
     assert {file.name for file in tmp_path.iterdir()} == {"still.yaml"}
 
 

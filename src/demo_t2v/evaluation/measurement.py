@@ -79,9 +79,9 @@ def measure(
         first, size = first or video.label, size or _format_size(row)
         if fixed_size_metric and _format_size(row) != size:
             raise EvaluationError(
-                f"{fixed_size_metric} requires videos of the same size, but {video.label} has "
-                f"{_format_size(row)} and {first} has {size}. Pass --frames, --fps and "
-                "--resolution."
+                f"{fixed_size_metric} requires videos of the same size, but {video.label} is "
+                f"{_format_size(row)} and {first} is {size}. Pass --frames, --fps and "
+                "--resolution to use a common size."
             )
         findings = {
             metric: MetricOutput(features.store(output.value))

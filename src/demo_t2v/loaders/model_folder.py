@@ -184,8 +184,8 @@ def check_tokenizer(folder: Path) -> None:
     """Raise ModelError if a tokenizer folder lacks its vocabulary files."""
     if not any(all((folder / file).is_file() for file in files) for files in _TOKENIZER_FILES):
         raise ModelError(
-            f"{folder} contains neither tokenizer.json nor vocab.json and merges.txt. Download "
-            "the tokenizer again."
+            f"{folder} must contain either tokenizer.json or both vocab.json and merges.txt. "
+            "Download the tokenizer again."
         )
 
 

@@ -157,9 +157,7 @@ def decode_videos(videos: VideoClips, folder: Path, max_seconds: float = math.in
                     break
         videos.bad.check_limit()
         if not segments:
-            raise ClipError(
-                f"{videos.bad.where}: No video is usable: {videos.bad.format_examples()}"
-            )
+            raise ClipError(f"{videos.bad.where}: No usable videos: {videos.bad.format_examples()}")
         index = {"resolution": side, "segments": [asdict(segment) for segment in segments]}
         (partial / "index.json").write_text(json.dumps(index), encoding="utf-8")
 

@@ -134,7 +134,7 @@ def _sample_cases(row: str, rng: np.random.Generator) -> Iterator[BenchmarkCase]
     uses: Counter[str] = Counter()
     pair_uses: Counter[tuple[str, str]] = Counter()
 
-    def sample_act(character: str, excluded: Sequence[str] = ()) -> ActionSegment:
+    def sample_action(character: str, excluded: Sequence[str] = ()) -> ActionSegment:
         actions = [action for action in CHARACTERS[character].actions if action not in excluded]
         rng.shuffle(actions)
         action = min(actions, key=lambda action: (pair_uses[character, action], uses[action]))
@@ -145,11 +145,11 @@ def _sample_cases(row: str, rng: np.random.Generator) -> Iterator[BenchmarkCase]
     for character in cycle(rng.permutation(list(CHARACTERS)).tolist()):
         acts: tuple[ActionSegment, ...]
         if row in ("timeline", "then"):
-            first = sample_act(character, LAST_ONLY_ACTIONS)
-            second = sample_act(character, (first.action, *FIRST_ONLY_ACTIONS))
+            first = sample_action(character, LAST_ONLY_ACTIONS)
+            second = sample_action(character, (first.action, *FIRST_ONLY_ACTIONS))
             acts = first, replace(second, start=SWITCH_FRAME)
         else:
-            acts = (sample_act(character),)
+            acts = (sample_action(character),)
         scene = "" if rng.random() < _P_UNSPECIFIED_SCENE else sample_scene(character, acts, rng)
         night = bool(rng.random() < _P_NIGHT)
 

@@ -159,7 +159,7 @@ def find_downloaded_files(repository: str) -> OfficialFiles:
             cached = try_to_load_from_cache(source, name)
             if not isinstance(cached, str):
                 raise ModelError(
-                    f"{name} of {repository} has not been downloaded. Run `demo-t2v download "
+                    f"{name} has not been downloaded from {repository}. Run `demo-t2v download "
                     f"{model}`."
                 )
             found[name] = Path(cached)

@@ -103,7 +103,7 @@ def sample_trajectory(
 ) -> Trajectory:
     """Sample a trajectory for `motion` at `speed`, which is one of `SPEEDS`.
 
-    `during` gives the times of the first and last frame, on a scale where a clip lasts from 0 to 1.
+    `during` gives the normalized times (0 to 1) of the first and last frames.
     Raises KeyError for an unknown motion and ValueError for an unknown speed.
     """
     pace = SPEEDS.index(speed)

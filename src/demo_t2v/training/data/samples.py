@@ -361,7 +361,9 @@ def _open_uncached(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> 
     if isinstance(dataset, FolderDataset | WebvidDataset):
         videos = open_videos(config, dataset)
         log_bad_videos(videos.bad)
-        log_video_summary(videos, config.base, config.num_steps * config.batch_size, config.clip)
+        # The VAE and CLIP tasks load only frames and have no text encoder yet.
+        clip = config.clip if "tokens" in extractor.features else None
+        log_video_summary(videos, config.base, config.num_steps * config.batch_size, clip)
         clips = split_videos(videos)
         sample = make_sample_loader(clips, extractor, dataset.data_seed)
         return ClipSamples(clips.shapes(), sample, clips.get_sibling_indices)
