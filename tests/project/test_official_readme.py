@@ -191,9 +191,9 @@ def test_missing_column_gives_a_one_line_error(
     assert launch(monkeypatch, "inference") == 2
     assert "prompts/test_prompt.csv" in capsys.readouterr().err
     place_weights(clone, hub)
-    Path("data/webvid/train_sample.csv").write_text("videoid,words\n1,a dog\n")
+    Path("data/webvid/train_sample.csv").write_text("videoid,duration\n1,12\n")
     edit(TRAINING, flow="lucas_kanade", deepspeed_config="null", batch_size=1)
-    done = in_process.run(clone, "train", "--config", TRAINING, "lr=1")
+    done = in_process.run(clone, "train", "--config", TRAINING, "lr=1", "num_steps=1")
     assert_one_line(done, 2, "data/webvid/train_sample.csv")
 
 

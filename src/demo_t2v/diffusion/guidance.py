@@ -201,7 +201,7 @@ def make_guidance(
     motion_guidance_interval: Interval | None = None,
     bypass_guidance_interval: Interval = ALL_NOISE_LEVELS,
 ) -> ContentMotionGuidance:
-    """Build a `ContentMotionGuidance` from the inference options of the same names.
+    """Build a `ContentMotionGuidance` from the corresponding inference options.
 
     The content and motion settings default to `guidance_scale` and `guidance_interval`. A
     `guidance_scale` below 1 is treated as 1, which disables guidance.

@@ -176,7 +176,7 @@ def _find_samples(folder: Path, outputs: Path) -> list[dict[str, Any]]:
     manifest = read_manifest(outputs)
     if not manifest:
         raise EvaluationError(
-            f"{outputs} has no manifest.jsonl. Pass an output folder of `demo-t2v generate`."
+            f"{outputs} has no manifest.jsonl. Pass a folder created by `demo-t2v generate`."
         )
     model = fingerprint(folder)
     entries = [

@@ -212,7 +212,7 @@ def _read_manifest_entries(folder: Path) -> list[tuple[int, dict[str, Any]]]:
         entries = list(read_manifest(folder).values())
     if not entries:
         raise EvaluationError(
-            f"{manifest} is missing or empty. Pass an output folder of `demo-t2v generate`."
+            f"{manifest} is missing or empty. Pass a folder created by `demo-t2v generate`."
         )
     first = entries[0]
     by_prompt: dict[str, dict[int, dict[str, Any]]] = {}

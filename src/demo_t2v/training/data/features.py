@@ -134,7 +134,7 @@ def get_vae_scale_factor(config: DenoiserTrainConfig) -> int:
 
 
 def latents_feature(config: DenoiserTrainConfig) -> Feature:
-    """Define the latents feature: the VAE's scaled posterior mean, shape (C, F, h, w)."""
+    """Define a feature for the VAE's scaled posterior mean, shape (C, F, h, w)."""
     folder = component_folder(config.autoencoder, "vae")
 
     def load() -> Compute:
@@ -221,7 +221,7 @@ RENDERED_LATENTS: Final = Feature(
 
 
 def distractor_feature(config: DenoiserTrainConfig) -> Feature:
-    """Define the distractor feature: latents (C, F, h, w) of another clip with the same caption."""
+    """Define a feature for latents (C, F, h, w) of another clip with the same caption."""
     for dataset in config.datasets:
         if not (dataset.type == "toys" and dataset.decomposed and dataset.small_pictures):
             key = "p_distractor" if config.p_distractor else "p_pure_noise"
@@ -238,7 +238,7 @@ def distractor_feature(config: DenoiserTrainConfig) -> Feature:
 
 
 def tokens_feature(config: DenoiserTrainConfig) -> Feature:
-    """Define the tokens feature: the caption's padded or truncated token ids, shape (L,)."""
+    """Define a feature for the caption's padded or truncated token ids, shape (L,)."""
     folder = component_folder(config.clip, "tokenizer")
     encoder = CLIPTextConfig.from_pretrained(component_folder(config.clip, "content_encoder"))
 
@@ -253,7 +253,7 @@ def tokens_feature(config: DenoiserTrainConfig) -> Feature:
 
 
 def motions_feature(config: DenoiserTrainConfig) -> Feature:
-    """Define the motions feature: the token ids of each frame's motion prompt, shape (F, L)."""
+    """Define a feature for the token ids of each frame's motion prompt, shape (F, L)."""
     text = tokens_feature(config)
 
     def load() -> Compute:
@@ -292,7 +292,7 @@ def load_tokenizer(folder: Path) -> CLIPTokenizer:
 
 
 def content_feature(config: DenoiserTrainConfig) -> Feature:
-    """Define the content feature: the caption's content embeddings, shape (L, D)."""
+    """Define a feature for the caption's content embeddings, shape (L, D)."""
     folder, text = component_folder(config.clip, "content_encoder"), tokens_feature(config)
 
     def load() -> Compute:
@@ -308,7 +308,7 @@ def content_feature(config: DenoiserTrainConfig) -> Feature:
 
 
 def flow_feature(config: DenoiserTrainConfig) -> Feature:
-    """Define the flow feature: optical flow between consecutive frames, shape (F-1, 2, h, w).
+    """Define a feature for optical flow between consecutive frames, shape (F-1, 2, h, w).
 
     The flow is downscaled to at most `flow_resolution` pixels per side. For non-square frames, the
     flow keeps its aspect ratio and has the same area as a square flow field. Displacements are
@@ -344,7 +344,7 @@ def flow_estimator(config: DenoiserTrainConfig) -> FlowEstimator:
 
 
 def image_feature(config: DenoiserTrainConfig) -> Feature:
-    """Define the image feature: the CLIP embedding of the middle frame, shape (D,).
+    """Define a feature for the CLIP embedding of the middle frame, shape (D,).
 
     Raises:
         ConfigError: If there is no image encoder, or its output size differs from the text
