@@ -175,7 +175,7 @@ def test_decoder_finetuning_trains_on_denoised_latents(
     batch = replace(task.batch(range(2)), first_step=task.steps - 1)
     assert batch.frames.shape == (2, 4, 32, 32, 3)
     with torch.no_grad():
-        result = task._denoised(batch)
+        result = task._noise_and_denoise(batch)
         clean = to_latents(task.model, batch.frames)
     assert 0 < (result - clean).square().mean() < (batch.noise - clean).square().mean()
 
@@ -334,6 +334,6 @@ def test_decoder_finetuning_moves_the_frozen_models_to_the_batch_device(stages: 
     task = prepared_task(load(stages, stage | {"num_steps": 1, "batch_size": 1}, "device"))
     task.model.to("meta")
     batch = replace(task.batch(range(1)), first_step=task.steps)
-    task._denoised(to_device(batch, torch.device("meta")))
+    task._noise_and_denoise(to_device(batch, torch.device("meta")))
     for name in ("unet", "content_encoder", "motion_encoder"):
         assert task.pipeline.components[name].device.type == "meta", name

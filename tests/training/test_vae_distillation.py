@@ -99,7 +99,7 @@ def test_toys_latents_are_low_resolution_images(stages: Path) -> None:
             (f"autoencoder={stages}/autoencoder/final",),
             "This option requires a VAE with 7 latent channels, but .* has 4",
         ),
-        (("model.motion=true",), "regularization loss needs full-resolution frames"),
+        (("model.motion=true",), "The regularization loss needs full-resolution frames"),
         (
             (
                 f"train_dataset=[{small}, {{type: toys, clips: 9}}]",
