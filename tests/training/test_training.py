@@ -180,7 +180,7 @@ def test_decoder_finetuning_trains_on_denoised_latents(
     assert 0 < (result - clean).square().mean() < (batch.noise - clean).square().mean()
 
     # With perfect latents, the loss is the decoder's weighted smooth L1 error.
-    monkeypatch.setattr(task, "_denoised", lambda _: clean)
+    monkeypatch.setattr(task, "_noise_and_denoise", lambda _: clean)
     rebuilt = task.model.decode(clean[:, :, 2] / task.model.config.scaling_factor).sample
     total = weight = 0.0
     for clip, frame in enumerate(batch.frames[:, 2]):
