@@ -124,7 +124,7 @@ def test_bucketed_run_resumes_identically_with_and_without_cache(
     assert_resumes(parts, whole)
     for line in metrics(parts.log_dir):
         assert np.isfinite(line["loss"])
-    with pytest.raises(ConfigError, match="`batch_size` must stay at 2"):
+    with pytest.raises(ConfigError, match=r"`batch_size` cannot be changed .* back to 2"):
         run(parts.model_copy(update={"num_steps": 8, "batch_size": 4}))
 
 

@@ -400,7 +400,7 @@ def test_sprite_dataset_is_exported_as_videos(tmp_path: Path) -> None:
 
 
 def test_sprite_export_rejects_invalid_input(tmp_path: Path) -> None:
-    with pytest.raises(ClipError, match="at least one clip, but got 0"):
+    with pytest.raises(ClipError, match="clips must be at least 1, but got 0"):
         write_sprite_dataset(tmp_path, 0)
     with pytest.raises(VideoError, match="even width and height"):
         write_sprite_dataset(tmp_path, 1, resolution=33)

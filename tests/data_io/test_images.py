@@ -105,7 +105,9 @@ def test_heic_photo(tmp_path: Path) -> None:
     if find_spec("pillow_heif"):
         assert_halves(tmp_path / "a.jpg", (255, 0, 0), (0, 0, 255))
     else:
-        with pytest.raises(VideoError, match=r"a\.jpg is a HEIC photo\. Save it as JPEG, or run"):
+        with pytest.raises(
+            VideoError, match=r"HEIC photo a\.jpg .* Save the photo as JPEG, or run"
+        ):
             read_rgb_image(tmp_path / "a.jpg")
 
 

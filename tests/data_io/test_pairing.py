@@ -255,13 +255,13 @@ def test_partial_download_may_start_late_in_the_table(tmp_path: Path) -> None:
         (
             "x/a.mp4 y/a.mp4",
             {"captions/a.txt": "x"},
-            "captions/a.txt could be the caption of x/a.mp4 or of y/a.mp4",
+            "captions/a.txt matches both x/a.mp4 and y/a.mp4",
             None,
         ),
         (
             "videos/a.mp4",
             {"en/a.txt": "x", "de/a.txt": "y"},
-            r"caption of videos/a.mp4 \(de/a.txt, en/a.txt\)",
+            r"caption files for videos/a.mp4 \(de/a.txt, en/a.txt\)",
             None,
         ),
     ],
@@ -299,7 +299,7 @@ def test_table_that_names_few_files_is_reported(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     read(build(tmp_path, "a.mp4 b.mp4 c.mp4", {"a.csv": "file,text\na.mp4,a dog"}))
-    assert f"{tmp_path}/a.csv names only 1 of the 3 videos. Add rows" in caplog.text
+    assert f"{tmp_path}/a.csv lists only 1 of the 3 videos. Add rows" in caplog.text
 
 
 def test_table_that_names_no_file_fails_at_once(tmp_path: Path) -> None:

@@ -201,8 +201,8 @@ def test_gif_supports_odd_sizes(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("clip", "fps", "kind", "message"),
     [
-        (ODD, 8, "mp4", "mp4 needs an even width and height, but got 33x31"),
-        (ODD, 8, "webm", "webm needs an even width and height, but got 33x31"),
+        (ODD, 8, "mp4", "mp4 format requires an even width and height, but got 33x31"),
+        (ODD, 8, "webm", "webm format requires an even width and height, but got 33x31"),
         (ODD, 60, "gif", "at most 50 fps, but got 60"),
         (ODD, 8, "avi", "Use one of mp4, webm, gif, png"),
         (ODD.astype(np.float32), 8, "gif", "uint8"),

@@ -269,10 +269,10 @@ def test_checkpoints_after_the_resume_point_are_renamed(
 
 
 def test_incompatible_checkpoint_is_rejected(reference: TinyConfig) -> None:
-    message = r"00000006 .* different architecture: 0.weight is \(16, 4\) .* \(20, 4\)"
+    message = r"00000006 .* different architecture: the shape of 0.weight is \(16, 4\) .* \(20, 4\)"
     with pytest.raises(ConfigError, match=message):
         run(reference.model_copy(update={"width": 20}))
-    with pytest.raises(ConfigError, match="was saved with optimizer adamw, not muon"):
+    with pytest.raises(ConfigError, match=r"saved with `optimizer: adamw`, .* `optimizer: muon`"):
         run(reference.model_copy(update={"optimizer": "muon"}))
 
 
@@ -402,9 +402,9 @@ def test_error_if_all_checkpoints_are_corrupt(copy: TinyConfig, broken: Path) ->
     for place in broken.parent.iterdir():
         file = place / "optimizer.safetensors"
         file.write_bytes(b"\0" * file.stat().st_size)
-    line = f"{broken}/optimizer.safetensors (optimizer state) is corrupt. There is no"
+    line = f"{broken}/optimizer.safetensors (optimizer state) is corrupt. "
     with pytest.raises(
-        ConfigError, match=f"{re.escape(line)}.*--resume none to start from scratch"
+        ConfigError, match=f"{re.escape(line)}.* no complete .*--resume none to start from scratch"
     ):
         run(copy)
     with pytest.raises(ConfigError, match="No other checkpoint is complete"):
@@ -465,8 +465,8 @@ def test_a_finished_run_is_only_exported_again(
     assert run(copy.model_copy(update={"num_steps": 4})) == []
     finished, shorter = caplog.messages
     assert finished == (
-        f"{copy.log_dir}/checkpoints/00000006 has already completed all 6 steps (num_steps), so it "
-        "is only exported to final/. Increase `num_steps` to continue, or pass --resume none to "
-        "start over."
+        f"{copy.log_dir}/checkpoints/00000006 has already completed all 6 steps (`num_steps`), so "
+        "the model is exported to final/ without further training. Increase `num_steps` to "
+        "continue, or pass --resume none to start over."
     )
-    assert "00000006 is at step 6, past `num_steps` (4), so it is only exported" in shorter
+    assert "00000006 is at step 6, past `num_steps` (4), so the model is exported" in shorter

@@ -135,15 +135,18 @@ def adam(**params: Any) -> dict[str, Any]:
     ("settings", "message"),
     [
         ({"zero_optimization": {"stage": 4}}, "zero_optimization.stage must be 0, 1, 2 or 3"),
-        ({"train_batch_size": "8"}, 'train_batch_size must be an integer or "auto"'),
+        ({"train_batch_size": "8"}, '`train_batch_size` must be an integer or "auto"'),
         (
             {"train_batch_size": 9, "train_micro_batch_size_per_gpu": 2},
-            "train_batch_size is 9, but .* x 2 process.* is 8",
+            r"`train_batch_size` must equal .* processes \(2\) = 8, but got 9",
         ),
         ({"gradient_accumulation_steps": 0}, "gradient_accumulation: .*greater than or equal to 1"),
         ({"gradient_clipping": 0}, "grad_clip: .*greater than 0"),
-        ({"optimizer": []}, "optimizer and its params must be JSON objects"),
-        ({"optimizer": {"type": "Lamb"}}, "optimizer.type must be one of Adam, .*SGD, not 'Lamb'"),
+        ({"optimizer": []}, "`optimizer` and `optimizer.params` must be JSON objects"),
+        (
+            {"optimizer": {"type": "Lamb"}},
+            "optimizer.type must be one of Adam, .*SGD, but got 'Lamb'",
+        ),
         (
             adam(momentum=1),
             "optimizer.params.momentum is not supported.*: lr, betas, eps, weight_decay",
@@ -164,20 +167,23 @@ def test_invalid_settings_are_rejected(
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"scheduler": {"type": "Cosine"}}, "scheduler.type 'Cosine' must be one of .*OneCycle"),
-        ({"scheduler": {"type": "OneCycle"}}, "scheduler.params: .*cycle_min_lr"),
+        ({"scheduler": {"type": "Cosine"}}, "scheduler.type must be one of .*OneCycle.*'Cosine'"),
+        ({"scheduler": {"type": "OneCycle"}}, "Invalid scheduler.params .*cycle_min_lr"),
         (
             {"scheduler": {"type": "WarmupLR", "params": {"warmup_num_steps": 0}}},
-            "scheduler.params: .*positive",
+            "Invalid scheduler.params .*positive",
         ),
-        (PUBLISHED, ".* is .*, but the training config sets"),  # without `apply_deepspeed_config`
+        (
+            PUBLISHED,
+            "sets .* to .*, but the training config sets",
+        ),  # without `apply_deepspeed_config`
     ],
 )
 def test_settings_that_cannot_be_completed(
     tmp_path: Path, settings: dict[str, Any], message: str
 ) -> None:
     file = zero(tmp_path, **settings)
-    with pytest.raises(ConfigError, match=f"{file}: {message}"):
+    with pytest.raises(ConfigError, match=f"{file}:? {message}"):
         build_deepspeed_settings(config(tmp_path, deepspeed_config=file), 1)
 
 

@@ -116,7 +116,7 @@ def test_unconditional_prompt_is_exported_and_inherited(stages: Path, tmp_path: 
             overrides
         )
     with pytest.raises(
-        ConfigError, match=r"negative_prompt: .* base model's value 'ugly', not 'static'"
+        ConfigError, match=r"`negative_prompt` .* base model's value \('ugly'\), but got 'static'"
     ):
         get_unconditional_prompt(
             load(stages, DENOISER, "next", base, adapter, "negative_prompt=static")
@@ -168,7 +168,7 @@ def test_frozen_parameters_are_not_trained(stages: Path) -> None:
         (("model={block_out_channels: [16]}",), "does not match the weights .* size mismatch"),
         (
             ("pretrained_motion_encoder=/nowhere", "model={motion: true}"),
-            "pretrained_motion_encoder: /nowhere/motion_encoder does not exist",
+            "/nowhere/motion_encoder does not exist. Set `pretrained_motion_encoder`",
         ),
     ],
 )
@@ -183,7 +183,7 @@ def test_vae_with_other_latent_channels_is_rejected(stages: Path, tmp_path: Path
     other = AutoencoderKL.load_config(stages / "autoencoder/final/vae") | {"latent_channels": 2}
     AutoencoderKL.from_config(other).save_pretrained(tmp_path / "vae")
     args = f"autoencoder={tmp_path}", f"latents={tmp_path}/latents", "train_dataset.clips=1"
-    with pytest.raises(ConfigError, match=r"autoencoder: The VAE has 2 latent channels, but .* 4"):
+    with pytest.raises(ConfigError, match=r"`autoencoder` has 2 latent channels, but .* 4"):
         prepared_task(load(stages, DENOISER, "fit", f"base={stages}/base/final", *args))
 
 
@@ -200,7 +200,7 @@ def test_noise_schedule_is_inherited_from_the_base(stages: Path, tmp_path: Path)
     assert noise(load(stages, new, "new", on, "beta_end=0.02")) == ("epsilon", 0.02)
     adapter = (on, "lora={target: all}")
     assert noise(load(stages, new, "new", *adapter, "beta_end=0.04")) == ("epsilon", 0.04)
-    with pytest.raises(ConfigError, match=r"beta_end: A LoRA must use .* 0\.04, not 0\.02"):
+    with pytest.raises(ConfigError, match=r"a LoRA, `beta_end` must .*\(0\.04\), but got 0\.02"):
         noise(load(stages, new, "new", *adapter, "beta_end=0.02"))
 
 
@@ -247,10 +247,13 @@ def test_frame_interval_passes_frame_indices(stages: Path) -> None:
         assert torch.equal(latents, task.samples.sample(number).latents[:, places])
     assert task.loss(batch)[0].isfinite()
     for wrong, message in (
-        ("frame_interval=3", "frame_interval: 3 leaves fewer than 2 of 4 frames"),
+        (
+            "frame_interval=3",
+            r"`frame_interval` \(3\) is too large: .* fewer than 2 of the 4 frames",
+        ),
         (
             "text_motion_weight=0.1",
-            "`text_motion_weight` requires optical flow between consecutive",
+            "`text_motion_weight` cannot be .* needs optical flow between consecutive",
         ),
     ):
         with pytest.raises(ConfigError, match=f"^{message}"):

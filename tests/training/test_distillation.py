@@ -228,7 +228,7 @@ def test_distilled_lora_is_saved_as_a_small_loadable_model(
         ("distillation.p_real=2", "distillation.p_real: Input should be less"),
         (
             "distillation.motion_strength=[2, 1]",
-            r"motion_strength: The minimum \(2.0\) must not exceed the maximum \(1.0\)",
+            r"motion_strength` must be .* min <= max, but got \[2.0, 1.0\]",
         ),
         ("seed=-1", "seed: Input should be greater"),
         ("guidance_scale=4", "does not use guidance. Set `guidance_scale: 1`"),
@@ -237,10 +237,10 @@ def test_distilled_lora_is_saved_as_a_small_loadable_model(
         ("num_inference_steps=null", "Distillation requires `num_inference_steps`"),
         ("num_inference_steps=900", r"\(900\) times `solver_steps` \(2\) must not exceed the 800 "),
         ("batch_size=1", "`distillation.p_other_motion` requires at least two clips"),
-        ("text_motion_weight=0.1", "text_motion_weight is not supported with distillation"),
-        ("regularization_weight=0.1", "regularization_weight is not supported with distillation"),
+        ("text_motion_weight=0.1", "`text_motion_weight` is not supported with distillation"),
+        ("regularization_weight=0.1", "`regularization_weight` is not supported with distillation"),
         ("lora={target: all}", "requires `lora.target: network`, but got all"),
-        ("beta_end=0.01", "beta_end: A distilled model must use the base model's value"),
+        ("beta_end=0.01", "a distilled model, `beta_end` must match the base model's value"),
     ],
 )
 def test_invalid_configs_are_rejected(stages: Path, word: str, message: str) -> None:

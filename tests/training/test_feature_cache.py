@@ -58,7 +58,9 @@ def test_changed_videos_and_captions_are_reencoded(
 
     later.rename(last)
     assert encode_again() == {"00001"}
-    assert f"Re-encoding the chunks affected by changes to: {last.stem}" in caplog.text
+    assert (
+        f"Re-encoding part of the cache because the following changed: {last.stem}" in caplog.text
+    )
     shutil.copy(second, first)
     os.utime(first, (0, 0))  # the size may be unchanged
     assert encode_again() == {"00000"}
@@ -198,7 +200,7 @@ def test_missing_and_corrupt_files_are_reported(
     world: Path, shared_cache: Path, tmp_path: Path
 ) -> None:
     config = configure(world, tmp_path)
-    with pytest.raises(ConfigError, match=r"00000\..* is missing. Encode .*demo-t2v data encode"):
+    with pytest.raises(ConfigError, match=r"00000\..* is missing. Run `demo-t2v data encode"):
         open_cache(config)
     shutil.copytree(shared_cache, tmp_path / "latents")
     (tmp_path / "latents/00001.flow.safetensors").write_bytes(b"x")

@@ -55,14 +55,14 @@ SCHEDULER = "scheduler/scheduler_config.json"
     ("change", "line"),
     [
         (drop("tokenizer/tokenizer.json"), "{base}/tokenizer must contain either tokenizer.json"),
-        (drop("tokenizer"), "clip: {base}: tokenizer/tokenizer_config.json is missing"),
-        (drop("motion_encoder"), "{base}/motion_encoder is missing, although the base model"),
+        (drop("tokenizer"), "`clip` from {base}: tokenizer/tokenizer_config.json is missing"),
+        (drop("motion_encoder"), "its motion encoder is missing from {base}/motion_encoder"),
         (drop("content_encoder/model.safetensors"), "{base}/content_encoder cannot be loaded"),
         (
             drop("content_encoder/config.json"),
-            "clip: {base}: content_encoder/config.json is missing",
+            "`clip` from {base}: content_encoder/config.json is missing",
         ),
-        (drop("unet/config.json"), "base: {base}: unet/config.json is missing"),
+        (drop("unet/config.json"), "`base` from {base}: unet/config.json is missing"),
         (drop("unet/diffusion_pytorch_model.safetensors"), "{base}/unet cannot be loaded"),
         (drop(SCHEDULER), "{base}/" + SCHEDULER + " does not define prediction_type or beta_end"),
         (without_noise, "does not define beta_end"),

@@ -295,4 +295,4 @@ def test_logging_failures_do_not_stop_training(
         "MemoryError",
     ]
     (board,) = [line for line in messages if "Skipping" not in line]
-    assert board.startswith("TensorBoard logging failed and was disabled, but ")
+    assert board.startswith("TensorBoard logging failed and was disabled (")

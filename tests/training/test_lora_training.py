@@ -76,9 +76,9 @@ def test_lora_can_start_from_a_pretrained_lora(base: Path, tmp_path: Path) -> No
     assert ours.keys() == theirs.keys()
     assert all(torch.equal(ours[name], theirs[name]) for name in ours)
     for override, message in (
-        ("lora.rank=3", r"lora\.pretrained: .* has rank 2, not 3\. Set lora\.rank: 2"),
-        ("lora.alpha=2", "has alpha 4, not 2. Set lora.alpha: 4"),
-        ("lora.target=network", "with target motion, not network. Set `lora.target: motion`"),
+        ("lora.rank=3", r"lora\.pretrained`\) has rank 2, but .* 3\. Set `lora\.rank: 2`"),
+        ("lora.alpha=2", "has alpha 4, but the config specifies 2. Set `lora.alpha: 4`"),
+        ("lora.target=network", "with target motion, but .* network. Set `lora.target: motion`"),
         (f"lora.pretrained={tmp_path}/none", "none"),
     ):
         with pytest.raises(UserError, match=message):
@@ -174,7 +174,9 @@ def test_base_without_motion_branch_rejects_motion_lora(
     changed(tiny_pipeline, unet=tiny_unet(motion=False), motion_encoder=None).save_pretrained(still)
     with pytest.raises(UserError, match="requires motion transformers"):
         stages.prepared_task(adapter_stage(still, tmp_path, "motion"))
-    with pytest.raises(ConfigError, match=r"`model.motion` is true, but .* has no such layers"):
+    with pytest.raises(
+        ConfigError, match=r"`model.motion` is true, but .* does not have these layers"
+    ):
         stages.prepared_task(adapter_stage(still, tmp_path, "motion", "model={motion: true}"))
     task = stages.prepared_task(adapter_stage(still, tmp_path, "all", "lora={target: all}"))
     trained = [name for name, weight in task.model.named_parameters() if weight.requires_grad]

@@ -69,5 +69,6 @@ def test_truncated_captions_are_counted(
     )  # 24 tokens include BOS and EOS
     (tmp_path / "clips/02.txt").write_text("a " * 22)
     open_samples(configure(world, tmp_path, data, *LATENTS, "latents=null"))
-    expected = "1 of 3 captions exceed the text encoder's 24 tokens and will be truncated. For "
+    expected = "1 of 3 captions exceed the text encoder's limit of 24 tokens and will be "
+    expected += "truncated. For "
     assert f"{expected}example, 01.mp4 loses 'frog falls'." in caplog.text

@@ -73,7 +73,7 @@ def test_invalid_raft_weights_are_rejected(folder: Path, kind: str, message: str
     if kind == "truncated":
         file.write_bytes(file.read_bytes()[:500])
     done = in_process.run(folder, *TRAIN, "raft_weights=raft.pth")
-    assert_one_line(done, 2, "raft_weights: ", message, "flow: lucas_kanade")
+    assert_one_line(done, 2, "Cannot load `raft_weights`. ", message, "flow: lucas_kanade")
 
 
 def test_mismatched_torchvision_is_named(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

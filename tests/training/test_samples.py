@@ -121,7 +121,7 @@ def test_preprocessor_sizes_from_all_transformers_versions_are_read(
         assert ImagePreprocessing.read(tmp_path, 32) == ImagePreprocessing.from_resolution(48)
     file.write_text(json.dumps(saved | {"size": {"height": 48, "width": 64}}))
     with pytest.raises(
-        UserError, match=r"preprocessor_config\.json: The image size must be square"
+        UserError, match=r"preprocessor_config\.json: The image size must .* equal height and width"
     ):
         ImagePreprocessing.read(tmp_path, 32)
 
@@ -296,7 +296,7 @@ def test_data_error_from_a_worker_is_one_line(
     monkeypatch.syspath_prepend(world)
     custom = {"type": "custom", "class": "own_clips:Rows", "args": {"videos": 3, "wrong": 1}}
     config = configure(world, tmp_path, custom, *LATENTS, "latents=null", "num_workers=1")
-    with pytest.raises(ClipError, match=r"^own_clips:Rows: The frames of video 1 are .*\Z"):
+    with pytest.raises(ClipError, match=r"^own_clips:Rows must return .* for video 1\.\Z"):
         batches(prepared_task(config), config)
 
 
@@ -308,7 +308,7 @@ def test_unsupported_worker_configs_are_rejected(
         prepared_task(shards)
     monkeypatch.setattr(data_samples, "process_device", lambda: "cuda:0")
     words = [*LATENTS, "latents=null", "num_workers=2"]
-    with pytest.raises(ConfigError, match=r"data loader workers cannot use: latents. To keep"):
+    with pytest.raises(ConfigError, match=r"workers cannot use the GPU, .*: latents. To use"):
         prepared_task(configure(world, tmp_path, "sprites", *words))
     prepared_task(configure(world, tmp_path, "sprites", *words, "encode_in_step=true"))
 

@@ -92,17 +92,17 @@ def test_legacy_cache_key_is_still_accepted(world: Path, tmp_path: Path) -> None
         (
             "custom",
             "class=no:Rows",
-            "train_dataset.class: Cannot import no:Rows because module no was",
+            r"Cannot import no:Rows \(`train_dataset.class`\). Module no was",
         ),
-        ("custom", "class=own_clips:R", "train_dataset.class: .* own_clips does not define R"),
+        ("custom", "class=own_clips:R", "train_dataset.class.* own_clips does not define R"),
         (
             "custom",
             "class=own_clips.Rows",
             "train_dataset.class: Expected the form package.module:Name",
         ),
-        ("custom", "args={n: 1}", "train_dataset.args: Invalid arguments for own_clips:Rows"),
+        ("custom", "args={n: 1}", "own_clips:Rows with the arguments in `train_dataset.args`"),
         ("custom", "args={videos: 0}", "own_clips:Rows contains no videos"),
-        ("custom", "args={videos: 4, wrong: 2}", r"frames of video 2 are uint8 \(4, 16, 16"),
+        ("custom", "args={videos: 4, wrong: 2}", r"returned uint8 .*\(4, 16, 16.* video 2"),
         ({"type": "webvid", "csv_path": "a"}, "clips=3", "train_dataset.video_dir: Field required"),
         ({}, "clips=3", "train_dataset.type: Field required"),
     ],
@@ -294,7 +294,9 @@ def test_missing_videos_are_skipped_when_writing_shards(clips: VideoClips, tmp_p
     assert [c.key for c in ShardedClips(tmp_path / "shards", **SMALL)] == ["a.b/3.x"]
     (tmp_path / "b.csv").write_text("videoid,name\ngone,a\n", encoding="utf-8")
     none = VideoClips(tmp_path / "b.csv", folder, **SMALL)
-    with pytest.raises(ClipError, match=r"b\.csv: No video could be read: gone \(No such file"):
+    with pytest.raises(
+        ClipError, match=r"b\.csv: None of the videos could be read: gone \(No such file"
+    ):
         write_shards(none, tmp_path / "none")
     assert not (tmp_path / "none").exists()
 

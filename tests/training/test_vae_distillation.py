@@ -105,10 +105,10 @@ def test_toys_latents_are_low_resolution_images(stages: Path) -> None:
                 f"train_dataset=[{small}, {{type: toys, clips: 9}}]",
                 "latents=null",
             ),
-            "Set this option for all datasets",
+            "This option must be enabled for all datasets",
         ),
     ):
-        with pytest.raises(ConfigError, match=f"small_pictures: {message}"):
+        with pytest.raises(ConfigError, match=f"`small_pictures: true`. {message}"):
             run(load(stages, DENOISER, "toys-bad", *data, *folders, *words))
 
 
@@ -130,7 +130,7 @@ def test_resuming_during_the_crop_phase_requires_the_same_batch_size(
     words = "warmup_steps=0", "lr_schedule=constant", "crop=32", "crop_steps=2"
     run(student(stages, *words, "num_steps=3", log_dir="whole"))
     run(student(stages, *words, "num_steps=1", log_dir="parts"))
-    with pytest.raises(ConfigError, match="`batch_size` must stay at 4 because this run uses crop"):
+    with pytest.raises(ConfigError, match=r"`batch_size` cannot .* uses `crop`. Set it back to 4"):
         run(student(stages, *words, "num_steps=3", "batch_size=8", log_dir="parts"))
     run(student(stages, *words, "num_steps=3", log_dir="parts"))
     assert_same_weights(stages / "whole/final", stages / "parts/final")
@@ -142,7 +142,7 @@ def test_resuming_during_the_crop_phase_requires_the_same_batch_size(
     ("stage", "words", "message"),
     [
         (STUDENT, ("crop=20",), r"`crop` \(20\) must be a multiple of .* \(8\)"),
-        (STUDENT, ("crop=72",), r"`crop` \(72\) .* at most 64"),
+        (STUDENT, ("crop=72",), r"`crop` \(72\) .* must not exceed `resolution` \(64\)"),
         (
             STUDENT,
             ("crop=32", "train=encoder"),
@@ -150,7 +150,7 @@ def test_resuming_during_the_crop_phase_requires_the_same_batch_size(
         ),
         (STUDENT, ("resolution=128",), "16x16 latents, but the teacher .*8x8"),
         (STUDENT, ("model.colours=3",), "model"),
-        (AUTOENCODER, ("crop=40",), r"`crop` \(40\) .* \(4\) and at most 32"),
+        (AUTOENCODER, ("crop=40",), r"`crop` \(40\) .* \(4\) and .* `resolution` \(32\)"),
         (AUTOENCODER, ("resolution=30",), r"`resolution` \(30\) must be a multiple of .* \(4\)"),
     ],
 )

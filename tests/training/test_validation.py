@@ -24,7 +24,7 @@ def test_held_out_clips_are_never_trained_on() -> None:
     trained = {(place.dataset, place.clip) for place in map(order, range(60))}
     assert trained == {(0, 0), (0, 3), (1, 1), (1, 3)}
     assert split_validation_clips(shapes, 0) == (shapes, [])
-    with pytest.raises(ConfigError, match="validation_clips: Holding out 7 of 7 clips leaves none"):
+    with pytest.raises(ConfigError, match=r"`validation_clips` .* out 7 of 7 clips leaves none"):
         split_validation_clips(shapes, 7)
 
 

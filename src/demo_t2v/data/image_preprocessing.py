@@ -90,5 +90,8 @@ def _parse_size(size: Any, file: Path) -> int:
     sides = size if isinstance(size, dict) else {"height": size}
     found = [side for name, side in sides.items() if name in ("shortest_edge", "height", "width")]
     if not found or not isinstance(found[0], int) or found != found[:1] * len(found):
-        raise UserError(f"{file}: The image size must be square, such as 224, but got {size}.")
+        raise UserError(
+            f"{file}: The image size must be a single integer, such as 224, or have equal height "
+            f"and width, but got {size}."
+        )
     return found[0]

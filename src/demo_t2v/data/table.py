@@ -140,8 +140,8 @@ class Table:
         for index, error in errors.items():
             if error != "#N/A":
                 raise UserError(
-                    f"{record.where}: Column `{self.columns[index].names[0]}` contains the error "
-                    f"{error}. Fix or clear the cell."
+                    f"{record.where}: Column `{self.columns[index].names[0]}` contains the "
+                    f"spreadsheet error {error}. Fix or clear the cell."
                 )
             cells[index] = None
         return Row(record.where, cells, record.number)
@@ -193,17 +193,18 @@ class Table:
         """Raise UserError if a required column is missing, and warn about unused columns."""
         for column, index in zip(self.columns, found, strict=True):
             if column.required and index is None:
-                names, needed = (
+                names, required_column = (
                     ", ".join(filter(None, map(_format_cell, header))),
                     f"`{column.names[0]}`",
                 )
                 if not names:
                     raise UserError(
-                        f"{self.name} is empty. Expected a table with a {needed} column."
+                        f"{self.name} is empty. Expected a table with a {required_column} column."
                     )
                 if not self.any_header:
                     raise UserError(
-                        f"{self.name} has no {needed} column. Found these columns: {names:.100}"
+                        f"{self.name} has no {required_column} column. Found these columns: "
+                        f"{names:.100}"
                     )
         unused = [_format_cell(cell) for index, cell in enumerate(header) if index not in found]
         if self.name_unused and any(unused) and rank() == 0:

@@ -30,11 +30,14 @@ def read_workbook(stream: BinaryIO, name: str) -> list[list[Any]]:
         )
     except ImportError:
         raise UserError(
-            f"{name} is an Excel workbook. Save it as CSV, or run: {get_install_command('excel')}"
+            f"Reading the Excel workbook {name} requires an optional dependency. Save the file as "
+            f"CSV, or run: {get_install_command('excel')}"
         ) from None
     try:
         book = CalamineWorkbook.from_filelike(stream)
-        sheets = [each for each in book.sheets_metadata if each.visible == SheetVisibleEnum.Visible]
+        sheets = [
+            sheet for sheet in book.sheets_metadata if sheet.visible == SheetVisibleEnum.Visible
+        ]
         cells: list[list[Any]] = []
         for sheet in sheets:
             cells = book.get_sheet_by_name(sheet.name).to_python(skip_empty_area=False)

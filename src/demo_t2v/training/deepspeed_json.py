@@ -23,7 +23,7 @@ def read_settings(file: Path) -> dict[str, Any]:
     for key in ("optimizer", "scheduler", "fp16", "bf16"):
         section = settings.get(key, {})
         if not isinstance(section, dict) or not isinstance(section.get("params", {}), dict):
-            raise ConfigError(f"{file}: {key} and its params must be JSON objects.")
+            raise ConfigError(f"{file}: `{key}` and `{key}.params` must be JSON objects.")
     return settings
 
 

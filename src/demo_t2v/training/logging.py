@@ -91,10 +91,10 @@ class RunLogger:
                 file = self._config.log_dir / "metrics.jsonl"
                 name, reason = type(backend).__name__, summarize_error(error)
                 _log.warning(
-                    "%s logging failed and was disabled, but metrics are still written to %s: %s",
+                    "%s logging failed and was disabled (%s). Metrics are still written to %s.",
                     name,
-                    file,
                     reason,
+                    file,
                 )
 
 

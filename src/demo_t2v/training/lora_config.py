@@ -63,8 +63,8 @@ def write_lora_config(
     file = RUNS / f"{name}.yaml"
     if (RUNS / name / "configs").exists():
         raise ConfigError(
-            f"{RUNS / name} was started with --from-scratch. Add that option to resume the run, or "
-            "choose another --name for a LoRA."
+            f"The run in {RUNS / name} was started with --from-scratch. Pass --from-scratch again "
+            "to resume it, or choose a different --name to train a LoRA."
         )
     if file.exists():
         existing = load(AnyTrainConfig, file)
@@ -122,8 +122,8 @@ def _derive_name(clips: Path) -> str:
     name = re.sub(r"[^A-Za-z0-9_]+", "-", clips.resolve().name).strip("-_")
     if not name:
         raise ConfigError(
-            f"Cannot derive a run name from --clips {clips} because it has no ASCII letters or "
-            "digits. Pass --name."
+            f"Cannot derive a run name from --clips {clips} because the folder name has no ASCII "
+            "letters or digits. Pass --name to name the run."
         )
     return name
 

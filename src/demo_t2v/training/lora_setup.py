@@ -44,8 +44,8 @@ def _load_pretrained(source: Path, networks: Mapping[str, Any], lora: Lora) -> N
             found = settings.get(f"{component}.{key}", expected)
             if found != expected:
                 raise ConfigError(
-                    f"lora.pretrained: {label} has {name} {found:g}, not {expected:g}. Set "
-                    f"lora.{name}: {found:g}."
+                    f"The LoRA {label} (`lora.pretrained`) has {name} {found:g}, but the config "
+                    f"specifies {expected:g}. Set `lora.{name}: {found:g}`."
                 )
     shapes = {
         f"{component}.{name}": tuple(tensor.shape)
@@ -54,13 +54,13 @@ def _load_pretrained(source: Path, networks: Mapping[str, Any], lora: Lora) -> N
     }
     if shapes.keys() != tensors.keys() and (target := _infer_target(tensors)) != lora.target:
         raise ConfigError(
-            f"lora.pretrained: {label} was trained with target {target}, not {lora.target}. Set "
-            f"`lora.target: {target}`."
+            f"The LoRA {label} (`lora.pretrained`) was trained with target {target}, but the "
+            f"config specifies {lora.target}. Set `lora.target: {target}`."
         )
     try:
         check_state_dict(tensors, shapes)
     except StateDictError as error:
-        raise ConfigError(f"lora.pretrained: {label}: {error}") from None
+        raise ConfigError(f"Cannot load the LoRA {label} (`lora.pretrained`): {error}") from None
     for component, network in adapted.items():
         set_peft_model_state_dict(network, select_component(component, tensors))
 

@@ -61,7 +61,7 @@ def _read_contents(folder: Path, names: Sequence[str]) -> set[str]:
         pairing = pair_videos(folder, clips=names)
         contents |= {pair.key: pair.content for pair in pairing.pairs}
     except AmbiguityError as error:
-        log_once(f"The captions are not used. {error}")
+        log_once(f"Ignoring the captions. {error}")
     except ClipError:
         pass  # captions are optional
     else:

@@ -89,7 +89,8 @@ def _require_files(key: str, folder: Path | None, *files: str) -> None:
         if folder is not None and not (folder / file).is_file():
             problem = describe_broken_link(folder) or f"{file} is missing"
             raise ConfigError(
-                f"{key}: {folder}: {problem}. Set {key} to the folder of a trained model."
+                f"Cannot load `{key}` from {folder}: {problem}. Set `{key}` to the folder of a "
+                "trained model."
             )
 
 
@@ -119,8 +120,8 @@ def _check_lora_base(config: DenoiserTrainConfig) -> None:
     for key in ("motion", "temporal", "frame_embedding"):
         if config.model.get(key) and not base.get(key):
             raise ConfigError(
-                f"`model.{key}` is true, but {config.base} has no such layers and a LoRA cannot "
-                "add them. Remove the key."
+                f"`model.{key}` is true, but the base model {config.base} does not have these "
+                f"layers, and a LoRA cannot add them. Remove `model.{key}` from the config."
             )
 
 
@@ -129,13 +130,13 @@ def _check_motion_losses(config: DenoiserTrainConfig) -> None:
     if (interval := config.frame_interval) is not None:
         if interval > config.num_frames // 2:
             raise ConfigError(
-                f"frame_interval: {interval} leaves fewer than 2 of {config.num_frames} frames. "
-                "Use a smaller interval or set `stills: true`."
+                f"`frame_interval` ({interval}) is too large: it selects fewer than 2 of the "
+                f"{config.num_frames} frames. Use a smaller interval or set `stills: true`."
             )
         if config.text_motion_weight and has_motion_branch(config):
             raise ConfigError(
-                "`text_motion_weight` requires optical flow between consecutive frames, which "
-                "`frame_interval` skips. Set `text_motion_weight: 0`."
+                "`text_motion_weight` cannot be combined with `frame_interval`, because the loss "
+                "needs optical flow between consecutive frames. Set `text_motion_weight: 0`."
             )
     if not _uses_single_frames(config) or not has_motion_branch(config):
         return
@@ -151,14 +152,14 @@ def _check_motion_dropout(config: DenoiserTrainConfig) -> None:
         return
     if not has_motion_branch(config):
         raise ConfigError(
-            "`p_motion_off` requires a model with a motion branch. Set it to 0, or set `motion: "
-            "true` in model."
+            "`p_motion_off` requires a model with a motion branch. Set `p_motion_off: 0` or "
+            "`model.motion: true`."
         )
     motion_only = config.lora.target == "motion" if config.lora else config.freeze_unet
     if motion_only:
         option = "lora.target: motion" if config.lora else "freeze_unet"
         raise ConfigError(
-            f"`p_motion_off` cannot be combined with {option}, because samples that skip the "
+            f"`p_motion_off` cannot be combined with `{option}`, because samples that skip the "
             "motion branch would produce no gradients. Set `p_motion_off: 0`."
         )
 
@@ -173,7 +174,7 @@ def check_crop(crop: int | None, factor: int, resolution: int) -> None:
     if crop is not None and (crop % factor or crop > resolution):
         raise ConfigError(
             f"`crop` ({crop}) must be a multiple of the VAE's downsampling factor ({factor}) and "
-            f"at most {resolution}."
+            f"must not exceed `resolution` ({resolution})."
         )
 
 
@@ -182,11 +183,11 @@ def _check_distillation(config: DenoiserTrainConfig, distillation: Distillation)
     _require_files("base", config.base, "model_index.json", "content_encoder/config.json")
     for key in ("text_motion_weight", "regularization_weight"):
         if getattr(config, key) and has_motion_branch(config):
-            raise ConfigError(f"{key} is not supported with distillation. Set it to 0.")
+            raise ConfigError(f"`{key}` is not supported with distillation. Set it to 0.")
     if config.num_inference_steps is None:
         raise ConfigError(
-            "Distillation requires `num_inference_steps`. Set it to the number of steps of the "
-            "distilled model, such as 4."
+            "Distillation requires `num_inference_steps`. Set it to the number of sampling steps "
+            "that the distilled model should use, such as 4."
         )
     if config.guidance_scale is None or config.guidance_scale > 1:
         raise ConfigError("A distilled model does not use guidance. Set `guidance_scale: 1`.")
@@ -206,8 +207,8 @@ def _check_distillation(config: DenoiserTrainConfig, distillation: Distillation)
     low, high = distillation.motion_strength
     if low > high:
         raise ConfigError(
-            f"distillation.motion_strength: The minimum ({low}) must not exceed the maximum "
-            f"({high})."
+            f"`distillation.motion_strength` must be [min, max] with min <= max, but got [{low}, "
+            f"{high}]."
         )
 
 
@@ -249,17 +250,17 @@ def check_unet_compatibility(
     multiple = get_downsampling_factor(unet.config)
     if side < multiple or side % multiple or config.resolution % side:
         raise ConfigError(
-            f"resolution: {config.resolution} pixels give a latent size of {side}. The latent size "
-            f"must be a multiple of {multiple} and must divide the resolution evenly."
+            f"`resolution` ({config.resolution}) gives an invalid latent size of {side}. The "
+            f"latent size must be a multiple of {multiple} and must divide the resolution evenly."
         )
     if unet.config.in_channels != channels:
         raise ConfigError(
-            f"autoencoder: The VAE has {channels} latent channels, but the UNet expects "
+            f"The VAE in `autoencoder` has {channels} latent channels, but the UNet expects "
             f"{unet.config.in_channels}. Use the VAE that the base model was trained with."
         )
     width, hidden_size = unet.config.cross_attention_dim, content.config.hidden_size
     if width != hidden_size:
         raise ConfigError(
-            f"model: cross_attention_dim ({width}) must equal the text encoder's hidden size "
+            f"`model.cross_attention_dim` ({width}) must equal the text encoder's hidden size "
             f"({hidden_size})."
         )

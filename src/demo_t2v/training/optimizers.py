@@ -75,17 +75,16 @@ def check_optimizer(config: TrainConfig) -> None:
         return
     if config.optimizer not in ELEMENTWISE_OPTIMIZERS:
         raise ConfigError(
-            f"`optimizer: {config.optimizer}` does not support `optimizer_args`. Remove the key."
+            f"`optimizer: {config.optimizer}` does not support `optimizer_args`. Remove "
+            "`optimizer_args` from the config."
         )
     known = [key for key in get_optimizer_defaults(config.optimizer) if key not in SHARED_ARGUMENTS]
     for key in config.optimizer_args:
         if key not in known:
-            hint = suggest_name(key, known) if known else "remove it"
+            hint = suggest_name(key, known) if known else "remove it."
             if key in SHARED_ARGUMENTS:
-                hint = "set it as a top-level key instead"
-            raise ConfigError(
-                f"`optimizer_args: {key}` is not valid for {config.optimizer}; {hint}"
-            )
+                hint = "set it as a top-level key instead."
+            raise ConfigError(f"`optimizer_args.{key}` is not valid for {config.optimizer}; {hint}")
     try:
         make_optimizer(nn.Module(), [{"params": [torch.zeros(1)]}], config)
     except (RuntimeError, TypeError, ValueError) as error:

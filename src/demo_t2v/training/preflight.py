@@ -73,6 +73,7 @@ def _check_base_outside_log_dir(config: TrainConfig) -> None:
     log_dir, path = config.log_dir.resolve(), base.resolve()
     if path == log_dir or path.is_relative_to(log_dir / "checkpoints"):
         raise ConfigError(
-            f"base (pretrained): {base} belongs to this run's own `log_dir`. Set a new `log_dir` "
-            "to start a new run from these weights, or restore the original `base` to resume."
+            f"The base model {base} belongs to this run's own `log_dir`. Set a new `log_dir` to "
+            "start a new run from these weights, or restore the original `base` (`pretrained`) to "
+            "resume."
         )

@@ -47,7 +47,9 @@ def check_requirements(config: TrainConfig) -> None:
         if find_spec(package) is not None:
             continue
         if package == "torchvision" and (mismatch := find_torchvision_mismatch()):
-            raise ConfigError(f"flow: raft: {mismatch} Alternatively, set `flow: lucas_kanade`.")
+            raise ConfigError(
+                f"Cannot use `flow: raft`. {mismatch} Alternatively, set `flow: lucas_kanade`."
+            )
         raise ConfigError(_PACKAGES[package])
     # A launcher may select only some of the GPUs, so one supported GPU is enough at this point.
     if all(map(diagnose_unsupported_gpu, range(torch.cuda.device_count()))):
@@ -71,10 +73,10 @@ def check_raft_weights(config: TrainConfig) -> None:
             Raft(config.raft_weights)
     except UserError as error:
         if config.raft_weights is None:
-            raise ConfigError(f"flow: raft: {error}") from None
+            raise ConfigError(f"Cannot use `flow: raft`. {error}") from None
         raise ConfigError(
-            f"raft_weights: {error} Remove the key to use the default weights, or set `flow: "
-            "lucas_kanade`."
+            f"Cannot load `raft_weights`. {error} Remove `raft_weights` to use the default "
+            "weights, or set `flow: lucas_kanade`."
         ) from None
 
 

@@ -146,7 +146,7 @@ def explain_stop(
         if config.mixed_precision == "fp16":
             return (
                 f"{problem}. The values may exceed the range of fp16, so try bf16 or dynamic loss "
-                "scaling. Otherwise, the clips or the initial weights are corrupt."
+                "scaling. If that does not help, the clips or the initial weights are corrupt."
             ), 1
         return f"{problem}. Either the clips or the initial weights are corrupt.", 1
     if state.step < config.num_steps:
@@ -157,8 +157,8 @@ def explain_stop(
     if 2 * state.all_skipped > state.step:
         return (
             f"{state.all_skipped} of {state.step} steps were skipped because the loss or gradient "
-            f"was not finite. The weights are saved in {checkpoints.find('auto')}, or you can "
-            "start over with --resume none."
+            f"was not finite. The weights are saved in {checkpoints.find('auto')}. To start over, "
+            "pass --resume none."
         ), 1
     return None
 

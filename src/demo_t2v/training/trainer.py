@@ -265,11 +265,11 @@ def _check_batch_size(task: Task, config: TrainConfig, state: TrainState) -> Non
     ended = min(state.position / config.batch_size, state.step) >= getattr(config, "crop_steps", 0)
     in_buckets = getattr(task.samples, "in_buckets", False)
     if in_buckets or not ended:
-        before = state.position / state.step
+        original_batch_size = state.position / state.step
+        feature = "clips of different sizes" if in_buckets else "`crop`"
         raise ConfigError(
-            f"`batch_size` must stay at {before:g} because this run uses "
-            f"{'clips of several sizes' if in_buckets else 'crop'}. To save memory, increase "
-            "`gradient_accumulation` instead."
+            f"`batch_size` cannot be changed when resuming a run that uses {feature}. Set it back "
+            f"to {original_batch_size:g}. To save memory, increase `gradient_accumulation` instead."
         )
 
 
@@ -313,12 +313,12 @@ def _pop_means(state: TrainState) -> dict[str, float]:
 
 def _format_finished_warning(source: Path, step: int, num_steps: int) -> str:
     """Build the warning for a run that resumes at or after its last step."""
-    reached = f"{source} has already completed all {num_steps} steps (num_steps)"
+    reached = f"{source} has already completed all {num_steps} steps (`num_steps`)"
     if step > num_steps:
         reached = f"{source} is at step {step}, past `num_steps` ({num_steps})"
     return (
-        f"{reached}, so it is only exported to final/. Increase `num_steps` to continue, or pass "
-        "--resume none to start over."
+        f"{reached}, so the model is exported to final/ without further training. Increase "
+        "`num_steps` to continue, or pass --resume none to start over."
     )
 
 

@@ -76,13 +76,13 @@ class DecodedClips:
         resolution, segments = read_index(folder)
         if resolution != sampling.resolution:
             raise ClipError(
-                f"{folder} was decoded at {resolution} pixels, but resolution is "
-                f"{sampling.resolution}. Set resolution: {resolution}."
+                f"{folder} was decoded at {resolution} pixels, but `resolution` is "
+                f"{sampling.resolution}. Set `resolution: {resolution}`."
             )
         self.segments = [item for item in segments if item.length > 1 or sampling.frames == 1]
         if not self.segments:
             raise ClipError(
-                f"{folder} contains only still images. Add videos or set num_frames: 1."
+                f"{folder} contains only still images. Add videos or set `num_frames: 1`."
             )
         counts = [
             math.ceil(item.length * min(1, sampling.fps / item.fps) / sampling.frames)
@@ -157,7 +157,10 @@ def decode_videos(videos: VideoClips, folder: Path, max_seconds: float = math.in
                     break
         videos.bad.check_limit()
         if not segments:
-            raise ClipError(f"{videos.bad.where}: No usable videos: {videos.bad.format_examples()}")
+            raise ClipError(
+                f"{videos.bad.where}: None of the videos could be used: "
+                f"{videos.bad.format_examples()}"
+            )
         index = {"resolution": side, "segments": [asdict(segment) for segment in segments]}
         (partial / "index.json").write_text(json.dumps(index), encoding="utf-8")
 

@@ -82,7 +82,8 @@ def write_shards(clips: VideoClips, folder: Path, *, megabytes: float = 64, seed
                     written += 1
         if not written:
             raise ClipError(
-                f"{clips.bad.where}: No video could be read: {clips.bad.format_examples()}"
+                f"{clips.bad.where}: None of the videos could be read: "
+                f"{clips.bad.format_examples()}"
             )
     return written
 
@@ -96,7 +97,10 @@ def _group_samples(clips: VideoClips, seed: int, limit: int) -> Iterator[list[tu
         try:
             key, file, caption = clips.get_video(row)
             if file.is_dir():
-                raise ClipError("Shards cannot hold folders of frames. Encode them as videos.")
+                raise ClipError(
+                    "Folders of frames cannot be stored in shards. Encode each folder as a video "
+                    "first."
+                )
             video = file.read_bytes()
         except (ClipError, OSError) as error:
             clips.bad.add(clips.get_display_name(row), error)

@@ -152,15 +152,15 @@ class VideoClips:
             return None
         videos = "videos" if len(rows) == len(self) else "sampled videos"
         count = f"{len(missing_keys):,} of {len(rows):,} {videos} are missing"
-        line = f"{self.bad.where}: {count} in {self.folder}: {format_examples(missing_keys)}"
+        message = f"{self.bad.where}: {count} in {self.folder}: {format_examples(missing_keys)}"
         if 2 * len(missing_keys) <= len(rows):
-            return line
+            return message
         tried = self.folder / missing_keys[0]
         tried = tried if media_type_from_extension(tried.name) else Path(f"{tried}.mp4")
-        line += f" (tried {tried}). Check the video folder and the path column (--path-column)."
+        message += f" (tried {tried}). Check the video folder and the path column (--path-column)."
         if len(missing_keys) == sum(map(bool, keys)):
-            raise ClipError(line)
-        return line
+            raise ClipError(message)
+        return message
 
     def versions(self, rows: range) -> dict[str, list[int]]:
         """Map each existing video in `rows` to its size and modification time in seconds.
@@ -206,7 +206,7 @@ class VideoClips:
                     metadata.frames, metadata.rate, None
                 )
             except FileNotFoundError:
-                continue  # reported by `missing`
+                continue  # reported by `describe_missing`
             except (ClipError, VideoError, OSError) as error:
                 bad.record_attempt(name)
                 bad.add(name, error)
@@ -261,7 +261,7 @@ class VideoClips:
                 self._cache_row_layout(row)
                 self.bad.record_attempt(name)
             except FileNotFoundError:
-                pass  # reported by `missing`
+                pass  # reported by `describe_missing`
             except (ClipError, VideoError, OSError) as error:
                 self.bad.record_attempt(name)
                 self.bad.add(name, error)

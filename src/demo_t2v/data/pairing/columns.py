@@ -142,8 +142,9 @@ def _choose_best(
         ) * margin >= _count_files(best):
             names = format_names("/".join(c.names) for c in (best, column))
             raise AmbiguityError(
-                f"{table}: Two columns refer to different sets of existing files ({names}). Choose "
-                "one with --path-column, or with `path_column` in a config."
+                f"{table}: The path column is ambiguous because two columns ({names}) refer to "
+                "different sets of existing files. Choose one with --path-column, or with "
+                "`path_column` in a config."
             )
     return best._replace(rivals=tuple(rivals))
 
@@ -227,16 +228,15 @@ def choose_caption_column(
     sentences = [name for name in texts if _contains_sentences(columns[name])]
     candidates = [name for name in named if name in sentences] or sentences or named
     candidates = candidates or [name for name in texts if name.isdecimal()]  # no header
-    option = "--caption-column, or with `caption_column` in a config"
     if not candidates:
         raise ClipError(
             f"{table} has no caption column. Found these columns: {', '.join(columns):.200}. "
-            f"Choose one with {option}."
+            "Choose one with --caption-column, or with `caption_column` in a config."
         )
     if len(candidates) > 1:
         raise AmbiguityError(
-            f"{table}: Several columns could hold the captions ({format_names(candidates)}). "
-            f"Choose one with {option}."
+            f"{table}: Several columns could contain the captions ({format_names(candidates)}). "
+            "Choose one with --caption-column, or with `caption_column` in a config."
         )
     return candidates[0], []
 

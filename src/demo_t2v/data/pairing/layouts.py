@@ -119,7 +119,10 @@ def _pair_list(
 ) -> Pairing:
     """Pair videos with a plain list of captions or prompts."""
     if all(strip_media_extension(line.values[0]) != line.values[0] for line in lines):
-        raise ClipError(f"{file} lists files but no captions. Pass the file with the captions.")
+        raise ClipError(
+            f"{file} lists file names but no captions. Pass the file that contains the captions "
+            "instead."
+        )
     is_numbered = options.first_number is not None
     if finder and not is_numbered and (pairing := pair_with_path_list(file, lines, finder)):
         return pairing
@@ -166,8 +169,9 @@ def _pair_by_path_or_name(
                 for key in by_name.keys() & by_path.keys():
                     if by_name[key].captions != by_path[key].captions:
                         raise ClipError(
-                            f"{file}: The IDs and the row order assign different prompts to {key}. "
-                            "Pass --path-column to use the IDs or --first-number to use the order."
+                            f"{file}: Matching by ID and matching by row order assign different "
+                            f"prompts to {key}. Pass --path-column to match by ID, or "
+                            "--first-number to match by row order."
                         )
                 return pairing
     return Pairing.from_pairs(table.method, [*by_path.values()])
@@ -325,12 +329,14 @@ def _report_unused(pairs: Iterable[Pair], table: str, finder: VideoFinder) -> It
             unused.pop(file, None)
         yield pair
     warn_about_unused_files(finder.folder, [finder.folder / clip for clip in unused])
-    total, left = (sum(not is_image(clip) for clip in clips) for clips in (finder.clips, unused))
-    if 2 * left > total:
+    total, unlisted = (
+        sum(not is_image(clip) for clip in clips) for clips in (finder.clips, unused)
+    )
+    if 2 * unlisted > total:
         log_once(
-            f"{finder.folder / table} names only {total - left:,} of the {total:,} videos. Add "
-            "rows for the others, or choose another table or column with --captions or "
-            "--path-column."
+            f"{finder.folder / table} lists only {total - unlisted:,} of the {total:,} videos. Add "
+            "rows for the remaining videos, or choose another table with --captions or another "
+            "column with --path-column."
         )
 
 

@@ -71,25 +71,25 @@ def pair_with_path_list(file: Path, lines: Sequence[Record], finder: VideoFinder
     videos = [path for path in lists if not is_image(lists[path][0])] or [*lists]
     if not videos:
         return None
-    fitting = [path for path in videos if len(lists[path]) == len(lines)]
-    if len(fitting) > 1:  # such as train_videos.txt and val_videos.txt for train_prompts.txt
+    candidates = [path for path in videos if len(lists[path]) == len(lines)]
+    if len(candidates) > 1:  # such as train_videos.txt and val_videos.txt for train_prompts.txt
         words = {*re.split(r"[\W_]+", file.stem)}
-        fitting = [p for p in fitting if words & {*re.split(r"[\W_]+", p.stem)}] or fitting
-    if len(fitting) > 1:
+        candidates = [p for p in candidates if words & {*re.split(r"[\W_]+", p.stem)}] or candidates
+    if len(candidates) > 1:
         raise AmbiguityError(
-            f"Both {fitting[0]} and {fitting[1]} could list the videos for {file}. Move one of "
-            "them to another folder."
+            f"Cannot tell whether {candidates[0]} or {candidates[1]} lists the videos for the "
+            f"captions in {file}. Move the unrelated list to another folder."
         )
-    if not fitting:
+    if not candidates:
         raise ClipError(
             f"{videos[0]} lists {len(lists[videos[0]]):,} videos, but {file} has {len(lines):,} "
             "captions. Write one caption per line, in the same order."
         )
-    rows = zip(lists[fitting[0]], lines, strict=True)
+    rows = zip(lists[candidates[0]], lines, strict=True)
     records = [line._replace(values=(path, line.values[0])) for path, line in rows]
-    pairing = pair_table(str(fitting[0]), records, finder, PairingOptions())
+    pairing = pair_table(str(candidates[0]), records, finder, PairingOptions())
     assert pairing is not None
-    return replace(pairing, method=f"{file}, line by line with {fitting[0].name}")
+    return replace(pairing, method=f"{file}, line by line with {candidates[0].name}")
 
 
 def pair_by_file_name(
@@ -113,33 +113,34 @@ def pair_by_file_name(
     stems = {clip: strip_media_extension(posixpath.basename(clip)) for clip in clips}
     method, rows = "the prompt in each file name", _match_prompts(pairs, stems)
     if len(rows) < len(clips) or first_number is not None:
-        readings = [
+        numberings = [
             (start, found)
             for start, found in _iter_numberings(stems, [*texts], first_number)
             if finder.is_restricted or len(found) == len(clips) == len(texts)
         ]
-        most = max((len(found) for _, found in readings), default=0)
-        if most > len(rows) or (most and first_number is not None):
-            best = [reading for reading in readings if len(reading[1]) == most]
+        max_matches = max((len(found) for _, found in numberings), default=0)
+        if max_matches > len(rows) or (max_matches and first_number is not None):
+            best = [numbering for numbering in numberings if len(numbering[1]) == max_matches]
             _check_numberings_agree(name, best, len(texts))
             method, rows = best[0]
     return Pairing.from_pairs(f"{name} by {method}", [pairs[rows[c]]._replace(key=c) for c in rows])
 
 
 def _check_numberings_agree(
-    name: str, readings: Sequence[tuple[str, dict[str, int]]], count: int
+    name: str, numberings: Sequence[tuple[str, dict[str, int]]], count: int
 ) -> None:
-    (method, rows), *others = readings
+    (method, rows), *others = numberings
     for other_method, other in others:
         if other != rows:
             clip = next(clip for clip in rows if rows[clip] != other.get(clip))
-            problem, fix = "several of their numbers fit the list", "Add a `file_name` column"
+            reason = "the names contain more than one number that could be the prompt index"
+            hint = "Add a `file_name` column"
             if method != other_method:
-                problem = "their numbering could start at 0 or at 1"
-                fix = "Pass --first-number 0 or --first-number 1"
+                reason = "their numbering could start at 0 or at 1"
+                hint = "Pass --first-number 0 or --first-number 1"
             raise AmbiguityError(
-                f"{name}: Cannot tell which of the {count:,} prompts belong to files such as "
-                f"{clip}, because {problem}. {fix}."
+                f"{name}: Cannot match the {count:,} prompts to files such as {clip}, because "
+                f"{reason}. {hint}."
             )
 
 

@@ -112,13 +112,14 @@ class SidecarFinder:
                 files = [file for file in files if CAPTION_WORD.search(file.lower())] or files
             if len(files) > 1:
                 raise AmbiguityError(
-                    f"{self._finder.folder}: Several files could hold the caption of {clip} "
-                    f"({format_examples(files)}). Keep one, or put it next to the clip."
+                    f"{self._finder.folder}: Found several possible caption files for {clip} "
+                    f"({format_examples(files)}). Remove the extra files, or move the correct one "
+                    "next to the clip."
                 )
             if files and owners.setdefault(files[0], clip) != clip:
                 raise AmbiguityError(
-                    f"{self._finder.folder}: {files[0]} could be the caption of {owners[files[0]]} "
-                    f"or of {clip}. Put a caption file next to each clip."
+                    f"{self._finder.folder}: The caption file {files[0]} matches both "
+                    f"{owners[files[0]]} and {clip}. Put a separate caption file next to each clip."
                 )
             found |= dict.fromkeys([clip], files[0]) if files else {}
         return found
@@ -195,14 +196,14 @@ def pair_sidecars(
         return Pairing.from_pairs(method, [*pairs.values()])
     if uncaptioned := list_uncaptioned(files, pairs):
         clip = Path(uncaptioned[0])
-        fix = f"Add a text file next to each clip, such as {clip.stem}.txt for {clip.name}."
+        hint = f"Add a text file next to each clip, such as {clip.stem}.txt for {clip.name}."
         if empty := found.get(uncaptioned[0]):
-            fix = f"Add a caption to {empty}, which has none."
+            hint = f"Add a caption to {empty}, which does not contain one."
         elif (folder := clip.parent.as_posix()) in finder.frame_folders:
-            fix += f" If {folder} holds the frames of one clip, add {folder}.txt instead."
+            hint += f" If {folder} holds the frames of one clip, add {folder}.txt instead."
         raise ClipError(
             f"{finder.folder}: {len(uncaptioned):,} of {len(files):,} clips have no caption "
-            f"({format_examples(uncaptioned)}). {fix}"
+            f"({format_examples(uncaptioned)}). {hint}"
         )
     used = {*pairs, *found.values()}
     unused = [f for f in finder.files if f not in used and posixpath.dirname(f) not in used]

@@ -284,7 +284,9 @@ class VideoReader:
                 yield first
                 yield from frames
                 return
-        raise VideoError("The video is corrupt: no frame before the clip start can be decoded.")
+        raise VideoError(
+            "The video is corrupt: none of the frames before the start of the clip can be decoded."
+        )
 
     def _decode(self, ticks: list[int], start: int | None) -> Iterator[tuple[int, av.VideoFrame]]:
         """Decode from a keyframe onward, skipping non-reference frames that are not needed."""

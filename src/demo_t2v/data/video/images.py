@@ -46,8 +46,10 @@ def read_rgb_image(file: Path) -> Image.Image:
         with file.open("rb") as stream:
             if not _HEIC.match(stream.read(12)):
                 raise
-        hint = f"Save it as JPEG, or run: {get_install_command('heic')}"
-        raise VideoError(f"{file.name} is a HEIC photo. {hint}") from None
+        raise VideoError(
+            f"Reading the HEIC photo {file.name} requires an optional dependency. Save the photo "
+            f"as JPEG, or run: {get_install_command('heic')}"
+        ) from None
 
 
 def read_image_as_clip(file: Path, size: tuple[int, int]) -> NDArray[np.uint8]:

@@ -130,8 +130,8 @@ def check_format(format: str, fps: int, height: int, width: int) -> None:  # noq
         raise VideoError(f"Unknown format {format!r}. Use one of {', '.join(get_args(Format))}.")
     if format in ("mp4", "webm") and (height % 2 or width % 2):
         raise VideoError(
-            f"{format} needs an even width and height, but got {width}x{height}. Use gif or png "
-            "for odd sizes."
+            f"The {format} format requires an even width and height, but got {width}x{height}. Use "
+            "gif or png for odd sizes."
         )
     if format == "gif" and fps > _MAX_GIF_FPS:
         raise VideoError(f"GIF supports at most {_MAX_GIF_FPS} fps, but got {fps}.")

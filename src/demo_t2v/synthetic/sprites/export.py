@@ -59,7 +59,7 @@ def write_sprite_dataset(
         OSError: If a file cannot be written.
     """
     if clips < 1:
-        raise ClipError(f"A dataset needs at least one clip, but got {clips}.")
+        raise ClipError(f"The number of clips must be at least 1, but got {clips}.")
     make_folder(folder / "videos")
     captions = folder / "captions.csv"
     _check_captions(captions)

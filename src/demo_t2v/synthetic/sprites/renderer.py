@@ -139,7 +139,7 @@ def sample_trajectory(
         steps = first + np.arange(frames)
         x = x + 0.07 * np.sin(2 * np.pi * steps / (6.0, 4.0, 3.0)[pace])
     elif motion != "still":
-        raise KeyError(motion)
+        raise KeyError(f"Unknown motion {motion!r}.")
     return Trajectory(x, y, size, angle)
 
 

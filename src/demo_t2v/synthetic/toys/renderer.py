@@ -276,7 +276,7 @@ def compute_track(name: str, acts: Sequence[ActionSegment], frames: int = 16) ->
     ends = [*(act.start for act in acts[1:]), frames]
     for act, end in zip(acts, ends, strict=True):
         if act.action not in character.actions:
-            raise KeyError(act.action)
+            raise KeyError(f"This character cannot perform the action {act.action!r}.")
         facing = {"left": -1, "right": 1, "": facing}[act.direction]
         speed = (0.5, 1.0, 2.0)[SPEEDS.index(act.speed)]
         move, has_sprites = get_animation(character, act.action), act.action in character.moves

@@ -213,7 +213,7 @@ class _CacheWriter:
             log_video_summary(self.chunks, self._base, clip=self._clip)
         if self.changed:
             _log.warning(
-                "%s: Re-encoding the chunks affected by changes to: %s",
+                "%s: Re-encoding part of the cache because the following changed: %s",
                 self.folder,
                 format_examples(list(self.changed)),
             )
@@ -341,7 +341,9 @@ def open_cache(config: DenoiserTrainConfig) -> FeatureCache:
     cache = _CacheWriter(config, any_videos=True)
     for number in cache.incomplete:
         file = get_feature_path(cache.folder, number, cache.missing(number)[0])
-        raise ConfigError(f"{file} is missing. Encode the clips with `demo-t2v data encode`.")
+        raise ConfigError(
+            f"The cache file {file} is missing. Run `demo-t2v data encode` to create it."
+        )
     return cache.open()
 
 

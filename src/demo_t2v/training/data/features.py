@@ -191,7 +191,8 @@ def _uses_rendered_latents(config: DenoiserTrainConfig) -> bool:
     channels, expected = latent_shape(config)[0], get_dataset("toys").latent_channels
     if len(rendered) > 1:
         problem = (
-            "Set this option for all datasets, or set `latents` to a folder to cache the features."
+            "This option must be enabled for all datasets or for none. To mix datasets, set "
+            "`latents` to a folder to cache the features."
         )
     elif channels != expected:
         problem = (
@@ -199,7 +200,10 @@ def _uses_rendered_latents(config: DenoiserTrainConfig) -> bool:
             f"has {channels}."
         )
     elif config.sample_latents:
-        problem = "The latents are rendered without a VAE posterior. Set `sample_latents: false`."
+        problem = (
+            "This option renders latents directly, so there is no VAE posterior to sample from. "
+            "Set `sample_latents: false`."
+        )
     elif has_motion_branch(config) and config.regularization_weight:
         problem = (
             "The regularization loss needs full-resolution frames, which this dataset does not "
@@ -207,7 +211,7 @@ def _uses_rendered_latents(config: DenoiserTrainConfig) -> bool:
         )
     else:
         return True
-    raise ConfigError(f"small_pictures: {problem}")
+    raise ConfigError(f"Cannot use `small_pictures: true`. {problem}")
 
 
 def _get_rendered_latents(clip: CaptionedClip) -> Tensor:
@@ -226,8 +230,8 @@ def distractor_feature(config: DenoiserTrainConfig) -> Feature:
         if not (dataset.type == "toys" and dataset.decomposed and dataset.small_pictures):
             key = "p_distractor" if config.p_distractor else "p_pure_noise"
             raise ConfigError(
-                f"{key} requires a toys dataset with `decomposed: true` and `small_pictures: "
-                f"true`. Set these options or remove {key}."
+                f"`{key}` requires a toys dataset with `decomposed: true` and "
+                f"`small_pictures: true`. Set both options, or remove `{key}`."
             )
 
     def get_distractor(clip: CaptionedClip) -> Tensor:
@@ -354,8 +358,8 @@ def image_feature(config: DenoiserTrainConfig) -> Feature:
     file = folder / "config.json"
     if not file.is_file() or read_json(file).get("model_type") != "clip":
         raise ConfigError(
-            "`regularization_weight` requires a CLIP image encoder, but there is none in "
-            f"{folder}. Set `regularization_weight: 0`."
+            f"`regularization_weight` requires a CLIP image encoder, but {folder} does not contain "
+            "one. Set `regularization_weight: 0`."
         )
     cache_key = hash_model_folder(folder)
     sizes = CLIPConfig.from_pretrained(folder).to_dict()

@@ -143,7 +143,7 @@ def _check_caption_lengths(source: VideoClips, clip: Path) -> Iterator[str]:
         )
         yield (
             f"{len(long):,} of {len(captions):,} {'sampled ' * (rows.step > 1)}captions exceed the "
-            f"text encoder's {limit} tokens and will be truncated. For example, "
+            f"text encoder's limit of {limit} tokens and will be truncated. For example, "
             f"{source.get_display_name(row)} loses {quote_value(dropped)}. Shorten the captions, "
             "or describe the motion first."
         )

@@ -321,9 +321,10 @@ def split_validation_clips(
         for same in (clip, *(of_same_video[dataset](clip) if of_same_video else ())):
             rest[dataset][same] = None
     if not any(shape is not None for clips in rest for shape in clips):
+        hint = "Reduce it or add more videos." if count < len(usable) else "Reduce it."
         raise ConfigError(
-            f"validation_clips: Holding out {count} of {len(usable)} clips leaves none to train "
-            f"on. Use a smaller value{' or add videos' * (count < len(usable))}."
+            f"`validation_clips` is too large: holding out {count} of {len(usable)} clips leaves "
+            f"none to train on. {hint}"
         )
     return rest, held_out
 
@@ -396,8 +397,8 @@ def _check_uncached_options(config: DenoiserTrainConfig, extractor: FeatureExtra
         )
     if streams and len(config.datasets) > 1:
         raise ConfigError(
-            "train_dataset: Streamed shards cannot be mixed with other datasets. Set `latents` to "
-            "a folder to cache all datasets first."
+            "Streamed shards cannot be mixed with other datasets in `train_dataset`. Set `latents` "
+            "to a folder to cache all datasets first."
         )
     if not config.num_workers:
         return
@@ -409,8 +410,8 @@ def _check_uncached_options(config: DenoiserTrainConfig, extractor: FeatureExtra
     on_gpu = [name for name, feature in extractor.features.items() if feature.uses_device]
     if on_gpu and process_device() != "cpu":
         raise ConfigError(
-            "`num_workers` must be 0 because these features need the GPU, which data loader "
-            f"workers cannot use: {', '.join(on_gpu)}. To keep the workers, set `latents` to a "
-            "folder to cache the features. If only the latents need the GPU, `encode_in_step: "
-            "true` also works."
+            "`num_workers` must be 0 because data loader workers cannot use the GPU, which is "
+            f"needed to compute these features: {', '.join(on_gpu)}. To use workers, set `latents` "
+            "to a folder to cache the features, or set `encode_in_step: true` if only the latents "
+            "need the GPU."
         )

@@ -105,7 +105,8 @@ def build_deepspeed_settings(
         configured = getattr(config, key)
         if value != (list(configured) if isinstance(configured, tuple) else configured):
             raise ConfigError(
-                f"{file}: {key} is {value}, but the training config sets it to {configured}."
+                f"{file} sets `{key}` to {value}, but the training config sets it to {configured}. "
+                "The two values must match."
             )
     schedule = None
     if "scheduler" in settings:
@@ -179,7 +180,9 @@ def _check_sections(file: Path, settings: dict[str, Any]) -> None:
         try:
             schema(**settings.get(name, {}))
         except ValidationError as error:
-            raise ConfigError(f"{file}: {name}.{_describe_error(error)}") from None
+            raise ConfigError(
+                f"Invalid DeepSpeed config {file}: {name}.{_describe_error(error)}"
+            ) from None
 
 
 def _merge(file: Path, config: C, overrides: dict[str, Any]) -> C:
@@ -187,7 +190,7 @@ def _merge(file: Path, config: C, overrides: dict[str, Any]) -> C:
     try:
         return type(config).model_validate(explicit | overrides)
     except ValidationError as error:
-        raise ConfigError(f"{file}: {_describe_error(error)}") from None
+        raise ConfigError(f"Invalid DeepSpeed config {file}: {_describe_error(error)}") from None
 
 
 def _describe_error(error: ValidationError) -> str:
@@ -202,7 +205,9 @@ def _collect_overrides(
     """Convert the DeepSpeed settings to training config overrides, skipping "auto" values."""
     for key in _BATCH_KEYS:
         if type(settings.get(key, 1)) is not int and settings[key] != "auto":
-            raise ConfigError(f'{file}: {key} must be an integer or "auto".')
+            raise ConfigError(
+                f'{file}: `{key}` must be an integer or "auto", but got {settings[key]!r}.'
+            )
     overrides: dict[str, Any] = {}
     accumulation = settings.get("gradient_accumulation_steps", "auto")
     if accumulation != "auto":
@@ -213,8 +218,9 @@ def _collect_overrides(
         batch = micro_batch * steps * world
         if size not in ("auto", batch):
             raise ConfigError(
-                f"{file}: train_batch_size is {size}, but train_micro_batch_size_per_gpu x "
-                f"gradient_accumulation_steps x {world} process(es) is {batch}."
+                f"{file}: `train_batch_size` must equal `train_micro_batch_size_per_gpu` "
+                f"({micro_batch}) * `gradient_accumulation_steps` ({steps}) * the number of "
+                f"processes ({world}) = {batch}, but got {size}."
             )
         overrides["batch_size"] = batch
     elif size != "auto":
@@ -245,7 +251,7 @@ def _parse_optimizer(file: Path, section: dict[str, Any]) -> dict[str, Any]:
     kind, name = section.get("type"), str(section.get("type")).lower()
     if name not in ELEMENTWISE_OPTIMIZERS:
         names = ", ".join(optimizer.__name__ for optimizer in ELEMENTWISE_OPTIMIZERS.values())
-        raise ConfigError(f"{file}: optimizer.type must be one of {names}, not {kind!r}.")
+        raise ConfigError(f"{file}: optimizer.type must be one of {names}, but got {kind!r}.")
     params = {
         key: value
         for key, value in section.get("params", {}).items()
@@ -259,7 +265,8 @@ def _parse_optimizer(file: Path, section: dict[str, Any]) -> dict[str, Any]:
         for key, required in _FIXED_OPTIONS.items():
             if params.pop(key, required) not in ("auto", required):
                 raise ConfigError(
-                    f"{file}: optimizer.params.{key} must be {str(required).lower()}."
+                    f"{file}: optimizer.params.{key} must be {str(required).lower()}. Other values "
+                    "are not supported."
                 )
     for key in params:
         if key not in defaults:
@@ -280,7 +287,9 @@ def _build_schedule(file: Path, section: dict[str, Any], config: TrainConfig) ->
 
     kind, known = str(section.get("type")), lr_schedules.VALID_LR_SCHEDULES
     if kind not in known:
-        raise ConfigError(f"{file}: scheduler.type {kind!r} must be one of {', '.join(known)}.")
+        raise ConfigError(
+            f"{file}: scheduler.type must be one of {', '.join(known)}, but got {kind!r}."
+        )
     automatic = {
         "warmup_min_lr": 0.0,
         "warmup_max_lr": config.lr,
@@ -297,7 +306,7 @@ def _build_schedule(file: Path, section: dict[str, Any], config: TrainConfig) ->
         scheduler = getattr(lr_schedules, kind)(optimizer, **params)
         scheduler.step(0)
     except (TypeError, ValueError, ZeroDivisionError) as error:
-        raise ConfigError(f"{file}: scheduler.params: {error}") from None
+        raise ConfigError(f"{file}: Invalid scheduler.params for {kind}: {error}") from None
 
     def schedule(step: int) -> tuple[float, tuple[float, float]]:
         scheduler.step(step - 1)

@@ -26,7 +26,9 @@ def check_engine_options(config: TrainConfig) -> None:
     """Raise ConfigError if the optimizer, precision and sharding options are incompatible."""
     check_optimizer(config)
     if config.mixed_precision == "fp16" and trains_on_cpu():
-        raise ConfigError("`mixed_precision: fp16` requires a GPU. Set it to bf16 or no.")
+        raise ConfigError(
+            "`mixed_precision: fp16` requires a GPU. Set `mixed_precision` to `bf16` or `no`."
+        )
     if config.fsdp and config.deepspeed_config is not None:
         raise ConfigError(
             "`fsdp` and `deepspeed_config` cannot be combined. Set `fsdp: false` or "
@@ -42,7 +44,8 @@ def check_engine_options(config: TrainConfig) -> None:
         raise ConfigError("`ema_decay` is not supported with ZeRO stage 3. Set `ema_decay: null`.")
     if uses_fsdp and config.mixed_precision == "fp16":
         raise ConfigError(
-            "`mixed_precision: fp16` is not supported with FSDP. Set it to bf16 or no."
+            "`mixed_precision: fp16` is not supported with FSDP. Set `mixed_precision` to `bf16` "
+            "or `no`."
         )
 
 

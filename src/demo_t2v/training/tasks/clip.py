@@ -59,7 +59,9 @@ class ClipTask(SimpleTask):
         if config.text is None:
             text_config = sizes.get("text_config")
             if not isinstance(text_config, dict) or "max_position_embeddings" not in text_config:
-                raise ConfigError("model: text_config.max_position_embeddings is required.")
+                raise ConfigError(
+                    "`model.text_config.max_position_embeddings` is required unless `text` is set."
+                )
             tokenizer, sizes["text_config"] = build_tokenizer(config, text_config, samples)
             model = build_model(_build_clip, sizes)
             if (std := config.token_embedding_std) is not None:

@@ -62,7 +62,7 @@ class DistillationTask(DenoiserTask):
         try:
             self.scheduler = make_student_scheduler(noise, self.options.highest_noise_level, steps)
         except ValueError as error:
-            raise ConfigError(f"base: {error}") from None
+            raise ConfigError(f"Cannot use `base` as the teacher model: {error}") from None
         if steps * self.options.solver_steps > self.scheduler.config.num_train_timesteps:
             raise ConfigError(
                 f"`num_inference_steps` ({steps}) times `solver_steps` "

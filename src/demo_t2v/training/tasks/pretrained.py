@@ -72,12 +72,11 @@ def load_motion_encoder(config: DenoiserTrainConfig) -> CLIPTextModel:
         return load_encoder(folder)
     if key == "base":
         raise ConfigError(
-            f"{folder} is missing, although the base model has motion transformers. Download or "
-            "copy the base model again."
+            "The base model has motion transformers, but its motion encoder is missing from "
+            f"{folder}. Download or copy the base model again."
         )
     raise ConfigError(
-        f"{key}: {folder} does not exist. Set this key to a folder that contains a trained "
-        "motion_encoder."
+        f"{folder} does not exist. Set `{key}` to a folder that contains a trained motion_encoder."
     )
 
 
@@ -97,9 +96,9 @@ def make_denoiser(config: DenoiserTrainConfig, latents: Sequence[int]) -> DemoUN
     try:
         return unet.init_from_base(base)
     except RuntimeError as error:  # the message has a header, then one line per mismatched tensor
-        first = str(error).strip().splitlines()[1].strip()
+        first_mismatch = str(error).strip().splitlines()[1].strip()
         raise ConfigError(
-            f"The `model` config does not match the weights of {config.base}: {first}"
+            f"The `model` config does not match the weights of {config.base}: {first_mismatch}"
         ) from None
 
 
@@ -114,8 +113,8 @@ def get_unconditional_prompt(config: DenoiserTrainConfig) -> str:
     text = config.negative_prompt
     if config.lora and text not in (None, base_text):
         raise ConfigError(
-            f"negative_prompt: LoRA training must use the base model's value {base_text!r}, not "
-            f"{text!r}. Remove this key."
+            "When training a LoRA, `negative_prompt` must match the base model's value "
+            f"({base_text!r}), but got {text!r}. Remove `negative_prompt` from the config."
         )
     return base_text if text is None else text
 
@@ -142,10 +141,10 @@ def make_noise_scheduler(config: DenoiserTrainConfig) -> DDPMScheduler:
         noise = noise | {key: saved[key] for key in noise if key in saved}
     for key, value in overrides.items() if config.lora or config.distillation else ():
         if value != noise[key]:
-            kind = "A LoRA" if config.lora else "A distilled model"
+            model_kind = "a LoRA" if config.lora else "a distilled model"
             raise ConfigError(
-                f"{key}: {kind} must use the base model's value {noise[key]}, not {value}. Remove "
-                "this key."
+                f"When training {model_kind}, `{key}` must match the base model's value "
+                f"({noise[key]}), but got {value}. Remove `{key}` from the config."
             )
     return DDPMScheduler(**noise | overrides)
 

@@ -92,15 +92,15 @@ class VaeDistillationTask(SimpleTask):
 
     def _check_sizes(self, channels: int) -> None:
         """Raise ConfigError if the latent shape does not match the target or `crop` is invalid."""
-        side, taught = self.config.resolution // self.factor, self._target_size
+        side, target_side = self.config.resolution // self.factor, self._target_size
         if self.teacher is not None:
-            taught //= 2 ** (len(self.teacher.config.block_out_channels) - 1)
-        if (vae_channels := self.model.config.latent_channels, side) != (channels, taught):
+            target_side //= 2 ** (len(self.teacher.config.block_out_channels) - 1)
+        if (vae_channels := self.model.config.latent_channels, side) != (channels, target_side):
             teacher = f"the teacher {self.config.teacher}" if self.teacher else "the toys dataset"
             raise ConfigError(
-                f"model: The VAE produces {vae_channels}x{side}x{side} latents, but "
-                f"{teacher} produces "
-                f"{channels}x{taught}x{taught}."
+                f"The VAE defined in `model` produces {vae_channels}x{side}x{side} latents, but "
+                f"{teacher} produces {channels}x{target_side}x{target_side} latents. The shapes "
+                "must match."
             )
         if self.config.crop is not None and self.config.train == "encoder":
             raise ConfigError(
