@@ -237,8 +237,8 @@ def test_unusable_loras_are_rejected(root: Path, tmp_path: Path) -> None:
 
     for tensors, message in (
         (made_for(wan_components()["transformer"]), r"shape \[\d+, \d+\], but the layer has"),
-        (made_for(wide_transformer(num_layers=3)), r"lacks 10 of its layers, such as blocks\.2"),
-        (made_for(ltx_components()["transformer"]), "does not match .*wan .the model lacks 20"),
+        (made_for(wide_transformer(num_layers=3)), r"10 of .* not exist .* such as blocks\.2"),
+        (made_for(ltx_components()["transformer"]), "does not match .*wan. 20 of the LoRA"),
         (wide_transformer().state_dict(), "contains no LoRA weights.*--transformer"),
         ({"lora_unet_blocks_0_ffn_0.lokr_w1": torch.ones(2, 2)}, "LoKr and LoHa are not"),
         ({key: value * ("up" not in key) for key, value in good.items()}, "has no effect"),
@@ -252,9 +252,12 @@ def test_unusable_loras_are_rejected(root: Path, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("words", "line"),
     [
-        ("--lora low.safetensors --lora-expert low", "wan has a single transformer, not a high"),
-        ("--lora ./typo.safetensors", "typo.safetensors: No such LoRA"),
-        ("--lora .", "contains 3 weight files. Name one of them, such as ./high.safetensors"),
+        ("--lora low.safetensors --lora-expert low", "wan has a single transformer rather than"),
+        ("--lora ./typo.safetensors", "find the LoRA typo.safetensors"),
+        (
+            "--lora .",
+            "contains 3 weight files. Specify which one to load, such as ./high.safetensors",
+        ),
         ("--lora cut/lora.safetensors", "is truncated or is not a LoRA safetensors file"),
         ("--lora a --lora-expert low --model sprites", "sprites does not support `lora_expert`"),
     ],

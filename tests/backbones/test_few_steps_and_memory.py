@@ -177,7 +177,7 @@ def test_planner_reports_and_records_a_plan_that_changes_the_output(root: Path) 
     words = (*GENERATE, "--width", 512, "--steps", 1, "--device", "cpu", "--out", "planned")
     done = in_process.run(root, *words, f"max_memory={exact - 1}")
     assert done.returncode == 0, done.stderr
-    assert "Using VAE tiling changes the output, but no exact plan fits" in done.stderr
+    assert "Using VAE tiling changes the output, but no lossless plan fits" in done.stderr
     (record,) = read_records(root / "planned")
     assert record["settings"]["vae_tiling"] == "max_memory"
     assert "fp8" not in record["settings"]

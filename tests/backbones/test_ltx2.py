@@ -183,7 +183,7 @@ def test_timeline_leaves_no_trace_after_an_error() -> None:
 def test_timeline_rejects_context_parallelism(monkeypatch: pytest.MonkeyPatch) -> None:
     pipeline, _ = make_pipelines("2.0")
     monkeypatch.setattr(pipeline.transformer, "_parallel_config", object())
-    with pytest.raises(ValueError, match="do not support context parallelism"):
+    with pytest.raises(ValueError, match="does not support context parallelism"):
         generate(pipeline, "a dog", motion_prompt=SWITCH)
 
 

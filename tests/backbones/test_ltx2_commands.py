@@ -231,7 +231,10 @@ def test_invalid_option_is_rejected_before_downloading_weights(
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (("convert", "MODEL", "served", "--for-servers"), "LTX-2 needs a newer diffusers version"),
+        (
+            ("convert", "MODEL", "served", "--for-servers"),
+            "LTX-2 cannot be exported because it needs a newer diffusers version",
+        ),
         (("explain", "a dog", "--model", "MODEL"), "a DEMO model is required"),
     ],
 )

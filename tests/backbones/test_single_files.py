@@ -209,9 +209,9 @@ def test_truncated_files_are_rejected(root: Path, tmp_path: Path, name: str) -> 
         ("wan --transformer high.gguf --offload sequential", "Use --offload group"),
         ("wan --transformer lora.safetensors", "is a LoRA, not a transformer"),
         ("wan --transformer wan/model_index.json", "must be a .gguf or .safetensors file"),
-        ("wan --transformer typo.gguf", "typo.gguf: No such transformer file"),
+        ("wan --transformer typo.gguf", "Could not find the transformer file typo.gguf"),
         ("sprites --transformer high.gguf", "sprites does not support `transformer`"),
-        ("high.gguf", "is a single weight file, not a model. Pass it with --transformer"),
+        ("high.gguf", "is a single weight file, not a model. Pass the file with --transformer"),
     ],
 )
 def test_cli_rejects_bad_transformer_options(root: Path, words: str, line: str) -> None:
@@ -274,7 +274,7 @@ def test_bad_input_is_rejected_before_the_weights_are_downloaded(
         ({"transformer": str(tmp_path / "cut.gguf")}, "is truncated"),
         ({"lora": other}, "does not match org/a14b"),
         ({"transformer": "org/quantized"}, "such as org/quantized/Q8/high.gguf"),
-        ({"transformer": "org/quantized/Q4.gguf"}, "No such transformer file"),
+        ({"transformer": "org/quantized/Q4.gguf"}, "Could not find the transformer file"),
         ({"num_frames": 6}, "must be a multiple of 4 plus 1"),
         ({"cache": "deep"}, "does not support `cache`"),
         ({"model": "org/quantized"}, "--transformer org/quantized/Q8/high.gguf"),

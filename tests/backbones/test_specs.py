@@ -47,5 +47,7 @@ def test_unknown_class_never_falls_back_to_another_backbone() -> None:
     ):
         with pytest.raises(ModelError, match="unsupported pipeline class"):
             lookup()
-    with pytest.raises(ModelError, match="no supported denoiser among CogVideoX"):
+    with pytest.raises(
+        ModelError, match=r"none of the model.s components \(CogVideoX.* supported denoiser"
+    ):
         get_spec_for_components({"transformer": transformer})

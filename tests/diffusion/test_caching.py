@@ -164,9 +164,9 @@ def test_output_attention_is_rejected_with_caching(pipeline: DemoPipeline) -> No
 
 def test_invalid_cache_configs_are_rejected() -> None:
     name: Any = "shallow"
-    with pytest.raises(ValueError, match="must be 'deep' or 'forecast', but is 'shallow'"):
+    with pytest.raises(ValueError, match="must be 'deep' or 'forecast', but got 'shallow'"):
         CacheConfig(name)
-    with pytest.raises(ValueError, match="`cache_interval` must be at least 1, but is 0"):
+    with pytest.raises(ValueError, match="`cache_interval` must be at least 1, but got 0"):
         CacheConfig("deep", 0)
     other: Any = FirstBlockCacheConfig()
     with pytest.raises(ValueError, match=r"FirstBlockCacheConfig is not supported .*CacheConfig"):

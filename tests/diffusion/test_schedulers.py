@@ -121,7 +121,7 @@ def test_default_config_values_are_preserved(name: SchedulerName) -> None:
 @pytest.mark.parametrize(
     ("name", "config", "line"),
     [
-        ("dpm", DDIMScheduler().config, r"'dpm': must be one of dpm\+\+, ddim, unipc"),
+        ("dpm", DDIMScheduler().config, r"'dpm'\. Choose one of: dpm\+\+, ddim, unipc"),
         ("ddim", diffusers.FlowMatchEulerDiscreteScheduler().config, "is incompatible with"),
         ("heun", {}, "unnamed. is incompatible with this model"),
     ],
@@ -129,7 +129,7 @@ def test_default_config_values_are_preserved(name: SchedulerName) -> None:
 def test_unknown_names_and_incompatible_configs_are_rejected(
     name: Any, config: Any, line: str
 ) -> None:
-    with pytest.raises(ValueError, match=rf"^(Invalid scheduler|Scheduler) .*{line}.*\Z"):
+    with pytest.raises(ValueError, match=rf"^(Unknown scheduler|Scheduler) .*{line}.*\Z"):
         make_scheduler(name, config)
 
 
@@ -222,5 +222,5 @@ def test_custom_timesteps_can_span_the_full_range() -> None:
 def test_invalid_eta_is_rejected() -> None:
     with pytest.raises(ValueError, match=r"EulerDiscreteScheduler does not support `eta`.* DDIM"):
         get_step_kwargs(EulerDiscreteScheduler(), None, 0.5)
-    with pytest.raises(ValueError, match=r"`eta` must be between 0 and 1, but is 2\.0"):
+    with pytest.raises(ValueError, match=r"`eta` must be between 0 and 1, but got 2\.0"):
         get_step_kwargs(DDIMScheduler(), None, 2.0)

@@ -40,10 +40,10 @@ def test_split_windows_returns_the_expected_slices() -> None:
 
 
 def test_invalid_windows_are_rejected() -> None:
-    with pytest.raises(ValueError, match="`window_frames` must be at least 1, but is 0"):
+    with pytest.raises(ValueError, match="`window_frames` must be at least 1, but got 0"):
         split_windows(8, 0)
     for stride in (0, 5):
-        with pytest.raises(ValueError, match=f"`window_stride` must .* 4 frames, but is {stride}"):
+        with pytest.raises(ValueError, match=f"`window_stride` must .* 4 frames, but got {stride}"):
             split_windows(8, 4, stride)
 
 

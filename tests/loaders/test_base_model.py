@@ -148,7 +148,7 @@ def load(pipeline: DemoPipeline, file: Path) -> None:
             "sprites",
             "trained on `toys` .* is not compatible with `sprites`. Use `--model toys`",
         ),
-        ("custom", "sprites", "not built in .* Pass its base model with `--model`"),
+        ("custom", "sprites", "a custom model .* Pass its base model with `--model`"),
         ("tiny.token", "sprites", "token was trained on `tiny` .* Use `--model tiny`"),
         ("sprites.old-token", "tiny", "token was trained on `sprites` .* Use `--model sprites`"),
     ],

@@ -95,7 +95,7 @@ def test_diffusion_pipeline_loads_saved_folder(
     done = subprocess.run(words, env=ENVIRONMENT, capture_output=True, text=True, timeout=TIMEOUT)
     assert done.returncode == 0, done.stderr
     error, *modules = done.stdout.splitlines()
-    assert error.startswith("this model needs the package demo-t2v; install it from ")
+    assert error.startswith("This model requires demo-t2v. Install it from ")
     assert modules == ["demo_t2v.pipeline demo_t2v.models.unet"] * 3
     for frames in np.load(tmp_path / "frames.npy"):
         assert np.allclose(frames, expected_frames, rtol=0, atol=1e-5)  # summation order may differ

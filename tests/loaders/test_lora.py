@@ -265,10 +265,10 @@ def test_invalid_lora_source_is_rejected(
     for name, text in (("list", "[1]"), ("text", '{"unet.r": "x"}')):
         save_file(load_file(saved / WEIGHT_NAME), tmp_path / name, {"lora_adapter_metadata": text})
     for source, message in (
-        (tmp_path / "nowhere", "No such LoRA. Use a file, a folder that contains"),
-        (tmp_path, "No such LoRA"),
-        ("a/b/c", "No such LoRA"),
-        ("x/y.safetensors", "No such LoRA"),  # must not query the Hub
+        (tmp_path / "nowhere", "Could not find the LoRA .*. Use a file, a folder that contains"),
+        (tmp_path, "Could not find the LoRA"),
+        ("a/b/c", "Could not find the LoRA"),
+        ("x/y.safetensors", "Could not find the LoRA"),  # must not query the Hub
         (tmp_path / "list", "must be a JSON object"),
         (tmp_path / "text", "'<=' not supported"),
         ({}, "No LoRA tensors"),

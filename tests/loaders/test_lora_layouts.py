@@ -174,7 +174,7 @@ def test_invalid_third_party_lora_is_rejected(
         pipeline.load_lora_weights(folder)
     matrices = torch.load(turbo[0] / "unet_lora.pt")
     for wrong, message in (
-        (matrices[:-4], rf"list has {len(matrices) - 4} tensors, but a LoRA for this UNet has"),
+        (matrices[:-4], rf"LoRA tensors for this UNet .* but got {len(matrices) - 4}"),
         ([*matrices[:2][::-1], *matrices[2:]], "matrices of conv_in have shapes"),
         ({"a": matrices[0]}, "not a PyTorch file containing a list"),
         ([json.JSONDecoder], "not a PyTorch file containing a list"),

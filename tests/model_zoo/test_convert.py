@@ -202,7 +202,7 @@ def test_checkpoint_exports_its_ema_weights(
         expected = {key: tensor.float() for key, tensor in before.items()} | trained
         back = read_torch_file(tmp_path / "back" / name)
         assert equal_state_dicts({key: tensor.float() for key, tensor in back.items()}, expected)
-    with pytest.raises(ModelError, match=r"not match the official architecture .* pass --base\.$"):
+    with pytest.raises(ModelError, match=r"not match the official architecture.* pass --base\.$"):
         export(tmp_path / "run", tmp_path / "other", Path(CLIP))
     with pytest.raises(ModelError, match="Set --base to the model that the training run"):
         export(tmp_path / "run", tmp_path / "other", Path(CLIP), tmp_path)
@@ -303,7 +303,8 @@ def other_noise(folder: Path) -> None:
         ),
         (
             too_large("unet", "conv_in.bias", 1e5),
-            "unet: conv_in.bias overflows float16. Use `--dtype float32`",
+            "unet: conv_in.bias contains values that are too large for float16. Use "
+            "`--dtype float32`",
         ),
     ],
 )
@@ -320,10 +321,22 @@ def test_failed_conversion_leaves_no_files(
 @pytest.mark.parametrize(
     ("file", "content", "line"),
     [
-        ("modelscopet2v/text2video_pytorch_model.pth", AUTOENCODER, "Not a video UNet checkpoint"),
-        ("modelscopet2v/VQGAN_autoencoder.pth", CLIP, "Not an official VAE checkpoint"),
-        ("modelscopet2v/open_clip_pytorch_model.bin", AUTOENCODER, "Not an OpenCLIP checkpoint"),
-        ("demo/demo.pth", "models/demo/motion_encoder.pth", "Not a video UNet checkpoint"),
+        (
+            "modelscopet2v/text2video_pytorch_model.pth",
+            AUTOENCODER,
+            "The weights are not a video UNet checkpoint",
+        ),
+        ("modelscopet2v/VQGAN_autoencoder.pth", CLIP, "The file is not an official VAE checkpoint"),
+        (
+            "modelscopet2v/open_clip_pytorch_model.bin",
+            AUTOENCODER,
+            "The file is not an OpenCLIP checkpoint",
+        ),
+        (
+            "demo/demo.pth",
+            "models/demo/motion_encoder.pth",
+            "The weights are not a video UNet checkpoint",
+        ),
         ("demo/motion_encoder.pth", AUTOENCODER, "The weights do not match the model"),
     ],
 )
@@ -357,7 +370,9 @@ def test_zeroed_bytes_in_the_weights_are_detected(files: Files, tmp_path: Path) 
 
 def test_misordered_files_are_not_reported_as_corrupt() -> None:
     files = ("models/modelscopet2v/text2video_pytorch_model.pth", CLIP, AUTOENCODER)
-    with pytest.raises(ModelError, match=r"Expected VQGAN_autoencoder\.pth in this position\.$"):
+    with pytest.raises(
+        ModelError, match=r"Expected VQGAN_autoencoder\.pth at this position in the file list\.$"
+    ):
         resolve(",".join(files))
 
 
@@ -374,13 +389,13 @@ def test_invalid_convert_arguments_are_rejected(
         ((demo, "new", "--start-motion"), "already has a motion branch"),
         ((tmp_path, "new"), "contains neither official .pth files nor"),
         (("old", "new"), "old/final is already a model folder. Use --published"),
-        (("none", "new"), "none does not exist"),
+        (("none", "new"), "Cannot convert none because it does not exist"),
         ((tmp_path, "old"), "old already exists. Choose a new folder name."),
         ((tmp_path, "new", "--published"), "not a model folder, a training run or"),
         ((*published, "--dtype", "float16"), "--dtype cannot be combined with --published"),
         ((*published, "--start-motion"), "--start-motion cannot be combined with --published"),
         ((*published, "--clip", tmp_path / "none"), "none does not exist"),
-        (published, "motion_encoder.pth must include logit_scale and text_projection. Provide"),
+        (published, "requires the OpenCLIP tensors logit_scale and text_projection. Provide"),
         ((demo, "new", "--clip", CLIP), "--clip requires --published"),
     ):
         assert_one_line(in_process.run(tmp_path, "convert", *words), 2, line)

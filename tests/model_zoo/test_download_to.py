@@ -80,7 +80,9 @@ def test_download_uses_the_official_layout_and_resumes(tmp_path: Path, hub: type
         Path(tmp_path, stored[0]).unlink()
         done = in_process.run(tmp_path, *DOWNLOAD)
     assert done.returncode == 2
-    assert "Try again, or put text2video_pytorch_model.pth, " in done.stderr.splitlines()[-1]
+    assert (
+        "following files manually: text2video_pytorch_model.pth, " in done.stderr.splitlines()[-1]
+    )
 
 
 @pytest.mark.parametrize("kind", ["larger", "smaller", "link", "broken link", "folder"])
@@ -176,7 +178,10 @@ def test_full_disk_is_reported_before_downloading(
     )
     done = in_process.run(tmp_path, *DOWNLOAD)
     assert done.returncode == 2
-    line = "demo-t2v: The weights need another 0.0 GB in models, but only 0.0 GB are free. "
+    line = (
+        "demo-t2v: Not enough disk space in models. The download needs 0.0 GB, but only 0.0 GB "
+        "is free. "
+    )
     assert done.stderr.splitlines()[-1].startswith(line)
     assert hub.sent == []
     assert in_process.run(tmp_path, "download").returncode == 0  # downloads to the Hub cache

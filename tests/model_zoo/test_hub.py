@@ -109,7 +109,7 @@ def test_hub_errors_are_reported_in_one_line(tmp_path: Path) -> None:
     for name, code, line in (
         ("org/unknown", 2, "is neither a local folder nor a Hugging Face Hub repository"),
         ("org/na..me", 2, "is neither a local folder nor a Hugging Face Hub repository"),
-        ("org/empty", 2, "is not a diffusers model: it has no model_index.json"),
+        ("org/empty", 2, "is not a diffusers model because it has no model_index.json"),
         ("org/401", 2, "nor a Hugging Face Hub repository that you can access"),
         ("org/403", 2, "403 Forbidden"),
         ("org/410", 2, "410 Gone"),
@@ -157,7 +157,7 @@ def test_official_download_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         patch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1000))
         done = in_process.run(tmp_path, "download", "demo")
     assert (done.returncode, Hub.sent) == (2, [])
-    assert "The weights need another 0.0 GB" in done.stderr.splitlines()[-1]
+    assert "The download needs 0.0 GB" in done.stderr.splitlines()[-1]
     monkeypatch.setattr(constants, "DOWNLOAD_CHUNK_SIZE", 100)  # a partial chunk is discarded
     done = in_process.run(tmp_path, "download", "demo")
     assert done.returncode == 2, done.stderr
@@ -173,7 +173,11 @@ def test_official_download_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert starts[1] > 0  # the partial file is resumed
     for command in (generate, ("convert", DEMO_REPOSITORY, "new")):
         done = in_process.run(tmp_path, *command)
-        assert_one_line(done, 2, "demo.pth: Not a video UNet checkpoint: it has no input_blocks")
+        assert_one_line(
+            done,
+            2,
+            "demo.pth: The weights are not a video UNet checkpoint. Missing keys: input_blocks",
+        )
     stored = Path(constants.HF_HUB_CACHE)
     files = OfficialFiles.find(Hub.folder / DEMO_REPOSITORY)  # contains only DEMO's files
     assert files

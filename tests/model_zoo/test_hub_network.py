@@ -168,7 +168,10 @@ def test_training_accepts_single_component_repositories(hub: Path, tmp_path: Pat
     [
         ("autoencoder=org/clip", "org/clip contains clip, but AutoencoderKL or "),
         ("autoencoder=hub/org/clip", "hub/org/clip contains clip, but AutoencoderKL or "),
-        ("clip=org/vae", "org/vae contains AutoencoderKL, but clip or clip_text_model is required"),
+        (
+            "clip=org/vae",
+            "org/vae to contain a model of type clip or clip_text_model, but found AutoencoderKL",
+        ),
         ("clip=hub/org/vae", "hub/org/vae contains AutoencoderKL, but clip or clip_text_model is"),
         ("clip=org/empty", "org/empty is not a diffusers model"),
         ("clip=org/removed", "org/removed is neither a local folder nor a Hugging Face Hub"),

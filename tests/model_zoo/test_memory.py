@@ -292,7 +292,7 @@ def test_plan_depends_on_the_limit_and_the_video_count(tiny_folder: Path) -> Non
     config = model.resolve_config(InferenceConfig(device="cpu", decoder_bs=7))
     assert select_plan(model, config, 3) == (Plan(7), "")
     config = config.model_copy(update={"max_memory": 10**9, "offload": "model"})
-    with pytest.raises(ConfigError, match="Remove `offload`"):
+    with pytest.raises(ConfigError, match="cannot be combined with `offload`"):
         select_plan(model, config, 3)
     given = {"num_frames": 2, "window_stride": 4, "resolution": (512, 512), "batch_size": 64}
     config = model.resolve_config(

@@ -87,7 +87,7 @@ def test_base_files_are_found_in_a_sibling_clone() -> None:
         ("none.pth", "none.pth does not exist"),
         ("none.pth,a.pth,b.bin", "none.pth does not exist"),
         ("models/demo/demo.pth,a.pth", "models/demo/demo.pth requires a.pth in the same folder"),
-        (",".join([*DEMO, "a.pth"]), "lists 5 files, but a model has at most four"),
+        (",".join([*DEMO, "a.pth"]), "at most four comma-separated files .* but got 5"),
         ("alone", "alone/demo.pth requires VQGAN_autoencoder.pth, open_clip_pytorch_model.bin, m"),
         ("step", "non_ema_7.pth requires non_ema_7_motion_encoder.pth in the same folder"),
         ("a,b", "'a,b' was not found. Use a built-in model"),
@@ -125,7 +125,7 @@ def test_missing_file_error_suggests_the_download_script(missing: str) -> None:
 def test_missing_unet_is_reported(present: str) -> None:
     for file in {BASE_DENOISER, *BASE} - {present}:
         Path(file).unlink()
-    line = rf"text2video_pytorch_model\.pth is missing, although {Path(present).name} .* Run `bash"
+    line = rf"Found {Path(present).name}, .*text2video_pytorch_model\.pth is missing\. Run `bash"
     with pytest.raises(ModelError, match=line):
         resolve("models/modelscopet2v")
 
@@ -205,7 +205,8 @@ def test_pickled_code_is_not_run(checkout: Path) -> None:
     torch.save({"a": Harmful(checkout / "trace")}, DEMO[0])
     done = in_process.run(checkout, "generate", "a dog", "--model", "models/demo")
     line = (
-        f"{DEMO[0]} was not loaded because it references posix.mkdir, which could run code. Delete"
+        f"{DEMO[0]} was not loaded because it references posix.mkdir, which could execute "
+        "arbitrary code. Delete"
     )
     assert_one_line(done, 2, line)
     assert not (checkout / "trace").exists()

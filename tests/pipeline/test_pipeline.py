@@ -244,9 +244,9 @@ def test_callback_can_replace_latents_and_interrupt(pipeline: DemoPipeline) -> N
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"height": 40}, "`height` must be a multiple of 16, such as 32 or 48, but is 40."),
-        ({"width": 0}, "`width` must be a multiple of 16, such as 16 or 32, but is 0."),
-        ({"num_frames": 0}, "`num_frames` must be at least 1, but is 0."),
+        ({"height": 40}, "`height` must be a multiple of 16, such as 32 or 48, but got 40."),
+        ({"width": 0}, "`width` must be a multiple of 16, such as 16 or 32, but got 0."),
+        ({"num_frames": 0}, "`num_frames` must be at least 1, but got 0."),
         ({"num_inference_steps": 0}, "`num_inference_steps` must be at least 1, but is 0."),
         ({"num_videos_per_prompt": 0}, "`num_videos_per_prompt` must be at least 1, but is 0."),
         (

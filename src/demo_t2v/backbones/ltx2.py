@@ -370,8 +370,8 @@ def _add_timeline_support(call: Callable[..., Any]) -> Callable[..., Any]:
             ):
                 if self.transformer._parallel_config is not None:
                     raise ValueError(
-                        "LTX-2 timelines and blends do not support context parallelism. Use a "
-                        "single motion prompt or a single device."
+                        "LTX-2 does not support context parallelism with motion timelines or "
+                        "blends. Use a single motion prompt, or run on a single device."
                     )
                 videos = _repeat(videos, kwargs["num_videos_per_prompt"])
                 _expand_batch(kwargs)

@@ -182,7 +182,7 @@ class BackboneSpec:
 def _demo_defaults(index: Config, unet: Config, vae: Config, _scheduler: Config) -> ModelDefaults:
     negative_prompt = index.get("negative_prompt", "")
     if not isinstance(negative_prompt, str):
-        raise TypeError(f"`negative_prompt` must be a string, but got {negative_prompt!r}")
+        raise TypeError(f"`negative_prompt` must be a string, but got {negative_prompt!r}.")
     low, high = index.get("guidance_interval", ALL_NOISE_LEVELS)
     return ModelDefaults(
         steps=int(index["num_inference_steps"]),
@@ -418,7 +418,10 @@ def get_spec_for_components(networks: ComponentInfos) -> BackboneSpec:
     for spec in SPECS.values():
         if spec.denoiser_class in kinds:
             return spec
-    raise ModelError(f"Cannot estimate memory: no supported denoiser among {', '.join(kinds)}.")
+    raise ModelError(
+        f"Cannot estimate memory usage because none of the model's components ({', '.join(kinds)}) "
+        "is a supported denoiser."
+    )
 
 
 def get_diffusers_defaults(index: Config, transformer: Config | None = None) -> ModelDefaults:

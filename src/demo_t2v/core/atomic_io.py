@@ -51,11 +51,9 @@ def make_folder(folder: Path) -> None:
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except (FileExistsError, NotADirectoryError):
-        problem = (
-            describe_broken_link(folder)
-            or "Cannot create this folder because a file exists at that path."
-        )
-        raise UserError(f"{folder}: {problem}") from None
+        link = describe_broken_link(folder)
+        reason = f"of a {link}" if link else "a file exists at that path"
+        raise UserError(f"{folder}: Cannot create this folder because {reason}.") from None
     except OSError as error:
         raise UserError(f"{folder}: Cannot create this folder ({error.strerror}).") from None
 

@@ -31,7 +31,10 @@ def check_compiler(device: str) -> None:
         default = {"win32": "cl", "darwin": "clang++"}.get(sys.platform, "g++")
         _check_tools("C++", "CXX", (default,))  # same as torch._inductor.cpp_builder
     else:
-        raise UserError(f"--compile is not supported on {kind}. Use cpu, cuda or xpu.")
+        raise UserError(
+            f"--compile is not supported on {kind}. Remove the option or use a cpu, cuda or xpu "
+            "device."
+        )
 
 
 def check_extension_compiler(what: str) -> None:

@@ -35,7 +35,9 @@ def check_versions(feature: str, minimums: Iterable[tuple[str, str]]) -> None:
     def parse(text: str) -> list[int]:
         return [int(number) for number in re.findall(r"\d+", text)]
 
-    outdated = [f"{name}>={low}" for name, low in minimums if parse(version(name)) < parse(low)]
+    outdated = [
+        f"{name}>={minimum}" for name, minimum in minimums if parse(version(name)) < parse(minimum)
+    ]
     if outdated:
         command = shlex.join(["pip", "install", *outdated])
         raise UserError(f"{feature} requires {' and '.join(outdated)}. Run `{command}`.")

@@ -16,9 +16,9 @@ def slugify(text: str, length: int) -> str:
     letters = unicodedata.normalize("NFKD", text)  # separates accents from letters
     plain = letters.encode("ascii", "ignore").decode().lower()
     words = "-".join(re.findall(r"[a-z0-9]+", plain))
-    foreign = "" if letters.isascii() else filter(str.isalnum, letters)
-    lost = any(not letter.isascii() for letter in foreign)
-    if words and not lost and len(words) <= length:
+    alphanumerics = "" if letters.isascii() else filter(str.isalnum, letters)
+    dropped_letters = any(not letter.isascii() for letter in alphanumerics)
+    if words and not dropped_letters and len(words) <= length:
         return words
     return f"{words[: length - 9]}-{short_hash(text)[:8]}".replace("--", "-").lstrip("-")
 

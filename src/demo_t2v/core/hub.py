@@ -140,7 +140,8 @@ def download(
                 f"can access ({reason})."
             ) from None
         raise ConnectionError(
-            f"{name} is not cached locally and could not be downloaded from the Hub ({reason})."
+            f"{name} is not cached locally and could not be downloaded from the Hub "
+            f"({reason.removesuffix('.')})."
         ) from None
     _record_revision(folder, options.get("revision") or hub.constants.DEFAULT_REVISION)
     return folder
@@ -204,13 +205,13 @@ def _list_repository(
 ) -> Repository:
     """Fetch a repository's file listing. Errors from `huggingface_hub` are propagated."""
     if options.get("local_files_only"):
-        raise ConnectionError("local_files_only is set")
+        raise ConnectionError("Downloads are disabled because `local_files_only` is set.")
     kwargs = {key: options[key] for key in ("revision", "token") if key in options}
     try:
         repository = hub.HfApi().model_info(name, timeout=timeout, **kwargs)
     except json.JSONDecodeError:
         raise ConnectionError(
-            "the server's response is not valid JSON; check HF_ENDPOINT and your proxy settings"
+            "The server's response is not valid JSON. Check HF_ENDPOINT and your proxy settings."
         ) from None
     except hub.errors.HfHubHTTPError as error:
         probed = (

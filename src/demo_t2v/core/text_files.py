@@ -61,7 +61,7 @@ def read_text(file: Path) -> str:
         with file.open("rb") as stream:
             return open_text(stream, str(file), newline=None).read()
     except OSError as error:
-        raise UserError(f"{file}: cannot be read ({describe_os_error(error, file)})") from None
+        raise UserError(f"{file} cannot be read ({describe_os_error(error, file)}).") from None
 
 
 def read_json(file: Path) -> Any:

@@ -110,7 +110,7 @@ def diagnose_unused_gpu() -> str | None:
         )
     elif (needed := int(torch.version.cuda.partition(".")[0])) > driver[0]:
         required = (
-            f"driver {_MIN_DRIVER[needed]} or newer" if needed in _MIN_DRIVER else "a newer one"
+            f"driver {_MIN_DRIVER[needed]} or newer" if needed in _MIN_DRIVER else "a newer driver"
         )
         problem = (
             f"The NVIDIA driver supports only CUDA {driver[0]}.{driver[1]}, but torch "
@@ -119,7 +119,10 @@ def diagnose_unused_gpu() -> str | None:
     else:
         return None
     if driver[0] < min(_MIN_DRIVER):
-        return f"{problem} Update the driver, because no supported torch runs on CUDA {driver[0]}."
+        return (
+            f"{problem} Update the driver, because no supported torch version runs on CUDA "
+            f"{driver[0]}."
+        )
     command = _format_install_command("cu126" if driver[0] == 12 else "cu130")
     update = "Update the driver, or install" if torch.version.cuda else "Install"
     return f"{problem} {update} a build for this driver with {command}."

@@ -51,10 +51,10 @@ def find_weight_file(
     if file.is_file():
         check_weight_file(file, error)
         return file
-    hint = f"a file, a folder that contains {weight_name}, or a Hub repository (org/name)"
+    alternatives = f"a file, a folder that contains {weight_name}, or a Hub repository (org/name)"
     if latest := _find_latest_trained_folder(path, names):
-        hint = str(latest)
-    missing = error(f"{file}: No such {what}. Use {hint}.")
+        alternatives = str(latest)
+    missing = error(f"Could not find the {what} {file}. Use {alternatives}.")
     is_repo_id = (
         not path.is_absolute() and len(path.parts) == 2 and path.suffix != Path(weight_name).suffix
     )
@@ -85,10 +85,13 @@ def find_weight_file(
 def check_weight_file(file: Path, error: type[UserError]) -> None:
     """Raise the exception class `error` if a weight file was not downloaded correctly."""
     if problem := diagnose_download(file):
-        is_pointer = "Git LFS" in problem
-        fix = "Run `git lfs pull` in its repository, or download" if is_pointer else "Download"
-        cached = f"Delete {file.resolve()} and download" if file.is_symlink() else fix
-        raise error(f"{file} cannot be loaded because it {problem}. {cached} it again.")
+        if file.is_symlink():  # the Hub client does not replace an existing blob
+            hint = f"Delete {file.resolve()} and download it again."
+        elif "Git LFS" in problem:
+            hint = "Run `git lfs pull` in its repository, or download it again."
+        else:
+            hint = "Download it again."
+        raise error(f"{file} cannot be loaded because it {problem}. {hint}")
 
 
 def diagnose_download(file: Path) -> str | None:
@@ -177,8 +180,8 @@ def read_safetensors_header(file: Path) -> tuple[dict[str, Any], int]:
     with file.open("rb") as stream:
         size = int.from_bytes(stream.read(8), "little")
         if size > _MAX_HEADER_BYTES:
-            raise ValueError("not a safetensors file")
+            raise ValueError(f"{file} is not a valid safetensors file.")
         try:
             return json.loads(stream.read(size)), 8 + size
         except RecursionError:
-            raise ValueError("not a safetensors file") from None
+            raise ValueError(f"{file} is not a valid safetensors file.") from None

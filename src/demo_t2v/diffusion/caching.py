@@ -47,9 +47,9 @@ class CacheConfig:
 
     def __post_init__(self) -> None:
         if self.name not in ("deep", "forecast"):
-            raise ValueError(f"`cache` must be 'deep' or 'forecast', but is {self.name!r}.")
+            raise ValueError(f"`cache` must be 'deep' or 'forecast', but got {self.name!r}.")
         if self.interval < 1:
-            raise ValueError(f"`cache_interval` must be at least 1, but is {self.interval}.")
+            raise ValueError(f"`cache_interval` must be at least 1, but got {self.interval}.")
 
     def check(self, scheduler: Any, num_steps: int) -> None:
         """Raise ValueError if the cache is incompatible with the scheduler or the step count."""
@@ -61,7 +61,7 @@ class CacheConfig:
             )
         if num_steps < self.interval:
             raise ValueError(
-                f"`cache_interval` must be at most the number of steps ({num_steps}), but is "
+                f"`cache_interval` must be at most the number of steps ({num_steps}), but got "
                 f"{self.interval}."
             )
         if self.name == "forecast" and num_steps < MIN_FORECAST_INTERVALS * self.interval:
@@ -155,9 +155,10 @@ class CachingMixin:
                 supported because their hooks require a transformer model.
         """
         if not isinstance(config, CacheConfig):
-            kind = type(config).__name__
-            expected = "`demo_t2v.diffusion.caching.CacheConfig`"
-            raise ValueError(f"{kind} is not supported by this UNet. Pass a {expected}.")
+            raise ValueError(
+                f"{type(config).__name__} is not supported by this UNet. Pass a "
+                "`demo_t2v.diffusion.caching.CacheConfig` instead."
+            )
         self._cache_config = config
 
     def disable_cache(self) -> None:

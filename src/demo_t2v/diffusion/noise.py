@@ -125,5 +125,5 @@ def _get_alpha_bar(timesteps: Tensor, alphas_cumprod: Tensor) -> Tensor:
 
 def _prediction_type_error(prediction_type: str) -> ValueError:
     return ValueError(
-        f"`prediction_type` must be epsilon or v_prediction, but is {prediction_type!r}."
+        f"`prediction_type` must be epsilon or v_prediction, but got {prediction_type!r}."
     )

@@ -130,7 +130,7 @@ def make_scheduler(name: str, config: Mapping[str, Any]) -> SchedulerMixin:
     """
     if name not in _SCHEDULER_CLASSES:
         raise ValueError(
-            f"Invalid scheduler {name!r}: must be one of {', '.join(_SCHEDULER_CLASSES)}."
+            f"Unknown scheduler {name!r}. Choose one of: {', '.join(_SCHEDULER_CLASSES)}."
         )
     if "beta_schedule" not in config:
         raise _incompatible_process_error(config.get("_class_name", "(unnamed)"))
@@ -187,8 +187,8 @@ def get_flow_shift_key(scheduler: Any) -> str:
     names = [name for name in ("shift", "flow_shift") if name in known]
     if not names or config.get("use_dynamic_shifting") or not config.get("use_flow_sigmas", True):
         raise ValueError(
-            f"{type(scheduler).__name__} is not configured with a constant shift. Remove the "
-            "`flow_shift` option."
+            f"{type(scheduler).__name__} is not configured with a constant shift, so `flow_shift` "
+            "cannot be applied. Remove the option."
         )
     return names[0]
 
@@ -303,7 +303,7 @@ def get_step_kwargs(
         ValueError: If `eta` is outside [0, 1], or is nonzero for a scheduler that does not use it.
     """
     if eta is not None and not 0 <= eta <= 1:
-        raise ValueError(f"`eta` must be between 0 and 1, but is {eta}.")
+        raise ValueError(f"`eta` must be between 0 and 1, but got {eta}.")
     accepted = _get_parameters(scheduler.step)
     if eta and "eta" not in accepted:
         raise ValueError(

@@ -37,13 +37,13 @@ def split_windows(
         ValueError: If `window_frames` is less than 1, or the stride is not in [1, window_frames].
     """
     if window_frames < 1:
-        raise ValueError(f"`window_frames` must be at least 1, but is {window_frames}.")
+        raise ValueError(f"`window_frames` must be at least 1, but got {window_frames}.")
     if window_stride is None:
         window_stride = max(1, window_frames // 2)
     if not 1 <= window_stride <= window_frames:
         raise ValueError(
             f"`window_stride` must be between 1 and the window length of {window_frames} frames, "
-            f"but is {window_stride}."
+            f"but got {window_stride}."
         )
     last = max(0, num_frames - window_frames)
     starts = [*range(0, last, window_stride), last]

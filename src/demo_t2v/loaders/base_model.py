@@ -157,7 +157,7 @@ def warn_on_base_mismatch(
 
 def _describe_base(base: BaseModelRecord) -> str:
     if base.name == CUSTOM:
-        return "a model that is not built in"
+        return "a custom model"
     return f"`{base.name}`" if base.recorded else f"`{base.name}` (inferred from its tensors)"
 
 

@@ -44,7 +44,8 @@ def find_file(source: str, what: str, suffixes: Sequence[str]) -> Path:
         _check_suffix(source, what, suffixes)
         return path
     missing = ModelError(
-        f"{source}: No such {what}. Pass a local file or a file on the Hub (org/name/FILE)."
+        f"Could not find the {what} {source}. Pass a local file or a file on the Hub "
+        "(org/name/FILE)."
     )
     match = _HUB_URL.fullmatch(source) or _HUB_PATH.fullmatch(source)
     if match is None or match["repository"].endswith(tuple(suffixes)):
@@ -95,7 +96,7 @@ def _select_file(source: str, names: Iterable[str], suffixes: Sequence[str]) -> 
         raise ModelError(f"{source} contains no {' or '.join(suffixes)} file.")
     if len(candidates) > 1:
         raise ModelError(
-            f"{source} contains {len(candidates)} weight files. Name one of them, such as "
+            f"{source} contains {len(candidates)} weight files. Specify which one to load, such as "
             f"{source.rstrip('/')}/{candidates[0]}."
         )
     return candidates[0]

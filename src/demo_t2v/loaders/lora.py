@@ -70,7 +70,7 @@ def add_lora(
     if target == "motion" and (motion_encoder is None or not unet.config.motion):
         raise UserError(
             "The LoRA target `motion` requires motion transformers and a motion encoder, which "
-            "this model lacks. Use a DEMO model or the target `all`."
+            "this model does not have. Use a DEMO model, or set the target to `all`."
         )
     unet.requires_grad_(False)
     if motion_encoder is not None:

@@ -120,7 +120,8 @@ def _read_peft_settings(file: Path, saved_by_diffusers: bool) -> dict[str, Any]:
             return {}
     if not settings_file.is_file():
         raise UserError(
-            f"{settings_file} is missing. It is required for the LoRA's rank and alpha."
+            f"{settings_file} is missing. This file is required because it stores the LoRA's rank "
+            "and alpha."
         )
     settings = read_json(settings_file)
     if not isinstance(settings, dict):
@@ -206,8 +207,8 @@ def _name_tensors(tensors: Sequence[Tensor], unet: DemoUNet) -> dict[str, Tensor
         layers.pop(_GUIDANCE_EMBEDDING)
     if len(tensors) != 2 * len(layers):
         raise StateDictError(
-            f"The list has {len(tensors)} tensors, but a LoRA for this UNet has "
-            f"{2 * len(layers)}, or {2 * len(layers) + 2} with a guidance scale embedding."
+            f"Expected {2 * len(layers)} LoRA tensors for this UNet ({2 * len(layers) + 2} with a "
+            f"guidance scale embedding), but got {len(tensors)}."
         )
     named = dict[str, Tensor]()
     pairs = zip(tensors[::2], tensors[1::2], strict=True)

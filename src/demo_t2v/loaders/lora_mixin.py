@@ -99,7 +99,7 @@ class LoraMixin(LoraBaseMixin):
         name = names[0] if adapter_name is None and len(names) == 1 else adapter_name
         if name is None or name not in names:
             hint = f"Choose one of: {', '.join(names)}." if names else "No LoRA is loaded."
-            raise UserError(f"Cannot save adapter_name={name!r}. {hint}")
+            raise UserError(f"Cannot save the LoRA with adapter_name={name!r}. {hint}")
         networks = {key: getattr(self, key) for key, adapters in loaded.items() if name in adapters}
         write_lora(Path(save_directory), networks, None, name, weight_name)
 
@@ -151,8 +151,8 @@ class LoraMixin(LoraBaseMixin):
         taken = {name for names in self.get_list_adapters().values() for name in names}
         if requested in taken:
             raise UserError(
-                f"adapter_name={requested!r} is already in use. Choose a name other than: "
-                f"{', '.join(sorted(taken))}."
+                f"adapter_name={requested!r} is already in use. Choose a different name. Loaded "
+                f"adapters: {', '.join(sorted(taken))}."
             )
         free = (name for name in map("default_{}".format, count()) if name not in taken)
         return requested or next(free)

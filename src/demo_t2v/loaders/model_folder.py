@@ -111,7 +111,8 @@ def base_folder(folder: Path, index: Mapping[str, Any]) -> Path | None:
     base = folder / str(name)
     if not (base / "unet" / "config.json").is_file():
         raise ModelError(
-            f"{folder / 'model_index.json'}: base_model {name} is not a complete model folder."
+            f"`base_model` in {folder / 'model_index.json'} points to {name}, which is not a "
+            "complete model folder."
         )
     return base
 
@@ -120,7 +121,7 @@ def read_adapted_defaults(folder: Path, index: Mapping[str, Any]) -> dict[str, A
     """Return an adapted model's default call arguments, or raise ModelError if any are missing."""
     if missing := [key for key in DEFAULT_KEYS if key not in index]:
         raise ModelError(
-            f"{folder / 'model_index.json'} is missing the keys: {', '.join(missing)}."
+            f"{folder / 'model_index.json'} is missing required keys: {', '.join(missing)}."
         )
     return {key: index[key] for key in DEFAULT_KEYS}
 
@@ -171,7 +172,9 @@ def check_component(name: str | Path, config: Mapping[str, Any], kinds: Sequence
     """
     kind = config.get("_class_name") or config.get("model_type") or "an unknown model"
     if kind not in kinds:
-        raise ModelError(f"{name} contains {kind}, but {' or '.join(kinds)} is required.")
+        raise ModelError(
+            f"Expected {name} to contain a model of type {' or '.join(kinds)}, but found {kind}."
+        )
 
 
 def component_folder(folder: Path, name: str) -> Path:
@@ -210,8 +213,8 @@ def load_network(kind: Any, folder: Path, **options: Any) -> Any:
         )
     except UnpicklingError:  # torch's message would suggest unsafe loading
         raise ModelError(
-            f"{folder}: The weights were not loaded because the file is corrupt or contains "
-            "pickled code. Download them again."
+            f"Cannot load the weights in {folder} because the file is corrupt or contains pickled "
+            "code. Download the model again."
         ) from None
     except (OSError, ValueError, AttributeError, KeyError, TypeError, RuntimeError) as error:
         raise ModelError(f"{folder} cannot be loaded ({first_line(error)}).") from None

@@ -94,7 +94,7 @@ class MotionToken:
         )
         if file.stat().st_size > MAX_BYTES:
             raise MotionTokenError(
-                f"{file} is larger than {MAX_BYTES // 1000} kB, so it is not a motion token."
+                f"{file} is larger than {MAX_BYTES // 1000} kB, so it is not a motion token file."
             )
         try:
             with safe_open(file, framework="pt") as stored:
@@ -155,7 +155,7 @@ def check_model(
         fits = fits or (same_width and have_same_shapes(base.name, model))
     if not fits and base is not None and base.name != (model or CUSTOM):
         raise MotionTokenError(f"{source}: {describe_mismatch('motion token', base, model)}")
-    fix = "Pass its base model with `--model`, or learn the token again with this model."
+    fix = "Pass its base model with `--model`, or retrain the token on the current model."
     if not same_width:
         raise MotionTokenError(
             f"{source}: This motion token has embedding dimension {len(word.null_state)}, but the "

@@ -52,14 +52,16 @@ class MotionTokenMixin:
                 f"Cannot load the motion token {source} because this model has no motion branch."
             )
         file = find_motion_token_file(source, weight_name)
-        word = MotionToken.read(file)
-        name = word.name if name is None else name
+        token = MotionToken.read(file)
+        name = token.name if name is None else name
         check_name(name)
         if name in self.motion_words:
-            raise MotionTokenError(f"{source}: <{name}> is already loaded. Use a different name.")
+            raise MotionTokenError(
+                f"{source}: A motion token named <{name}> is already loaded. Use a different name."
+            )
         model = get_base_model(getattr(self, "unet", None))
-        check_model(word, encode, source, read_base(file), model)
-        self.motion_words[name] = word.vectors
+        check_model(token, encode, source, read_base(file), model)
+        self.motion_words[name] = token.vectors
 
     def unload_motion_tokens(self, names: Sequence[str] | None = None) -> None:
         """Unload motion tokens.

@@ -55,7 +55,7 @@ try:
 except ModuleNotFoundError as error:
     if error.name != "demo_t2v":
         raise
-    message = "this model needs the package demo-t2v; install it from {repository}, not from PyPI"
+    message = "This model requires demo-t2v. Install it from {repository}, not from PyPI."
     raise ModuleNotFoundError(message) from error
 
 __all__ = ["{name}"]
@@ -151,7 +151,10 @@ class FolderMixin(DownloadMixin):
             folder = built_in_folder(str(name)) or folder
         if not folder.is_dir():
             if path_exists(folder):
-                raise ModelError(f"{name} is not a model folder.")
+                raise ModelError(
+                    f"{name} is not a model folder. Expected a folder that contains "
+                    "model_index.json."
+                )
             folder = Path(diffusers_class.download(name, **options))
         is_from_training = (folder / "state.json").is_file() or (folder / "checkpoints").is_dir()
         if is_from_training and not (folder / "model_index.json").exists():
@@ -265,22 +268,22 @@ def _load_shared_vae(folder: Path, options: Mapping[str, Any]) -> dict[str, Any]
 
 
 def _apply_adapted_model(
-    pipeline: Any, folder: Path, index: Mapping[str, Any], given: Set[str]
+    pipeline: Any, folder: Path, index: Mapping[str, Any], overridden: Set[str]
 ) -> None:
-    """Apply an adapted model's LoRA, scheduler and defaults, unless overridden in `given`."""
+    """Apply an adapted model's LoRA, scheduler and defaults, except those in `overridden`."""
     defaults = read_adapted_defaults(folder, index)
     try:
         scheduler = DDIMScheduler.from_pretrained(folder / "scheduler")
     except (OSError, ValueError) as error:
         raise ModelError(f"{folder / 'scheduler'} cannot be read ({first_line(error)}).") from None
-    if "unet" not in given:
+    if "unet" not in overridden:
         from demo_t2v.loaders.lora import merge_lora
 
         merge_lora(pipeline.unet, folder / "unet", "unet")
         set_base_model(pipeline.unet, folder)
-    if "scheduler" not in given:
+    if "scheduler" not in overridden:
         pipeline.register_modules(scheduler=scheduler)
-    pipeline.register_to_config(**{key: defaults[key] for key in defaults.keys() - given})
+    pipeline.register_to_config(**{key: defaults[key] for key in defaults.keys() - overridden})
 
 
 def check_components(unet: Any, tokenizer: Any, content_encoder: Any, motion_encoder: Any) -> None:
@@ -310,8 +313,8 @@ def check_weights(folder: Path, network: Any, variant: str | None = None) -> Non
     non_finite = [name for name, weight in weights.items() if not weight.isfinite().all()]
     if non_finite:
         raise ModelError(
-            f"{folder}: {non_finite[0]} contains NaN or infinite values. The weights are corrupt "
-            "or overflow in float16. Try `--dtype float32`."
+            f"{folder}: {non_finite[0]} contains NaN or infinite values. The weights are either "
+            "corrupt or too large for float16. Try `--dtype float32`."
         )
 
 

@@ -163,7 +163,7 @@ def _read_gguf_header(file: Path) -> tuple[dict[str, Tensor], dict[str, int]]:
         elif entry.tensor_type.name not in ("F32", "F16"):
             raise ModelError(
                 f"{file} uses the quantization type {entry.tensor_type.name}, which diffusers does "
-                "not support. Use a file such as Q4_K_M or Q8_0."
+                "not support. Use a file with a supported type, such as Q4_K_M or Q8_0."
             )
     return tensors, quantized
 
@@ -221,8 +221,11 @@ def _check_shapes(
     problems += [f"the model has no {key}" for key in extra if "blocks." in key]
     if problems:
         raise ModelError(
-            f"{file} does not match the transformer of {model_name} ({problems[0]}). Pass the "
-            "model that the file was made from with --model."
+            f"{file} does not match the transformer of {model_name} ({problems[0]}). Set --model "
+            "to the model that this file is based on."
         )
     if extra:
-        log_once(f"{file}: Ignoring {len(extra)} tensors that the model lacks, such as {extra[0]}.")
+        log_once(
+            f"{file}: Ignoring {len(extra)} tensors that the model does not use, such as "
+            f"{extra[0]}."
+        )

@@ -73,20 +73,22 @@ def read_transformer_lora(
     if not trained:
         raise ModelError(
             f"{file} contains no LoRA weights (lora_A/lora_B or lora_down/lora_up). LoKr and LoHa "
-            "are not supported; pass a full checkpoint with --transformer."
+            "are not supported. If the file is a full checkpoint, pass it with --transformer."
         )
 
     def mismatch(reason: str) -> ModelError:
         return ModelError(
-            f"The LoRA {file} does not match {model_name} ({reason}). Pass the model that it was "
-            "trained for with --model."
+            f"The LoRA {file} does not match {model_name}. {reason} Set --model to the model that "
+            "the LoRA was trained on."
         )
 
     modules = dict(networks[TRANSFORMER].named_modules())
     for name in unmatched:
         block = _BLOCK.match(_KOHYA_SEPARATOR.sub(".", name))
         if 2 * len(unmatched) > len(trained) or (block and block[0] not in modules):
-            raise mismatch(f"the model lacks {len(unmatched)} of its layers, such as {name}")
+            raise mismatch(
+                f"{len(unmatched)} of the LoRA's layers do not exist in the model, such as {name}."
+            )
     states: dict[str, dict[str, Tensor]] = defaultdict(dict)
     for name, parts in layers.items():
         if name not in targets or not parts.keys() & {_DOWN, _UP, "diff"}:
@@ -100,15 +102,15 @@ def read_transformer_lora(
         try:
             weights = _convert_layer(parts, layer, settings.get(component, {}), path)
         except ValueError as error:
-            raise mismatch(f"{name}: {error}") from None
+            raise mismatch(f"Layer {name}: {error}") from None
         states[component] |= {f"{path}.{part}": tensor for part, tensor in weights.items()}
     applied = [tensor for state in states.values() for key, tensor in state.items() if "_B." in key]
     if not any(tensor.count_nonzero() for tensor in applied):
-        raise ModelError(f"The LoRA {file} has no effect, because it is untrained (all zeros).")
-    if lost := sorted(key for key, tensor in ignored.items() if tensor.float().count_nonzero()):
+        raise ModelError(f"The LoRA {file} has no effect because it is untrained (all zeros).")
+    if skipped := sorted(key for key, tensor in ignored.items() if tensor.float().count_nonzero()):
         log_once(
-            f"{file}: Ignoring {len(lost)} of {len(tensors)} tensors that cannot be applied to "
-            f"{model_name}, such as {lost[0]}."
+            f"{file}: Ignoring {len(skipped)} of {len(tensors)} tensors that cannot be applied to "
+            f"{model_name}, such as {skipped[0]}."
         )
     return states
 
@@ -194,19 +196,19 @@ def _convert_layer(parts: Parts, layer: Any, settings: Mapping[str, Any], path: 
     if not parts.keys() & {_DOWN, _UP}:  # treat a weight difference as a full-rank LoRA
         parts = parts | {_DOWN: parts["diff"], _UP: torch.eye(len(parts["diff"]))}
     if not parts.keys() >= {_DOWN, _UP}:
-        raise ValueError("one of the two LoRA matrices is missing")
+        raise ValueError("Expected both `lora_A` and `lora_B`, but one of them is missing.")
     down, up = parts[_DOWN], parts[_UP]
     is_linear = isinstance(layer, nn.Linear)
     # Quantized weights are stored packed, so `weight.shape` may not be the layer's actual shape.
     expected = [layer.out_features, layer.in_features] if is_linear else [*layer.weight.shape]
     shape = [*up.shape[:1], *down.shape[1:]]
     if shape != expected or up.shape[1:2] != down.shape[:1]:
-        raise ValueError(f"the LoRA has shape {shape}, but the layer has shape {expected}")
+        raise ValueError(f"The LoRA has shape {shape}, but the layer has shape {expected}.")
     scale = _get_scale(parts, settings, path)
     weights = {_DOWN: down if scale == 1 else down.float() * scale, _UP: up}
     if (bias := parts.get(_BIAS, parts.get("diff_b"))) is not None:
         if [*bias.shape] != expected[:1]:
-            raise ValueError(f"the bias has shape {[*bias.shape]} instead of {expected[:1]}")
+            raise ValueError(f"The bias must have shape {expected[:1]}, but got {[*bias.shape]}.")
         weights[_BIAS] = bias.float() * (scale if _BIAS in parts else 1)
     return weights
 

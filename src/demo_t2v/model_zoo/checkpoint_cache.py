@@ -97,11 +97,11 @@ def _locate_source(
     for folder in filter(Path.is_dir, list_candidates()):
         if source.matches(folder):
             return folder
-        problem = "has different weights now"
+        problem = "has changed since training"
     raise ModelError(
-        f"{checkpoint.folder} stores only the trained weights, and its {key} model {source.name} "
-        f"{problem}. Restore that model, or pass its location to `demo-t2v convert "
-        f"{checkpoint.folder} OUT --base FOLDER`."
+        f"{checkpoint.folder} stores only the trained weights, and the `{key}` model it depends on "
+        f"({source.name}) {problem}. Restore that model, or specify its location with `demo-t2v "
+        f"convert {checkpoint.folder} OUT --base FOLDER`."
     )
 
 

@@ -100,9 +100,10 @@ def load_checkpoint(checkpoint: Checkpoint, locate: Callable[[str], Path]) -> De
             _apply_trained_weights(weights, select_component(name, trained), model["lora_scale"])
             check_state_dict(weights, shapes)
         except (StateDictError, KeyError) as error:
+            reason = str(error).rstrip(".")
             raise ModelError(
-                f"{checkpoint.folder} and its base model do not form a complete {name} "
-                f"({str(error).rstrip('.')}). Finish the run and use its final/ folder."
+                f"Cannot rebuild `{name}` from the checkpoint {checkpoint.folder} and its base "
+                f"model: {reason}. Finish the training run and use its final/ folder instead."
             ) from None
         networks[name].load_state_dict(weights, assign=True)
     scheduler_class = _find_class(model["scheduler"]["_class_name"], "diffusers")

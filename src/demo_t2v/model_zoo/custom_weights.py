@@ -90,8 +90,8 @@ def _check_options(model_name: str, has_experts: bool, config: InferenceConfig) 
         ):
             if is_set:
                 raise ConfigError(
-                    f"{model_name} has a single transformer, not a high-noise and a low-noise "
-                    f"expert. Remove {get_flag(key)} or use a Wan 2.2 A14B model."
+                    f"{model_name} has a single transformer rather than separate high-noise and "
+                    f"low-noise experts. Remove {get_flag(key)} or use a Wan 2.2 A14B model."
                 )
     elif config.loras and config.lora_expert is None:
         log_once(
@@ -130,8 +130,8 @@ def _build_empty_networks(
             network_class = getattr(import_module(module), kind)
         except (ImportError, AttributeError):
             raise ModelError(
-                f"{model_name} needs {kind}, which the installed diffusers lacks. Run "
-                "`pip install -U diffusers`."
+                f"{model_name} requires {kind}, which is not available in the installed version of "
+                "diffusers. Run `pip install -U diffusers`."
             ) from None
         if issubclass(network_class, PeftAdapterMixin):
             config = read_json_object(folder / name / "config.json")

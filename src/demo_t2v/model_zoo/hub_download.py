@@ -56,6 +56,7 @@ def download(
             memory at `dtype`.
         ConnectionError: If the Hub is unreachable.
     """
+    expected_files = " or ".join(checks)
 
     def is_complete(folder: Path) -> bool:
         has_configs = all((folder / part / "config.json").is_file() for part in replaced)
@@ -65,9 +66,9 @@ def download(
         config = next((file for file in checks if file in repository.files), None)
         if config is None:
             check_repository_layout(name, repository.files)
-            missing = " or ".join(checks)
             raise ModelError(
-                f"The Hub repository {name} is not a diffusers model: it has no {missing}."
+                f"The Hub repository {name} is not a diffusers model because it has no "
+                f"{expected_files}."
             )
         folder = repository.download([config])
         checks[config](index := read_json_object(folder / config))
@@ -87,7 +88,10 @@ def download(
         return files
 
     if path_exists(Path(name)):
-        raise ModelError(f"{name} is not a model folder.")
+        raise ModelError(
+            f"{name} exists but is not a model folder. Expected a folder that contains "
+            f"{expected_files}."
+        )
     try:
         folder = download_files(name, choose, is_complete, EXTRA_FILES)
     except RepositoryError as error:
@@ -127,5 +131,5 @@ def _check_capacity(name: str, resource: str, needed: int, available: int) -> No
     if needed > available:
         raise ModelError(
             f"The weights of {name} need {needed / 1e9:.1f} GB of {resource}, but only "
-            f"{available / 1e9:.1f} GB are available."
+            f"{available / 1e9:.1f} GB is available."
         )

@@ -97,7 +97,9 @@ def load_backbone(
         _check_offload(offload, device)
     has_fp8_file = any(file.quantized_bytes and not file.is_gguf for file in files.values())
     if (fp8 or has_fp8_file) and device.startswith("mps"):
-        raise ModelError("Device mps does not support fp8 weights. Use a GGUF transformer instead.")
+        raise ModelError(
+            "The MPS backend does not support fp8 weights. Use a GGUF transformer instead."
+        )
     silence_library_logs()
     transformer_class = getattr(diffusers, get_spec({"_class_name": kind}).denoiser_class)
     transformers = {

@@ -192,10 +192,10 @@ def find_fastest_plan(
     plans = iter_plans(decode_chunk_size, device, networks)
     candidates = (plan.enable(vae_tiling, fp8) for plan in plans)
     peaks = [(plan, estimate_peak_memory(networks, request, plan, device)) for plan in candidates]
-    for plan, need in peaks:
-        if need <= limit:
-            return plan, need
-    minimum = min(need for _, need in peaks)
+    for plan, peak in peaks:
+        if peak <= limit:
+            return plan, peak
+    minimum = min(peak for _, peak in peaks)
     raise ModelError(
         f"`max_memory` is {format_size(limit)}, but this model needs at least "
         f"{format_size(minimum)} for {request.batch} videos of {request.frames} frames at "
@@ -218,18 +218,19 @@ def select_plan(model: ModelInfo, config: ResolvedConfig, videos: int) -> tuple[
         return Plan(config.decode_chunk_size, offload=config.offload, **requested), ""
     if config.offload != "none":
         raise ConfigError(
-            "`max_memory` selects the offloading strategy automatically. Remove `offload`."
+            "`max_memory` cannot be combined with `offload` because it selects the offloading "
+            "strategy automatically. Remove one of the two options."
         )
     device, dtype = resolve_device(config.device, config.dtype)
     networks, request = describe_networks(model), build_batch_spec(model, config, videos)
-    plan, need = find_fastest_plan(
+    plan, peak = find_fastest_plan(
         networks, request, config.decode_chunk_size, device, config.max_memory, **requested
     )
-    line = f"{plan}: about {format_size(need)} of {format_size(config.max_memory)}"
+    summary = f"{plan}: about {format_size(peak)} of {format_size(config.max_memory)}"
     if added := " and ".join(_LOSSY_OPTIONS[key] for key in get_plan_settings(plan, config)):
-        line += f". Using {added} changes the output, but no exact plan fits"
-        line += f" a batch of {request.batch}; try --batch-size 1." if request.batch > 1 else "."
-    return plan, f"max_memory on {device}, {dtype}: {line}"
+        summary += f". Using {added} changes the output, but no lossless plan fits"
+        summary += f" a batch of {request.batch}; try --batch-size 1." if request.batch > 1 else "."
+    return plan, f"max_memory on {device}, {dtype}: {summary}"
 
 
 def get_plan_settings(plan: Plan, config: InferenceConfig) -> dict[str, str]:

@@ -263,17 +263,16 @@ class ModelInfo:
                 f"{config.model} does not support the scheduler `{config.scheduler}`. Choose one "
                 f"of: {names}."
             )
-        for name, unit, first in (
+        for name, multiple, offset in (
             ("height", self.size_multiple, 0),
             ("width", self.size_multiple, 0),
             ("num_frames", self.frames_per_latent, 1),
         ):
             value = getattr(config, name)
-            if (value - first) % unit:
-                below = max((value - first) // unit, 1 - first) * unit + first
-                expected = (
-                    f"a multiple of {unit}{' plus 1' * first}, such as {below} or {below + unit}"
-                )
+            if (value - offset) % multiple:
+                below = max((value - offset) // multiple, 1 - offset) * multiple + offset
+                rule = f"a multiple of {multiple}" + (" plus 1" if offset else "")
+                expected = f"{rule}, such as {below} or {below + multiple}"
                 raise ConfigError(f"`{name}` must be {expected}, but got {value}.")
         if min(config.height, config.width) < self.spec.min_size:
             raise ConfigError(
@@ -401,7 +400,8 @@ def check_options(spec: BackboneSpec, config: InferenceConfig) -> None:
             )
     if config.offload == "group" and spec.denoiser not in TRANSFORMERS:
         raise ConfigError(
-            f"{config.model} does not support --offload group. Use --offload model or sequential."
+            f"{config.model} does not support --offload group. Use --offload model or --offload "
+            "sequential."
         )
 
 

@@ -144,24 +144,25 @@ def _find_folder(
 
         folder = download(name, {"model_index.json": check}, device, dtype, replaced, inspect)
     else:
-        remedy = (
-            f"use a built-in model such as `{DEFAULT_MODEL}`, a folder with model_index.json, or "
-            "a Hub repository (org/name)"
+        accepted = (
+            f"a built-in model such as `{DEFAULT_MODEL}`, a folder with model_index.json, or a Hub "
+            "repository (org/name)"
         )
+        hint = f"Use {accepted}."
         is_folder = name and folder.is_dir()
         problem = "is a folder without model_index.json" if is_folder else "was not found"
         if link := describe_broken_link(folder):
             problem = f"cannot be read: {link}"
         if folder.parent == Path("models"):  # the weights folder of the official code
-            remedy = f"run `bash models/download.sh`, or {remedy}"
+            hint = f"Run `bash models/download.sh`, or use {accepted}."
         if is_folder and any(folder.glob("*lora*.safetensors")):
-            problem, remedy = "is a LoRA, not a model", "pass it with `--lora` instead"
+            problem, hint = "is a LoRA, not a model", "Pass it with `--lora` instead."
         elif folder.parent.name == "checkpoints" and (saved := list_checkpoints(folder.parent)):
-            remedy = f"the latest checkpoint of this run is {saved[0]}"
+            hint = f"The latest checkpoint of this run is {saved[0]}."
         elif is_folder and (folder / "metrics.jsonl").is_file():
             problem = "is a training run without a checkpoint"
-            remedy = "wait for its first checkpoint, or stop the run with Ctrl-C to save one"
-        raise ModelError(f"The model {name!r} {problem}. {remedy[0].upper()}{remedy[1:]}.")
+            hint = "Wait for its first checkpoint, or stop the run with Ctrl-C to save one."
+        raise ModelError(f"The model {name!r} {problem}. {hint}")
     return folder
 
 
@@ -201,8 +202,8 @@ def _convert_disk_full_error(name: str) -> Iterator[None]:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
         raise ModelError(
-            f"Not enough disk space in {get_cache_root()} to convert {name}. "
-            "Free several GB or set XDG_CACHE_HOME to another disk."
+            f"Not enough disk space in {get_cache_root()} to convert {name}. Free up several GB, "
+            "or set XDG_CACHE_HOME to a folder on another disk."
         ) from None
 
 

@@ -44,12 +44,14 @@ def write_server_folder(model: Path, folder: Path) -> None:
     with merged weights. Raises UserError if `folder` exists or is inside `model`.
     """
     if folder.resolve().is_relative_to(model.resolve()):
-        raise UserError(f"{folder} is inside the model folder. Choose a location outside it.")
+        raise UserError(
+            f"The output folder {folder} is inside the model folder. Choose a different location."
+        )
     index = read_json_object(model / "model_index.json")
     if (spec := get_spec(index, model)).min_versions:
         raise UserError(
-            f"{spec.family} needs a newer diffusers version than SGLang and vLLM-Omni allow, so it "
-            "cannot be exported. Use `demo-t2v web` to serve it."
+            f"{spec.family} cannot be exported because it needs a newer diffusers version than "
+            "SGLang and vLLM-Omni support. Serve the model with `demo-t2v web` instead."
         )
     variant = infer_variant(model)
     copied = 0

@@ -98,8 +98,9 @@ class Checkpoint:
         )
         step = self.state.get("progress", {}).get("step", 1)
         raise ModelError(
-            f"{self.folder} {reason}. Use the run's final/ folder. If the run is unfinished, "
-            f"repeat its training command with num_steps={step} to export its latest weights."
+            f"{self.folder} cannot be loaded as a model because it {reason}. Use the run's final/ "
+            "folder instead. If the run is unfinished, rerun the training command with "
+            f"num_steps={step} to export its latest weights."
         )
 
 
@@ -118,8 +119,8 @@ def is_checkpoint(path: Path) -> bool:
 def list_checkpoints(path: Path) -> list[Path]:
     """List the checkpoints in a run folder or in its `checkpoints` folder, latest first."""
     folder = path if path.name == "checkpoints" else path / "checkpoints"
-    found = [each for each in folder.glob("*") if CHECKPOINT_NAME_PATTERN.fullmatch(each.name)]
-    return sorted(filter(is_checkpoint, found), key=lambda each: int(each.name), reverse=True)
+    found = [entry for entry in folder.glob("*") if CHECKPOINT_NAME_PATTERN.fullmatch(entry.name)]
+    return sorted(filter(is_checkpoint, found), key=lambda entry: int(entry.name), reverse=True)
 
 
 def is_training_output(path: Path) -> bool:

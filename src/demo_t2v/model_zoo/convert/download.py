@@ -90,7 +90,7 @@ def download(files: HubFiles) -> Iterator[Path]:
     check_disk_space(
         Path(constants.HF_HUB_CACHE),
         _count_missing_bytes(files),
-        "Set HF_HOME to use another disk.",
+        "Set HF_HOME to a folder on another disk.",
     )
     failures = []
     for repository, names in files.items():
@@ -101,13 +101,13 @@ def download(files: HubFiles) -> Iterator[Path]:
                 failures.append(f"{name} ({first_line(error)})")
                 break
     if failures:
-        manual_steps = "; ".join(
+        required_files = "; ".join(
             f"{', '.join(names)} from https://huggingface.co/{repository}"
             for repository, names in files.items()
         )
         raise DownloadError(
-            f"Could not download {' or '.join(failures)}. Try again, or put {manual_steps} into "
-            "one folder and pass that folder to --model."
+            f"Could not download {', '.join(failures)}. Try again, or download the following files "
+            f"manually into one folder and pass that folder to --model: {required_files}"
         )
 
 
@@ -118,8 +118,8 @@ def check_disk_space(folder: Path, missing: int, remedy: str) -> None:
     free = shutil.disk_usage(folder).free
     if missing > free:
         raise UserError(
-            f"The weights need another {missing / 1e9:.1f} GB in {folder}, but only "
-            f"{free / 1e9:.1f} GB are free. {remedy}"
+            f"Not enough disk space in {folder}. The download needs {missing / 1e9:.1f} GB, but "
+            f"only {free / 1e9:.1f} GB is free. {remedy}"
         )
     if missing:
         _log.warning("Downloading %.1f GB to %s.", missing / 1e9, folder)

@@ -70,8 +70,9 @@ def export(source: Path, out: Path, clip: Path | None = None, base: Path | None 
     else:
         if clip is None:
             raise ModelError(
-                f"{MOTION_ENCODER} must include {' and '.join(sorted(HEAD))}. Provide them with "
-                "`--clip open_clip_pytorch_model.bin`."
+                f"Exporting {MOTION_ENCODER} requires the OpenCLIP tensors "
+                f"{' and '.join(sorted(HEAD))}. Provide them with `--clip "
+                "open_clip_pytorch_model.bin`."
             )
         files = {
             DEMO: {"unet_state_dict": denoiser},
@@ -137,7 +138,9 @@ def _build_motion_encoder_state(source: Path, trained: _Weights, clip: Path) -> 
     original = read_torch_file(clip)
     missing = [name for name in HEAD if name not in original]
     if missing:
-        raise ModelError(f"{clip} is not an OpenCLIP checkpoint: it has no {', '.join(missing)}.")
+        raise ModelError(
+            f"{clip} is not an OpenCLIP checkpoint. Missing keys: {', '.join(missing)}."
+        )
     encoder = to_openclip(trained)
     try:
         check_state_dict(encoder, get_shapes(extract_text_tower(original)))
@@ -149,6 +152,4 @@ def _build_motion_encoder_state(source: Path, trained: _Weights, clip: Path) -> 
 def _make_export_error(source: Path, error: StateDictError) -> ModelError:
     is_partial = is_checkpoint(source)
     hint = " This checkpoint holds only the trained weights, so pass --base." if is_partial else ""
-    return ModelError(
-        f"{source} does not match the official architecture ({str(error).rstrip('.')}).{hint}"
-    )
+    return ModelError(f"{source} does not match the official architecture. {error}{hint}")

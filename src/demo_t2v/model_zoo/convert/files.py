@@ -103,7 +103,10 @@ class OfficialFiles:
         if denoiser is None or denoiser.suffix != ".pth":
             return None
         if len(others) > 3:
-            raise ModelError(f"{path} lists {len(others) + 1} files, but a model has at most four.")
+            raise ModelError(
+                "Expected at most four comma-separated files (UNet, VAE, OpenCLIP and motion "
+                f"encoder), but got {len(others) + 1}: {path}"
+            )
         names = (AUTOENCODER, CLIP, MOTION_ENCODER)
         listed = {name: Path(file) for name, file in zip(names, others, strict=False) if file}
         return cls.from_unet_file(denoiser, _locate_companion_files(denoiser) | listed)
@@ -129,11 +132,13 @@ class OfficialFiles:
         needed = (AUTOENCODER, CLIP, MOTION_ENCODER)[: 3 if motion else 2]
         missing = [name for name in needed if not companions[name].is_file()]
         if missing:
-            files = ", ".join(companions[name].name for name in missing)
-            base = f" or in {BASE_FOLDERS[0]}" if {AUTOENCODER, CLIP} & {*missing} else ""
+            missing_files = ", ".join(companions[name].name for name in missing)
+            locations = "the same folder"
+            if {AUTOENCODER, CLIP} & {*missing}:
+                locations += f" or in {BASE_FOLDERS[0]}"
             raise ModelError(
-                f"{denoiser} requires {files} in the same "
-                f"folder{base}.{suggest_remedy(companions[missing[-1]])}"
+                f"{denoiser} requires {missing_files} in "
+                f"{locations}.{suggest_remedy(companions[missing[-1]])}"
             )
         return cls(
             denoiser,
@@ -160,7 +165,8 @@ def _find_denoiser(folder: Path) -> Path | None:
             if (parent / name).is_file():
                 missing = parent / denoiser
                 raise ModelError(
-                    f"{missing} is missing, although {name} is present.{suggest_remedy(missing)}"
+                    f"Found {name}, but the UNet checkpoint {missing} is "
+                    f"missing.{suggest_remedy(missing)}"
                 )
     return None
 
@@ -187,18 +193,20 @@ def _locate_companion_files(denoiser: Path) -> dict[str, Path]:
 
 def suggest_remedy(file: Path) -> str:
     """Return a hint for error messages that explains how to replace a missing or invalid file."""
-    present = file.is_file()
+    exists = file.is_file()
     if file.name not in NAMES:
-        return " Download it again." if present else ""
+        return " Download it again." if exists else ""
     in_cache = file.is_symlink()  # the Hub client does not replace an existing blob
-    action = f"Delete {file.resolve() if in_cache else 'it'} and run" if present else "Run"
+    action = f"Delete {file.resolve() if in_cache else 'it'} and run" if exists else "Run"
     folder = file.absolute().parent
     if folder.parent.name == "models" and folder.name in ("demo", *BASE_FOLDERS):
         return f" {action} `bash models/download.sh`."
     command = "demo-t2v download base" if file.name == BASE else "demo-t2v download"
     models = {BASE: BASE_REPOSITORY, DEMO: DEMO_REPOSITORY, MOTION_ENCODER: DEMO_REPOSITORY}
-    use = f", then use --model {models[file.name]}" if file.name in models and not in_cache else ""
-    return f" {action} `{command}`{use}."
+    next_step = (
+        f", then use --model {models[file.name]}" if file.name in models and not in_cache else ""
+    )
+    return f" {action} `{command}`{next_step}."
 
 
 def read_torch_file(file: Path) -> dict[str, Tensor]:
@@ -215,7 +223,10 @@ def read_torch_file(file: Path) -> dict[str, Tensor]:
         raise ModelError(f"{file} does not contain a state dict.{suggest_remedy(file)}")
     for name, value in content.items():
         if not isinstance(name, str) or not isinstance(value, Tensor):
-            raise ModelError(f"{file}: The entry {name} is not a tensor.{suggest_remedy(file)}")
+            raise ModelError(
+                f"{file} is not a valid state dict because the entry {name} is not a "
+                f"tensor.{suggest_remedy(file)}"
+            )
     return content
 
 
@@ -250,8 +261,8 @@ def read_weights(folder: Path) -> dict[str, Tensor]:
 def _load_checkpoint(file: Path) -> Any:
     if not file.is_file():
         raise ModelError(f"{file} does not exist.{suggest_remedy(file)}")
-    if failure := diagnose_download(file):
-        raise ModelError(f"{file} {failure}.{suggest_remedy(file)}")
+    if problem := diagnose_download(file):
+        raise ModelError(f"{file} {problem}.{suggest_remedy(file)}")
     replaced: list[Any] = [(_Placeholder, name) for name in _PLACEHOLDER_GLOBALS]
     try:
         # Files written before PyTorch 1.6 are not zip archives and cannot be memory-mapped.
@@ -260,7 +271,10 @@ def _load_checkpoint(file: Path) -> Any:
             return torch.load(file, map_location="cpu", weights_only=True, mmap=zipped)
     except pickle.UnpicklingError as error:
         if refused := re.search(r"GLOBAL (\S+)", str(error)):
-            problem = f"was not loaded because it references {refused[1]}, which could run code"
+            problem = (
+                f"was not loaded because it references {refused[1]}, which could execute arbitrary "
+                "code"
+            )
         else:
             problem = "is corrupt or is not a checkpoint"
     except PermissionError as error:
@@ -268,6 +282,9 @@ def _load_checkpoint(file: Path) -> Any:
     except (RuntimeError, EOFError, OSError, ValueError, KeyError) as error:
         if "Cannot allocate memory" in str(error):
             size = f"{file.stat().st_size / 1e9:.1f} GB"
-            raise ModelError(f"Not enough virtual memory to map {file} ({size}).") from None
+            raise ModelError(
+                f"Not enough virtual memory to map {file} ({size}). Free some memory or raise the "
+                "limit (`ulimit -v`)."
+            ) from None
         problem = f"is corrupt or truncated ({first_line(error)})"
     raise ModelError(f"{file} {problem}.{suggest_remedy(file)}")

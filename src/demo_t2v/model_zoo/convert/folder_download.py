@@ -56,7 +56,7 @@ def download_to(parent: Path, files: HubFiles) -> Iterator[Path]:
         for download in planned:
             download.check_destination()
         missing = sum(download.missing for download in planned)
-        check_disk_space(parent, missing, "Use --to to choose another disk.")
+        check_disk_space(parent, missing, "Pass a folder on another disk with `--to`.")
         for repository, group in downloads.items():
             try:
                 for download in group:
@@ -67,13 +67,18 @@ def download_to(parent: Path, files: HubFiles) -> Iterator[Path]:
             except Exception as error:
                 failures[repository] = error
     if failures:
-        reasons = " or ".join(f"{name} ({first_line(error)})" for name, error in failures.items())
-        manual_steps = "; ".join(
+        failed_repositories = ", ".join(
+            f"{name} ({first_line(error)})" for name, error in failures.items()
+        )
+        required_files = "; ".join(
             f"{', '.join(names)} from https://huggingface.co/{name} into {folders[name]}"
             for name, names in files.items()
             if name in failures
         )
-        raise DownloadError(f"Could not download {reasons}. Try again, or put {manual_steps}.")
+        raise DownloadError(
+            f"Could not download {failed_repositories}. Try again, or download the following files "
+            f"manually: {required_files}."
+        )
 
 
 @dataclass(frozen=True)

@@ -144,7 +144,7 @@ def _open_source(source: Path | OfficialFiles) -> SourceNetworks:
     files = OfficialFiles.find(source)
     if files is None:
         if not source.exists():
-            raise ModelError(f"{source} does not exist.")
+            raise ModelError(f"Cannot convert {source} because it does not exist.")
         if (source / "final" / "model_index.json").is_file():
             model = source / "final"
             raise ModelError(
@@ -200,7 +200,7 @@ def _open_file(
     except StateDictError as error:
         is_other_file = file.name in NAMES and file.name not in names
         hint = (
-            f" Expected {' or '.join(names)} in this position."
+            f" Expected {' or '.join(names)} at this position in the file list."
             if is_other_file
             else suggest_remedy(file)
         )
@@ -225,7 +225,9 @@ def _open_diffusers(folder: Path) -> SourceNetworks:
     if scheduler.is_file():
         check_noise_schedule(scheduler)
     if not list_component_weight_files(folder / "unet"):
-        raise ModelError(f"{folder / 'unet'} contains no weights.")
+        raise ModelError(
+            f"{folder / 'unet'} contains no weights. Expected a .safetensors or .bin file."
+        )
     unet = _build_unet_from_diffusers(folder / "unet")
     vae = load_network(AutoencoderKL, folder / "vae")
     encoder, encoder_state = _append_identity_layer(
@@ -329,8 +331,10 @@ def write_pipeline(
         for name, source in sources.items():
             _write_component(source, folder / name, dtype, bar.update)
         if "clip" in sources:
-            side = sources["clip"].network.config.vision_config.image_size
-            preprocessing = ImagePreprocessing(side, side, OPENAI_CLIP_MEAN, OPENAI_CLIP_STD)
+            image_size = sources["clip"].network.config.vision_config.image_size
+            preprocessing = ImagePreprocessing(
+                image_size, image_size, OPENAI_CLIP_MEAN, OPENAI_CLIP_STD
+            )
             preprocessing.save(folder / "clip")
 
 
@@ -407,5 +411,7 @@ def _cast(tensor: Tensor, dtype: torch.dtype, name: str) -> Tensor:
         )
     cast = tensor.to(dtype, copy=True).contiguous()  # safetensors rejects shared storage
     if not cast.isfinite().all():
-        raise ModelError(f"{name} overflows float16. Use `--dtype float32`.")
+        raise ModelError(
+            f"{name} contains values that are too large for float16. Use `--dtype float32`."
+        )
     return cast

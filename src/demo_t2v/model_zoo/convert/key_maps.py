@@ -36,7 +36,8 @@ def infer_vae(state: Mapping[str, Tensor]) -> AutoencoderKL:
     first = state.get(AUTOENCODER_PREFIX + "encoder.conv_in.weight")
     if first is None:
         raise StateDictError(
-            f"Not an official VAE checkpoint: it has no {AUTOENCODER_PREFIX}encoder."
+            "The file is not an official VAE checkpoint. Expected keys that start with "
+            f"`{AUTOENCODER_PREFIX}encoder`."
         )
     return build_modelscope_vae(first.shape[0])
 
@@ -133,7 +134,9 @@ def _infer_denoiser(
     """
     missing = [name for name in names if name not in state or state[name].ndim < 2]
     if missing:
-        raise StateDictError(f"Not a video UNet checkpoint: it has no {', '.join(missing)}.")
+        raise StateDictError(
+            f"The weights are not a video UNet checkpoint. Missing keys: {', '.join(missing)}."
+        )
     conv_in, proj_in, to_k = (state[name].shape for name in names)
     network: DemoUNet = DemoUNet(
         in_channels=conv_in[1],
@@ -204,10 +207,12 @@ def _map_official_modules(unet: DemoUNet) -> dict[str, str]:
         for position, module in enumerate(members):
             modules[module] = f"{layer}.{position}"
             if ".resnets." in module:
-                ends = {f"{module}.{ours}": theirs for ours, theirs in _RESNET.items()}
+                submodules = {f"{module}.{ours}": theirs for ours, theirs in _RESNET.items()}
                 # The official name is misspelled.
-                ends[module.replace("resnets", "temp_convs")] = "temopral_conv"
-                modules |= {ours: f"{layer}.{position}.{theirs}" for ours, theirs in ends.items()}
+                submodules[module.replace("resnets", "temp_convs")] = "temopral_conv"
+                modules |= {
+                    ours: f"{layer}.{position}.{theirs}" for ours, theirs in submodules.items()
+                }
     return modules
 
 

@@ -80,8 +80,8 @@ def infer_clip(state: Mapping[str, Tensor]) -> CLIPModel:
     names = ("visual.conv1.weight", "visual.positional_embedding", "text_projection")
     patches, positions, projection = _get_required_shapes(state, names)
     vision = _infer_tower_config("visual.", state, patches[0], heads=patches[0] // 80)
-    side = patches[2] * math.isqrt(positions[0] - 1)
-    vision |= {"image_size": side, "patch_size": patches[2]}
+    image_size = patches[2] * math.isqrt(positions[0] - 1)
+    vision |= {"image_size": image_size, "patch_size": patches[2]}
     return CLIPModel(
         CLIPConfig(text_config=text, vision_config=vision, projection_dim=projection[1])
     )
@@ -92,9 +92,9 @@ def _infer_text_config(state: Mapping[str, Tensor]) -> dict[str, Any]:
         state, ("token_embedding.weight", "positional_embedding")
     )
     tokens, width = embedding
-    ends = {"bos_token_id": tokens - 2, "eos_token_id": tokens - 1, "pad_token_id": 0}
+    special_tokens = {"bos_token_id": tokens - 2, "eos_token_id": tokens - 1, "pad_token_id": 0}
     sizes = {"vocab_size": tokens, "max_position_embeddings": positions[0]}
-    return _infer_tower_config("", state, width, heads=width // 64) | sizes | ends
+    return _infer_tower_config("", state, width, heads=width // 64) | sizes | special_tokens
 
 
 def _infer_tower_config(
@@ -115,7 +115,9 @@ def _infer_tower_config(
 def _get_required_shapes(state: Mapping[str, Tensor], names: tuple[str, ...]) -> list[torch.Size]:
     missing = [name for name in names if name not in state]
     if missing:
-        raise StateDictError(f"Not an OpenCLIP checkpoint: it has no {', '.join(missing)}.")
+        raise StateDictError(
+            f"The file is not an OpenCLIP checkpoint. Missing keys: {', '.join(missing)}."
+        )
     return [state[name].shape for name in names]
 
 
