@@ -152,7 +152,7 @@ def test_json_mode_reports_messages_as_events(
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "2")
     done = in_process.run(workdir, *words)
-    assert_one_line(done, 2, "cannot be read from standard input with multiple processes")
+    assert_one_line(done, 2, "cannot be read from standard input when running multiple processes")
 
 
 @pytest.mark.parametrize(
@@ -178,7 +178,7 @@ def test_events_can_be_redirected_to_a_file(tmp_path: Path) -> None:
     assert done.returncode == 2
     event = json.loads((tmp_path / "events.jsonl").read_text())
     assert event["event"] == "error"
-    assert "none.csv: cannot be read" in event["text"]
+    assert "Cannot read prompts from none.csv" in event["text"]
 
 
 def test_every_line_on_stderr_becomes_an_event(tmp_path: Path) -> None:

@@ -80,7 +80,7 @@ def test_remote_runner_uses_local_image_copies(folder: Path) -> None:
     (job,) = make_jobs([("1", "a cat")], 1, 0, config)
     model = resolve(str(folder / "ltx"))
     runner = Runner.load(model, config.model_copy(update={"height": 32, "width": 32}))
-    with pytest.raises(ConfigError, match=r"image gone\.png: cannot be read"):
+    with pytest.raises(ConfigError, match=r"Cannot load the input image gone\.png: No such file"):
         runner.denoise([job])
     runner.pictures["gone.png"] = str(folder / "photos/wide.png")
     assert runner.denoise([job]).jobs == [job]
@@ -123,9 +123,16 @@ def test_offloading_with_and_without_an_image(folder: Path) -> None:
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (("--model", "wan"), "requires an input image. Pass --image FILE or add an `image` column"),
-        (("--model", "wan", "--image", "photos"), "image photos: cannot be read"),
-        (("--model", "wan", "--image", "none.png"), "image none.png: cannot be read"),
+        (
+            ("--model", "wan"),
+            "requires an input image, but prompt '1' has none. Pass --image FILE or add an "
+            "`image` column",
+        ),
+        (("--model", "wan", "--image", "photos"), "Cannot load the input image photos: "),
+        (
+            ("--model", "wan", "--image", "none.png"),
+            "input image none.png: No such file",
+        ),
         (("--model", "wan", "--image", "list.csv"), "image list.csv: "),
         (("--image", "photos/wide.png"), "tiny does not support an input image. Remove `--image`"),
         (

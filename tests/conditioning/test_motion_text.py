@@ -217,13 +217,13 @@ def test_ordinary_text_is_not_a_timeline(text: str) -> None:
 @pytest.mark.parametrize(
     ("text", "line"),
     [
-        ("[0s: a] [2s: b]", "frame 16 is past the end of the video, whose last frame is 15"),
+        ("[0s: a] [2s: b]", "frame 16 is past the end of the video. The last frame is 15"),
         ("[0s: a] [1s-3s: b]", "'b' ends at frame 23, but the last frame of the video is 15"),
         (
             "[0s-1.5s: a] [1s: b]",
             "'b' begins at frame 8, but the previous motion ends at frame 11",
         ),
-        ("[1s: a] [0s: b]", "frame 0 follows frame 8. Start frames must be increasing"),
+        ("[1s: a] [0s: b]", "must be strictly increasing, but frame 0 follows frame 8"),
         (
             "[0s: a] [1s b]",
             "has a number in brackets without a motion. Use the format `[1s: waves]",
@@ -243,13 +243,20 @@ def test_ordinary_text_is_not_a_timeline(text: str) -> None:
         ("a [50-0] | b [0-9]", "'a' covers no frames"),
         (
             "a [0-50] | b",
-            "'b' does not end with a range. Use the format `waves [0-50] | jumps [50-150]`",
+            "'b' does not end with a range in brackets. Use the format "
+            "`waves [0-50] | jumps [50-150]`",
         ),
-        ('{"local_prompts": ["a", "b"], "segment_lengths": [1]}', "segment_lengths must be a list"),
+        (
+            '{"local_prompts": ["a", "b"], "segment_lengths": [1]}',
+            "`segment_lengths` must be a list",
+        ),
         ('{"local_prompts": ["a", "b"], "segment_lengths": [1, -1]}', "'b' covers no frames"),
-        ('{"local_prompts": "a"}', "local_prompts must be a list of strings"),
+        ('{"local_prompts": "a"}', "`local_prompts` must be a non-empty list of strings"),
         ('{"local_prompts": ["a"], "mode": "hard"}', "unknown key 'mode'. The valid keys are glob"),
-        ('{"global_prompt": "a cat", "local_prompts": ["a"]}', "global_prompt 'a cat' differs"),
+        (
+            '{"global_prompt": "a cat", "local_prompts": ["a"]}',
+            "`global_prompt` must match the content prompt, but got 'a cat'",
+        ),
         ("0: a\n16: b", "frame 16 is past the end of the video"),
         ("0: a\nb", "'b' has no start frame. Use the format `0: falls; 8: grows`"),
         ("0: a 8: b", "expected a semicolon before `8:`"),
@@ -259,7 +266,7 @@ def test_ordinary_text_is_not_a_timeline(text: str) -> None:
             "'b' begins at frame 8, but the previous motion ends at frame 5. Start",
         ),
         ("7-0: a; 8: b", "'7-0' ends before it begins"),
-        ("8: a; 9: b", "begins at frame 8. The first motion must begin at frame 0"),
+        ("8: a; 9: b", "must begin at frame 0, but it begins at frame 8"),
         ("0: a; 1.5: b", "'1.5' is not a valid frame"),
         ("-1: a; 8: b", "'-1' begins before the start of the video"),
         (
@@ -285,7 +292,7 @@ def test_invalid_timeline_exits_with_code_2_and_a_one_line_error(
     ("value", "line"),
     [
         ({}, "it is empty"),
-        ({8: "a"}, "it begins at frame 8"),
+        ({8: "a"}, "the first motion must begin at frame 0, but it begins at frame 8"),
         ({"first": "a"}, "'first' is not a valid frame number or timestamp"),
         ([(0, "a"), (8,)], r"\(8,\) has no start frame"),
         ([(0, None)], "None is not a string"),

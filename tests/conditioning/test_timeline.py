@@ -63,10 +63,10 @@ def test_frame_weights_are_nonnegative_and_sum_to_one(lengths: list[int], width:
 def test_timeline_must_fit_the_clip() -> None:
     timeline = Timeline((0, 16), ("rises", "falls"))
     with pytest.raises(
-        MotionPromptError, match="frame 16 is past the end of the video, whose last"
+        MotionPromptError, match=r"frame 16 is past the end of the video\. The last"
     ):
         timeline.frame_weights(16)
-    with pytest.raises(MotionPromptError, match="the segment at frame 16 has 4 frames, which is"):
+    with pytest.raises(MotionPromptError, match="the segment at frame 16 is only 4 frames long"):
         timeline.frame_weights(20, crossfade=5)
 
 
@@ -105,7 +105,9 @@ def test_timeline_produces_per_frame_embeddings(pipeline: DemoPipeline) -> None:
     states, _ = pipeline.encode_prompt("a car", RAMP, num_frames=4)
     expected = [(1 - time) * falls + time * rises for time in (0, 1 / 3, 2 / 3, 1)]
     torch.testing.assert_close(states.motion[0], torch.stack(expected))
-    with pytest.raises(ValueError, match="`prompt_embeds` was encoded for 4 frames, not 6"):
+    with pytest.raises(
+        ValueError, match="`prompt_embeds` was encoded for 4 frames, but `num_frames` is 6"
+    ):
         pipeline(prompt_embeds=states, num_frames=6, guidance_scale=1)
 
 

@@ -268,24 +268,29 @@ BOTH = (INFERENCE, TRAINING)
             BOTH,
             "Diffusion.schedule",
             "cosine",
-            '"cosine" is not supported. The official weights require',
+            'to match the official weights, but got "cosine"',
         ),
-        (BOTH, "Diffusion.schedule_param.zero_terminal_snr", True, "true is not supported"),
+        (BOTH, "Diffusion.schedule_param.zero_terminal_snr", True, "weights, but got true"),
         (
             BOTH,
             "UNet.dim_mult",
             [1, 2, 4],
-            "[1, 2, 4] is not supported. The official weights require [",
+            "] to match the official weights, but got [1, 2, 4]",
         ),
-        (BOTH, "scale_factor", 0.2, "The official weights require 0.18215"),
+        (BOTH, "scale_factor", 0.2, "must be 0.18215 to match the official weights"),
         ([INFERENCE], "TASK_TYPE", "train_t2v_deepspeed", "is meant for `demo-t2v train`"),
-        ([INFERENCE], "TASK_TYPE", "inference_i2v", "inference_i2v is not a DEMO task"),
+        ([INFERENCE], "TASK_TYPE", "inference_i2v", "inference_i2v` is not a DEMO task"),
         ([INFERENCE], "Pretrain.from_modelscope", True, "true` is only valid for training"),
         ([INFERENCE], "Pretrain.resume_checkpoint", None, "is missing"),
         ([TRAINING], "TASK_TYPE", "inference_t2v_deepspeed", "is meant for `demo-t2v generate`"),
         ([TRAINING], "train_dataset.csv_path", None, "Field required"),
-        ([TRAINING], "clip_visual.pretrained", "a", f"must match embedder.pretrained ({CLIP})"),
-        ([TRAINING], "motion_encoder.pretrained", "a", f"must match embedder.pretrained ({CLIP})"),
+        ([TRAINING], "clip_visual.pretrained", "a", f"must match `embedder.pretrained` ({CLIP})"),
+        (
+            [TRAINING],
+            "motion_encoder.pretrained",
+            "a",
+            f"must match `embedder.pretrained` ({CLIP})",
+        ),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
@@ -307,7 +312,7 @@ def test_unknown_keys_and_non_square_sizes_are_rejected(files: tuple[Path, Path]
         load(InferenceConfig, files[0])
     files[1].write_text(json.dumps(changed(TRAINING, "train_dataset.resolution", [256, 448])))
     with pytest.raises(
-        ConfigError, match=r"resolution: Expected a square size such as .256, 256., but"
+        ConfigError, match=r"`resolution` must be a square size such as .256, 256., but"
     ):
         load(AnyTrainConfig, files[1])
 
@@ -365,6 +370,6 @@ def test_missing_weight_path_is_rejected(tmp_path: Path, name: str) -> None:
     file.write_text(f"TASK_TYPE: inference_t2v_deepspeed\npretrained: {name}")
     for overrides in ([], [f"pretrained={name}"]):
         with pytest.raises(
-            ConfigError, match=r"pretrained: .* does not exist\. Run `bash models/down"
+            ConfigError, match=r"`pretrained` path .* does not exist\. Run `bash models/down"
         ):
             load(InferenceConfig, file, overrides)

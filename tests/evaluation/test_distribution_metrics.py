@@ -315,7 +315,9 @@ def test_i3d_is_called_like_in_stylegan_v(i3d_file):
     # Channels first, then time; black is -1 and white is 1.
     assert network.extract(frames).tolist() == [[-1, -1, -1, -1, -1, 1]]
     assert len(network.sha256) == 64
-    with pytest.raises(EvaluationError, match=r"one: .*i3d\.pt failed on 1 frames of 6x6"):
+    with pytest.raises(
+        EvaluationError, match=r"one: .*i3d\.pt failed on a video with 1 frames of 6x6"
+    ):
         network.features(VideoClip("one", frames[:1], 8))
 
 
@@ -333,7 +335,9 @@ def test_invalid_weight_files_raise(tmp_path):
             kind(tmp_path / "none.pt")
     torch.save(torch.ones(1), tmp_path / "tensor.pt")
     for name in ("text.pt", "tensor.pt"):
-        with pytest.raises(EvaluationError, match=rf"{name} is not a weights file.*torch-fidelity"):
+        with pytest.raises(
+            EvaluationError, match=rf"{name} is not a PyTorch weights file.*torch-fidelity"
+        ):
             InceptionV3(tmp_path / name)
 
 
@@ -407,7 +411,7 @@ def test_videomae_loads_the_official_checkpoint_format(tmp_path, monkeypatch):
 
 
 def test_videomae_without_a_classifier_needs_all_its_weights(tmp_path):
-    with pytest.raises(EvaluationError, match="Expected a transformers VideoMAE model"):
+    with pytest.raises(EvaluationError, match="Expected a VideoMAE model in Transformers format"):
         VideoMAE(tmp_path / "none")
     (tmp_path / "config.json").write_text("no JSON")
     with pytest.raises(UserError, match=r"config\.json is not a valid model config"):

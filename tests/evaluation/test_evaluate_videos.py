@@ -41,8 +41,8 @@ def test_static_and_blinking_videos(tmp_path):
     assert "clips[old] a[/b]" in done.stdout
     assert "temporal flickering" in done.stdout
     # Metrics that lack the same weights share one line, and its URL is not wrapped.
-    missing = "- FID, KID, Inception Score: This metric requires InceptionV3 weights. Pass "
-    missing += "--inception with torch-fidelity's weights-"
+    missing = "- FID, KID, Inception Score: This metric requires InceptionV3 weights. Download "
+    missing += "torch-fidelity's weights-"
     source = "inception-2015-12-05-6726825d.pth (https://github.com/toshas/torch-fidelity/"
     assert missing + source in done.stdout
     results = read_results(tmp_path / "r.json")
@@ -274,7 +274,7 @@ def folders(tmp_path_factory):
     ("words", "problem"),
     [
         (["none"], "none is not a folder of videos"),
-        (["empty"], "empty contains no videos (avi, gif, m4v"),
+        (["empty"], "empty contains no videos. Expected video files (avi, gif, m4v"),
         (["videos", "--frames", "4"], "Pass --frames, --fps and --resolution together"),
         (["videos", "--real", "empty"], "empty contains no videos"),
         (["broken"], "broken/a.mp4: FFmpeg cannot read this file as a video"),

@@ -110,7 +110,7 @@ def test_results_record_their_settings(workspace: Path, results_file: Path) -> N
     assert fvd.figure.count == 4
     assert fvd.depends_on["extractor"] == "I3D"
     assert (
-        "This metric requires InceptionV3 weights. Pass --inception with torch-fidelity's "
+        "This metric requires InceptionV3 weights. Download torch-fidelity's "
         "weights-inception" in figures["FID"].not_computed
     )
     manifest = read_manifest(results_file.with_suffix(""))
@@ -248,10 +248,13 @@ def test_saving_does_not_overwrite_different_results(
     ("words", "parts"),
     [
         ("none.yaml", ["none.yaml is not a command (", "or a built-in benchmark (", "msr-vtt"]),
-        ("protocol nonsense", ["nonsense is neither a file nor a built-in benchmark (evalcrafter"]),
+        (
+            "protocol nonsense",
+            ["nonsense is neither a file nor a built-in benchmark.", "are: evalcrafter"],
+        ),
         ("videos none", ["none is not a folder of videos"]),  # the command, not the file
         ("msr-vtt", ["data/msr-vtt/prompts.csv does not exist", "prompts=FILE"]),
-        ("ucf-101", ["data/ucf-101/videos is not a folder of real videos", "real=none"]),
+        ("ucf-101", ["real videos, data/ucf-101/videos, is not a folder", "real=none"]),
         ("tiny.yaml max_frames=3", ["`max_frames` is controlled by the benchmark config"]),
         ("tiny.yaml num_prompts=3", ["prompts.csv has 2 prompts", "tiny expects 3"]),
         ("tiny.yaml prompts=none.csv", ["The prompt file none.csv does not exist"]),
@@ -261,7 +264,10 @@ def test_saving_does_not_overwrite_different_results(
         ("tiny.yaml i3d=text --out new", ["text is not a TorchScript file"]),
         ("tiny.yaml num_frames=6 i3d=i3d.pt --out new", ["real/0.mp4", "has 5 frames"]),
         ("sprites.yaml --frames 4", ["at least 8 frames, but got 4"]),
-        ("up.yaml", ["up.yaml: name: The name must contain only a-z, 0-9, dots and dashes"]),
+        (
+            "up.yaml",
+            ["up.yaml: name: The benchmark name must contain only lowercase letters, digits"],
+        ),
         ("without.yaml", ["without has no prompts. Pass prompts=FILE"]),
     ],
 )

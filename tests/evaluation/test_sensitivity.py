@@ -156,11 +156,11 @@ NOUNS, VERBS = {"noun": ("car", "bus")}, {"verb": ("falls", "grows")}
             "a {noun} {verb}",
             {"noun": ("car", "car")},
             VERBS,
-            "'noun' needs at least 2 distinct words",
+            "'noun' must contain at least 2 distinct words",
         ),
-        ("a {noun}", NOUNS, VERBS, "No template uses 'verb'"),
+        ("a {noun}", NOUNS, VERBS, "No template uses the word list 'verb'"),
         ("a {noun", NOUNS, VERBS, "Write placeholders as {noun}"),
-        ("a {noun}", NOUNS, NOUNS, "'noun' is listed under both content and motion"),
+        ("a {noun}", NOUNS, NOUNS, "'noun' is defined under both `content` and `motion`"),
     ],
 )
 def test_bad_word_lists(template, content, motion, problem):

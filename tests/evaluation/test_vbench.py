@@ -132,7 +132,9 @@ def test_name_collision_prints_a_one_line_error(tmp_path, clip, monkeypatch):
     monkeypatch.setattr(lower, lambda prompt, index: f"{prompt.lower()}-{index}.mp4")
     generate(tmp_path / "mine", clip, ("a dog", 1), ("A dog", 1))
     done = vbench(tmp_path, "export", "mine", "--out", "vb")
-    assert_one_line(done, 2, "mine/1.mp4: Another video already has the VBench name 'a dog-0.mp4'")
+    assert_one_line(
+        done, 2, "mine/1.mp4 because another video was already exported as 'a dog-0.mp4'"
+    )
 
 
 def test_commands_for_custom_prompts(tmp_path, clip):
@@ -334,7 +336,7 @@ def edit_manifest(old: str, new: str):
         ),
         (lambda mine: write_clip(mine / "0.mp4", frames=1), "0.mp4 is too short"),
         (edit_manifest('"b"', '"a"'), "mine: 0.mp4 and 1.mp4 have the same prompt and seed"),
-        (edit_manifest('"f"', '"g"'), "manifest.jsonl: 0.mp4 and 1.mp4 differ in model_hash"),
+        (edit_manifest('"f"', '"g"'), "0.mp4 and 1.mp4 have different `model_hash` values in"),
         (
             edit_manifest('"seed": 1', '"seed": "one"'),
             "does not record a valid prompt and seed for 1.mp4",
@@ -382,13 +384,13 @@ IMPORT = "import y.json x.json --export vb"
             {"color": [1, [{"video_path": "a"}]]},
             "x.json: color does not have VBench's [value, [videos]] format",
         ),
-        (IMPORT, '{"color": [0.5, []]}', "x.json: color has no videos"),
+        (IMPORT, '{"color": [0.5, []]}', "x.json lists no videos for the dimension color"),
         (
             IMPORT,
             {"color": [1, 2 * score(1, a=1)[1]]},
-            "color has duplicate scores for 'videos/a.mp4'",
+            "duplicate color scores for the video 'videos/a.mp4'",
         ),
-        (IMPORT, {"scene": score(1, a=1)}, "x.json and y.json both contain scene"),
+        (IMPORT, {"scene": score(1, a=1)}, "x.json and y.json both contain scores for scene"),
         (IMPORT, {"color": score(1, a=1)}, "videos/a.mp4 is not listed in export.json"),
         ("import none.json", "", "none.json: cannot be read (No such file or directory)"),
         ("import y.json --export none", "", "none/export.json: cannot be read"),

@@ -354,7 +354,8 @@ def test_results_name_the_variant_and_weights(tmp_path, clip_folder):
     assert metrics["flow score (Lucas-Kanade)"].figure.value == pytest.approx(1, rel=0.05)
     raft = metrics["flow score (RAFT)"]
     assert raft.figure is None
-    assert "raft_large_C_T_V1-22a6c225.pth with --raft" in raft.not_computed
+    assert "raft_large_C_T_V1-22a6c225.pth from https://" in raft.not_computed
+    assert "pass its path with --raft" in raft.not_computed
     clipsim = measured()["CLIPSIM"]
     assert clipsim.figure is None
     assert "openai/clip-vit-base-patch32" in clipsim.not_computed

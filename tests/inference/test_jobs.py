@@ -240,9 +240,9 @@ def test_curly_quotes_protect_commas(caplog: pytest.LogCaptureFixture) -> None:
 
 
 def test_unreadable_paths(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match=r"none\.csv: cannot be read \(No such file"):
+    with pytest.raises(UserError, match=r"Cannot read prompts from none\.csv: No such file"):
         read_prompts(Path("none.csv"))
-    with pytest.raises(UserError, match="cannot be read"):
+    with pytest.raises(UserError, match="Cannot read prompts from"):
         read_prompts(tmp_path)
 
 

@@ -306,7 +306,7 @@ def test_colliding_jobs_get_different_names(folder: OutputFolder) -> None:
     for order in (jobs, jobs[::-1], jobs[1:]):
         assert replace(folder, names={}).missing(order) == []
     asked = replace(folder, settings=SETTINGS | {"seed": 7})
-    with pytest.raises(UserError, match=r"ids '2' and '2' would both be written to 2-a-0"):
+    with pytest.raises(UserError, match=r"IDs '2' and '2' would both be written to 2-a-0"):
         asked.missing([Job("2", "a", 0, seed) for seed in range(4)])
 
 

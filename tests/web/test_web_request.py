@@ -142,15 +142,21 @@ def test_speed_range_matches_the_calibration(tiny_pipeline, monkeypatch):
             "The prompt contains an HTML-like tag",
         ),  # a loaded motion token
         ({"motion": "<hop> <b>spins"}, "The motion prompt contains an HTML-like tag"),
-        ({"motion": "1: rises; 2: falls"}, "Invalid timeline: it begins at frame 1."),
+        (
+            {"motion": "1: rises; 2: falls"},
+            "Invalid timeline: the first motion must begin at frame 0, but it begins at frame 1.",
+        ),
         (
             {"motion": "0: rises; 4: falls"},
-            "Invalid timeline: frame 4 is past the end of the video, whose last",
+            "Invalid timeline: frame 4 is past the end of the video. The last",
         ),
         ({"motion": "0: rises; 3: falls", "motion_crossfade": 2}, "Invalid timeline: the seg"),
-        ({"prompt": "", "motions": "falls"}, "Enter 1 to 3 content prompts, one per line (got 0)"),
-        ({"motions": None}, "Enter 1 to 3 motion prompts, one per line (got 0)"),
-        ({"motions": " \n "}, "Enter 1 to 3 motion prompts, one per line (got 0)"),
+        (
+            {"prompt": "", "motions": "falls"},
+            "Enter 1 to 3 content prompts, one per line. You entered 0.",
+        ),
+        ({"motions": None}, "Enter 1 to 3 motion prompts, one per line. You entered 0."),
+        ({"motions": " \n "}, "Enter 1 to 3 motion prompts, one per line. You entered 0."),
         ({"prompt": "a\nb\nc\nd", "motions": "falls"}, "Enter 1 to 3 content prompts"),
         ({"prompt": "a\n" + "x" * 301, "motions": "falls"}, "The content prompt 2 is longer than"),
         (
@@ -344,16 +350,16 @@ def test_prompts_survive_shell_and_cli_parsing(limits, tmp_path, monkeypatch):
         ([], 0, (None, "")),
         ([(0, "rises"), (8, "falls"), (None, "")], 0, (None, "")),
         ([(0, "rises"), (8, "falls")], 8, (None, "")),
-        ([(1, "rises"), (0, "falls")], 0, (0, "The first motion must begin at frame 0")),
+        ([(1, "rises"), (0, "falls")], 0, (0, "the first motion must begin at frame 0")),
         ([(0, "rises"), (None, ""), (8, " ")], 0, (2, "the motion prompt at frame 8 is empty")),
         ([(0, "rises"), (None, "falls")], 0, (1, "Enter a start frame")),
         (
             [(0, "rises"), (16, "falls")],
             0,
-            (1, "frame 16 is past the end of the video, whose last frame is"),
+            (1, "frame 16 is past the end of the video. The last frame is"),
         ),
         ([(0, "rises"), (8, "falls; 9: grows")], 0, (1, "Remove `;`")),
-        ([(0, "rises"), (8, "falls"), (12, "grows")], 5, (2, "the segment at frame 8 has 4")),
+        ([(0, "rises"), (8, "falls"), (12, "grows")], 5, (2, "the segment at frame 8 is only 4")),
     ],
 )
 def test_first_invalid_timeline_row_is_reported(rows, crossfade, error):

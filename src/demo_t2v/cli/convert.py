@@ -74,10 +74,11 @@ def convert(
     if for_servers:
         options |= {"--clip": clip, "--base": base, "--published": published}
     for option, value in options.items():
+        if value and not (published or for_servers):
+            raise UserError(f"{option} requires --published. Add --published or remove {option}.")
         if value:
             mode = "--for-servers" if for_servers else "--published"
-            problem = "cannot be combined with" if published or for_servers else "requires"
-            raise UserError(f"{option} {problem} {mode}.")
+            raise UserError(f"{option} cannot be combined with {mode}. Remove {option}.")
     check_new_folder(out)  # before anything is downloaded or read
     if for_servers:
         model = resolve(str(source)).folder
@@ -96,7 +97,10 @@ def convert(
         export_lora(source, out, dtype.value if dtype else None)
     elif is_trained and isinstance(checkpoint := find_latest_weights(source), Checkpoint):
         if start_motion:
-            raise UserError(f"--start-motion is not supported for the checkpoint {source}.")
+            raise UserError(
+                f"--start-motion cannot be used with a training checkpoint such as {source}. "
+                "Remove --start-motion."
+            )
         folder = resolve_training_output(checkpoint.files[-1], base=base)
         from demo_t2v.model_zoo.checkpoint_pipeline import save_copy
 

@@ -99,7 +99,10 @@ def encode(
 
     settings = resolve_models(load(AnyTrainConfig, config, overrides or []))
     if not isinstance(settings, DenoiserTrainConfig):
-        raise ConfigError(f"{config}: `data encode` supports only denoiser training configs.")
+        raise ConfigError(
+            f"`demo-t2v data encode` supports only denoiser training configs, but {config} "
+            "configures a different task."
+        )
     from demo_t2v.training.data.feature_cache import encode_clips
 
     silence_library_logs()

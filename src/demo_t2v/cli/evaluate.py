@@ -109,8 +109,8 @@ def _make_score_command(default_model: str, fallback: DatasetName | None) -> Cal
                 check_writable(file)
         if write_prompts is None and videos is not None and (model, base) != (None, None):
             raise EvaluationError(
-                "--videos scores existing videos, so remove --model and --base. "
-                "Use --dataset to select the dataset."
+                "--videos scores existing videos and cannot be combined with --model or --base. "
+                "Remove those options and use --dataset to select the dataset."
             )
         model = model or default_model
         needs_weights = videos is None and write_prompts is None

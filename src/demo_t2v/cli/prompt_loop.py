@@ -118,4 +118,6 @@ def _split_prompt_and_options(line: str) -> tuple[str, list[str]]:
     try:
         return text, shlex.split(flags)
     except ValueError:
-        raise UserError(f"Unclosed quote in: {flags}") from None
+        raise UserError(
+            f"Cannot parse the options `{flags}` because of an unclosed quote."
+        ) from None

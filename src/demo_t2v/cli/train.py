@@ -200,7 +200,7 @@ def _check_recipe_options(
             "--minutes requires --from-scratch or --recipe. For other runs, set num_steps=N."
         )
     if minutes is not None and not 0 < minutes < float("inf"):
-        raise ConfigError(f"--minutes must be greater than 0, but is {minutes:g}.")
+        raise ConfigError(f"--minutes must be greater than 0, but got {minutes:g}.")
     if from_scratch and options["--model"]:
         raise ConfigError(
             "--from-scratch cannot be combined with --model. Remove --from-scratch to train a LoRA "
@@ -213,9 +213,14 @@ def _check_recipe_options(
             hint = " To start over, delete the run's folder." * (flag == "--resume")
             raise ConfigError(f"{mode} cannot be combined with {flag}. Remove {flag}.{hint}")
     if from_scratch and clips is None:
-        raise ConfigError("--from-scratch requires --clips FOLDER with videos and their captions.")
+        raise ConfigError(
+            "--from-scratch requires training data. Pass a folder of videos and their captions "
+            "with --clips FOLDER."
+        )
     if world_size() > 1:
-        raise ConfigError(f"{mode} trains in one process. Start it without a distributed launcher.")
+        raise ConfigError(
+            f"{mode} supports only single-process training. Run it without a distributed launcher."
+        )
 
 
 def _format_record(line: Mapping[str, float]) -> str:

@@ -91,10 +91,13 @@ def _split_prompt_and_overrides(
     for word in prompts:  # catch punctuation substituted by word processors
         if option := _LONG_DASH.fullmatch(word):
             raise UserError(
-                f"{word} starts with an en dash or em dash. Use two hyphens instead: --{option[1]}"
+                f"The argument {word} starts with an en dash or em dash. Use two hyphens instead: "
+                f"--{option[1]}"
             )
         if len(prompts) > 1 and word[:1] in _CURLY_QUOTES:
-            raise UserError(f'{word} starts with a curly quote. Use straight quotes, as in "frog".')
+            raise UserError(
+                f'The argument {word} starts with a curly quote. Use straight quotes, as in "frog".'
+            )
     if len(prompts) > 1:
         hint = "Put the whole prompt in quotes."
         if all(" " in word for word in prompts):

@@ -123,9 +123,12 @@ def parse_blend(text: str) -> Blend:
     prompts: list[str] = []
     weights: list[Weight] = []
     for part, split in zip(parts, splits, strict=True):
+        if not part:
+            raise MotionPromptError(f"Invalid blend: a part is empty. {_EXAMPLE}")
         if split is None:
-            problem = f"{quote_value(part):.60} has no weight" if part else "a part is empty"
-            raise MotionPromptError(f"Invalid blend: {problem}. {_EXAMPLE}")
+            raise MotionPromptError(
+                f"Invalid blend: {quote_value(part):.60} has no weight. {_EXAMPLE}"
+            )
         prompt, first, last = split
         start = _parse_number(first, part)
         prompts.append(prompt)

@@ -53,14 +53,14 @@ def check_positive_counts(**counts: int) -> None:
     """Raise ValueError if any count is less than 1."""
     for name, value in counts.items():
         if value < 1:
-            raise ValueError(f"`{name}` must be at least 1, but is {value}.")
+            raise ValueError(f"`{name}` must be at least 1, but got {value}.")
 
 
 def check_finite(**numbers: float) -> None:
     """Raise ValueError if any value is NaN or infinite."""
     for name, value in numbers.items():
         if not math.isfinite(value):
-            raise ValueError(f"`{name}` must be finite, but is {value}.")
+            raise ValueError(f"`{name}` must be finite, but got {value}.")
 
 
 def check_length(count: int, name: str, values: Any, what: str = "prompts") -> None:
@@ -79,13 +79,13 @@ def check_generator(generator: Any, num_videos: int) -> None:
 
 def check_embeds(name: str, states: TextEmbeddings | None, num_frames: int) -> None:
     """Raise ValueError if per-frame embeddings were encoded for a different number of frames."""
-    encoded = (
+    encoded_frames = (
         states.eot_index.shape[1] if states is not None and states.is_per_frame else num_frames
     )
-    if encoded != num_frames:
+    if encoded_frames != num_frames:
         raise ValueError(
-            f"`{name}` was encoded for {encoded} frames, not {num_frames}. Pass the same "
-            "`num_frames` to `encode_prompt`."
+            f"`{name}` was encoded for {encoded_frames} frames, but `num_frames` is {num_frames}. "
+            "Pass the same `num_frames` to `encode_prompt`."
         )
 
 
@@ -123,7 +123,8 @@ def count_prompts(
     count = len(prompt_embeds.content)
     if guided and negative_prompt_embeds is None:
         raise ValueError(
-            "Guidance requires `negative_prompt_embeds` when `prompt_embeds` is passed."
+            "`negative_prompt_embeds` must be passed along with `prompt_embeds` when guidance is "
+            "enabled."
         )
     if negative_prompt_embeds is not None and len(negative_prompt_embeds.content) != count:
         raise ValueError(

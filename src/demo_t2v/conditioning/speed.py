@@ -123,11 +123,17 @@ class SpeedCalibration:
     def __post_init__(self) -> None:
         curves = (self.knobs, self.sides_per_frame, self.factors)
         if len(self.knobs) < 2 or len(set(map(len, curves))) > 1:
-            raise SpeedError("The lists must have the same length, with at least 2 values each.")
+            raise SpeedError(
+                "`knobs`, `sides_per_frame` and `factors` must have the same length, with at least "
+                "2 values each."
+            )
         import numpy as np  # imported lazily to keep `--help` fast
 
         if not np.isfinite(curves).all() or not (np.diff(curves) > 0).all():
-            raise SpeedError("Knob values and speeds must be finite and strictly increasing.")
+            raise SpeedError(
+                "The values in `knobs`, `sides_per_frame` and `factors` must be finite and "
+                "strictly increasing."
+            )
 
     @classmethod
     def read(cls, folder: Path) -> Self | None:
@@ -151,7 +157,7 @@ class SpeedCalibration:
             words = SpeedAdverbs(**(words | {"before": tuple(words["before"])}))
             return cls(words, **{key: tuple(curve) for key, curve in entries.items()})
         except (OSError, ValueError, TypeError, AttributeError, KeyError) as error:
-            raise SpeedError(f"{file} is not a valid speed calibration: {error}") from None
+            raise SpeedError(f"{file} is not a valid speed calibration file: {error}") from None
 
     def write(self, folder: Path) -> None:
         """Write the calibration to `speed.json` in the model folder `folder`."""

@@ -48,13 +48,17 @@ class Timeline:
         for first, second in pairwise(self.starts):
             if second <= first:
                 raise MotionPromptError(
-                    f"Invalid timeline: frame {second} follows frame {first}. Start frames must be "
-                    "increasing."
+                    "Invalid timeline: start frames must be strictly increasing, but frame "
+                    f"{second} follows frame {first}."
                 )
-        if not self.starts or self.starts[0] != 0:
-            problem = f"it begins at frame {self.starts[0]}" if self.starts else "it is empty"
+        if not self.starts:
             raise MotionPromptError(
-                f"Invalid timeline: {problem}. The first motion must begin at frame 0."
+                "Invalid timeline: it is empty. Add a motion that begins at frame 0."
+            )
+        if self.starts[0] != 0:
+            raise MotionPromptError(
+                "Invalid timeline: the first motion must begin at frame 0, but it begins at frame "
+                f"{self.starts[0]}."
             )
 
     def frame_weights(self, num_frames: int, crossfade: float = 0.0) -> Tensor:
@@ -71,24 +75,25 @@ class Timeline:
 
         if not 0 <= crossfade < math.inf:
             raise MotionPromptError(
-                f"`motion_crossfade` must be finite and non-negative, but is {crossfade:g}."
+                f"`motion_crossfade` must be finite and non-negative, but got {crossfade:g}."
             )
         if self.starts[-1] >= num_frames:
             raise MotionPromptError(
-                f"Invalid timeline: frame {self.starts[-1]} is past the end of the video, whose "
-                f"last frame is {num_frames - 1}."
+                f"Invalid timeline: frame {self.starts[-1]} is past the end of the video. The last "
+                f"frame is {num_frames - 1}."
             )
-        for first, second in pairwise((*self.starts, num_frames)):
-            if len(self.starts) > 1 and second - first < crossfade:
+        for start, end in pairwise((*self.starts, num_frames)):
+            if len(self.starts) > 1 and end - start < crossfade:
                 raise MotionPromptError(
-                    f"Invalid timeline: the segment at frame {first} has {second - first} frames, "
-                    f"which is shorter than the {crossfade:g}-frame cross-fade."
+                    f"Invalid timeline: the segment at frame {start} is only {end - start} frames "
+                    f"long, which is shorter than the {crossfade:g}-frame cross-fade. Lengthen the "
+                    "segment or shorten the cross-fade."
                 )
         starts = torch.tensor(self.starts, dtype=torch.float32)
         centers = torch.arange(num_frames)[:, None] + 0.5 - starts  # (F, P), in frames
-        begun = (centers / max(crossfade, 1.0) + 0.5).clamp(0, 1)
-        begun[:, 0] = 1.0
-        return begun - torch.cat([begun[:, 1:], torch.zeros(num_frames, 1)], dim=1)
+        fade_in = (centers / max(crossfade, 1.0) + 0.5).clamp(0, 1)
+        fade_in[:, 0] = 1.0
+        return fade_in - torch.cat([fade_in[:, 1:], torch.zeros(num_frames, 1)], dim=1)
 
     def text_weights(self, num_frames: int, crossfade: float = 0.0) -> tuple[list[str], Tensor]:
         """Return the N prompts used across all segments and their per-frame weights (F, N).
@@ -131,7 +136,8 @@ class Timeline:
                 end = min(math.ceil(start / size), last) * size
                 raise MotionPromptError(
                     f"Invalid timeline: the segment at frame {start} is too short, because this "
-                    f"model generates frames {end - size + 1} to {end} as one latent frame."
+                    f"model generates frames {end - size + 1} to {end} as one latent frame. "
+                    "Lengthen or remove the segment."
                 )
         return texts, weights[middles]
 

@@ -135,11 +135,13 @@ class TimelineReader:
         content, prompts, lengths = map(value.get, _RELAY_KEYS)
         if content and self.prompt is not None and str(content).split() != self.prompt.split():
             raise MotionPromptError(
-                f"Invalid timeline: global_prompt {quote_value(content):.60} differs from the "
-                "prompt. Remove one of them."
+                "Invalid timeline: `global_prompt` must match the content prompt, but got "
+                f"{quote_value(content):.60}. Remove one of the two prompts."
             )
         if not isinstance(prompts, list | tuple) or not prompts:
-            raise MotionPromptError("Invalid timeline: local_prompts must be a list of strings.")
+            raise MotionPromptError(
+                "Invalid timeline: `local_prompts` must be a non-empty list of strings."
+            )
         lengths = lengths or [1] * len(prompts)
         try:
             shares = [float(length) for length in lengths]
@@ -147,8 +149,8 @@ class TimelineReader:
             shares = []
         if len(shares) != len(prompts):
             raise MotionPromptError(
-                f"Invalid timeline: segment_lengths must be a list of {len(prompts)} numbers, one "
-                "per entry in local_prompts."
+                f"Invalid timeline: `segment_lengths` must be a list of {len(prompts)} numbers, "
+                "one per entry in `local_prompts`."
             )
         return self.divide_frames(prompts, shares)
 
@@ -161,14 +163,15 @@ class TimelineReader:
             found = _RANGE_SUFFIX.fullmatch(part)
             if not found:
                 raise MotionPromptError(
-                    f"Invalid timeline: {quote_value(part):.60} does not end with a range. Use the "
-                    "format `waves [0-50] | jumps [50-150]`."
+                    f"Invalid timeline: {quote_value(part):.60} does not end with a range in "
+                    "brackets. Use the format `waves [0-50] | jumps [50-150]`."
                 )
             first, last = float(found["first"] or 0), float(found["last"])
             if found["first"] and end is not None and first not in (end, end + 1):
                 raise MotionPromptError(
                     f"Invalid timeline: {quote_value(part):.60} begins at {first:g}, but the "
-                    f"previous motion ends at {end:g}."
+                    f"previous motion ends at {end:g}. Each range must begin where the previous "
+                    "range ends."
                 )
             prompts.append(found["prompt"].strip())
             shares.append(last - first)

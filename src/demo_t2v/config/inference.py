@@ -515,12 +515,13 @@ class InferenceConfig(StrictConfig):
 
     @model_validator(mode="after")
     def _check_lora_counts(self) -> Self:
-        count = len(as_list(self.lora or ()))
+        num_loras = len(as_list(self.lora or ()))
         for key in ("lora_strength", "lora_expert"):
             values = getattr(self, key)
-            if count and isinstance(values, tuple) and len(values) != count:
+            if num_loras and isinstance(values, tuple) and len(values) != num_loras:
                 raise ValueError(
-                    f"Expected one {get_flag(key)} per --lora, but got {len(values)} for {count}."
+                    f"Expected one {get_flag(key)} value per --lora ({num_loras} in total), but "
+                    f"got {len(values)}."
                 )
         return self
 

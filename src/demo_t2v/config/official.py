@@ -181,7 +181,7 @@ def _get_square_size(size: Any) -> Any:
     if not isinstance(size, list):
         return size
     if not size or any(side != size[0] for side in size):
-        raise ConfigError(f"resolution: Expected a square size such as [256, 256], but got {size}.")
+        raise ConfigError(f"`resolution` must be a square size such as [256, 256], but got {size}.")
     return size[0]
 
 
@@ -205,16 +205,20 @@ def translate(
     command = "train" if "train_dataset" in fields else "generate"
     task = tree.get("TASK_TYPE")
     if task is not None and _TASKS.get(task) != command:
-        problem = (
-            f"is meant for `demo-t2v {_TASKS[task]}`" if task in _TASKS else "is not a DEMO task"
+        if task in _TASKS:
+            raise ConfigError(
+                f"`TASK_TYPE: {task}` is meant for `demo-t2v {_TASKS[task]}`, not "
+                f"`demo-t2v {command}`."
+            )
+        raise ConfigError(
+            f"`TASK_TYPE: {task}` is not a DEMO task. Expected one of: {', '.join(_TASKS)}."
         )
-        raise ConfigError(f"TASK_TYPE: {task} {problem}.")
     flat = _flatten(tree)
     for key, expected in _FIXED.items():
         if (value := flat.pop(key, expected)) != expected:
             raise ConfigError(
-                f"{key}: {json.dumps(value)} is not supported. The official weights require "
-                f"{json.dumps(expected)}."
+                f"`{key}` must be {json.dumps(expected)} to match the official weights, but got "
+                f"{json.dumps(value)}."
             )
     json_name = flat.get("deepspeed_config")
     has_json = _expand(json_name).is_file()
@@ -362,13 +366,15 @@ def _pop_weight_files(flat: dict[str, Any], key: str) -> list[str]:
     visual = flat.pop("clip_visual.pretrained", clip)
     motion = flat.pop("motion_encoder.pretrained", "")
     if visual != clip:
-        raise ConfigError(f"clip_visual.pretrained must match embedder.pretrained ({clip}).")
+        raise ConfigError(
+            f"`clip_visual.pretrained` must match `embedder.pretrained` ({clip}), but got {visual}."
+        )
     if not flat.pop("Pretrain.from_modelscope", False):
         return [denoiser, autoencoder, clip, motion]
     if motion not in (clip, ""):
         raise ConfigError(
-            f"motion_encoder.pretrained must match embedder.pretrained ({clip}), because the "
-            "motion encoder is initialized from that file when Pretrain.from_modelscope is true."
+            f"`motion_encoder.pretrained` must match `embedder.pretrained` ({clip}), because the "
+            "motion encoder is initialized from that file when `Pretrain.from_modelscope` is true."
         )
     return [denoiser, autoencoder, clip]
 
@@ -385,8 +391,8 @@ def check_weight_paths(names: str) -> str:
         official = path.suffix and path.parent.name in ("demo", "modelscopet2v")
         if is_path and not official and not path.exists():
             raise ConfigError(
-                f"pretrained: {path} does not exist. Run `bash models/download.sh` to create "
-                "models/demo and models/modelscopet2v."
+                f"The `pretrained` path {path} does not exist. Run `bash models/download.sh` to "
+                "create models/demo and models/modelscopet2v."
             )
     return names
 

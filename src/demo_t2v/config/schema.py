@@ -126,7 +126,7 @@ def canonicalize_keys(
     names = build_key_map(kind)
     canonical: dict[str, Any] = {}
     written_as: dict[str, str] = {}
-    where = f"{source}: " if source else ""
+    prefix = f"{source}: " if source else ""
     for key, value in tree.items():
         fields = names.get(normalize_key(key), (key,))
         values = [value]
@@ -134,13 +134,13 @@ def canonicalize_keys(
             values = [None, None] if value is None else value
             if not isinstance(values, (list, tuple)) or len(values) != 2:
                 raise ConfigError(
-                    f"{where}{key}: Expected [{', '.join(fields)}], but got "
+                    f"{prefix}{key} must be a pair [{', '.join(fields)}], but got "
                     f"{quote_value(resolve_scalars(value))}."
                 )
         for name, element in zip(fields, values, strict=True):
             if name in canonical:
                 raise ConfigError(
-                    f"{where}{written_as[name]} and {key} set the same option. Keep only {name}."
+                    f"{prefix}{written_as[name]} and {key} set the same option. Keep only {name}."
                 )
             canonical[name], written_as[name] = element, key
     return canonical, written_as
@@ -175,10 +175,10 @@ def expand_dotted_keys(tree: dict[str, Any], source: str = "") -> dict[str, Any]
     for key, value in values:
         parent, _, last = key.partition(".")
         if isinstance(tree.get(parent), dict) and last in tree[parent]:
-            where = f"{source}: " if source else ""
+            prefix = f"{source}: " if source else ""
             raise ConfigError(
-                f"{where}{key} is set twice, under its config key and under its flag name. Remove "
-                "the duplicate."
+                f"{prefix}{key} is set twice, once by its config key and once by its flag name. "
+                "Remove the duplicate."
             )
         set_dotted_key(tree, key, value)
     return tree

@@ -88,9 +88,10 @@ def split_motion_entries(value: Any) -> Any:
     if all(isinstance(item, dict) for item in mappings):
         entries = [entry for item in mappings for entry in item.items()]
         if empty := [time for time, text in entries if text is None or not str(text).strip()]:
+            position = empty[0]
             raise ValueError(
-                f"The motion prompt at {empty[0]} is empty. Add one, for example `{empty[0]}: "
-                "falls`."
+                f"The motion prompt at timeline position {position} is empty. Describe a motion, "
+                f"for example `{position}: falls`."
             )
         pairs = [f"{time}: {text}" for time, text in entries]
         texts = [text for pair in pairs for text in split_motion_entries(pair)]

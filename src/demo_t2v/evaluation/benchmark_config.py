@@ -30,7 +30,8 @@ _OptionalName = Annotated[PathOrName | None, BeforeValidator(none_if_off)]
 def _check_name(name: str) -> str:
     if not re.fullmatch(r"[a-z0-9][a-z0-9.-]*", name):
         raise ValueError(
-            f"The name must contain only a-z, 0-9, dots and dashes, but got {name[:40]!r}"
+            "The benchmark name must contain only lowercase letters, digits, dots and dashes, but "
+            f"got {name[:40]!r}."
         )
     return name
 
@@ -157,7 +158,8 @@ def find_benchmark_config(source: str) -> Path:
     found = builtin.get(source.removesuffix(".yaml"))
     if found is None:
         raise EvaluationError(
-            f"{source} is neither a file nor a built-in benchmark ({', '.join(builtin)})."
+            f"{source} is neither a file nor a built-in benchmark. The built-in benchmarks are: "
+            f"{', '.join(builtin)}."
         )
     return found
 
@@ -192,8 +194,8 @@ def split_overrides(overrides: Iterable[str]) -> tuple[list[str], list[str]]:
         elif name in FIXED:
             keys = ", ".join(BenchmarkConfig.model_fields)
             raise ConfigError(
-                f"`{key}` is controlled by the benchmark config. Use one of its keys instead: "
-                f"{keys}"
+                f"`{key}` is controlled by the benchmark config and cannot be set directly. Use "
+                f"one of these benchmark keys instead: {keys}"
             )
         else:
             generation.append(override)

@@ -260,7 +260,7 @@ def _list_real_videos(protocol: BenchmarkConfig) -> list[VideoSource]:
         )
     if not protocol.real.is_dir():
         raise EvaluationError(
-            f"{protocol.real} is not a folder of real videos. Pass real=FOLDER, or real=none to "
-            "skip the metrics that need them."
+            f"The path to the real videos, {protocol.real}, is not a folder. Pass real=FOLDER, or "
+            "real=none to skip the metrics that need real videos."
         )
     return list_videos(protocol.real)

@@ -66,7 +66,7 @@ def measure(
     real = real if compared else ()
     fixed_size_metric = next((metric.name for metric in metrics if metric.needs_one_size), "")
     features, folder = FeatureFile(), None
-    first, size = "", ""
+    first_label, first_size = "", ""
     rows: list[MeasuredVideo] = []
     tasks = chain(((video, compared) for video in real), ((video, metrics) for video in videos))
     measure_video = partial(_measure_video, sampling=sampling)
@@ -76,11 +76,11 @@ def measure(
         else map(measure_video, tasks)
     )
     for video, row in measured:
-        first, size = first or video.label, size or _format_size(row)
-        if fixed_size_metric and _format_size(row) != size:
+        first_label, first_size = first_label or video.label, first_size or _format_size(row)
+        if fixed_size_metric and _format_size(row) != first_size:
             raise EvaluationError(
                 f"{fixed_size_metric} requires videos of the same size, but {video.label} is "
-                f"{_format_size(row)} and {first} is {size}. Pass --frames, --fps and "
+                f"{_format_size(row)} and {first_label} is {first_size}. Pass --frames, --fps and "
                 "--resolution to use a common size."
             )
         findings = {

@@ -138,7 +138,9 @@ def read_results(file: Path) -> Results:
     except ValueError:
         results = None
     if results is None or not results.videos:
-        raise EvaluationError(f"{file} contains incomplete or invalid results.")
+        raise EvaluationError(
+            f"{file} contains incomplete or invalid results. Run the evaluation again."
+        )
     types = dict.fromkeys(_STRING_FIELDS, str) | dict.fromkeys(
         (*_NUMERIC_FIELDS, *results.estimates), (int, float)
     )

@@ -223,8 +223,8 @@ def _read_manifest_entries(folder: Path) -> list[tuple[int, dict[str, Any]]]:
         for key in ("model_hash", "settings"):
             if entry.get(key) != first.get(key):
                 raise EvaluationError(
-                    f"{manifest}: {first['file']} and {name} differ in {key}. All exported "
-                    "videos must use the same model and settings."
+                    f"{first['file']} and {name} have different `{key}` values in {manifest}. All "
+                    "exported videos must use the same model and settings."
                 )
         other = by_prompt.setdefault(prompt, {}).setdefault(seed, entry)
         if other is not entry:
@@ -253,10 +253,15 @@ def _export_video(
     clip = video.read()
     check_frames(clip, 2)
     if entry.get("sha256") not in (None, video.sha256):
-        raise EvaluationError(f"{path} does not match its checksum in {MANIFEST}.")
+        raise EvaluationError(
+            f"{path} does not match its checksum in {MANIFEST}. The file has changed since it was "
+            "generated."
+        )
     if exported.exists():  # possible on case-insensitive file systems
         raise EvaluationError(
-            f"{path}: Another video already has the VBench name {quote_value(exported.name)}."
+            f"Cannot export {path} because another video was already exported as "
+            f"{quote_value(exported.name)}. File names that differ only in case collide on some "
+            "file systems."
         )
     try:
         os.link(path.resolve(), exported)

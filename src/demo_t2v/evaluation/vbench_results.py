@@ -70,19 +70,21 @@ def read_scores(files: Iterable[Path]) -> dict[str, DimensionScore]:
             check_dimension(dimension, file)
             if (other := sources.setdefault(dimension, file)) is not file:
                 raise EvaluationError(
-                    f"{file} and {other} both contain {dimension}. Pass only one of them."
+                    f"{file} and {other} both contain scores for {dimension}. Pass only one of the "
+                    "two files."
                 )
             problem = f"{file}: {dimension} does not have VBench's [value, [videos]] format."
             value, entries = validate_json(tuple[float, list[_VideoResult]], content, problem)
             if not entries:
-                raise EvaluationError(f"{file}: {dimension} has no videos.")
+                raise EvaluationError(f"{file} lists no videos for the dimension {dimension}.")
             scale = 0.01 if dimension == "imaging_quality" else 1
             videos: dict[str, float] = {}
             for entry in entries:
                 name = "/".join(PurePosixPath(entry.video_path).parts[-2:])
                 if name in videos:
                     raise EvaluationError(
-                        f"{file}: {dimension} has duplicate scores for {quote_value(name)}."
+                        f"{file} contains duplicate {dimension} scores for the video "
+                        f"{quote_value(name)}."
                     )
                 videos[name] = entry.video_results * scale
             scores[dimension] = DimensionScore(value, videos)
@@ -108,7 +110,10 @@ def import_scores(
             if video in rows and math.isfinite(value):
                 rows[video][metric.name] = value
             elif video not in rows and video.startswith(f"{VIDEOS}/"):
-                raise EvaluationError(f"{video} is not listed in {EXPORT}.")
+                raise EvaluationError(
+                    f"The scored video {video} is not listed in {EXPORT}. Make sure that the "
+                    "VBench results and the export belong to the same set of videos."
+                )
     versions = {"demo-t2v": version("demo-t2v")}
     if vbench_version:
         versions["vbench"] = vbench_version

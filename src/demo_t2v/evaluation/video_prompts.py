@@ -67,7 +67,7 @@ def _find_captions(folder: Path, names: Sequence[str], options: PairingOptions) 
         if options != PairingOptions():
             raise
         if isinstance(error, AmbiguityError):
-            _log.warning("No prompts are used unless you pass --prompts. %s", error)
+            _log.warning("Evaluating without prompts. Pass --prompts to provide them. %s", error)
         return {}
 
 

@@ -133,7 +133,7 @@ def _scan_folder(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
     elif get_media_type(folder) == "video" and folder.is_file():
         files, folder = [folder], folder.parent
     else:
-        raise EvaluationError(f"{folder} is not a folder of videos.")
+        raise EvaluationError(f"{folder} is not a folder of videos or a video file.")
     video_files = {file for file in files if get_media_type(file) == "video" and file.is_file()}
     frame_folders = find_frame_folders(folder, files, video_files)
     if not video_files and not frame_folders:  # single frames are later reported as too short
@@ -158,5 +158,8 @@ def _scan_folder(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
         videos.append(VideoSource(name, path, prompt, key, seed, model, fps))
     if not videos:
         extensions = ", ".join(sorted(extension[1:] for extension in VIDEO_EXTENSIONS))
-        raise EvaluationError(f"{folder} contains no videos ({extensions}, or folders of frames).")
+        raise EvaluationError(
+            f"{folder} contains no videos. Expected video files ({extensions}) or folders of "
+            "frames."
+        )
     return videos

@@ -44,13 +44,19 @@ class WordLists(StrictConfig):
             used |= names
         for part, words in self.parts.items():
             if part not in used:
-                raise ValueError(f"No template uses {part!r}.")
+                raise ValueError(
+                    f"No template uses the word list {part!r}. Use it in a template or remove it."
+                )
             if len(set(words)) < 2:
                 raise ValueError(
-                    f"{part!r} needs at least 2 distinct words, but has {len(set(words))}."
+                    f"The word list {part!r} must contain at least 2 distinct words, but got "
+                    f"{len(set(words))}."
                 )
         if shared := sorted(self.content.keys() & self.motion.keys()):
-            raise ValueError(f"{shared[0]!r} is listed under both content and motion.")
+            raise ValueError(
+                f"The word list {shared[0]!r} is defined under both `content` and `motion`. Remove "
+                "it from one of them."
+            )
         return self
 
     def sample_groups(self, part: str, count: int, seed: int = 0) -> list[list[str]]:

@@ -102,8 +102,8 @@ def _read_rows(values: Sequence[str], option: str) -> list[PromptRow]:
     for text in files:
         if len(text.split()) == 1:
             raise UserError(
-                f"--{option} {text} is a prompt file and cannot be combined with other "
-                f"--{option} values."
+                f"--{option} {text} is a prompt file and cannot be combined with other --{option} "
+                "values. Pass either one prompt file or individual prompts."
             )
     return [
         PromptRow((str(number), check_prompt(text, f"--{option} {number}")))

@@ -44,8 +44,8 @@ def attach_image_metadata(
     for job in jobs if model.needs_image else ():
         if job.image is None:
             raise ConfigError(
-                f"id {quote_value(job.id)}: {model.name} requires an input image. Pass --image "
-                "FILE or add an `image` column."
+                f"{model.name} requires an input image, but prompt {quote_value(job.id)} has none. "
+                "Pass --image FILE or add an `image` column to the prompt file."
             )
     cropped: dict[str, str] = {}
 
@@ -63,9 +63,9 @@ def attach_image_metadata(
 
     found = [replace(job, **read_metadata(job.image)) if job.image else job for job in jobs]
     if cropped and rank() == 0:
-        (image, line), more = next(iter(cropped.items())), len(cropped) - 1
-        suffix = f" ({more} other images were also cropped)" if more else ""
-        _log.warning("%s: %s%s.", image, line, suffix)
+        (image, message), num_others = next(iter(cropped.items())), len(cropped) - 1
+        suffix = f" ({num_others} other images were also cropped)" if num_others else ""
+        _log.warning("%s: %s%s.", image, message, suffix)
     return found
 
 
@@ -86,11 +86,12 @@ def _load_image(file: str) -> Image:
     try:
         return read_rgb_image(Path(file))
     except OSError as error:
-        problem = f"cannot be read ({describe_os_error(error, Path(file))})"
+        reason = describe_os_error(error, Path(file))
     except VideoError as error:
-        problem = str(error)
+        reason = str(error)
     raise ConfigError(
-        f"image {file}: {problem.removesuffix('.')}. Specify an image file such as cat.png."
+        f"Cannot load the input image {file}: {reason.removesuffix('.')}. Specify an image file "
+        "such as cat.png."
     )
 
 

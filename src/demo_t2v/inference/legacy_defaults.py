@@ -41,8 +41,8 @@ def keep_timestep_spacing(complete: ResolvedConfig, folder: OutputFolder) -> Res
     if "linspace" not in spacings:
         return complete
     log_once(
-        f"{complete.out} was started with --timestep-spacing linspace, which is kept. Use a new "
-        "--out folder to get the noise levels that few-step LoRAs expect."
+        f"{complete.out} contains videos generated with --timestep-spacing linspace, so this run "
+        "uses it too. Use a new --out folder to get the noise levels that few-step LoRAs expect."
     )
     return complete.model_copy(update={"timestep_spacing": "linspace"})
 

@@ -140,8 +140,8 @@ class OutputFolder:
                 name, entry = self._find_name(job, manifest, taken)
                 if other := taken.get(name):
                     raise UserError(
-                        f"The ids {quote_value(other.id)} and {quote_value(job.id)} would both be "
-                        f"written to {name}. Use distinct ids."
+                        f"The videos with IDs {quote_value(other.id)} and {quote_value(job.id)} "
+                        f"would both be written to {name}. Use distinct IDs."
                     )
                 taken[name] = job
                 self.new.pop(job, None)
@@ -249,11 +249,11 @@ class OutputFolder:
         if entry is None or not self._exists(file):
             return False
         if difference := self._find_mismatch(job, entry):
-            key, made, value = difference
+            key, recorded, requested = difference
             raise UserError(
                 f"{self.get_display_path(file)} already exists and was generated with {key} "
-                f"{quote_value(made):.60}, not {quote_value(value):.60}. Pass --overwrite or a "
-                "different --out."
+                f"{quote_value(recorded):.60}, not {quote_value(requested):.60}. Pass --overwrite "
+                "or a different --out."
             )
         return self._digest(file) == entry.get("sha256")
 
@@ -263,7 +263,7 @@ class OutputFolder:
         fields |= {"model": self.model, "model_hash": self.model_hash}
         settings = get_record_settings(entry)
         omitted = {k: value for k, value in IMPLIED_SETTINGS.items() if k not in self.settings}
-        for requested, made in (
+        for requested, recorded in (
             (fields, entry),
             (self.settings, settings),
             (omitted, settings),
@@ -273,10 +273,12 @@ class OutputFolder:
             ),
         ):
             for key, value in requested.items():
-                exempt = (key, value) == ("dtype", "auto") or _has_same_hash(key, requested, made)
-                exempt |= key in IMPLIED_SETTINGS and made.get(key) == CHOSEN_BY_PLANNER
-                if made.get(key) != value and not exempt:
-                    return key, made.get(key), value
+                exempt = (key, value) == ("dtype", "auto") or _has_same_hash(
+                    key, requested, recorded
+                )
+                exempt |= key in IMPLIED_SETTINGS and recorded.get(key) == CHOSEN_BY_PLANNER
+                if recorded.get(key) != value and not exempt:
+                    return key, recorded.get(key), value
         return None
 
     def get_display_path(self, file: Path) -> str:
@@ -428,8 +430,8 @@ class OutputFolder:
                 if (entry := self._read_record(file)) is not None or found != sha256:
                     break
                 time.sleep(0.05)
-            made = found == sha256 if entry is None else entry.get("sha256") == found
-            if made and (entry is None or self._find_mismatch(job, entry) is None):
+            is_intact = found == sha256 if entry is None else entry.get("sha256") == found
+            if is_intact and (entry is None or self._find_mismatch(job, entry) is None):
                 return found
         return ""
 
@@ -472,10 +474,10 @@ def _has_seed(entry: Mapping[str, Any], job: Job) -> bool:
     return entry.get("seed") in (None, job.seed)
 
 
-def _has_same_hash(key: str, requested: Mapping[str, Any], made: Mapping[str, Any]) -> bool:
+def _has_same_hash(key: str, requested: Mapping[str, Any], recorded: Mapping[str, Any]) -> bool:
     """Return True if the requested and recorded model or LoRA have the same hash.
 
     The names may still differ, as with `mine` and `mine/`.
     """
     known = requested.get(f"{key}_hash")
-    return bool(known) and made.get(f"{key}_hash") == known
+    return bool(known) and recorded.get(f"{key}_hash") == known

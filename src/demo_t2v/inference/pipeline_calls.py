@@ -95,7 +95,7 @@ def _warn_about_lora_schedule(pipeline: Any, config: ResolvedConfig) -> None:
         if scheduler.timesteps.min() >= boundary * scheduler.config.num_train_timesteps:
             log_once(
                 "The low-noise LoRA has no effect, because every step uses the high-noise expert. "
-                "Raise --steps or lower --flow-shift."
+                "Increase --steps or lower --flow-shift."
             )
 
 

@@ -122,13 +122,14 @@ def _resolve_image(folder: Path, name: str) -> str:
 def _read_into_buffer(file: Path) -> io.BytesIO:
     if file == STDIN_PATH and world_size() > 1:
         raise UserError(
-            "Prompts cannot be read from standard input with multiple processes. Use a file."
+            "Prompts cannot be read from standard input when running multiple processes. Pass a "
+            "prompt file instead."
         )
     try:
         return io.BytesIO(sys.stdin.buffer.read() if file == STDIN_PATH else file.read_bytes())
     except OSError as error:
         raise UserError(
-            f"{_display_name(file)}: cannot be read ({describe_os_error(error, file)})"
+            f"Cannot read prompts from {_display_name(file)}: {describe_os_error(error, file)}"
         ) from None
 
 

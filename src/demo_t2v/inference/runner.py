@@ -169,7 +169,7 @@ class Runner:
             check_compiler(resolve_device(config.device, config.dtype)[0])
             if plan.offload != "none":
                 raise ConfigError(
-                    "--compile cannot be used with CPU offloading. Raise --max-memory or remove "
+                    "--compile cannot be used with CPU offloading. Increase --max-memory or remove "
                     "--offload."
                 )
         if not model.loras and not model.single_files:  # unless `resolve_for_config` added them
@@ -177,8 +177,8 @@ class Runner:
         demo_loras = config.loras if model.is_demo else []
         if demo_loras and (plan.drop_text or plan.offload != "none"):
             raise ConfigError(
-                "--lora requires the whole model to stay in memory. Raise --max-memory or remove "
-                "--offload."
+                "--lora requires the whole model to stay in memory. Increase --max-memory or "
+                "remove --offload."
             )
 
         def load(**options: Any) -> Any:

@@ -422,7 +422,9 @@ def _read_lines(name: str, text: Any, motion_words: Collection[str] | None = Non
     """Validate 1 to `MAX_GRID_SIZE` prompts, one per line, and drop empty lines."""
     lines = [line for line in str(text or "").splitlines() if line.strip()]
     if not 1 <= len(lines) <= MAX_GRID_SIZE:
-        raise RequestError(f"Enter 1 to {MAX_GRID_SIZE} {name}s, one per line (got {len(lines)}).")
+        raise RequestError(
+            f"Enter 1 to {MAX_GRID_SIZE} {name}s, one per line. You entered {len(lines)}."
+        )
     return "\n".join(
         _read_text(f"{name} {number}", line, motion_words)
         for number, line in enumerate(lines, start=1)

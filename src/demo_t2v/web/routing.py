@@ -50,7 +50,10 @@ def route_request(
             try:
                 request = _transfer_settings(request, limits[DEFAULT_MODEL], limits[model])
             except RequestError as error:
-                raise RequestError(f"This prompt needs the model {model}. {error}") from None
+                raise RequestError(
+                    f"This prompt requires the {model} model, which does not support the current "
+                    f"settings. {error}"
+                ) from None
     if request.tab == "grid":
         prompt, motion, changes = _substitute_grid(request, model, config)
     else:

@@ -151,8 +151,8 @@ def _launch(page: Blocks, server_name: str, share: bool, **options: Any) -> str:
         if "socksio" not in str(error):
             raise
         raise ConfigError(
-            "`--share` needs an extra package to use your SOCKS proxy. "
-            "Run `pip install 'httpx[socks]'`."
+            "`--share` requires the socksio package to use your SOCKS proxy. Run "
+            "`pip install 'httpx[socks]'`."
         ) from None
     return str(public or local)
 

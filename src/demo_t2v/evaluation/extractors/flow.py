@@ -82,9 +82,9 @@ class VideoFlow(VideoFeatureExtractor):
         """
         if weights is None:
             raise MissingWeightsError(
-                "This metric requires RAFT weights. Pass torchvision's "
-                "raft_large_C_T_V1-22a6c225.pth with --raft (from "
-                "https://download.pytorch.org/models/)."
+                "This metric requires RAFT weights. Download torchvision's "
+                "raft_large_C_T_V1-22a6c225.pth from https://download.pytorch.org/models/ and pass "
+                "its path with --raft."
             )
         try:
             raft = Raft(weights)

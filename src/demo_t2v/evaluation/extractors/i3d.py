@@ -44,7 +44,10 @@ class I3D(VideoFeatureExtractor):
         TorchScript model.
         """
         if source is None:
-            raise MissingWeightsError(f"Requires --i3d with {WEIGHTS}.")
+            raise MissingWeightsError(
+                f"This metric requires I3D weights. Download {WEIGHTS} and pass its path with "
+                "--i3d."
+            )
         self._file = file = find_weight_file(source, FILE, "TorchScript file", EvaluationError)
         self._device = process_device()
         with convert_read_errors(file):
@@ -68,6 +71,9 @@ class I3D(VideoFeatureExtractor):
             features: Features = output.reshape(1, -1).cpu().numpy()
         except (RuntimeError, AttributeError, torch.jit.Error) as error:
             problem = str(error).strip().rpartition("\n")[2]
-            size = f"{len(frames)} frames of {frames.shape[2]}x{frames.shape[1]}"
-            raise EvaluationError(f"{self._file} failed on {size} ({problem}).") from None
+            height, width = frames.shape[1:3]
+            raise EvaluationError(
+                f"The I3D model {self._file} failed on a video with {len(frames)} frames of "
+                f"{width}x{height} pixels: {problem}"
+            ) from None
         return features

@@ -54,7 +54,8 @@ class InceptionV3(VideoFeatureExtractor):
         """
         if weights is None:
             raise MissingWeightsError(
-                f"This metric requires InceptionV3 weights. Pass --inception with {WEIGHTS}."
+                f"This metric requires InceptionV3 weights. Download {WEIGHTS} and pass its path "
+                "with --inception."
             )
         _check_weights(weights)
         self.sha256 = digest(weights)
@@ -117,4 +118,4 @@ def _check_weights(file: Path) -> None:
         except (RuntimeError, pickle.UnpicklingError, EOFError, ValueError):
             state = None
     if not isinstance(state, dict):
-        raise EvaluationError(f"{file} is not a weights file. Expected {WEIGHTS}.")
+        raise EvaluationError(f"{file} is not a PyTorch weights file. Expected {WEIGHTS}.")

@@ -20,7 +20,7 @@ from demo_t2v.model_zoo.readers import read_json_object
 from demo_t2v.model_zoo.resolve import resolve_component
 
 WEIGHTS: Final = (
-    "a transformers VideoMAE model, such as MCG-NJU/videomae-base-finetuned-ssv2 "
+    "a VideoMAE model in Transformers format, such as MCG-NJU/videomae-base-finetuned-ssv2 "
     "(https://huggingface.co/MCG-NJU)"
 )
 """Description and source of the weights, for use in error messages."""
@@ -47,7 +47,7 @@ class VideoMAE(VideoFeatureExtractor):
         """
         if source is None:
             raise MissingWeightsError(
-                f"This metric requires VideoMAE weights. Pass --videomae with {WEIGHTS}."
+                f"This metric requires VideoMAE weights. Set --videomae to {WEIGHTS}."
             )
         try:
             folder = resolve_component(str(source), "videomae")

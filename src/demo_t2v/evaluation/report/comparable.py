@@ -112,7 +112,7 @@ def _get_video_set_key(results: Results) -> list[Any]:
 def _merge_results(one: Results, other: Results) -> Results:
     """Combine two results that cover the same videos with different metrics."""
     values = {row.get("name"): row for row in other.videos}
-    figures = one.estimates | other.estimates
+    estimates = one.estimates | other.estimates
     return replace(
         one,
         settings={**other.settings, **one.settings},
@@ -120,7 +120,7 @@ def _merge_results(one: Results, other: Results) -> Results:
         metrics=[
             metric
             for metric in (*one.metrics, *other.metrics)
-            if metric.figure or metric.name not in figures
+            if metric.figure or metric.name not in estimates
         ],
         videos=[{**values[row.get("name")], **row} for row in one.videos],
         versions={**other.versions, **one.versions},

@@ -173,9 +173,9 @@ def _render_frame_strip(folder: str, row: Mapping[str, Any]) -> str:
     """Render a video's frames as one image. Raises VideoError if the file is missing or changed."""
     file = Path(os.path.relpath(folder)) / str(row.get("name", ""))
     if not file.exists():
-        raise VideoError(f"{file} is missing.")
+        raise VideoError(f"The video {file} is missing.")
     if VideoSource(file.name, file).sha256 != row.get("sha256"):
-        raise VideoError(f"{file} has changed since it was evaluated.")
+        raise VideoError(f"The video {file} has changed since it was evaluated.")
     stream = BytesIO()
     draw_frame_strip(file).save(stream, "WebP", quality=80)
     return f"data:image/webp;base64,{b64encode(stream.getvalue()).decode()}"

@@ -70,7 +70,9 @@ def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[S
     """
     for number, file in enumerate(files):
         if file in files[:number]:
-            raise EvaluationError(f"{file} was passed more than once.")
+            raise EvaluationError(
+                f"{file} was passed more than once. Pass each result file only once."
+            )
     found = [(file, item) for file in files for item in read_results_or_scores(file)]
     scores = merge_comparable_results(
         (file, item) for file, item in found if "role" in item.settings
@@ -164,7 +166,7 @@ def _build_section(
     elif benchmark:
         known = ", ".join(published["benchmarks"])
         raise EvaluationError(
-            f"No published results for --quote {benchmark}. Choose one of: {known}."
+            f"There are no published results for --quote {benchmark}. Choose one of: {known}."
         )
     return Section(
         f"{title}: {protocol}" if protocol else title,

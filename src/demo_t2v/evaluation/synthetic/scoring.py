@@ -92,20 +92,20 @@ def _match_videos(folder: Path, prompts: Iterable[SpritePrompt]) -> list[VideoSo
         other = videos_by_id.setdefault(video.id, video)
         if other is not video:
             raise EvaluationError(
-                f"{folder}: {other.name} and {video.name} both have the id {video.id}. "
-                "Keep only one video per prompt."
+                f"{other.name} and {video.name} in {folder} both have the ID {video.id}. Keep only "
+                "one video per prompt."
             )
         if video.prompt not in ("", requested[video.id]):
             raise EvaluationError(
-                f"{video.label} was generated from {quote_value(video.prompt)}, but {video.id} is "
-                f"{quote_value(requested[video.id])} in benchmark version {BENCHMARK_VERSION}. "
-                "Check --dataset, or regenerate the video."
+                f"{video.label} was generated from the prompt {quote_value(video.prompt)}, but "
+                f"benchmark version {BENCHMARK_VERSION} expects {quote_value(requested[video.id])} "
+                f"for the ID {video.id}. Check --dataset, or regenerate the video."
             )
     if not videos_by_id:
+        example_id = next(iter(requested), "")
         raise EvaluationError(
-            f"{folder} contains no videos named after a benchmark prompt ID, such as "
-            f"{next(iter(requested), '')}. Use --write-prompts FILE.csv to list the ids and "
-            "prompts."
+            f"{folder} contains no videos named after a benchmark prompt ID, such as {example_id}. "
+            "Use --write-prompts FILE.csv to list the IDs and prompts."
         )
     return [replace(video, prompt=requested[key]) for key, video in videos_by_id.items()]
 

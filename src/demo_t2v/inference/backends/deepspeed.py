@@ -54,19 +54,21 @@ def read_settings(file: Path, config: InferenceConfig) -> dict[str, Any]:
         )
     zero = settings.setdefault("zero_optimization", {"stage": 0})
     if not isinstance(zero, dict) or zero.get("stage", 0) not in (0, 3):
-        raise ConfigError(f"{file}: zero_optimization.stage must be 0 or 3 for inference.")
+        raise ConfigError(f"{file}: `zero_optimization.stage` must be 0 or 3 for inference.")
     zero.setdefault("stage", 0)
     for key in ("optimizer", "scheduler"):
         if key in settings:
-            raise ConfigError(f"{file}: {key} only applies to training. Remove it.")
+            raise ConfigError(
+                f"{file}: `{key}` applies only to training. Remove it from the DeepSpeed config."
+            )
     for key in ("bf16", "fp16"):
         precision = settings.pop(key, {})
         if not isinstance(precision, dict):
-            raise ConfigError(f"{file}: {key} must be a JSON object.")
+            raise ConfigError(f"{file}: `{key}` must be a JSON object.")
         if precision.get("enabled") not in (None, "auto", False):
             raise ConfigError(
-                f"{file}: {key} cannot be enabled in the DeepSpeed config. Set `dtype` in the YAML "
-                "config or pass --dtype."
+                f"{file}: `{key}` cannot be enabled in the DeepSpeed config. Set `dtype` in the "
+                "YAML config or pass --dtype."
             )
     enabled = {"bfloat16": "bf16", "float16": "fp16"}.get(
         resolve_device(config.device, config.dtype)[1]

@@ -153,15 +153,17 @@ class Coordinator:
                 raise OtherProcessError
             problem = ""
             if work["given"] != digest:
-                problem = "was started with different prompts or settings than rank 0."
+                problem = "It was launched with different prompts or settings than rank 0."
             elif work["mark"] and not (folder.path / work["mark"]).exists():
                 problem = (
-                    f"cannot access the output folder {folder.path.absolute()} of rank 0. Use a "
+                    f"It cannot access the output folder {folder.path.absolute()} of rank 0. Use a "
                     "file system that all processes share."
                 )
             self._set(f"ready/{self.rank}", problem)
             if problem:
-                raise UserError(f"Rank {self.rank} on {socket.gethostname()} {problem}")
+                raise UserError(
+                    f"Rank {self.rank} on {socket.gethostname()} cannot start. {problem}"
+                )
             if self.is_main:
                 problems = [self._get(f"ready/{rank}") for rank in range(self.world)]
                 self._set("begin", not any(problems))
@@ -228,8 +230,10 @@ class Coordinator:
             if (now := self.counts()) != counts:
                 counts, since = now, time.monotonic()
             elif time.monotonic() - since > self.timeout:
-                lost = f"{self.world - finished} of {self.world} processes"
-                raise LostProcessError(f"{lost} made no progress for {self.timeout:.0f} s.")
+                raise LostProcessError(
+                    f"Timed out waiting for {self.world - finished} of {self.world} processes, "
+                    f"which made no progress for {self.timeout:.0f} s."
+                )
         self._collect_names()
 
     def _set(self, key: str, value: Any) -> None:

@@ -98,7 +98,10 @@ def run_on_ray(
             "`deepspeed_config`."
         )
     if ":" in config.device:
-        raise ConfigError("Ray assigns a GPU to each actor. Remove the index from --device.")
+        raise ConfigError(
+            "--device cannot include a GPU index with --engine ray, because Ray assigns a GPU to "
+            "each actor. Remove the index from --device."
+        )
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
     try:
         import ray
