@@ -199,8 +199,8 @@ def test_lora_options_accept_one_value_or_a_list(tmp_path: Path) -> None:
     ]
     assert load(InferenceConfig, file, ["lora_strength=[1, 3]"]).lora_strength == (1, 3)
     for override, message in (
-        ("lora_expert=high", "Expected one --lora-expert per --lora, but got 1 for 2"),
-        ("lora_strength=[1, 2, 3]", "Expected one --lora-strength per --lora, but got 3 for 2"),
+        ("lora_expert=high", r"one --lora-expert value per --lora \(2 in total\), but got 1"),
+        ("lora_strength=[1, 2, 3]", r"--lora-strength value per --lora \(2 in total\), but got 3"),
         ("lora_strength=[1, nan]", r"lora_strength\.1: Input should be a finite number"),
         ("lora_expert=[low, middle]", "Input should be 'high', 'low' or 'both'"),
     ):

@@ -83,7 +83,7 @@ def test_existing_output_folder_keeps_its_euler_schedule(
     done = in_process.run(root, *words, "--repeat", 2, "--out", "old", "--json")
     assert json.loads(done.stdout)["skipped"] == 1
     assert read_records(root / "old")[1]["sha256"] == second["sha256"]
-    assert "old was started with --timestep-spacing linspace, which is kept" in caplog.text
+    assert "old contains videos generated with --timestep-spacing linspace" in caplog.text
     done = in_process.run(root, *words, "--timestep-spacing", "trailing", "--out", "old")
     assert_one_line(done, 2, "was generated with timestep_spacing 'linspace'")
     assert in_process.run(root, *words, "--out", "new").returncode == 0

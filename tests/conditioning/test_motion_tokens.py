@@ -190,7 +190,11 @@ def test_invalid_token_sources_are_rejected(file: Path, pipeline: DemoPipeline) 
     large.write_bytes(bytes(MAX_BYTES + 1))
     pipeline.load_motion_token(file)
     for source, name, message in (
-        ("nowhere", None, "No such motion token. Use a file, a folder that contains"),
+        (
+            "nowhere",
+            None,
+            "Could not find the motion token nowhere. Use a file, a folder that contains",
+        ),
         (text, None, NO_WORD),
         (large, None, "larger than 200 kB"),
         (file, None, "<hop> is already loaded. Use a different name"),

@@ -222,7 +222,7 @@ def test_unreadable_files_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "zeros.yaml").write_bytes(b"\x00\x01\x02\xff")
     with pytest.raises(ConfigError, match=r"zeros\.yaml is not a text file"):
         load(InferenceConfig, tmp_path / "zeros.yaml")
-    with pytest.raises(ConfigError, match=r"none\.yaml: cannot be read \(No such file"):
+    with pytest.raises(ConfigError, match=r"none\.yaml cannot be read \(No such file"):
         load(InferenceConfig, tmp_path / "none.yaml")
 
 

@@ -182,7 +182,7 @@ def test_overrides_are_not_shadowed_by_the_file(monkeypatch: pytest.MonkeyPatch)
     overrides = ["Pretrain.resume_checkpoint=a.pth", "resolution=[64, 64]", "num_steps=1e3"]
     config = load(AnyTrainConfig, file, overrides)
     assert (config.base, config.resolution, config.num_steps) == (Path("a.pth"), 64, 250)
-    with pytest.raises(ConfigError, match=r"missing\.json: cannot be read"):
+    with pytest.raises(ConfigError, match=r"missing\.json cannot be read"):
         load(AnyTrainConfig, file, ["deepspeed_config=missing.json"])
     with pytest.raises(ConfigError, match=r"^command line: num_steps: .*greater than or equal"):
         load(AnyTrainConfig, file, ["num_steps=0"])
@@ -220,7 +220,7 @@ def test_deepspeed_settings_apply_without_deepspeed(
     assert config.deepspeed_config is None
     assert (config.lr, config.batch_size) == (5e-5, 16)  # still read from the JSON file
     Path("ds_configs/ds_config_train.json").unlink()
-    with pytest.raises(ConfigError, match=r"ds_config_train\.json: cannot be read \(No such file"):
+    with pytest.raises(ConfigError, match=r"ds_config_train\.json cannot be read \(No such file"):
         load(AnyTrainConfig, files[1])
     with pytest.raises(ConfigError, match="batch_size: Field required"):
         load(AnyTrainConfig, files[1], ["deepspeed_config=null"])

@@ -328,7 +328,7 @@ def test_invalid_weight_files_raise(tmp_path):
         with pytest.raises(EvaluationError, match=rf"{name} is not a TorchScript file.*StyleGAN-V"):
             I3D(tmp_path / name)
     for kind, problem in (
-        (I3D, r"none\.pt: No such TorchScript"),
+        (I3D, r"Could not find the TorchScript file .*none\.pt"),
         (InceptionV3, r"Cannot read .*none\.pt"),
     ):
         with pytest.raises(EvaluationError, match=problem):
@@ -404,7 +404,7 @@ def test_videomae_loads_the_official_checkpoint_format(tmp_path, monkeypatch):
     np.testing.assert_array_equal(published, now)
     torch.save(state | {"a": MaliciousPickle()}, "published/pytorch_model.bin")
     with pytest.raises(
-        UserError, match=r"^published: The weights were not loaded because the file is"
+        UserError, match=r"^Cannot load the weights in published because the file is"
     ):
         VideoMAE("published")
     assert not Path("made").exists()
@@ -425,7 +425,7 @@ def test_videomae_without_a_classifier_needs_all_its_weights(tmp_path):
     with pytest.raises(UserError, match=lost):
         VideoMAE(tmp_path)
     (tmp_path / "config.json").write_text('{"model_type": "clip"}')
-    with pytest.raises(EvaluationError, match="contains clip, but videomae is required"):
+    with pytest.raises(EvaluationError, match="of type videomae, but found clip"):
         VideoMAE(tmp_path)
 
 

@@ -442,7 +442,7 @@ def files(tmp_path_factory):
 @pytest.mark.parametrize(
     ("args", "problem"),
     [
-        (["none.json"], "none.json: cannot be read (No such file or directory)"),
+        (["none.json"], "none.json cannot be read (No such file or directory)"),
         (["text.json"], 'text.json, line 3: Invalid JSON at `"metr`.'),
         (["other.json"], "other.json is not a `demo-t2v evaluate` result file"),
         (["part.json"], "part.json contains incomplete or invalid results"),

@@ -392,8 +392,8 @@ IMPORT = "import y.json x.json --export vb"
         ),
         (IMPORT, {"scene": score(1, a=1)}, "x.json and y.json both contain scores for scene"),
         (IMPORT, {"color": score(1, a=1)}, "videos/a.mp4 is not listed in export.json"),
-        ("import none.json", "", "none.json: cannot be read (No such file or directory)"),
-        ("import y.json --export none", "", "none/export.json: cannot be read"),
+        ("import none.json", "", "none.json cannot be read (No such file or directory)"),
+        ("import y.json --export none", "", "none/export.json cannot be read"),
         (
             "import y.json --export .",
             "",

@@ -153,7 +153,7 @@ def test_prompts_are_read(name: str, text: str, prompts: list[tuple[str, str]]) 
         (
             "a.csv",
             "id,prompt,motion\n1,a,#REF!\n",
-            "row 1 (line 2): Column `motion` contains the error #REF!",
+            "row 1 (line 2): Column `motion` contains the spreadsheet error #REF!",
         ),
         ("a.jsonl", '{"prompt": 3}', "row 1: column `prompt` must be text, but got int"),
         ("a.jsonl", '{"prompt": "a", "id": []}', "row 1: column `id` must be text, but got list"),
@@ -406,7 +406,7 @@ def test_workbooks(name: str, caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(UserError, match=r"is password-protected. Save it without a password"):
         read(name, locked)
     without = patch.dict("sys.modules", python_calamine=None)
-    with without, pytest.raises(UserError, match=r"is an Excel workbook. Save it as CSV, or run"):
+    with without, pytest.raises(UserError, match=r"Excel workbook .* Save the file as CSV, or run"):
         read(name, workbook(rows))
 
 

@@ -270,10 +270,10 @@ def test_min_snr_weights_match_the_formula() -> None:
 
 
 def test_unknown_prediction_type_is_rejected() -> None:
-    with pytest.raises(ValueError, match="epsilon or v_prediction, but is 'sample'"):
+    with pytest.raises(ValueError, match="epsilon or v_prediction, but got 'sample'"):
         min_snr_weights(torch.tensor([0]), SCHEDULE, "sample")  # type: ignore[arg-type]
     ones = torch.ones(1, 1)
-    with pytest.raises(ValueError, match="epsilon or v_prediction, but is 'sample'"):
+    with pytest.raises(ValueError, match="epsilon or v_prediction, but got 'sample'"):
         recover_latents_and_noise(ones, ones, torch.tensor([0]), SCHEDULE, "sample")  # type: ignore[arg-type]
 
 

@@ -247,15 +247,15 @@ def test_callback_can_replace_latents_and_interrupt(pipeline: DemoPipeline) -> N
         ({"height": 40}, "`height` must be a multiple of 16, such as 32 or 48, but got 40."),
         ({"width": 0}, "`width` must be a multiple of 16, such as 16 or 32, but got 0."),
         ({"num_frames": 0}, "`num_frames` must be at least 1, but got 0."),
-        ({"num_inference_steps": 0}, "`num_inference_steps` must be at least 1, but is 0."),
-        ({"num_videos_per_prompt": 0}, "`num_videos_per_prompt` must be at least 1, but is 0."),
+        ({"num_inference_steps": 0}, "`num_inference_steps` must be at least 1, but got 0."),
+        ({"num_videos_per_prompt": 0}, "`num_videos_per_prompt` must be at least 1, but got 0."),
         (
             {"motion_prompt": ["a", "b"]},
             "`motion_prompt` has length 2, but the number of prompts is 1.",
         ),
         (
             {"motion_prompt": [(0, "a"), (9, "b")]},
-            "frame 9 is past the end of the video, whose last frame is",
+            "frame 9 is past the end of the video. The last frame is",
         ),
         (
             {"negative_prompt": ["a", "b"]},
@@ -278,7 +278,7 @@ def test_callback_can_replace_latents_and_interrupt(pipeline: DemoPipeline) -> N
             {"timesteps": [9], "num_inference_steps": 1},
             "either `timesteps` or `num_inference_steps`",
         ),
-        ({"motion_strength": math.nan}, "`motion_strength` must be finite, but is nan."),
+        ({"motion_strength": math.nan}, "`motion_strength` must be finite, but got nan."),
         (
             {"motion_prompt": "0: a; 2: b", "motion_crossfade": math.nan},
             "`motion_crossfade` must be finite",
@@ -458,7 +458,7 @@ def test_conflicting_prompt_arguments_are_rejected(pipeline: DemoPipeline) -> No
         ({**embeds, "prompt": PROMPTS}, "cannot be combined with `prompt`"),
         ({**embeds, "motion_prompt": PROMPTS}, "cannot be combined with `prompt`, `motion_prompt`"),
         ({**embeds, "negative_prompt": "snow"}, "cannot be combined with .* `negative_prompt`"),
-        ({"prompt_embeds": states}, "Guidance requires `negative_prompt_embeds`"),
+        ({"prompt_embeds": states}, "`negative_prompt_embeds` must be passed"),
         ({**embeds, "negative_prompt_embeds": half}, "length 1, but the number of prompts is 2"),
         (
             {"prompt": PROMPTS, "negative_prompt_embeds": negatives},

@@ -136,8 +136,16 @@ def test_inference_script(clone: Path, hub: Path) -> None:
             "models/modelscopet2v/text2video_pytorch_model.pth does not exist.",
         ),
         ("inference", "some", "demo.pth requires VQGAN_autoencoder.pth"),
-        ("inference", "path", f"{VIDEOS}: pretrained: models/dmeo/demo.pth does not exist."),
-        ("train", "path", f"{TRAINING}: pretrained: models/dmeo/demo.pth does not exist."),
+        (
+            "inference",
+            "path",
+            f"{VIDEOS}: The `pretrained` path models/dmeo/demo.pth does not exist.",
+        ),
+        (
+            "train",
+            "path",
+            f"{TRAINING}: The `pretrained` path models/dmeo/demo.pth does not exist.",
+        ),
     ],
 )
 def test_missing_weights_give_a_one_line_error(

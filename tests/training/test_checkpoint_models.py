@@ -102,7 +102,9 @@ def test_base_that_changed_in_place_is_rejected() -> None:
     assert_one_line(
         train("--resume", str(LAST)), 2, "the weights of base (pretrained) have changed"
     )
-    with pytest.raises(ModelError, match="its base model base has different weights now"):
+    with pytest.raises(
+        ModelError, match=r"`base` model it depends on \(base\) has changed since training"
+    ):
         resolve(str(LAST))
     train_ok("--resume", "none", "num_steps=1")
 

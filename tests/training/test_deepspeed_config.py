@@ -322,13 +322,13 @@ def test_inference_uses_the_configured_dtype(tmp_path: Path) -> None:
     ("content", "line"),
     [
         ([], "must contain a JSON object"),
-        ({"zero_optimization": {"stage": 2}}, "stage must be 0 or 3"),
-        ({"optimizer": {"type": "Adam"}}, "only applies to training"),
+        ({"zero_optimization": {"stage": 2}}, "stage` must be 0 or 3"),
+        ({"optimizer": {"type": "Adam"}}, "applies only to training"),
         (
             {"fp16": {"enabled": True}},
-            "fp16 cannot be enabled in the DeepSpeed config. Set `dtype`",
+            "`fp16` cannot be enabled in the DeepSpeed config. Set `dtype`",
         ),
-        ({"bf16": True}, "bf16 must be a JSON object"),
+        ({"bf16": True}, "`bf16` must be a JSON object"),
     ],
 )
 def test_invalid_inference_settings_are_rejected(tmp_path: Path, content: Any, line: str) -> None:

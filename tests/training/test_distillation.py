@@ -211,7 +211,10 @@ def test_distilled_lora_is_saved_as_a_small_loadable_model(
     index = json.loads((folder / "model_index.json").read_text())
     index["base_model"] = "nowhere"
     (folder / "model_index.json").write_text(json.dumps(index))
-    with pytest.raises(ModelError, match="base_model nowhere is not a complete model folder"):
+    with pytest.raises(
+        ModelError,
+        match=r"`base_model` in .* points to nowhere, which is not a complete model folder",
+    ):
         resolve(str(folder))
 
 

@@ -282,7 +282,7 @@ def test_data_commands_end_to_end(
         ("sprites --clips 1 --out made --fps 0", "Invalid value for '--fps'"),
         ("sprites --clips 1 --out made --resolution 33", "even width and height"),
         ("shards --csv a.csv --videos . --out b", "Cannot read a.csv"),
-        ("encode --config clip.yaml", "clip.yaml: `data encode` supports only denoiser"),
+        ("encode --config clip.yaml", "only denoiser training configs, but clip.yaml"),
     ],
 )
 def test_bad_input(tmp_path: Path, args: str, line: str) -> None:

@@ -117,7 +117,7 @@ def test_time_budget_with_pretrained_models(clips: Path, tiny_folder: Path, tmp_
         ("--clips CLIPS --from-scratch --resume none", "To start over, delete"),
         ("--clips CLIPS --from-scratch --minutes 0", "--minutes must be greater than 0"),
         ("--clips CLIPS --minutes 5", "--minutes requires --from-scratch"),
-        ("--from-scratch", "requires --clips FOLDER"),
+        ("--from-scratch", "captions with --clips FOLDER"),
         ("--clips nowhere --from-scratch", "nowhere is not a folder"),
         ("--clips CLIPS --from-scratch resolution=20", "a multiple of 16"),
         ("--clips CLIPS --from-scratch nonsense=1", "nonsense"),

@@ -471,7 +471,7 @@ def test_the_timeline_editor_writes_the_motion_prompt(visitor):
     expect(alert).to_have_count(0)
     page.get_by_label("Frame 2").fill("20")
     expect(alert).to_have_text(
-        "Invalid timeline: frame 20 is past the end of the video, whose last frame is 15."
+        "Invalid timeline: frame 20 is past the end of the video. The last frame is 15."
     )
     rows = visitor.open_tab.locator(".timeline-row:visible")
     expect(rows.nth(1).get_by_role("alert")).to_have_count(1)
@@ -482,7 +482,9 @@ def test_the_timeline_editor_writes_the_motion_prompt(visitor):
     page.get_by_label("Frame 2").fill("9")
     page.get_by_label("number input for Motion crossfade").fill("8")
     page.get_by_label("number input for Motion crossfade").press("Tab")
-    expect(alert).to_contain_text("has 7 frames, which is shorter than the 8-frame cross-fade")
+    expect(alert).to_contain_text(
+        "is only 7 frames long, which is shorter than the 8-frame cross-fade"
+    )
     rows.nth(1).get_by_role("button", name="Remove").click()
     expect(motion_prompt).to_have_value("0: a frog falls")
     expect(rows).to_have_count(1)
